@@ -1,1 +1,1 @@
-"""From stack files to the specs of services, networks, secrets and configs."""
+"""Converts stack files to the specs of services, networks, secrets and configs."""

@@ -1,4 +1,4 @@
-"""``build:`` of services, as arguments of ``docker build``, and the order of builds. Pure."""
+"""Converts the ``build:`` keys of services to arguments of ``docker build``. Pure."""
 
 import posixpath
 import re
@@ -30,7 +30,7 @@ _SCALARS: Final = (
 _PAIRS: Final = ("args", "labels", "additional_contexts")
 _KEYS: Final = (*_SCALARS, *_LISTS, *_PAIRS, "platforms", "secrets", "ssh", "tags")
 
-#: Keys of a build's secret. Those for its file have no effect in Compose either.
+#: Keys of a build's secret. ``uid``, ``gid`` and ``mode`` have no effect, as in Compose.
 _SECRET_KEYS: Final = ("source", "target", "uid", "gid", "mode")
 
 _IMAGE_CONTEXT: Final = "docker-image://"
@@ -42,7 +42,7 @@ class ImageBuild:
     """Arguments of ``docker build``, the context last; ``stdin`` is a Dockerfile, or "".
 
     ``tags`` are further names of the image; ``secrets`` are variables for the builder. The other
-    fields repeat what the arguments say. ``dockerfile`` is "" unless it is a file on this machine.
+    fields repeat parts of the arguments. ``dockerfile`` is "" unless it is a file on this machine.
     """
 
     arguments: tuple[str, ...]
@@ -55,7 +55,7 @@ class ImageBuild:
     contexts: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
 
     def base_images(self, dockerfile: str | None) -> list[str]:
-        """The images that it builds on. Without its Dockerfile, any argument may name one."""
+        """The base images of this build. Without the Dockerfile, each build argument counts."""
         named = {familiar_image_name(name) for name in self.contexts}
         used = (
             filter(None, self.args.values())
@@ -68,7 +68,7 @@ class ImageBuild:
 
 
 def builders_of(base: str, builds: Mapping[str, ImageBuild]) -> list[str]:
-    """The builds that make an image. A variable that is left in its name matches anything."""
+    """The builds that produce image ``base``. An unexpanded variable in it matches anything."""
     pattern = "" if "@" in base else familiar_image_name(_UNKNOWN_PART.sub("*", base))
     return [
         image
@@ -83,7 +83,7 @@ def builders_of(base: str, builds: Mapping[str, ImageBuild]) -> list[str]:
 def extract_builds(project: Project, namespace: str) -> tuple[Project, dict[str, ImageBuild]]:
     """The project with ``image:`` in place of each ``build:``, and the builds by image.
 
-    Secrets that only builds use are taken out: the cluster does not get them.
+    Secrets that only builds use are removed: the cluster does not get them.
     """
     section = FieldReader(project.root, "", project.findings).child("services")
     images = {
@@ -125,7 +125,7 @@ def extract_builds(project: Project, namespace: str) -> tuple[Project, dict[str,
 
 
 def _recipe(build: ImageBuild) -> object:
-    """What decides the image: the order of options does not."""
+    """A key that is equal for builds of the same image, whatever the order of their options."""
     return sorted(build.arguments), build.stdin, build.secrets
 
 
@@ -192,7 +192,7 @@ def _is_remote(context: str) -> bool:
 
 
 def _locate(path: str, node: YamlNode) -> str:
-    """A path is meant from the folder of the file that has this node."""
+    """Resolve a path against the folder of the file that contains ``node``; URLs are unchanged."""
     if _is_remote(path):
         return path
     return posixpath.normpath(posixpath.join(node.mark.source.folder, posixpath.expanduser(path)))

@@ -1,4 +1,4 @@
-"""What runs in the containers of a stack's service (Docker's ``ContainerSpec``)."""
+"""Converts the container settings of a stack's service to Docker's ``ContainerSpec``."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -38,7 +38,7 @@ _FIRST_WORDS: Final = ("NONE", "CMD", "CMD-SHELL")
 class ContainerConverter:
     """Reads the keys of a service that are about its containers.
 
-    What has no order is in that of Docker's client here: the tasks of its stacks are kept.
+    Unordered lists are sorted as Docker's client sorts them, so that its stacks keep their tasks.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class ContainerConverter:
         self._mounts = mounts
 
     def spec(self, labels: Mapping[str, str]) -> Json:
-        """The spec; ``labels`` are more of the containers' labels."""
+        """The container spec, with ``labels`` added to the labels of the file."""
         reader = self._reader
         spec = {
             "Image": reader.text("image") or "",
@@ -94,12 +94,12 @@ class ContainerConverter:
         return omit_empty(spec)
 
     def _environment(self) -> list[str]:
-        """A name without a value takes the variable away that the image has."""
+        """The container's ``Env``. A name without a value unsets the image's variable."""
         entries = sorted(self._reader.entries("environment").items())
         return [key if value is None else f"{key}={value}" for key, value in entries]
 
     def _host_access(self) -> dict[str, str]:
-        """What has no field in the API."""
+        """The labels for privileges, devices, GPUs and the like, which have no field in the API."""
         labels = {host_access.PRIVILEGED.name: ["true"] if self._reader.flag("privileged") else []}
         for key, label in _LABELLED:
             if self._reader.text(key) != "0":  # the engine's default size
@@ -191,14 +191,14 @@ class ContainerConverter:
 
 
 # --- devices ------------------------------------------------------------------------------------
-# Devices and GPUs of a service in the forms of the Compose Specification, as labels have them.
+# Converts the devices and GPUs of the Compose Specification to the values of labels.
 
-#: What GPUs are asked for by, unless only a number is given.
+#: The capability that requests a GPU.
 _GPU: Final = "gpu"
 _ALL: Final = ("", "all", "-1")
 #: How the Container Device Interface names a GPU, before its number or ``all``.
 _CDI_GPU: Final = "nvidia.com/gpu="
-#: What the engine gives every container that has a GPU.
+#: The capabilities that the engine gives every container with a GPU.
 _DEFAULT_CAPABILITIES: Final = frozenset({_GPU, "nvidia", "compute", "utility"})
 
 
@@ -231,9 +231,9 @@ def convert_gpus(service: FieldReader) -> list[str]:
 
 
 def _number(node: YamlNode, reader: FieldReader, *, gpu_implied: bool) -> str:
-    """The GPUs of one wish.
+    """The number of GPUs in one request, or ``all``. Raises ValueError.
 
-    Raises ValueError. ``gpu_implied``: it is for GPUs without saying so.
+    ``gpu_implied``: the request is for GPUs even without ``capabilities: [gpu]``.
     """
     if not isinstance(node.value, dict):
         return host_access.GPUS.validated(node.text)
@@ -260,7 +260,7 @@ def _number(node: YamlNode, reader: FieldReader, *, gpu_implied: bool) -> str:
 
 
 def _count_named(ids: list[YamlNode], section: FieldReader) -> str:
-    """How many GPUs these identifiers stand for."""
+    """The number of GPUs that these device IDs name, or ``all``."""
     if any(item.text.removeprefix(_CDI_GPU) == "all" for item in ids):
         return "all"
     message = f"each node chooses which GPUs a task gets; this one gets {len(ids)}"

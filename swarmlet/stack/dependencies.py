@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from swarmlet.stack.merge import names_to_mapping
 from swarmlet.stack.reader import FieldReader
 
-#: Circles that are told at once; to look for one takes time.
+#: Maximum dependency cycles that are reported; each search takes time.
 MAX_CYCLES: Final = 20
 
 
@@ -24,7 +24,7 @@ class DependencyCondition(StrEnum):
 class Dependency(NamedTuple):
     """A service, by its name in the cluster, that another one waits for.
 
-    One that is not ``required`` may fail, or not be there at all.
+    A dependency that is not ``required`` may fail or be missing.
     """
 
     service: str
@@ -33,7 +33,7 @@ class Dependency(NamedTuple):
 
 
 def dependencies(services: FieldReader, namespace: str) -> dict[str, tuple[Dependency, ...]]:
-    """For each service's name in the cluster, what it waits for. Cycles are reported."""
+    """The dependencies of each service, by its name in the cluster. Reports cycles."""
     by_service = {
         name: _parse_depends_on(services.child(name), services, namespace)
         for name in services.fields
@@ -51,7 +51,7 @@ def dependencies(services: FieldReader, namespace: str) -> dict[str, tuple[Depen
 
 
 def _cycles(graph: Mapping[str, Collection[str]]) -> Iterator[list[str]]:
-    """Services that wait for each other in a circle; the first one is also the last."""
+    """Yield each dependency cycle as a list of services that begins and ends with the same one."""
     remaining = dict(graph)
     while True:
         try:
@@ -87,7 +87,7 @@ def _parse_depends_on(
 
 
 def to_complete(after: Mapping[str, Sequence[Dependency]]) -> frozenset[str]:
-    """The services that others wait for until they have done their work."""
+    """The services that others wait for until they complete."""
     all_dependencies = (dependency for waits in after.values() for dependency in waits)
     return frozenset(
         dependency.service
@@ -99,7 +99,7 @@ def to_complete(after: Mapping[str, Sequence[Dependency]]) -> frozenset[str]:
 def deployment_stages(
     names: Sequence[str], after: Mapping[str, Sequence[Dependency]]
 ) -> list[list[str]]:
-    """The services in groups: each waits only for those of the groups before it."""
+    """Group the services into stages; each stage depends only on earlier stages."""
     positions = {name: position for position, name in enumerate(names)}
     graph = {
         name: {wait.service for wait in after.get(name, ()) if wait.service in positions}

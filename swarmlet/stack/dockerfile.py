@@ -1,6 +1,6 @@
-"""Which other images a Dockerfile uses. Pure.
+"""Finds the images that a Dockerfile uses. Pure.
 
-It is read only that far; the builder reports what is wrong with it.
+Nothing else is parsed; the builder reports the errors in the file.
 """
 
 import re
@@ -18,10 +18,10 @@ _MAX_NESTING: Final = 8
 
 
 def used_images(dockerfile: str, args: Mapping[str, str], target: str = "") -> list[str]:
-    """What ``FROM``, ``COPY --from`` and ``RUN --mount`` name, without the file's own stages.
+    """The images that ``FROM``, ``COPY --from`` and ``RUN --mount`` name, except build stages.
 
-    Only the stages count that ``target``, or else the last stage, needs. A name keeps its ``$`` if
-    only the builder can fill it in.
+    Only stages that ``target`` (or else the last stage) depends on count. A variable that only the
+    builder can expand stays in the name.
     """
     stages = _stages(dockerfile, args)
     names = [name for name, _ in stages]

@@ -1,4 +1,4 @@
-"""A stack's tree as a stack file: everything in one place, nothing left to fill in. Pure."""
+"""Writes a stack's tree as one stack file, with all files merged and variables expanded. Pure."""
 
 from collections.abc import Iterator
 from typing import Any, Final
@@ -28,19 +28,19 @@ _TEXT: Final = "tag:yaml.org,2002:str"
 
 
 def dump_stack(root: YamlNode) -> str:
-    """The text of a stack file that stands for the same stack, wherever and by whom it is read."""
+    """The stack as YAML that other tools, in any folder, read as the same stack."""
     events = [
         StreamStartEvent(),
         DocumentStartEvent(explicit=False),
-        *_events(_readable(root)),
+        *_events(_portable(root)),
         DocumentEndEvent(explicit=False),
         StreamEndEvent(),
     ]
     return str(yaml.emit(events, width=4096, allow_unicode=True))
 
 
-def _readable(root: YamlNode) -> YamlNode:
-    """The tree without what has no effect here, and is refused elsewhere."""
+def _portable(root: YamlNode) -> YamlNode:
+    """The tree without the keys that swarmlet ignores and other tools refuse."""
     fields = {
         key: child
         for key, child in root.fields.items()
@@ -56,7 +56,7 @@ def _readable(root: YamlNode) -> YamlNode:
 
 
 def _external(node: YamlNode) -> YamlNode:
-    """What must exist already has a name and nothing else."""
+    """Reduce an external volume, network, secret or config to ``external`` and ``name``."""
     if "external" not in node.fields or not node.fields["external"].value:
         return node
     return node.with_value({k: v for k, v in node.fields.items() if k in ("external", "name")})
@@ -81,12 +81,12 @@ def _events(node: YamlNode) -> Iterator[EmitterEvent]:
 
 
 def _text(text: str) -> EmitterEvent:
-    """A text, in quotes where it would be read as something else."""
+    """A YAML event for a string, quoted if it would otherwise be read as another type."""
     is_plain = isinstance(resolve_scalar(text), str)
     yaml11_tag = _YAML11.resolve(yaml.ScalarNode, text, (True, False))
     return _scalar(text, plain=is_plain and yaml11_tag == _TEXT)
 
 
 def _scalar(text: str, *, plain: bool) -> EmitterEvent:
-    """``plain`` unless the emitter finds that YAML does not allow it."""
+    """A YAML event for a scalar; unquoted if ``plain`` is set and YAML allows it."""
     return ScalarEvent(None, None, (plain, True), text)

@@ -1,7 +1,7 @@
 """``x-swarmlet``: the settings that only swarmlet has. Pure.
 
-Below ``deploy``, ``x-swarmlet: {lb: {sticky: client-ip}}`` says what the label
-``swarmlet.lb.sticky=client-ip`` says. At the top of a file it has the settings of the whole stack.
+Below ``deploy``, ``x-swarmlet: {lb: {sticky: client-ip}}`` is equivalent to the label
+``swarmlet.lb.sticky=client-ip``. At the top of a file it has the settings of the whole stack.
 """
 
 import re
@@ -37,14 +37,14 @@ KeyPath = Sequence[str | int]
 
 
 class ExtensionLabels(NamedTuple):
-    """Labels that stand for them, by where they belong."""
+    """The labels that ``deploy.x-swarmlet`` sets, on the service and on its containers."""
 
     service: dict[str, str]
     container: dict[str, str]
 
 
 def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
-    """The labels of a service and of its containers; what is unknown is reported."""
+    """Convert ``deploy.x-swarmlet`` to labels, and report its unknown keys."""
     labels = ExtensionLabels({}, {})
     node = deploy.fields.get(EXTENSION_KEY)
     if node is None or node.blank:
@@ -146,7 +146,7 @@ def advise_on_extension(key: str, node: YamlNode, path: KeyPath) -> str:
 
 
 def advise_on_setting(key: str) -> str:
-    """Where a setting belongs that stands without ``x-swarmlet``; "" if it is none."""
+    """Advice for a setting that was written outside ``x-swarmlet``; "" if the key is no setting."""
     if key == ATOMIC:
         return f"belongs in {EXTENSION_KEY} {_AT_THE_TOP}"
     is_setting = key in _GROUPS or key in _SERVICE_KEYS
@@ -154,9 +154,9 @@ def advise_on_setting(key: str) -> str:
 
 
 def warn_of_ignored_extensions(document: YamlNode, findings: Diagnostics) -> None:
-    """Name each ``x-`` key of one file that is meant for swarmlet and has no effect.
+    """Warn of each ``x-`` key of one file that is meant for swarmlet and has no effect.
 
-    What is at the top of the file for aliases to refer to has its effect where they are.
+    A top-level key that aliases refer to gets no warning: it takes effect at those aliases.
     """
     for path, owner, key in _extension_keys(document, (), has_names=False):
         node = owner.fields[key]
@@ -170,7 +170,7 @@ def warn_of_ignored_extensions(document: YamlNode, findings: Diagnostics) -> Non
 def _extension_keys(
     node: YamlNode, path: KeyPath, *, has_names: bool
 ) -> Iterator[tuple[KeyPath, YamlNode, str]]:
-    """The ``x-`` keys like ``x-swarmlet``, each after the path of its mapping and that mapping."""
+    """Yield (path, mapping, key) for each ``x-`` key that resembles ``x-swarmlet``."""
     for index, item in enumerate(node.items):
         if item.fields:
             yield from _extension_keys(item, (*path, index), has_names=False)

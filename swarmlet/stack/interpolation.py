@@ -1,9 +1,9 @@
-"""Variables in texts, in every form of the Compose Specification. Pure.
+"""Expands variables in text, in every form of the Compose Specification. Pure.
 
-``$NAME`` and ``${NAME}``, and with a word that may hold variables itself: ``${NAME:-word}`` is a
-default, ``${NAME:?word}`` refuses to go on, ``${NAME:+word}`` stands in the place of a value.
-Without the colon an empty value is a value. ``$$`` is a dollar sign, and so is a ``$`` that
-neither a name nor a brace follows.
+``$NAME`` and ``${NAME}`` are the value. ``${NAME:-word}`` has a default, ``${NAME:?word}`` fails if
+unset, and ``${NAME:+word}`` replaces a set value; the word may contain variables. Without the
+colon, an empty value counts as set. ``$$`` is a dollar sign, and so is a ``$`` that neither a name
+nor a brace follows.
 """
 
 import re
@@ -14,14 +14,14 @@ from swarmlet.model.sizes import quote_input
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError
 
-#: Words within words; people write two.
+#: Maximum nesting of variables; real files use two levels.
 MAX_DEPTH: Final = 10
 
-#: Characters that the variables of one file may make; people fill in words.
+#: Maximum characters that the variables of one file may expand to.
 MAX_FILLED: Final = 4 * 1024 * 1024
 TOO_LONG: Final = f"too long: variables make more than {MAX_FILLED} characters here"
 
-#: What the specification calls the name of the stack.
+#: The variable with the name of the stack.
 PROJECT_NAME: Final = "COMPOSE_PROJECT_NAME"
 
 #: The places of a file that decide which volume a service gets.
@@ -29,15 +29,15 @@ _VOLUME_PLACE: Final = re.compile(r"volumes\..*\.(name|device)$|services\..*\.vo
 
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 _WORD: Final = re.compile(r"(:?)([-?+])")
-#: What ends a variable in braces: pairs of braces in a default belong to it. Where they are no
-#: pairs, only those of variables count.
+#: Patterns that find the end of ``${…}``: balanced braces in a default belong to the default. If
+#: the braces are unbalanced, only those of variables count.
 _PAIRS: Final = (re.compile(r"\$\$|\$\{|\}"), re.compile(r"\$\$|\{|\}"))
-#: Dollar signs in one text that may stand for themselves; then its rest does.
+#: After this many stray dollar signs, the rest of a text is taken literally.
 _MAX_STRAY_DOLLARS: Final = 20
 
 
 class NoVariableError(ValueError):
-    """A dollar sign that begins no variable: perhaps it stands for itself."""
+    """A dollar sign begins no valid variable, and may be meant literally."""
 
 
 def substitute(
@@ -46,11 +46,10 @@ def substitute(
     unset: Callable[[str], None],
     warnings: list[str] | None = None,
 ) -> str:
-    """The text with its variables filled in. ``unset`` hears of each that is empty for want of one.
+    """Expand the variables in a text. ``unset`` is called with each variable that is not set.
 
-    Raises ValueError with words for a user. With ``warnings`` a dollar sign that begins no
-    variable, or ``$NAME`` without braces that nobody set, stands for itself, and ``warnings`` gets
-    the reason.
+    Raises ValueError with a message for the user. If ``warnings`` is given, a stray dollar sign or
+    an unset ``$NAME`` without braces is kept literally, and the reason is appended to ``warnings``.
     """
     return _Substitution(variables, unset, warnings).expand(text, 0)
 
@@ -58,7 +57,7 @@ def substitute(
 class _Substitution(NamedTuple):
     variables: Mapping[str, str]
     unset: Callable[[str], None]
-    odd: list[str] | None
+    warnings: list[str] | None
 
     def expand(self, text: str, depth: int) -> str:
         if depth > MAX_DEPTH:
@@ -71,22 +70,22 @@ class _Substitution(NamedTuple):
             try:
                 piece, end = self._piece(text, dollar + 1, closings, depth)
             except NoVariableError as exc:
-                if self.odd is None:
+                if self.warnings is None:
                     raise
-                self.odd.append(str(exc))
+                self.warnings.append(str(exc))
                 piece, end = "$", dollar + 1
             pieces.append(piece)
             length += len(piece)
             if length > MAX_FILLED:
                 raise ValueError(TOO_LONG)
-            if self.odd and len(self.odd) > _MAX_STRAY_DOLLARS:
+            if self.warnings and len(self.warnings) > _MAX_STRAY_DOLLARS:
                 break
         return "".join((*pieces, text[end:]))
 
     def _piece(
         self, text: str, start: int, closings: Mapping[int, int], depth: int
     ) -> tuple[str, int]:
-        """What the dollar sign before ``start`` stands for, and where the text goes on."""
+        """Expand the variable whose ``$`` precedes ``start``. Returns the value and its end."""
         if text.startswith("$", start):
             return "$", start + 1
         if text.startswith("{", start):
@@ -95,10 +94,10 @@ class _Substitution(NamedTuple):
             return self._expand_braced(text[start + 1 : end - 1], depth), end
         name = _NAME.match(text, start)
         if name is None:
-            if self.odd is None:
+            if self.warnings is None:
                 return "$", start
             raise _syntax_error(text[start - 1 :])
-        if self.odd is not None and name[0] not in self.variables:
+        if self.warnings is not None and name[0] not in self.variables:
             raise NoVariableError(f"the variable {name[0]} is not set")
         return self._value(name[0]), name.end()
 
@@ -108,7 +107,7 @@ class _Substitution(NamedTuple):
         return self.variables.get(name, "")
 
     def _expand_braced(self, inner: str, depth: int) -> str:
-        """What stands for ``NAME``, or for ``NAME:-word`` and its like."""
+        """Expand the inside of ``${…}``: ``NAME``, ``NAME:-word`` or another form."""
         name = _NAME.match(inner)
         form = _WORD.match(inner, name.end()) if name else None
         if name is None or (form is None and name.end() < len(inner)):
@@ -126,7 +125,7 @@ class _Substitution(NamedTuple):
 
 
 def _matching_braces(text: str) -> dict[int, int]:
-    """For the index behind each brace that opens, the one behind the brace that closes it."""
+    """Map the index after each opening brace to the index after its closing brace."""
     ends: dict[int, int] = {}
     for braces in _PAIRS:
         open_: list[int] = []
@@ -148,9 +147,9 @@ def _syntax_error(text: str) -> NoVariableError:
 def interpolate(
     root: YamlNode, variables: Mapping[str, str], findings: Diagnostics, *, is_name_implied: bool
 ) -> YamlNode:
-    """A tree with its variables filled in; aliases stay shared.
+    """Expand the variables in a tree; aliases stay shared.
 
-    ``is_name_implied`` says that :data:`PROJECT_NAME` is the stack's name because nobody set it.
+    ``is_name_implied``: :data:`PROJECT_NAME` was not set, and defaults to the stack's name.
     """
     return _Interpolator(variables, findings, is_name_implied=is_name_implied).node(root, "")
 
@@ -166,7 +165,7 @@ class _Interpolator:
         self._length = 0
 
     def node(self, old: YamlNode, path: str) -> YamlNode:
-        """The filled node, made once however many aliases lead to it."""
+        """The node with its variables expanded; cached, because aliases share nodes."""
         if id(old) not in self._cache:
             self._cache[id(old)] = self._interpolate(old, path)
         return self._cache[id(old)]
@@ -176,7 +175,8 @@ class _Interpolator:
             items = [self.node(child, f"{path}[{i}]") for i, child in enumerate(old.value)]
             return old.with_value(items)
         if isinstance(old.value, dict):
-            # Extensions last: what of them is used by a service is named by its place there.
+            # ``x-`` keys last, so that errors in an aliased part get the path where a service uses
+            # it.
             order = sorted(old.value, key=lambda key: key.startswith("x-"))
             fields = {
                 key: self.node(old.value[key], f"{path}.{key}" if path else key) for key in order
@@ -204,7 +204,7 @@ class _Interpolator:
         return YamlNode(old.mark, new, new, interpolated=True)
 
     def _warn_of_unused_default(self, node: YamlNode, text: str, filled: str, path: str) -> None:
-        """Release 0.1.0 did not set the variable, so the same file named another volume."""
+        """Warn if a volume had another name in 0.1.0, which left the project name unset."""
         others = {name: value for name, value in self._variables.items() if name != PROJECT_NAME}
         unset: list[str] = []
         try:

@@ -1,4 +1,4 @@
-"""The labels in a stack's tree that are meant for swarmlet and have no effect. Pure."""
+"""Reads the labels in a stack's tree, and warns of swarmlet's labels without effect. Pure."""
 
 from collections.abc import Collection, Mapping
 from typing import Final
@@ -21,8 +21,8 @@ _SECTIONS: Final = {
 
 
 def read_labels(owner: FieldReader) -> dict[str, str]:
-    """The ``labels`` of a service or its containers, but no setting that a variable left empty."""
-    written = _written(owner).fields
+    """Read ``labels``, without those of swarmlet's labels that a variable left empty."""
+    written = _labels_node(owner).fields
     return {
         name: text
         for name, text in owner.pairs("labels").items()
@@ -31,7 +31,7 @@ def read_labels(owner: FieldReader) -> dict[str, str]:
 
 
 def warn_of_ignored_labels(top: FieldReader) -> None:
-    """Name each misspelt or misplaced label at its line."""
+    """Warn of each misspelt or misplaced label at its line."""
     services = top.child("services")
     for name in services.fields:
         service = services.child(name)
@@ -45,8 +45,8 @@ def warn_of_ignored_labels(top: FieldReader) -> None:
 
 
 def warn_of_overridden_labels(owner: FieldReader, in_effect: Mapping[str, str]) -> None:
-    """Name the ``labels`` of one object to which another key gives another value."""
-    for name, node in _written(owner).fields.items():
+    """Warn of the ``labels`` of one object that another key overrides."""
+    for name, node in _labels_node(owner).fields.items():
         if not node.blank and in_effect.get(name, node.text) != node.text:
             message = f"has no effect: another key of the service makes it {in_effect[name]}"
             owner.findings.warn(node.mark, f"{owner.path_of('labels')}.{name}", message)
@@ -55,8 +55,8 @@ def warn_of_overridden_labels(owner: FieldReader, in_effect: Mapping[str, str]) 
 def check_labels(
     owner: FieldReader, place: Place, *, checked: Collection[str] = ()
 ) -> Collection[str]:
-    """Warn of the ``labels`` of one object, but for those already ``checked``. Returns all."""
-    marks = _written(owner).keys
+    """Warn of an object's labels without effect, except ``checked`` ones. Returns all names."""
+    marks = _labels_node(owner).keys
     for name, mark in marks.items():
         if name not in checked and label_places.is_ignored(name, place):
             with_hint = owner.findings.can_compare(len(LABELS))
@@ -65,5 +65,5 @@ def check_labels(
     return marks
 
 
-def _written(owner: FieldReader) -> YamlNode:
+def _labels_node(owner: FieldReader) -> YamlNode:
     return pairs_to_mapping(owner.fields.get("labels", _NONE))

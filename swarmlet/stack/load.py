@@ -1,8 +1,7 @@
-"""Reads YAML 1.2 into a tree that knows lines and columns, and explains syntax errors.
+"""Reads YAML 1.2 into a tree with source locations, and explains syntax errors.
 
-Only PyYAML's parser is used (events), never its constructors: nothing in a file can make anything
-but text, numbers, booleans, lists and mappings. Limits make hostile files fail in less than a
-second.
+Only PyYAML's parser is used (events), never its constructors: a file can produce only text,
+numbers, booleans, lists and mappings. Limits make hostile files fail in less than a second.
 """
 
 import codecs
@@ -58,15 +57,15 @@ _WORDS: Final[dict[str, bool | None]] = {
 }
 MERGE: Final = "<<"
 
-#: How UTF-16 begins, which YAML allows and some editors and shells of Windows write.
+#: The byte order marks of UTF-16, which YAML allows and some editors and shells of Windows write.
 _UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
-#: Tags of the Compose Specification, for files that are laid over others; all others are refused.
+#: Tags of the Compose Specification, for files that override others; all others are refused.
 RESET: Final = "!reset"
 OVERRIDE: Final = "!override"
 
-#: By libyaml, whose translation to Go is what Docker reads stack files with; it takes 0.02 s for a
-#: hundred services. Where PyYAML was built without it, its own parser takes 0.4 s.
+#: libyaml's parser, whose Go port Docker uses; it takes 0.02 s for a hundred services. If PyYAML
+#: was built without libyaml, its own parser takes 0.4 s.
 _LOADER: Final = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 YamlScalar = str | int | float | bool | None
@@ -83,39 +82,39 @@ class YamlNode:
     keys: dict[str, SourceLocation] = field(default_factory=dict)
     #: RESET, OVERRIDE or nothing.
     tag: str = ""
-    #: A variable was filled in: it is a number or a boolean where one is wanted.
+    #: The value contained a variable; it may be converted to a number or a boolean.
     interpolated: bool = False
-    #: A problem was found here; whoever reads the tree passes over it.
+    #: An error was reported for this node; readers skip it.
     bad: bool = False
-    #: An alias refers to it. Only known before variables are filled in.
+    #: An alias refers to this node. Only set before variables are expanded.
     aliased: bool = False
 
     @property
     def items(self) -> "list[YamlNode]":
-        """The items of a list; nothing for anything else."""
+        """The items of a list; empty for any other node."""
         return self.value if isinstance(self.value, list) else []
 
     @property
     def fields(self) -> "dict[str, YamlNode]":
-        """The fields of a mapping; nothing for anything else."""
+        """The fields of a mapping; empty for any other node."""
         return self.value if isinstance(self.value, dict) else {}
 
     @property
     def empty(self) -> bool:
-        """Whether nothing was written."""
+        """Whether the value is null."""
         return self.value is None
 
     @property
     def blank(self) -> bool:
-        """Whether it is nothing or an empty text, such as an unset variable leaves."""
+        """Whether the value is null or an empty string, such as an unset variable leaves."""
         return self.value is None or self.value == ""
 
     def with_value(self, value: "list[YamlNode] | dict[str, YamlNode]") -> "YamlNode":
-        """The same list or mapping with other contents."""
+        """A copy of this list or mapping node with other contents."""
         return YamlNode(self.mark, value, keys=self.keys, tag=self.tag, bad=self.bad)
 
     def to_builtins(self) -> Any:  # noqa: ANN401 - what json.loads would give
-        """The tree without places, for the schema."""
+        """The tree as plain lists, dicts and scalars, for the schema validator."""
         if isinstance(self.value, list):
             return [item.to_builtins() for item in self.value]
         if isinstance(self.value, dict):
@@ -126,13 +125,13 @@ class YamlNode:
 def load_file(path: str, folder: str = "", findings: Diagnostics | None = None) -> list[YamlNode]:
     """Read the documents of one stack file; ``-`` is standard input. Raises StackError.
 
-    Paths in it are meant from ``folder``, which is the file's own unless given.
+    Its relative paths start at ``folder``, by default the file's own folder.
     """
     return load_all(read_file(path), display_name(path), folder or folder_of(path), findings)
 
 
 def display_name(path: str) -> str:
-    """What a user calls a file: by its way from where the command runs, if it is below."""
+    """A file's name for messages: relative to the working directory, if the file is below it."""
     if path == "-":
         return "stdin"
     with suppress(ValueError):
@@ -141,12 +140,12 @@ def display_name(path: str) -> str:
 
 
 def folder_of(path: str) -> str:
-    """The absolute path of the folder that a file is in; for ``-`` where the command runs."""
+    """The absolute path of the folder that a file is in; for ``-`` the working directory."""
     return str(Path(path).absolute().parent) if path != "-" else str(Path.cwd())
 
 
 def read_file(path: str) -> bytes:
-    """What a small file holds; ``-`` is standard input. Raises StackError."""
+    """Read a file, up to just over the size limit; ``-`` is standard input. Raises StackError."""
     try:
         if path == "-":
             return sys.stdin.buffer.read(MAX_BYTES + 1)
@@ -158,7 +157,7 @@ def read_file(path: str) -> bytes:
 
 
 def decode_text(raw: bytes, name: str) -> str:
-    """The text of a file. Raises StackError with the place of what is none."""
+    """Decode a file as UTF-8 or UTF-16. Raises StackError if it is too large or invalid."""
     if len(raw) > MAX_BYTES:
         raise _file_error(
             SourceFile(name), f"larger than {MAX_BYTES // 1024**2} MiB; this is no stack file"
@@ -174,17 +173,17 @@ def decode_text(raw: bytes, name: str) -> str:
 
 
 def load(raw: bytes, name: str, folder: str = "/", findings: Diagnostics | None = None) -> YamlNode:
-    """The first document of a file, which mostly has one; see :func:`load_all`."""
+    """Parse a stack file and return its first document; see :func:`load_all`."""
     return load_all(raw, name, folder, findings)[0]
 
 
 def load_all(
     raw: bytes, name: str, folder: str = "/", findings: Diagnostics | None = None
 ) -> list[YamlNode]:
-    """Parse the bytes of one stack file. Raises StackError with the one thing that stops it.
+    """Parse the documents of one stack file. Raises StackError for a fatal error.
 
-    ``findings`` hear of what does not stop it (a key that is here twice, say); without them
-    StackError is raised for that too.
+    Other errors (a duplicate key, say) are recorded in ``findings``; without ``findings`` they
+    raise StackError too.
     """
     text = decode_text(raw, name)
     source = SourceFile(name, lines_of(text), folder)
@@ -213,14 +212,14 @@ class _Composer:
         self.source = source
         self.findings = findings
         self.events = iter(yaml.parse(text, Loader=_LOADER))
-        #: What an alias may stand for, how many values it has, and how many levels.
+        #: Each anchor's node, with its number of values and its depth.
         self.anchors: dict[str, tuple[YamlNode, int, int]] = {}
         self.count = 0
         #: The deepest level of the node that is being read.
         self.deepest = 0
 
     def documents(self) -> list[YamlNode]:
-        """The documents of the file, without those in which nothing is written."""
+        """The documents of the file, without the empty ones."""
         roots = []
         for event in self.events:
             if isinstance(event, DocumentStartEvent):
@@ -271,7 +270,7 @@ class _Composer:
         return node
 
     def _check_depth(self, event: ParserEvent, depth: int) -> None:
-        """Aliases count as what they stand for: whoever walks the tree goes as deep."""
+        """Enforce the depth limit. An alias counts with the depth of the node that it refers to."""
         self.deepest = max(self.deepest, depth)
         if depth > MAX_DEPTH:
             self._refuse(event, f"nested more than {MAX_DEPTH} levels deep")
@@ -316,7 +315,7 @@ class _Composer:
             for key, value in base.fields.items():
                 if key not in fields:
                     fields[key], keys[key] = value, base.keys[key]
-        if template:  # told already, and no mapping
+        if template:  # already reported, and not a mapping
             return YamlNode(self._mark(event), "{{", "{{", bad=True)
         return YamlNode(self._mark(event), fields, keys=keys)
 
@@ -336,7 +335,7 @@ class _Composer:
         return SourceLocation(self.source, start.line, min(start.column, len(line)), length)
 
     def _report(self, event: ParserEvent, message: str) -> None:
-        """Note what is wrong; the reading goes on."""
+        """Record an error, and continue parsing."""
         self.findings.report(self._mark(event), "", message)
 
     def _refuse(self, event: ParserEvent, message: str) -> None:
@@ -370,7 +369,7 @@ def resolve_scalar(text: str) -> YamlScalar:
 # --- syntax errors ------------------------------------------------------------------------------
 # The errors of the YAML parser, reworded for authors of stack files.
 
-#: Copied from a web page, say: looks like a blank in front of a key or a value.
+#: Unusual whitespace before a key or a value, such as text copied from a web page has.
 _ODD_BLANK: Final = re.compile(r"(?:^ *|[:-] *)[^\S \t]")
 #: ``image:nginx``, which makes one word with the lines after it.
 _CLOSE_COLON: Final = re.compile(r"^\s*(?:- )?[\w.-]+:(?=[^\s:/])")
@@ -398,7 +397,7 @@ _WORDING: Final = (
 
 
 def describe_yaml_error(exc: YAMLError, source: SourceFile, text: str) -> Diagnostic:
-    """The complaint in one line, at the place that has to be corrected."""
+    """A YAML parser error as a one-line message, located where the fix is needed."""
     if isinstance(exc, ReaderError):
         mark = LineIndex(source, text).at(exc.position if isinstance(exc.position, int) else 0)
         return Diagnostic(mark, "", "a control character that YAML does not allow")
@@ -427,7 +426,7 @@ def _line(mark: SourceLocation) -> str:
 
 
 def _diagnose_typo(mark: SourceLocation) -> tuple[SourceLocation, str] | None:
-    """What looks like a blank and is none, and variables that look like mappings."""
+    """Explain a tab, a no-break space, or an unquoted template or variable; else None."""
     line, source = _line(mark), mark.source
     if "\t" in line[: mark.col + 1]:
         return mark, "a tab where YAML wants blanks"
@@ -446,7 +445,7 @@ def _diagnose_typo(mark: SourceLocation) -> tuple[SourceLocation, str] | None:
 def _diagnose_unclosed(
     context: str, parser_message: str, start: SourceLocation, mark: SourceLocation
 ) -> tuple[SourceLocation, str] | None:
-    """What began at one place and was missed at another."""
+    """Explain an unclosed quote or bracket, a key without a colon, or a stray anchor; else None."""
     sign = _line(start)[start.col : start.col + 1]
     if "while scanning a quoted" in context and "escape" not in parser_message:
         return start, "this quote is not closed"
@@ -466,7 +465,7 @@ def _diagnose_unclosed(
 
 
 def _diagnose_at_mark(parser_message: str, mark: SourceLocation) -> tuple[SourceLocation, str]:
-    """What is wrong where the parser stopped, or with the line before that it took for one."""
+    """Explain an error where the parser stopped, or a missing space in the line before."""
     if "cannot start any token" in parser_message:
         sign = _line(mark)[mark.col : mark.col + 1]
         return mark, f"a value that begins with {sign} needs quotes"

@@ -11,16 +11,16 @@ from typing import Final
 from swarmlet.stack.load import OVERRIDE, RESET, YamlNode
 from swarmlet.stack.problems import SourceLocation
 
-#: One thing, not a list of things: what is laid over it takes its place, even if it is empty.
+#: Keys whose list is one value: an override replaces it, even with an empty list.
 _REPLACED: Final = frozenset({"command", "entrypoint", "test"})
-#: ``KEY=VALUE`` in a list says the same as a mapping.
+#: Keys for which a list of ``KEY=VALUE`` is equivalent to a mapping.
 _PAIRS: Final = frozenset({"environment", "labels", "sysctls"})
-#: A list of names says the same as a mapping of them.
+#: Keys for which a list of names is equivalent to a mapping.
 _NAME_LISTS: Final = frozenset({"networks", "depends_on"})
 
-#: A name and its address; a name may have several.
+#: The key that maps host names to addresses; a name may have several.
 HOSTS: Final = "extra_hosts"
-#: Ranges of addresses of a network: those of one subnet are one.
+#: The key of a network's address ranges; items with the same subnet are merged.
 _RANGES: Final = "config"
 
 #: Mappings whose keys are names that the user chose: a service may be called ``test``.
@@ -28,14 +28,14 @@ _USER_KEYED: Final = frozenset(
     {"services", "networks", "volumes", "secrets", "configs", "depends_on"}
 )
 
-#: A text alone says the same as a list of it.
+#: Keys for which a single string is equivalent to a list.
 _SCALAR_OR_LIST: Final = frozenset({"env_file", "label_file", "dns", "dns_search", "tmpfs"})
 
 
 def merge_trees(roots: Iterable[YamlNode], key: str = "") -> YamlNode:
-    """The tree of all, each laid over those before it. Every part keeps its place in its file.
+    """Merge trees, later over earlier ones. Every node keeps its source location.
 
-    ``key`` leads to it, where it is not a whole file.
+    ``key`` is the key of the trees, if they are not whole files.
     """
     first, *others = roots
     result = _without_resets(first)
@@ -45,12 +45,12 @@ def merge_trees(roots: Iterable[YamlNode], key: str = "") -> YamlNode:
 
 
 def merge_documents(documents: Sequence[YamlNode]) -> YamlNode:
-    """The documents of one file as one, which may reset what other files say."""
+    """Merge the documents of one file. The result may still reset keys of other files."""
     return reduce(partial(_merge, ""), documents)
 
 
 def _without_resets(node: YamlNode) -> YamlNode:
-    """Without what is reset, where nothing is below it."""
+    """Remove the ``!reset`` keys from a tree that is merged over nothing."""
     if not isinstance(node.value, dict):
         return node
     fields = {
@@ -75,7 +75,7 @@ def _merge(key: str, base: YamlNode, override: YamlNode) -> YamlNode:
 
 
 def _to_common_form(key: str, base: YamlNode, override: YamlNode) -> tuple[YamlNode, YamlNode]:
-    """Both in one form, where there are several that say the same."""
+    """Convert two nodes to the same form, for keys that have equivalent forms."""
     if key in _PAIRS:
         return pairs_to_mapping(base), pairs_to_mapping(override)
     if key in _SCALAR_OR_LIST:
@@ -88,7 +88,7 @@ def _to_common_form(key: str, base: YamlNode, override: YamlNode) -> tuple[YamlN
 
 
 def _items(key: str, base: list[YamlNode], override: list[YamlNode]) -> list[YamlNode]:
-    """A list that grows; an item takes the place of those that stand for the same thing."""
+    """Merge two lists: append new items, and replace the items that have the same identity."""
     identity = _IDENTITY_KEYS.get(key, _text)
     by_identity: dict[object, list[YamlNode]] = {}
     for entry in override:
@@ -106,7 +106,7 @@ def _items(key: str, base: list[YamlNode], override: list[YamlNode]) -> list[Yam
 
 
 def _pairs(base: YamlNode, override: YamlNode) -> YamlNode:
-    """Variables, labels: an empty value is a value, and takes the place of another."""
+    """Merge variables or labels. An empty value overrides like any other."""
     fields = base.fields | override.fields
     keys = base.keys | override.keys
     retained = {name: node for name, node in fields.items() if node.tag != RESET}
@@ -131,7 +131,7 @@ def _fields(key: str, base: YamlNode, override: YamlNode) -> YamlNode:
 
 
 def _hosts_to_common_form(base: YamlNode, override: YamlNode) -> tuple[YamlNode, YamlNode]:
-    """Both as lists if one is a list, or if a name has several addresses."""
+    """Convert two ``extra_hosts`` to lists if one is a list, or if a name has several addresses."""
     has_duplicates = any(
         name in base.fields and base.fields[name].text != address.text
         for name, address in override.fields.items()
@@ -158,7 +158,7 @@ def _as_list(node: YamlNode) -> YamlNode:
 
 
 def pairs_to_mapping(node: YamlNode) -> YamlNode:
-    """A mapping, also of a list of ``KEY=VALUE``; a key alone has no value."""
+    """Convert a list of ``KEY=VALUE`` to a mapping; a key alone has the value None."""
     if not isinstance(node.value, list):
         return node
     fields, keys = {}, {}
@@ -174,7 +174,7 @@ def pairs_to_mapping(node: YamlNode) -> YamlNode:
 
 
 def names_to_mapping(node: YamlNode, key: str = "") -> YamlNode:
-    """A mapping, also of a list of names. ``key`` leads to it, if it is to be printed."""
+    """Convert a list of names to a mapping. With ``key``, the entries get printable defaults."""
     if not isinstance(node.value, list):
         return node
     marks = {entry.text: entry.mark for entry in node.value if not entry.bad and entry.value != ""}
@@ -184,25 +184,25 @@ def names_to_mapping(node: YamlNode, key: str = "") -> YamlNode:
 
 
 def _default_entry(mark: SourceLocation, key: str) -> YamlNode:
-    """What the mapping says of a name that was in a list."""
+    """The default value for a name when a list is converted to a mapping."""
     if key != "depends_on":
         return YamlNode(mark, None)
     started = YamlNode(mark, "service_started", "service_started")
     return YamlNode(mark, {"condition": started}, keys={"condition": mark})
 
 
-# --- which items of lists stand for the same thing ----------------------------------------------
+# --- identities of list items -------------------------------------------------------------------
 
 
 def _text(node: YamlNode) -> object:
-    """Only what is written alike; lists and mappings are each their own."""
+    """The default identity of a list item: its text. Lists and mappings never match."""
     return id(node) if isinstance(node.value, list | dict) else node.text
 
 
 def _port(node: YamlNode) -> object:
-    """What it is published as, at whatever address: a service has one such port in the cluster.
+    """A port's identity: its published number and protocol, whatever the address.
 
-    Those that get any port are told apart by their target.
+    Ports without a published number are identified by their target.
     """
     if node.fields:
         fields = {key: child.text for key, child in node.fields.items()}
@@ -219,7 +219,7 @@ def _subnet(node: YamlNode) -> object:
 
 
 def _mount(node: YamlNode) -> object:
-    """Where it is mounted."""
+    """A mount's identity: its target path."""
     if node.fields:
         return node.fields["target"].text.rstrip("/") if "target" in node.fields else id(node)
     source, target, *_ = *node.text.split(":"), ""
@@ -227,7 +227,7 @@ def _mount(node: YamlNode) -> object:
 
 
 def _file(node: YamlNode) -> object:
-    """What the container sees: a name alone is in the folder that Docker has for them."""
+    """A secret's or config's identity: its target, without the default folder."""
     fields = {key: child.text for key, child in node.fields.items()}
     name = fields.get("target") or fields.get("source") or node.text
     return name.removeprefix("/run/secrets/").removeprefix("/")

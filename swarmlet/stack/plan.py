@@ -43,10 +43,10 @@ _KINDS: Final = (SECRET, CONFIG)
 class Stack(NamedTuple):
     """Specs of services, in the order of their file, and the networks and files that they use.
 
-    ``after`` says for a service's name which others it waits for. ``warnings`` are what has no
-    effect here, or another one than its writer may expect. ``atomic`` says that one failed service
-    takes the whole deployment back. ``labels_before_ipv6`` replace the labels of the services of
-    these names on a cluster that cannot publish ports at an IPv6 address.
+    ``after`` maps a service's name to its dependencies. ``warnings`` are about settings with no
+    effect or an unexpected one. ``atomic``: one failed service rolls back the whole deployment.
+    ``labels_before_ipv6`` replace the labels of the services of these names on a cluster that
+    cannot publish ports at an IPv6 address.
     """
 
     services: list[Json]
@@ -59,7 +59,7 @@ class Stack(NamedTuple):
 
 
 def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stack:
-    """What a tree stands for. What is wrong with it is left out, and reported."""
+    """Convert a stack's tree to specs. Invalid parts are reported and omitted."""
     top = FieldReader(root, "", findings)
     networks, mounts = NetworkConverter(top, namespace), MountConverter(top, namespace)
     files = {kind: FileObjectConverter(top, namespace, kind) for kind in _KINDS}
@@ -87,9 +87,9 @@ def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stac
 
 
 # --- validation ---------------------------------------------------------------------------------
-# All that is wrong with a stack, at once: what schema, plan and cluster say against it.
+# Collects the errors of the schema, of the conversion and of the cluster's own validators.
 
-#: What the cluster calls a part of a service, and the key that it comes from.
+#: Maps a part of a problem's API path to the key of the stack file that it comes from.
 _KEYS: Final = {
     "ContainerSpec.Image": "image",
     "ContainerSpec.Healthcheck": "healthcheck",
@@ -111,9 +111,9 @@ def validate_stack(
     namespace: str,
     data_problems: Callable[[Sequence[StackFileObject]], Iterable[Diagnostic]] = lambda _: (),
 ) -> Stack:
-    """What a stack stands for. Raises StackError with all its problems.
+    """Validate a stack and convert it to specs. Raises StackError with all its problems.
 
-    ``data_problems`` says what is wrong with the data of secrets and configs, wherever that is.
+    ``data_problems`` checks the data of secrets and configs, wherever that is stored.
     """
     root, findings, _ = project
     schema.validate_schema(root, findings)
@@ -139,12 +139,12 @@ def _limit_ports(root: YamlNode, findings: Diagnostics) -> None:
 
 
 def validate_namespace(name: str) -> str:
-    """The name of a stack. Raises ValueError."""
+    """Validate the name of a stack. Raises ValueError."""
     return values.service_name(name)
 
 
 def _with_placeholder_ids(spec: Json) -> Json:
-    """A spec as it will be: with identifiers of its secrets and configs, which are made later."""
+    """A spec with placeholder IDs for its secrets and configs, which are created later."""
     template = spec["TaskTemplate"]
     container = template["ContainerSpec"]
     files = {
@@ -158,7 +158,7 @@ def _with_placeholder_ids(spec: Json) -> Json:
 
 
 def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
-    """What the cluster would say against services in which nothing wrong was found so far."""
+    """Run the cluster's validation on each service that has no errors so far."""
     services = FieldReader(root, "", findings).child("services")
     specs = {spec["Name"]: spec for spec in stack.services}
     paths = (problem.path.split(".") for problem in findings.problems)
@@ -189,7 +189,7 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
 
 
 def _validate_networks(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
-    """Note what the cluster would say against networks that are to be made, before any is."""
+    """Run the cluster's validation on the networks that the stack will create."""
     section = FieldReader(root, "", findings).child("networks")
     bodies = {network.name: network.body for network in stack.networks}
     for name, node in section.fields.items():
@@ -211,7 +211,7 @@ def _is_valid(node: YamlNode) -> bool:
 def _publish(
     name: str, spec: Json, reader: FieldReader, published: dict[tuple[str, int], tuple[str, str]]
 ) -> None:
-    """Note the ports of a service; two services may share one in mode host only."""
+    """Record a service's ports. Two services may share a port only in mode host."""
     for port in (spec.get("EndpointSpec") or {}).get("Ports") or ():
         key = port["Protocol"], port.get("PublishedPort") or 0
         other, mode = published.setdefault(key, (name, port["PublishMode"]))

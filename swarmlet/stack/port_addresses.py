@@ -1,4 +1,4 @@
-"""The addresses that the ports of a service name in a stack file, as labels. Pure."""
+"""Converts the addresses in a service's ``ports:`` to its publish labels. Pure."""
 
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
@@ -8,21 +8,21 @@ from swarmlet.stack.spec_parts import Json, PortBinding
 
 
 def _identity(index: int, binding: PortBinding) -> Hashable:
-    """Ranges may overlap, and a port may be named for an address of each family."""
+    """A port's key for removing duplicates, from overlapping ranges or from two addresses."""
     return frozenset(binding.spec.items()) if binding.spec.get("PublishedPort") else index
 
 
 def unique_ports(bindings: Sequence[PortBinding]) -> list[Json]:
-    """Each port once, in Docker's order: a stack that its client deployed stays as it is."""
+    """The ports without duplicates, in Docker's order, so that its stacks stay unchanged."""
     unique = {_identity(index, binding): binding.spec for index, binding in enumerate(bindings)}
     return sorted(unique.values(), key=lambda spec: spec.get("PublishedPort") or 0)
 
 
 def address_labels(bindings: Sequence[PortBinding]) -> tuple[dict[str, str], str]:
-    """The labels that keep ports to their addresses, and a warning if none can.
+    """The labels that limit a service's ports to their addresses; or a warning if none can.
 
-    All ports of a service share one address of each family. With others, each port is published
-    everywhere, as in Docker; but for IPv6 clients only if some port asks for that.
+    All ports of a service share one address of each family. Otherwise each port is published
+    everywhere, as in Docker, and serves IPv6 clients only if some port requests that.
     """
     by_port = defaultdict[Hashable, set[str]](set)
     for index, binding in enumerate(bindings):
@@ -50,9 +50,9 @@ def address_labels(bindings: Sequence[PortBinding]) -> tuple[dict[str, str], str
 
 
 def labels_before_ipv6(labels: Mapping[str, str], written: Mapping[str, str]) -> dict[str, str]:
-    """A service's labels without the IPv6 address of its ports, which releases before 0.3 refuse.
+    """A service's labels without the IPv6 address of its ports, which versions before 0.3 refuse.
 
-    ``written`` are those of the file. An address there stays: the cluster says if it is refused.
+    ``written`` are the file's labels. An address in them stays, and the cluster may refuse it.
     """
     others = {name: value for name, value in labels.items() if name != ADDRESS.name}
     ipv4 = parse_addresses(labels[ADDRESS.name]).ipv4

@@ -10,24 +10,24 @@ from unicodedata import combining, east_asian_width, normalize
 
 from swarmlet.errors import SwarmletError
 
-#: Of a longer line the part around the culprit is shown.
+#: Longer lines are cut to the part around the error.
 LINE_LIMIT: Final = 120
-#: What is shown in front of it, at least, when the line is cut.
+#: Characters that are shown before the error when a line is cut.
 _BEFORE: Final = 40
 
-#: Comparisons of words for all hints of one stack; each takes up to 0.1 ms.
+#: Maximum word comparisons for all spelling hints of one stack; each takes up to 0.1 ms.
 _MAX_COMPARISONS: Final = 20_000
 #: Longer words get no hint: the time of a comparison grows with the square of their length.
 _MAX_WORD: Final = 64
 
 
-#: What ends a line in YAML; ``str.splitlines`` knows more of them, and counts other lines then.
+#: Line breaks of YAML. ``str.splitlines`` splits at more characters, which shifts line numbers.
 _BREAK: Final = re.compile("\r\n|[\r\n\x85\u2028\u2029]")
 
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """One file: what the user calls it, its lines, and the folder that its paths are meant from."""
+    """A stack file: its name in messages, its lines, and the base folder of its relative paths."""
 
     name: str
     lines: Sequence[str] = ()
@@ -45,7 +45,7 @@ class SourceLocation:
 
     @property
     def sort_key(self) -> tuple[str, int, int]:
-        """What tells it from others, and orders them."""
+        """The key by which locations are compared and sorted."""
         return self.source.name, self.line, self.col
 
 
@@ -62,21 +62,21 @@ class LineIndex:
         self._starts = [0, *(match.end() for match in _BREAK.finditer(text))]
 
     def at(self, offset: int) -> SourceLocation:
-        """The place of a character."""
+        """The location of the character at ``offset``."""
         line = bisect_right(self._starts, offset) - 1
         return SourceLocation(self._source, line, offset - self._starts[line])
 
 
 @dataclass(frozen=True, slots=True)
 class Diagnostic:
-    """One thing to say. ``path`` is ``services.web.deploy.replicas``, "" for none."""
+    """An error or a warning. ``path`` is like ``services.web.deploy.replicas``, "" for none."""
 
     mark: SourceLocation
     path: str
     message: str
 
     def render(self) -> str:
-        """The message, then the line of the file with a caret under the culprit."""
+        """The message, then the line of the file with a caret under the error."""
         mark = self.mark
         if mark.line >= len(mark.source.lines):
             return self.line
@@ -96,7 +96,7 @@ class Diagnostic:
 
     @property
     def line(self) -> str:
-        """The message with its place."""
+        """The message in one line, after its file, line, column and path."""
         mark = self.mark
         path = f"{_printable(self.path)}: " if self.path else ""
         return (
@@ -106,33 +106,33 @@ class Diagnostic:
 
 @dataclass(slots=True)
 class Diagnostics:
-    """What was found while a stack was read. With problems nothing is deployed."""
+    """Collects the errors (``problems``) and warnings of a stack. An error prevents deployment."""
 
     problems: list[Diagnostic] = field(default_factory=list[Diagnostic])
     warnings: list[Diagnostic] = field(default_factory=list[Diagnostic])
     comparisons: int = 0
 
     def can_compare(self, count: int) -> bool:
-        """Whether so many more words may be compared for a hint; they count as used then."""
+        """Whether the budget for spelling hints has room left; charges ``count`` comparisons."""
         has_room = self.comparisons < _MAX_COMPARISONS
         self.comparisons += count
         return has_room
 
     def hint(self, word: str, words: Collection[str]) -> str:
-        """:func:`did_you_mean`, until the hints of this stack have taken their share of time."""
+        """A spelling hint from :func:`did_you_mean`; "" once the stack's budget is used up."""
         return did_you_mean(word, words) if self.can_compare(len(words)) else ""
 
     def report(self, mark: SourceLocation, path: str, message: str) -> None:
-        """Note a problem."""
+        """Record an error."""
         self.problems.append(Diagnostic(mark, path, message))
 
     def warn(self, mark: SourceLocation, path: str, message: str) -> None:
-        """Note what has no effect, or another one than its writer may expect."""
+        """Record a warning: a setting has no effect, or an unexpected one."""
         self.warnings.append(Diagnostic(mark, path, message))
 
     @property
     def problems_with_warnings(self) -> list[Diagnostic]:
-        """The problems, each with the warning at its place: of an unset variable, say."""
+        """The errors, each extended by a warning at the same location (an unset variable, say)."""
         causes = {warning.mark.sort_key: warning.message for warning in self.warnings}
         return [
             replace(problem, message=f"{problem.message}: {cause}")
@@ -142,7 +142,7 @@ class Diagnostics:
         ]
 
     def adopt(self, error: "StackError", mark: SourceLocation, path: str) -> None:
-        """Note what is wrong with a file that a place names; there, if it cannot be read at all."""
+        """Record the errors of a referenced file; at ``mark`` if that file cannot be read."""
         for problem in error.problems:
             if problem.mark.source.lines:
                 self.problems.append(problem)
@@ -151,7 +151,7 @@ class Diagnostics:
 
 
 class StackError(SwarmletError):
-    """A stack file cannot be used; ``problems`` says everything that is wrong with it."""
+    """A stack file cannot be used; ``problems`` lists all its errors."""
 
     code, http_status, exit_status = "stack-invalid", 400, 8
 
@@ -162,7 +162,7 @@ class StackError(SwarmletError):
 
 
 def did_you_mean(word: str, words: Iterable[str]) -> str:
-    """A question for the end of a message, if one of these is like the word that is not right."""
+    """The suffix ``; did you mean X?`` if one of ``words`` resembles ``word``; else ""."""
     if len(word) > _MAX_WORD:
         return ""
     by_folded = {_fold_case(candidate): candidate for candidate in words}
@@ -175,7 +175,7 @@ def _fold_case(word: str) -> str:
 
 
 def format_path(path: Sequence[str | int]) -> str:
-    """``services.web.ports[0]``."""
+    """Format a path of keys and indexes, as in ``services.web.ports[0]``."""
     text = ""
     for step in path:
         text += f"[{step}]" if isinstance(step, int) else (f".{step}" if text else str(step))
@@ -183,7 +183,7 @@ def format_path(path: Sequence[str | int]) -> str:
 
 
 def sort_diagnostics(problems: Iterable[Diagnostic]) -> list[Diagnostic]:
-    """Once each, by their places: an aliased piece is used by many and wrong once."""
+    """Sort diagnostics by location, and drop the duplicates that aliases cause."""
     unique: dict[tuple[str, int, int, str], Diagnostic] = {}
     for problem in problems:
         unique.setdefault((*problem.mark.sort_key, problem.message), problem)
@@ -191,11 +191,11 @@ def sort_diagnostics(problems: Iterable[Diagnostic]) -> list[Diagnostic]:
 
 
 def _width(text: str) -> int:
-    """Columns of a terminal that a text takes."""
+    """The width of a text in terminal columns."""
     wide = sum(east_asian_width(c) in "WF" for c in text)
     return len(text) + wide - sum(combining(c) != 0 for c in text)
 
 
 def _printable(text: str) -> str:
-    """Text from the file without control characters; each becomes one blank, so columns stay."""
+    """Replace each control character with a space, which keeps the columns aligned."""
     return "".join(c if c.isprintable() else " " for c in text)

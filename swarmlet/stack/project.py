@@ -1,8 +1,8 @@
-"""A stack's files and all that they refer to, as one tree with absolute paths.
+"""Loads a stack's files, and the files that they refer to, into one tree with absolute paths.
 
-Each file has its variables filled in by itself, its services are laid over those that they extend,
-and the whole over the files that it includes; later files are laid over earlier ones. What is left
-refers to no other file, but for the data of secrets and configs.
+Each file's variables are expanded separately. Its services are merged over the services that they
+extend, and the file over its includes; later files override earlier ones. The result refers to no
+other file, except for the data of secrets and configs.
 """
 
 import posixpath
@@ -28,10 +28,10 @@ from swarmlet.stack.problems import (
 
 # --- project ------------------------------------------------------------------------------------
 
-#: Files that one stack may be made of; a chain of includes has a few.
+#: Maximum files of one stack, includes among them.
 MAX_FILES: Final = 100
 
-#: Values in all these files; some are laid over others.
+#: Maximum values in all files of a stack, before they are merged.
 MAX_READ: Final = 2 * MAX_NODES
 
 #: So many characters of a text count as one more value: aliases can repeat a long text.
@@ -48,7 +48,7 @@ Environment = Mapping[str, str]
 
 
 class Project(NamedTuple):
-    """One tree, what was found while it was made, and the variables that it was made with."""
+    """A loaded stack: its merged tree, its errors and warnings, and its variables."""
 
     root: YamlNode
     findings: Diagnostics
@@ -63,11 +63,10 @@ def load_project(
     env_files: Sequence[str] = (),
     profiles: Collection[str] = (),
 ) -> Project:
-    """Read a stack. Paths are meant from the folder of its first file, as in Docker.
+    """Load a stack. Paths are relative to the folder of its first file, as in Docker.
 
-    ``outer`` is the environment; it counts before ``env_files``, which are ``.env`` in that folder
-    unless given. The stack's ``name`` is a variable, too. Raises StackError when a file cannot be
-    read at all.
+    ``outer`` is the process environment. It overrides ``env_files``, by default ``.env`` in that
+    folder. The stack's ``name`` is a variable, too. Raises StackError if a file cannot be read.
     """
     findings = Diagnostics()
     folder = folder_of(files[0])
@@ -95,7 +94,7 @@ def load_project(
 
 
 def _enabled_services(services: YamlNode, profiles: Collection[str]) -> YamlNode:
-    """Services without a profile, and those of these profiles: they are there whoever reads on."""
+    """The services that have no profile or an active one; active ``profiles`` keys are removed."""
     if not isinstance(services.value, dict):
         return services
 
@@ -131,7 +130,7 @@ def _report_no_services(root: YamlNode, services: YamlNode, findings: Diagnostic
 
 
 def _size(node: YamlNode, cache: dict[int, int]) -> int:
-    """Values in a tree, aliases resolved."""
+    """The number of values in a tree, with aliases expanded."""
     if id(node) not in cache:
         inner = (*node.items, *node.fields.values())
         own = 1 + len(node.text) // _CHARACTERS
@@ -140,14 +139,14 @@ def _size(node: YamlNode, cache: dict[int, int]) -> int:
 
 
 def string_list(node: YamlNode | None) -> list[str]:
-    """A list of texts, or a single one."""
+    """The non-empty strings of a list node, or of a single scalar."""
     if node is None:
         return []
     return [child.text for child in (node.items or [node]) if child.text and not child.empty]
 
 
 class _ProjectLoader:
-    """Reads files, each with what it refers to."""
+    """Loads stack files together with their includes and extended services."""
 
     def __init__(self, findings: Diagnostics, *, is_name_implied: bool) -> None:
         self._findings = findings
@@ -158,7 +157,7 @@ class _ProjectLoader:
         self._open: list[Path] = []
 
     def load_files(self, files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
-        """The tree of several files. Raises StackError, if one cannot be read, with all."""
+        """Load and merge files. Raises StackError with all problems if one cannot be read."""
         problems: list[Diagnostic] = []
         roots = []
         for file in files:
@@ -171,7 +170,7 @@ class _ProjectLoader:
         return merge_trees(roots)
 
     def _file(self, file: str, folder: str, environ: Environment) -> YamlNode:
-        """A file with its services whole, laid over the files that it includes."""
+        """Load one file, resolve its ``extends``, and merge it over its includes."""
         resolved_path = Path(file).resolve()
         root = self._read(file, folder, environ)
         self._open.append(resolved_path)
@@ -194,7 +193,7 @@ class _ProjectLoader:
         return merge_trees([*included, own_tree]) if included else own_tree
 
     def _services(self, environ: Environment, file: str) -> YamlNode:
-        """The services of a file that others extend."""
+        """Load the services of a file that ``extends`` names."""
         root = self._read(file, "", environ)
         return root.fields.get("services", YamlNode(root.mark, {}))
 
@@ -234,7 +233,7 @@ class _ProjectLoader:
         return trees
 
     def _include(self, entry: YamlNode, environ: Environment) -> YamlNode:
-        """The tree of one entry. Raises ValueError, StackError."""
+        """Load one item of ``include:``. Raises ValueError, StackError."""
         folder = Path(entry.mark.source.folder)
         include_paths = string_list(entry.fields.get("path", entry))
         if url := next((text for text in include_paths if "://" in text), None):
@@ -260,16 +259,16 @@ class _ProjectLoader:
 
 
 # --- extends ------------------------------------------------------------------------------------
-# Services that extend others: each laid over the one that it names, in its own or another file.
+# A service with ``extends`` is merged over the service that it names, in any file.
 
 #: A file and the name of one of its services.
 ServiceKey = tuple[str, str]
 
 
 class ExtendsResolver:
-    """Knows the services of every file that takes part.
+    """Resolves ``extends``, and caches the services of each file involved.
 
-    ``services_of`` reads the services of a file, by its path, and raises StackError.
+    ``services_of`` loads the services of a file by its path, and raises StackError.
     """
 
     def __init__(self, findings: Diagnostics, services_of: Callable[[str], YamlNode]) -> None:
@@ -277,12 +276,12 @@ class ExtendsResolver:
         self._services_of = services_of
         self._files: dict[str, YamlNode] = {}
         self._resolved: dict[ServiceKey, YamlNode] = {}
-        #: The values in the services that were put together, and the cache that counts them.
+        #: The number of values in the merged services, and the cache for counting them.
         self._values = 0
         self._sizes: dict[int, int] = {}
 
     def resolve(self, file: str, services: YamlNode, included: Mapping[str, YamlNode]) -> YamlNode:
-        """The services of a file, each whole. They may extend those of files that it includes."""
+        """A file's services with ``extends`` resolved. They may extend ``included`` services."""
         if not any("extends" in service.fields for service in services.fields.values()):
             return services
         self._files[file] = services.with_value({**included, **services.fields})
@@ -290,7 +289,7 @@ class ExtendsResolver:
         return services.with_value(resolved)
 
     def _service(self, file: str, name: str) -> YamlNode:
-        """Follows the chain of services to its end, then puts them together from there."""
+        """Resolve one service: follow its chain of ``extends``, then merge from the base up."""
         key: ServiceKey | None = (file, name)
         chain: dict[ServiceKey, ServiceKey | None] = {}
         while key is not None and key not in self._resolved:
@@ -299,14 +298,14 @@ class ExtendsResolver:
             key = base
         for link, base in reversed(chain.items()):
             node = self._files[link[0]].fields[link[1]]
-            # Without a base it keeps extends:, so that nobody asks for what would come from there.
+            # Without a base, ``extends`` stays: it suppresses errors about missing keys.
             self._resolved[link] = (
                 node if base is None else self._extend(self._resolved[base], node)
             )
         return self._resolved[file, name]
 
     def _extend(self, base: YamlNode, node: YamlNode) -> YamlNode:
-        """One service laid over another. Raises StackError when all of them grow too large."""
+        """Merge a service over its base. Raises StackError if the stack grows too large."""
         fields = {key: child for key, child in node.fields.items() if key != "extends"}
         extended = merge_trees([base, YamlNode(node.mark, fields, keys=node.keys)])
         self._values += _size(extended, self._sizes)
@@ -315,7 +314,7 @@ class ExtendsResolver:
         return extended
 
     def _find_base(self, key: ServiceKey, chain: Collection[ServiceKey]) -> ServiceKey | None:
-        """The service that one extends; None if there is none, or after a problem was noted."""
+        """The service that ``key`` extends; None if there is none, or after reporting an error."""
         file, name = key
         extends = self._files[file].fields[name].fields.get("extends")
         if extends is None or extends.value == "":
@@ -348,14 +347,14 @@ class ExtendsResolver:
 
 
 # --- paths --------------------------------------------------------------------------------------
-# Paths in a stack's tree, made absolute: each is meant from the folder of its file.
+# Each relative path is resolved against the folder of the file that contains it.
 
-#: How the source of a mount begins that is a path, and meant from somewhere.
+#: Prefixes of a mount source that is a relative path.
 _RELATIVE: Final = (".", "~")
 
 
 def resolve_paths(root: YamlNode, findings: Diagnostics) -> YamlNode:
-    """The tree with whole paths for bind mounts, and for the data of secrets and configs."""
+    """The tree with absolute paths for bind mounts, and for the data of secrets and configs."""
     fields = dict(root.fields)
     for key in ("secrets", "configs"):
         if key in fields:
@@ -377,12 +376,12 @@ def resolve_paths(root: YamlNode, findings: Diagnostics) -> YamlNode:
 
 
 def _with(node: YamlNode, fields: dict[str, YamlNode]) -> YamlNode:
-    """A mapping with these fields; what is no mapping stays as it is, for who judges it."""
+    """Replace a mapping's fields. Other nodes stay unchanged, for the schema to report."""
     return node.with_value(fields) if isinstance(node.value, dict) else node
 
 
 def _file(entry: YamlNode) -> YamlNode:
-    """A secret or config."""
+    """Make the ``file`` of a secret or config absolute."""
     if "file" not in entry.fields or not entry.fields["file"].text:
         return entry
     return entry.with_value({**entry.fields, "file": _rebase(entry.fields["file"])})
@@ -406,7 +405,7 @@ def _mounts(service: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
 
 
 def _mount(mount: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
-    """An item of ``volumes:``, in either form."""
+    """Make the source of a bind mount in ``volumes:`` absolute, in the short or the long form."""
     source = mount.fields.get("source", mount)
     if mount is not source and _text(mount, "type") == "bind":
         relative = source.text != "" and not source.text.startswith("/")
@@ -422,7 +421,7 @@ def _mount(mount: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
 def _resolve_host_path(
     node: YamlNode, written: str, path: str, findings: Diagnostics, rest: str = ""
 ) -> YamlNode:
-    """The whole path of something that is mounted, with what follows it in the text."""
+    """Make a host path absolute and append ``rest``; warn that nothing is copied to the nodes."""
     full_path = _absolute_path(written, node.mark.source.folder)
     message = f"each node has its own {full_path}: nothing is copied there from here"
     findings.warn(node.mark, path, message)
@@ -430,7 +429,7 @@ def _resolve_host_path(
 
 
 def _device(volume: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
-    """A volume; the device of one that is a bind mount is a path."""
+    """Make a volume's ``device`` absolute if the volume is a bind mount."""
     options = volume.fields.get("driver_opts", volume)
     device = options.fields.get("device")
     bound = "bind" in _text(options, "o").split(",") and _text(volume, "driver") in ("", "local")

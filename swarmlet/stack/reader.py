@@ -1,4 +1,4 @@
-"""Reading a stack's tree: every problem is noted at its place, and the reading goes on. Pure."""
+"""Reads the fields of a stack's tree; errors are recorded, and reading continues. Pure."""
 
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
@@ -15,26 +15,26 @@ NAMESPACE_LABEL: Final = STACK_LABEL
 
 
 def valid_fields(fields: dict[str, YamlNode]) -> dict[str, YamlNode]:
-    """Fields in which nothing wrong was found."""
+    """The fields for which no error has been reported."""
     return {key: node for key, node in fields.items() if not node.bad}
 
 
 def standard_fields(node: YamlNode) -> dict[str, YamlNode]:
-    """The sound fields of a mapping, without x- keys, which are the user's."""
+    """The valid fields of a mapping, without the user's own ``x-`` keys."""
     return {
         key: child for key, child in valid_fields(node.fields).items() if not key.startswith("x-")
     }
 
 
 def omit_empty(fields: dict[str, Json]) -> dict[str, Json]:
-    """Without what is not set: None, and empty lists and mappings."""
+    """A mapping without its unset values: None, empty lists and empty mappings."""
     return {
         key: value for key, value in fields.items() if value is not None and value not in ([], {})
     }
 
 
 class FieldReader:
-    """The fields of one mapping. Each is read by its key; ``path`` leads to them."""
+    """Reads the fields of one YAML mapping by key. ``path`` is the mapping's path, for messages."""
 
     def __init__(self, node: YamlNode | None, path: str, findings: Diagnostics) -> None:
         self.fields = {} if node is None or node.bad else valid_fields(node.fields)
@@ -50,22 +50,22 @@ class FieldReader:
         return f"{self.path}.{key}" if self.path else key
 
     def child(self, key: str) -> "FieldReader":
-        """The fields of a mapping in here; none if it is not there."""
+        """A reader for the mapping under ``key``; it is empty if the key is absent."""
         return FieldReader(self.fields.get(key), self.path_of(key), self.findings)
 
     def declared(self, key: str) -> frozenset[str]:
-        """The names in a mapping in here, also of what is wrong."""
+        """The keys of the mapping under ``key``, including those with errors."""
         node = self.fields.get(key)
         return frozenset(node.fields if node is not None else ())
 
     def mark(self, key: str) -> SourceLocation:
-        """The place of a scalar, or of the key that leads to something larger."""
+        """A field's location for messages: that of a scalar value, or else that of the key."""
         node = self.fields[key]
         larger = node.empty or isinstance(node.value, list | dict)
         return self._keys.get(key, node.mark) if larger else node.mark
 
     def items(self, key: str) -> list[tuple[YamlNode, str]]:
-        """The sound items of a list in here, each with its path; a single value is one item."""
+        """The valid items of the list under ``key``, with their paths; a scalar is one item."""
         node = self.fields.get(key)
         if node is None or node.empty:
             return []
@@ -74,29 +74,29 @@ class FieldReader:
         return [(o, f"{self.path_of(key)}[{i}]") for i, o in enumerate(node.value) if not o.bad]
 
     def refuse(self, key: str, reason: str) -> None:
-        """Report a field, if it is there."""
+        """Report an error for a field, if the field is present."""
         if key in self.fields:
             self.findings.report(self.mark(key), self.path_of(key), reason)
 
     def ignore(self, key: str, reason: str) -> None:
-        """Warn that a field has no effect, if it is there."""
+        """Warn that a field has no effect, if the field is present."""
         if key in self.fields:
             self.findings.warn(self.mark(key), self.path_of(key), f"has no effect: {reason}")
 
     def text(self, key: str) -> str | None:
-        """A scalar as it was written; None for nothing."""
+        """The text of a scalar field as written; None if it is absent or null."""
         node = self.fields.get(key)
         return None if node is None or node.empty else node.text
 
     def flag(self, key: str) -> bool | None:
-        """Yes or no; None for nothing."""
+        """The value of a boolean field; None if it is absent or null."""
         node = self.fields.get(key)
         return None if node is None or node.empty else bool(node.value)
 
     def read(self, key: str, parse: Callable[[str], T]) -> T | None:
-        """What the text of a scalar stands for; None, and a problem, when it is wrong.
+        """Parse a scalar field. If it is invalid, report an error and return None.
 
-        An empty text is as good as none: a variable was empty.
+        An empty text, such as an empty variable leaves, counts as absent.
         """
         node = self.fields.get(key)
         if node is None or not node.text:
@@ -104,7 +104,7 @@ class FieldReader:
         return self.attempt(node.mark, self.path_of(key), lambda: parse(node.text))
 
     def attempt(self, mark: SourceLocation, path: str, read: Callable[[], T]) -> T | None:
-        """Read something at a place; None, and a problem, when it raises ValueError."""
+        """Call ``read``. If it raises ValueError, report that at ``mark`` and return None."""
         try:
             return read()
         except ValueError as exc:
@@ -112,11 +112,11 @@ class FieldReader:
             return None
 
     def parse_strings(self, key: str, parse: Callable[[str], T | None]) -> list[T]:
-        """What the texts of a list stand for, or a single text; without those that are wrong."""
+        """Parse the strings of a list, or a single string. Reports and omits invalid ones."""
         return self.parse_items(key, lambda node: parse(node.text))
 
     def parse_items(self, key: str, parse: Callable[[YamlNode], T | None]) -> list[T]:
-        """What the items of a list stand for; without those that are wrong."""
+        """Parse the items of a list. Reports and omits invalid ones."""
         parsed = [
             self.attempt(node.mark, path, lambda node=node: parse(node))  # type: ignore[misc]
             for node, path in self.items(key)
@@ -124,7 +124,7 @@ class FieldReader:
         return [value for value in parsed if value is not None]
 
     def entries(self, key: str) -> dict[str, str | None]:
-        """``KEY=VALUE`` in a list, or a mapping; None for a key alone."""
+        """Read a mapping or a list of ``KEY=VALUE``; a key alone has the value None."""
         node = self.fields.get(key)
         if node is None:
             return {}
@@ -138,5 +138,5 @@ class FieldReader:
         return {k: None if v.empty else v.text for k, v in valid_fields(mapping.fields).items()}
 
     def pairs(self, key: str) -> dict[str, str]:
-        """The same, where nothing is an empty value."""
+        """Read a mapping or a list of ``KEY=VALUE``; a key alone has the value ""."""
         return {name: value or "" for name, value in self.entries(key).items()}

@@ -10,33 +10,33 @@ Json = Any
 
 
 class FileObjectKind(NamedTuple):
-    """Secrets or configs: what the API calls them."""
+    """Secret or config, with the names that the API and stack files use for that kind."""
 
     noun: str
 
     @property
     def nouns(self) -> str:
-        """What stack files call them."""
+        """The key in stack files: ``secrets`` or ``configs``."""
         return f"{self.noun}s"
 
     @property
     def path(self) -> str:
-        """Where the API has them."""
+        """The API's path: ``/secrets`` or ``/configs``."""
         return f"/{self.nouns}"
 
     @property
     def field(self) -> str:
-        """Where a container's spec names them."""
+        """The field of a container spec: ``Secrets`` or ``Configs``."""
         return self.nouns.capitalize()
 
     @property
     def ident(self) -> str:
-        """The identifier in a reference."""
+        """The ID field of a reference: ``SecretID`` or ``ConfigID``."""
         return f"{self.noun.capitalize()}ID"
 
     @property
     def name(self) -> str:
-        """The name in a reference."""
+        """The name field of a reference: ``SecretName`` or ``ConfigName``."""
         return f"{self.noun.capitalize()}Name"
 
 
@@ -48,7 +48,7 @@ _FIELDS: Final = ("source", "target", "uid", "gid", "mode")
 
 
 def build_reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
-    """A reference by name: ``source``, and perhaps ``target``, ``uid``, ``gid`` and ``mode``.
+    """A secret or config reference from ``source``, ``target``, ``uid``, ``gid`` and ``mode``.
 
     Raises ValueError.
     """
@@ -72,7 +72,7 @@ def build_reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
 def _mode(text: str) -> int:
     """Permission bits as Docker reads numbers: ``0440`` is octal, ``288`` the same in decimal.
 
-    Texts in a stack file have a 0 in front by now.
+    Schema validation has already given the strings of a stack file a leading 0.
     """
     match = _OCTAL.fullmatch(text)
     if match:

@@ -21,7 +21,7 @@ Json = Any
 
 
 class MountConverter:
-    """Reads the volumes that a stack declares, and what its services mount."""
+    """Converts the mounts of a stack's services, with the volumes that the stack declares."""
 
     def __init__(self, top: FieldReader, namespace: str) -> None:
         self._volumes = top.child("volumes")
@@ -38,13 +38,13 @@ class MountConverter:
         )
 
     def _mount(self, node: YamlNode) -> Json:
-        """Raises ValueError."""
+        """Convert one item of ``volumes:``. Raises ValueError."""
         mount = values.mount_from_fields(mount_fields(node).items())
         if mount["Type"] == "volume" and mount.get("Source"):
-            self._name(mount, mount["Source"])
+            self._resolve_volume(mount, mount["Source"])
         return mount
 
-    def _name(self, mount: Json, name: str) -> None:
+    def _resolve_volume(self, mount: Json, name: str) -> None:
         """Give a named volume the stack's name, its driver and its labels. Raises ValueError."""
         if name not in self._declared:
             hint = self._volumes.findings.hint(name, self._declared)
@@ -62,7 +62,7 @@ class MountConverter:
 
 
 def external_name(reader: FieldReader, name: str) -> str | None:
-    """What something is called in the cluster that must exist already; None if the stack makes it.
+    """The name in the cluster of an external object; None if the stack creates the object.
 
     ``external`` may be a mapping with the name, as in old files.
     """
@@ -78,7 +78,7 @@ def external_name(reader: FieldReader, name: str) -> str | None:
 
 
 # --- networks -----------------------------------------------------------------------------------
-# The networks of a stack: which it makes, which exist before it, and who is in which.
+# The networks that a stack creates or requires, and the services that join them.
 
 #: The network of services that name none.
 DEFAULT_NETWORK: Final = "default"
@@ -87,9 +87,9 @@ _IPV4_ONLY: Final = "networks that span nodes have IPv4 only"
 
 
 class StackNetwork(NamedTuple):
-    """A network that a stack's services join: its name in the cluster, and how to make it.
+    """A network that a stack's services join: its name in the cluster, and how to create it.
 
-    ``body`` is what ``POST /networks/create`` takes; None for one that must exist already.
+    ``body`` is what ``POST /networks/create`` takes; None for an external network.
     """
 
     name: str
@@ -97,20 +97,20 @@ class StackNetwork(NamedTuple):
 
 
 class NetworkConverter:
-    """Reads the networks of one stack. ``used`` holds those that a service is in."""
+    """Reads the networks of one stack. ``used`` holds the networks that a service joins."""
 
     def __init__(self, top: FieldReader, namespace: str) -> None:
         self._namespace = namespace
         self._declared = top.declared("networks")
         self._section = top.child("networks")
-        # All that are declared, so that what is wrong with an unused one is found too.
+        # Parse all declared networks, so that errors in an unused one are reported too.
         self._read = {
             name: self._parse_network(name) for name in {DEFAULT_NETWORK, *self._section.fields}
         }
         self.used: dict[str, StackNetwork] = {}
 
     def attachments(self, name: str, service: FieldReader) -> list[Json]:
-        """What a service's template says of its networks; its short name is an alias in each."""
+        """A service's network attachments. Its short name is an alias in each network."""
         node = service.fields.get("networks")
         section = FieldReader(
             names_to_mapping(node) if node else None, service.path_of("networks"), service.findings
@@ -123,7 +123,7 @@ class NetworkConverter:
                 hint = service.findings.hint(network, self._declared)
                 message = f'the network "{network}" is not declared below networks{hint}'
                 section.refuse(network, message)
-            elif network in self._read:  # else something is wrong with it, which is told already
+            elif network in self._read:  # else it is invalid, and already reported
                 reader = section.child(network)
                 attachment = self._attachment(
                     network, [*reader.parse_strings("aliases", str), name]
@@ -136,13 +136,13 @@ class NetworkConverter:
         if declared.name not in self.used:
             self._check_driver(self._section.child(network), declared)
         self.used[declared.name] = declared
-        if declared.name in NODE_LOCAL:  # nobody is found by name there
+        if declared.name in NODE_LOCAL:  # such a network has no aliases
             return {"Target": declared.name}
         return {"Target": declared.name, "Aliases": aliases}
 
     @staticmethod
     def _check_driver(reader: FieldReader, network: StackNetwork) -> None:
-        """Only of one that is used: nobody makes others, such as files for one machine have."""
+        """Refuse a driver other than overlay. Unused networks are not created, so not checked."""
         driver = reader.text("driver")
         if network.body is not None and driver not in ("overlay", "", None):
             reader.refuse("driver", f"services join overlay networks, not {driver} ones")
@@ -199,14 +199,14 @@ def _is_ipv6(subnet: str) -> bool:
 
 
 # --- secrets and configs ------------------------------------------------------------------------
-# The secrets and configs of a stack: where their data is, and which services get them.
+# The sources of a stack's secrets and configs, and the services that use them.
 
-#: Where data may be: in a file, in a variable of the environment, in the stack file itself.
+#: The keys for the data's source: a file, an environment variable, or the stack file itself.
 DATA_SOURCES: Final = ("file", "environment", "content")
 
 
 class DataSource(NamedTuple):
-    """Where data is: one of SOURCES, and its text (a path, a name, the data), at a place."""
+    """The source of a secret's or config's data: a key of DATA_SOURCES, its value and location."""
 
     source: str
     text: str
@@ -215,9 +215,9 @@ class DataSource(NamedTuple):
 
 
 class StackFileObject(NamedTuple):
-    """A secret or a config that services of a stack get. ``origin`` is None if it must exist.
+    """A secret or config that a stack's services use. ``origin`` is None if it is external.
 
-    ``fixed``: its name in the cluster is the user's choice. Otherwise each content may have one.
+    ``fixed``: the user chose its name in the cluster. Otherwise each content gets its own name.
     """
 
     kind: FileObjectKind
@@ -229,7 +229,7 @@ class StackFileObject(NamedTuple):
 
 
 class FileObjectConverter:
-    """Reads the secrets or the configs of one stack. ``used`` holds those that a service gets."""
+    """Reads the secrets or the configs of one stack. ``used`` holds those that a service uses."""
 
     def __init__(self, top: FieldReader, namespace: str, kind: FileObjectKind) -> None:
         self._namespace = namespace
@@ -240,12 +240,12 @@ class FileObjectConverter:
         self.used: dict[str, StackFileObject] = {}
 
     def references(self, service: FieldReader) -> list[Json]:
-        """What a container's spec says of its files, by name."""
+        """A service's references to its secrets or configs, sorted by name."""
         parsed = service.parse_items(self._kind.nouns, self._reference)
         return sorted(parsed, key=lambda entry: str(entry[self._kind.name]))
 
     def _reference(self, node: YamlNode) -> Json:
-        """One reference. Raises ValueError."""
+        """Convert one item of a service's ``secrets:`` or ``configs:``. Raises ValueError."""
         fields = {key: child.text for key, child in standard_fields(node).items()}
         fields = fields or {"source": node.text}
         key = fields.get("source", "")

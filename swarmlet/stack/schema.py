@@ -28,7 +28,7 @@ _TYPES: Final = {
     "null": "nothing",
 }
 
-#: What means yes or no as a text (YAML 1.1, and Docker).
+#: Strings that count as booleans (YAML 1.1, and Docker).
 _SWITCHES: Final = {
     **dict.fromkeys(("true", "y", "yes", "on"), True),
     **dict.fromkeys(("false", "n", "no", "off"), False),
@@ -40,15 +40,15 @@ _ONLY_SERVICES: Final = frozenset(
 _BITS: Final = re.compile("[0-7]{1,5}")
 
 
-#: ``image:nginx`` or ``-nginx``, or with something else than a blank between them.
+#: ``image:nginx`` or ``-nginx``, or with an unusual whitespace character.
 _MISSING_BLANK: Final = re.compile(r"(?:[a-z_]+(?=:)|(?=-))(?P<sign>[:-])(?P<odd>\s?)\S")
 
 
 def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
-    """Report what is wrong, and mark it: whoever reads the tree finds the other problems only.
+    """Report schema violations, and mark their nodes so that later steps skip them.
 
-    Texts are numbers and booleans afterwards where those are wanted, and the reverse. Optional keys
-    and items of lists that are empty are gone.
+    Also converts strings to numbers and booleans, and the reverse, as the schema requires, and
+    removes empty optional keys and list items.
     """
     coerced = _coerce(root, load_schema())
     root.value, root.keys = coerced.value, coerced.keys
@@ -57,7 +57,7 @@ def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
     for error in errors:
         _report_whitespace_error(root, [*error.absolute_path], findings)
     for error in errors:
-        # before: no alias, say, or no variable
+        # by an earlier step: an unknown alias or a missing variable, say
         already_reported = _find(root, [*error.absolute_path]).bad
         is_duplicate = error.validator == "enum" and tuple(error.absolute_path) in mistyped
         if not already_reported and not is_duplicate:
@@ -69,7 +69,7 @@ def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
 def _report_whitespace_error(
     root: YamlNode, path: Sequence[str | int], findings: Diagnostics
 ) -> None:
-    """Name the cure for a wrong blank or indentation, in place of the errors that it causes."""
+    """Report a wrong space or indentation with its fix, instead of the errors that it causes."""
     node = _find(root, path)
     entry = next(iter(node.fields.items())) if len(node.fields) == 1 else None
     match path, entry:
@@ -108,7 +108,7 @@ def _validator() -> Draft202012Validator:
 
 
 def _inline_refs(part: Json, document: Json) -> Json:
-    """The schema without references, which take time, and with x- keys wherever keys are known."""
+    """Inline the schema's references for speed, and allow ``x-`` keys in every closed mapping."""
     if isinstance(part, list):
         return [_inline_refs(child, document) for child in part]
     if not isinstance(part, dict):
@@ -124,11 +124,11 @@ def _inline_refs(part: Json, document: Json) -> Json:
     return inlined
 
 
-# --- values as what is wanted -------------------------------------------------------------------
+# --- type coercion ------------------------------------------------------------------------------
 
 
 def _coerce(node: YamlNode, schema: Mapping[str, Json]) -> YamlNode:
-    """A node with the types that are wanted at its place. An alias may share the original."""
+    """A copy of a node with the types that the schema requires. Aliases may share the original."""
     if isinstance(node.value, dict):
         return _coerce_mapping(node, schema)
     if not isinstance(node.value, list):
@@ -150,7 +150,7 @@ def _coerce_mapping(node: YamlNode, schema: Mapping[str, Json]) -> YamlNode:
 
 
 def _counts_as_absent(key: str, blank: YamlNode, schema: Mapping[str, Json]) -> bool:
-    """Whether a key without a value, or with an empty text, says the same as no key."""
+    """Whether a key without a value, or with an empty text, is equivalent to an absent key."""
     if key in schema.get("x-unused", ()) or key in schema.get("x-never", ()):
         return True
     if (known := schema.get("properties", {}).get(key)) is None:
@@ -183,10 +183,10 @@ def _coerce_scalar(node: YamlNode, schema: Mapping[str, Json]) -> YamlNode:
 
 
 def _to_octal(node: YamlNode, *, tmpfs: bool) -> YamlNode:
-    """Permission bits as ``0440``, which every tool reads alike.
+    """Normalize permission bits to octal text such as ``0440``, which every tool reads alike.
 
-    A text is octal with or without a 0 in front, a number with one; others are decimal, as for
-    Docker. But ``1777`` of a ``tmpfs`` is meant in octal: nobody wants what it is in decimal.
+    A string is octal; a number is octal with a leading 0, and else decimal, as for Docker. But a
+    ``tmpfs`` mode such as ``1777`` is taken as octal, because its decimal value is implausible.
     """
     text = node.text.removeprefix("0o")
     octal = int(text, 8) if _BITS.fullmatch(text) else None
@@ -210,7 +210,7 @@ def _mark_invalid(root: YamlNode, error: ValidationError) -> None:
     if error.validator == "additionalProperties" or not path:
         return
     if error.validator == "required" and path[0] == "services" and len(path) == 2:
-        return  # a service without an image can be read on
+        return  # a service without an image can still be checked further
     _find(root, path).bad = True
 
 
@@ -246,7 +246,7 @@ def _report_error(root: YamlNode, error: ValidationError, findings: Diagnostics)
         _extra(node, path, schema, findings)
     elif kind == "required":
         if "extends" in node.fields:
-            return  # what it extends was not found, which is told already
+            return  # its base was not found, which is already reported
         missing = next((k for k in value if k not in node.fields), "")
         message = f"{missing}: is missing"
         if missing == "image" and "build" in node.fields:
@@ -258,12 +258,13 @@ def _report_error(root: YamlNode, error: ValidationError, findings: Diagnostics)
         expected = f"{value} or more" if kind == "minimum" else schema.get("x-wanted")
         expected = expected or _describe_expected(kind, value)
         mark = _key_mark(root, path) if node.empty or not _scalar(node) else node.mark
-        message = f"{expected} is wanted, this is {_describe_value(node)}{_stuck(node, value)}"
+        hint = _missing_space_hint(node, value)
+        message = f"{expected} is wanted, this is {_describe_value(node)}{hint}"
         findings.report(mark, format_path(path), message)
 
 
-def _stuck(node: YamlNode, types: Json) -> str:
-    """What makes one word of a key and its value, or of a sign and its item."""
+def _missing_space_hint(node: YamlNode, types: Json) -> str:
+    """A hint if a space is missing after a colon or a dash, as in ``image:nginx``; else ""."""
     match = (
         _MISSING_BLANK.match(node.text)
         if isinstance(node.value, str) and not node.interpolated
@@ -294,7 +295,7 @@ def _enum(node: YamlNode, choices: Sequence[str], findings: Diagnostics) -> str:
 def _extra(
     node: YamlNode, path: Sequence[str | int], schema: Mapping[str, Json], findings: Diagnostics
 ) -> None:
-    """Keys that the schema does not have: of no effect here, of no meaning, or unknown."""
+    """Report the keys that the schema does not list: ignored, unsupported or unknown ones."""
     allowed = list(schema.get("properties", ()))
     unused, unsupported = schema.get("x-unused", {}), schema.get("x-never", {})
     patterns = [re.compile(p) for p in schema.get("patternProperties", ())]
@@ -314,7 +315,7 @@ def _extra(
 
 
 def _explain_misplaced(key: str, value: YamlNode, path: Sequence[str | int]) -> str:
-    """What to do about an unknown key that has a meaning elsewhere; "" if it has none."""
+    """Advice for an unknown key that is valid elsewhere; "" if it is valid nowhere."""
     if key[:1].isspace():
         return "begins with a no-break space or its like"
     is_autoscaling = key == "scale" and bool(value.fields)
@@ -332,7 +333,7 @@ def _explain_misplaced(key: str, value: YamlNode, path: Sequence[str | int]) -> 
 
 @cache
 def _paths_by_key() -> dict[str, list[tuple[str, ...]]]:
-    """For each key of a service, the keys that lead to the mappings that have it."""
+    """For each key of a service, the paths of the mappings in which it is valid."""
     paths: dict[str, list[tuple[str, ...]]] = {}
     service = load_schema()["properties"]["services"]["additionalProperties"]
     pending: list[tuple[tuple[str, ...], Json]] = [((), service)]
@@ -344,7 +345,7 @@ def _paths_by_key() -> dict[str, list[tuple[str, ...]]]:
 
 
 def _suggest_path(key: str, path: Sequence[str | int]) -> str:
-    """Where in a service a key belongs that is at the wrong depth there; "" if nowhere."""
+    """Advice on where a key belongs that is at the wrong depth of a service; "" if nowhere."""
     if not path:
         return "belongs to a service, below services: and its name" if key in _ONLY_SERVICES else ""
     if path[0] != "services" or len(path) < 2:

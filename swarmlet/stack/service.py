@@ -1,7 +1,7 @@
-"""One service of a stack as Docker's ``ServiceSpec``, with what ``x-swarmlet`` adds.
+"""Converts one service of a stack, with its ``x-swarmlet``, to Docker's ``ServiceSpec``.
 
-Values that the schema cannot judge (lengths of time, ports, constraints, …) are read here, and
-what is wrong with one is reported at its place; the reading goes on, so that all is found at once.
+Values that the schema cannot check (durations, ports, constraints, …) are parsed here. Each error
+is reported at its location and parsing continues, so that all errors are found at once.
 """
 
 from collections.abc import Callable
@@ -25,14 +25,14 @@ Json = Any
 
 # --- service ------------------------------------------------------------------------------------
 
-#: Keys from before ``deploy``, by where they are now; those below ``deploy`` win.
+#: Compose's older keys for settings of ``deploy``, which takes precedence.
 _LIMITS: Final = {"cpus": "cpus", "memory": "mem_limit", "pids": "pids_limit"}
 _RESERVATIONS: Final = {"memory": "mem_reservation"}
 _CONDITIONS: Final = {"no": "none", "always": "any", "unless-stopped": "any"}
 
 
 class ServiceConverter:
-    """Reads one service. ``reader`` has its fields."""
+    """Converts one service of a stack file to a spec. ``reader`` reads the service's fields."""
 
     def __init__(
         self,
@@ -48,13 +48,13 @@ class ServiceConverter:
         self._namespace = namespace
         self._networks = networks
         self._container = container
-        #: The labels for managers that know no IPv6 address, if the ports of the spec name one.
+        #: The labels for managers without IPv6 support, if the spec's ports name an IPv6 address.
         self.labels_before_ipv6: dict[str, str] = {}
 
     def spec(self, *, completes: bool) -> Json:
-        """The spec, without what is wrong.
+        """The service's spec, without its invalid values.
 
-        One that others wait for until it ``completes`` is a job, unless its own keys say else.
+        ``completes``: other services wait for its completion, so it is a job by default.
         """
         extra_labels = convert_extensions(self._deploy)
         ports, address = self._ports()
@@ -121,7 +121,7 @@ class ServiceConverter:
     def _setting(
         self, section: FieldReader, key: str, legacy_key: str, parse: Callable[[str], int | None]
     ) -> int | None:
-        """A number below ``deploy``, or else that of the service's older key for it."""
+        """Read a number from ``deploy``, or else from the service's older key for it."""
         value = section.read(key, parse)
         if not section.text(key):
             return self._reader.read(legacy_key, parse)
@@ -141,7 +141,7 @@ class ServiceConverter:
             }
         )
 
-    # -- life and place ----------------------------------------------------------------------------
+    # -- restart, placement, mode ------------------------------------------------------------------
 
     def _restart(self) -> Json:
         reader = self._deploy.child("restart_policy")
@@ -168,9 +168,9 @@ class ServiceConverter:
             )
 
     def _has_only_compose_restart(self) -> bool:
-        """Whether only ``restart:`` says that a service that others wait for never ends.
+        """Whether only ``restart:`` would keep an awaited service from completing; warns if so.
 
-        It comes from a piece that all services share, say.
+        Such a key often comes from a fragment that all services share.
         """
         policy = self._reader.text("restart")
         if policy not in ("always", "unless-stopped") or {"mode", "restart_policy"} & {
@@ -244,7 +244,7 @@ class ServiceConverter:
 
 
 def _memory(text: str) -> int | None:
-    """Bytes; None for -1, which is no limit."""
+    """Parse a memory limit into bytes; None for -1, which is no limit."""
     return None if text == "-1" else quantities.parse_size(text)
 
 
@@ -266,7 +266,7 @@ def _pids(text: str) -> int | None:
 
 
 def _update(reader: FieldReader) -> Json:
-    """How tasks are replaced: one at a time unless it says otherwise, as in Docker."""
+    """Convert ``update_config`` or ``rollback_config``; parallelism defaults to 1, as in Docker."""
     config = {
         "Parallelism": reader.read("parallelism", quantities.parse_count),
         "Delay": reader.read("delay", quantities.parse_duration),

@@ -1,4 +1,4 @@
-"""Pieces of a stack's services: nodes of the tree in, parts of ``ServiceSpec`` out. Pure."""
+"""Converts the commands, ports, mounts and restart policy of a stack's service. Pure."""
 
 import re
 from ipaddress import ip_address
@@ -18,16 +18,16 @@ _PIECE: Final = re.compile(
     r"""|\\(?P<escaped>.)|(?P<plain>[^ \t\r\n"'\\]+)|(?P<unclosed>.)""",
     re.DOTALL,
 )
-#: What is between quotes or behind a backslash, or a comment: to the end of its line.
+#: Matches quoted or escaped text (group 1), or a comment to the end of its line.
 _COMMENT: Final = re.compile(r"""("(?:[^"\\]++|\\.)*+"|'[^']*+'|\\.)|(?<!\S)#[^\n]*""", re.DOTALL)
 #: Between double quotes Docker's client keeps only what follows a backslash.
 _ESCAPED: Final = re.compile(r"\\(.)", re.DOTALL)
 
 
 def split_command(text: str) -> list[str]:
-    """Words of a command, as Docker's client cuts them; without comments.
+    """Split a command into words as Docker's client does, without comments.
 
-    Not by :mod:`shlex`, whose time grows with the square of a word's length.
+    :mod:`shlex` is not used, because its time is quadratic in the length of a word.
     """
     words: list[list[str]] = [[]]
     for piece in _PIECE.finditer(_COMMENT.sub(lambda match: match[1] or "", text)):
@@ -72,7 +72,7 @@ _RANGE: Final = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
 
 
 def count_ports(node: YamlNode) -> int:
-    """How many ports an item of ``ports:`` stands for at most, without making them."""
+    """How many ports an item of ``ports:`` expands to at most, without expanding it."""
     texts = (node.fields.get(key, node).text for key in ("target", "published"))
     ranges = (match.groups() for text in texts for match in _RANGE.finditer(text))
     widest = max((int(last) - int(first) for first, last in ranges), default=0)
@@ -80,13 +80,13 @@ def count_ports(node: YamlNode) -> int:
 
 
 def unknown_port_mode(node: YamlNode) -> str:
-    """A port's mode, if it is none: Swarm takes it for ingress."""
+    """A port's ``mode`` if that is unknown (Swarm treats it as ingress); else ""."""
     mode = node.fields.get("mode")
     return mode.text if mode and mode.text not in ("host", "ingress", "") else ""
 
 
 def _address(text: str) -> str:
-    """What a port is published at, "" for everywhere."""
+    """Normalize the address of a published port; "" for all addresses. Raises ValueError."""
     if not text or text in _WILDCARDS:
         return ""
     try:
@@ -98,7 +98,7 @@ def _address(text: str) -> str:
 
 
 def convert_restart(text: str) -> Json:
-    """``restart:``, which is meant for single containers, as a policy; None for none, as Docker.
+    """Convert Compose's ``restart:`` to a restart policy; None for ``no``, as in Docker.
 
     Raises ValueError.
     """
@@ -131,7 +131,7 @@ _MOUNT_OPTIONS: Final = {
 }
 
 
-#: Options of the short form, by what they are in the long one; without effect on Linux, or none.
+#: The options of a mount's short form, as fields of the long form; some do nothing on Linux.
 _SHORT_OPTIONS: Final = {
     "ro": {"readonly": "true"},
     "rw": {"readonly": "false"},
@@ -145,7 +145,7 @@ _SHORT_OPTIONS: Final = {
 
 
 def mount_fields(node: YamlNode) -> dict[str, str]:
-    """One item of ``volumes:``, in either form, as ``--mount`` would say it. Raises ValueError."""
+    """Convert one item of ``volumes:`` to the fields of ``--mount``. Raises ValueError."""
     if not node.fields:
         return parse_short_mount(node.text)
     declared = standard_fields(node)
@@ -164,8 +164,7 @@ def mount_fields(node: YamlNode) -> dict[str, str]:
 def parse_short_mount(text: str) -> dict[str, str]:
     """``[SOURCE:]TARGET[:ro]``: a path is a bind mount, a name a volume. Raises ValueError.
 
-    Options that mean nothing are passed over, as in Docker; :func:`unknown_mount_options` names
-    them.
+    Unknown options are ignored, as in Docker; :func:`unknown_mount_options` lists them.
     """
     parts = text.split(":")
     if len(parts) > 3 or not all(parts):
@@ -202,7 +201,7 @@ def _options(text: str) -> list[str]:
     return "".join(text.split(":")[2:]).split(",") if text.count(":") == 2 else []
 
 
-#: What else mount(8) takes for a tmpfs: it goes there as it is written.
+#: Other tmpfs options of mount(8), which are passed on unchanged.
 _TMPFS_OPTIONS: Final = frozenset(
     {
         *("exec", "noexec", "suid", "nosuid", "dev", "nodev", "sync", "async", "dirsync"),

@@ -1,6 +1,6 @@
-"""Values inside service specs as Docker's users write them: ports, mounts and the like.
+"""Parses the values in service specs that have Docker's syntax: ports, mounts and the like.
 
-Text in, pieces of Docker's ``ServiceSpec`` out. Pure; raises ValueError with words for a user.
+The results are parts of Docker's ``ServiceSpec``. Pure; a ValueError has a message for the user.
 """
 
 import re
@@ -35,7 +35,7 @@ _VOLUME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", re.ASCII)
 
 
 def service_name(text: str) -> str:
-    """A name that can be a part of a DNS name and of a container's name."""
+    """Validate a name that becomes part of a DNS name and of a container's name."""
     if len(text) > NAME_LIMIT or not _NAME.fullmatch(text):
         raise ValueError(
             f"a name of letters, digits, - and _ (at most {NAME_LIMIT}) is wanted,"
@@ -45,7 +45,7 @@ def service_name(text: str) -> str:
 
 
 def name_in_stack(namespace: str, name: str) -> str:
-    """``STACK_SERVICE``: what the service is called in the cluster, as one part of a DNS name."""
+    """A service's name in the cluster, ``STACK_SERVICE``; it must fit one DNS label."""
     full_name = f"{namespace}_{service_name(name)}"
     if len(full_name) > NAME_LIMIT:
         raise ValueError(
@@ -56,7 +56,7 @@ def name_in_stack(namespace: str, name: str) -> str:
 
 
 def parse_constraint(text: str) -> str:
-    """``node.labels.disk==ssd``, as it was written."""
+    """Validate a constraint such as ``node.labels.disk==ssd``, and return it unchanged."""
     match = _CONSTRAINT.fullmatch(text)
     if match is None:
         raise ValueError(f"KEY==VALUE or KEY!=VALUE is wanted, not {quote_input(text)}")
@@ -72,12 +72,12 @@ def parse_constraint(text: str) -> str:
     return text
 
 
-#: What Linux calls the machines that images are made for.
+#: Maps the architecture of an image to the kernel's name for it.
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64", "386": "i686"}
 
 
 def platform_constraints(text: str) -> list[str]:
-    """The constraints for ``linux/arm64``."""
+    """The placement constraints for a platform such as ``linux/arm64``."""
     system, _, machine = text.partition("/")
     machine = machine.partition("/")[0]
     if not re.fullmatch(r"[a-z0-9]+", system) or not re.fullmatch(r"[a-z0-9_]*", machine):
@@ -90,7 +90,7 @@ def platform_constraints(text: str) -> list[str]:
 
 
 def normalize_capability(text: str) -> str:
-    """``CAP_NET_ADMIN`` of ``net_admin``."""
+    """Normalize the name of a capability: ``net_admin`` becomes ``CAP_NET_ADMIN``."""
     name = text.strip().upper()
     if not re.fullmatch(r"[A-Z_]+", name):
         raise ValueError(f"a capability such as NET_ADMIN is wanted, not {quote_input(text)}")
@@ -107,7 +107,7 @@ def parse_extra_host(text: str) -> str:
 
 
 def generic_resource(kind: str, number: str) -> Json:
-    """A number of a kind of generic resources, whichever of a node's."""
+    """A reservation of a number of generic resources of one kind."""
     return {"DiscreteResourceSpec": {"Kind": kind, "Value": parse_count(number)}}
 
 
@@ -125,7 +125,7 @@ def ulimit(name: str, soft: str, hard: str) -> Json:
 
 
 def split_port_address(text: str) -> tuple[str, str]:
-    """The address in ``127.0.0.1:8080:80``, or nothing, and the rest."""
+    """Split a port such as ``127.0.0.1:8080:80`` into its address ("" for none) and the rest."""
     match = _PORT.fullmatch(text.strip())
     if match is None or match["ip"] is None:
         return "", text
@@ -133,7 +133,7 @@ def split_port_address(text: str) -> tuple[str, str]:
 
 
 def parse_short_port(text: str) -> list[Json]:
-    """Docker's ``8080:80/tcp``, or ranges of it: always published on every node (ingress)."""
+    """Parse a port or a range in the short form, ``8080:80/tcp``. Its mode is always ingress."""
     match = _PORT.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"PUBLISHED:TARGET such as 8080:80 is wanted, not {quote_input(text)}")
@@ -156,7 +156,7 @@ def parse_short_port(text: str) -> list[Json]:
 
 
 def port_from_fields(fields: Mapping[str, str]) -> Json:
-    """The long form: ``target``, ``published``, ``protocol``, ``mode``, ``name``."""
+    """Parse one port in the long form, with the keys ``target``, ``published`` and others."""
     allowed = {"target", "published", "protocol", "mode", "name", "app_protocol"}
     if extra := sorted(set(fields) - allowed):
         raise ValueError(f"a port has no {extra[0]}; it has {', '.join(sorted(allowed))}")
@@ -178,7 +178,7 @@ def port_from_fields(fields: Mapping[str, str]) -> Json:
 
 
 def ports_from_fields(fields: Mapping[str, str]) -> list[Json]:
-    """The long form, where ``published`` and ``target`` may be equally long ranges."""
+    """Parse a port in the long form, where ``published`` and ``target`` may be ranges."""
     target, published = fields.get("target", ""), fields.get("published", "")
     if "-" not in target + published:
         return [port_from_fields(fields)]
@@ -197,7 +197,7 @@ def ports_from_fields(fields: Mapping[str, str]) -> list[Json]:
     return ports
 
 
-#: Words for a published port that the cluster chooses.
+#: Values of ``published`` that let the cluster choose the port.
 _ANY: Final = ("", "0")
 
 
@@ -232,7 +232,7 @@ def _ports(text: str) -> list[int]:
 
 _TRUE: Final = ("true", "t", "1", "yes", "on", "")
 _FALSE: Final = ("false", "f", "0", "no", "off")
-#: Fields of the command line's ``--mount`` and where they go.
+#: Aliases of the fields of ``--mount``.
 _ALIASES: Final = {
     "src": "source",
     "dst": "target",
@@ -289,7 +289,7 @@ def _source(kind: str, source: str) -> str:
     return source
 
 
-#: Options of mounts that are a yes or a no.
+#: Boolean options of mounts, and their fields in the API.
 _SWITCHES: Final = {
     "bind-nonrecursive": "NonRecursive",
     "bind-create-mountpoint": "CreateMountpoint",
@@ -325,7 +325,7 @@ def _mount_option(mount: dict[str, Json], kind: str, key: str, value: str) -> No
 
 
 def _recursion(text: str) -> dict[str, bool]:
-    """What a bind mount does with the mounts below its source."""
+    """Parse ``bind-recursive``: how a bind mount treats the mounts below its source."""
     choices = {
         "enabled": {},
         "disabled": {"NonRecursive": True},

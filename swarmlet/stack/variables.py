@@ -1,4 +1,4 @@
-"""Where variables come from: the environment, ``.env``, and the files that services name."""
+"""Loads variables from the environment, ``.env``, and the ``env_file`` of services."""
 
 import re
 from collections import ChainMap
@@ -23,12 +23,12 @@ from swarmlet.stack.problems import (
 # --- env files ----------------------------------------------------------------------------------
 # Files of variables (``.env``, ``env_file``), as Compose reads them: ``KEY=VALUE`` lines.
 #
-# A value is as it stands, up to `` #``; or in single quotes, where nothing is special; or in double
-# quotes, with ``\n`` and its like. But for single quotes variables are filled in, those of earlier
-# lines too, after those of the environment. A key alone gets its value from there.
+# A value is unquoted, up to `` #``; or in single quotes, where nothing is special; or in double
+# quotes, with ``\n`` and other escapes. Outside single quotes, variables are expanded from the
+# environment, then from earlier lines. A key alone gets its value from the environment.
 #
-# Passwords are made of anything. So what makes no sense stands for itself, with a warning: an open
-# quote, ``$1``, and ``$word`` if nobody set it. ``${WORD}`` is beyond doubt a variable, and empty.
+# Passwords may contain any character. So an unclosed quote, ``$1`` and an unset ``$word`` are kept
+# literally, with a warning. ``${WORD}`` is always a variable, and empty if it is unset.
 
 _NOTHING: Final = re.compile(r"(?:\s|#[^\n]*)*")
 _KEY: Final = re.compile(r"(?:export[ \t]+)?(?P<name>[\w.\-\[\]]+)[ \t]*(?P<sign>[=:]?)[ \t]*")
@@ -53,7 +53,7 @@ _AS_WRITTEN: Final = "the value is taken as it stands"
 
 
 class Variable(NamedTuple):
-    """One variable; None is the value of one that its environment does not have."""
+    """A variable of an env file. ``value`` is None for a bare name that the environment lacks."""
 
     name: str
     value: str | None
@@ -61,12 +61,12 @@ class Variable(NamedTuple):
 
 
 class _RawVariable(NamedTuple):
-    """A line: a variable with its value as it is written, quotes included."""
+    """A line of an env file, with its value as written, quotes included."""
 
     name: str
     value: str | None
     mark: SourceLocation
-    #: The value is what it is written as.
+    #: The value is used without unquoting or expansion.
     literal: bool = False
 
 
@@ -79,10 +79,10 @@ def parse_dotenv(
     defaults: Mapping[str, str],
     raw: bool = False,
 ) -> list[Variable]:
-    """The variables of a file. ``environ`` are those of the environment. Raises StackError.
+    """Parse the variables of an env file. Raises StackError.
 
-    Values may use both, and the ``defaults`` of earlier files. ``raw`` takes what follows the sign
-    as it stands, as ``docker run --env-file`` does.
+    Values may refer to ``environ``, to earlier lines, and to the ``defaults`` of earlier files.
+    ``raw`` takes each value literally, as ``docker run --env-file`` does.
     """
     parsed: list[Variable] = []
     values: dict[str, str] = {}
@@ -129,7 +129,7 @@ def _expand(
 
 
 class _DotenvParser:
-    """The variables of a text."""
+    """Iterates over the variables of an env file, without expanding them."""
 
     def __init__(self, source: SourceFile, text: str, findings: Diagnostics, *, raw: bool) -> None:
         self._line_index = LineIndex(source, text)
@@ -150,7 +150,7 @@ class _DotenvParser:
             self._consume(_NOTHING)
 
     def _next(self, mark: SourceLocation) -> _RawVariable:
-        """The variable that begins here. Raises ValueError."""
+        """Parse the variable at the current position. Raises ValueError."""
         key = _KEY.match(self._text, self._position)
         if key is None or not (key["sign"] or _REST.match(self._text, key.end())):
             raise ValueError(f"KEY=VALUE is wanted, not {quote_input(self._line().strip())}")
@@ -172,7 +172,7 @@ class _DotenvParser:
         return _RawVariable(key["name"], line, mark, literal=True)
 
     def _line(self) -> str:
-        """The rest of the line."""
+        """Consume and return the rest of the line."""
         end = self._text.find("\n", self._position)
         start, self._position = self._position, end if end >= 0 else len(self._text)
         return self._text[start : self._position].rstrip("\r")
@@ -187,12 +187,12 @@ class _DotenvParser:
 
 Environment = Mapping[str, str]
 
-#: Where variables for the stack's files are looked for, unless it is said.
+#: The default env file for the variables in stack files.
 DOTENV: Final = ".env"
 
 _NO: Final = ("false", "no", "n", "off")
 
-#: Files with values for a mapping of a service, and that mapping.
+#: The keys that name files, each with the mapping that those files fill.
 _FILES: Final = (("env_file", "environment"), ("label_file", "labels"))
 
 
@@ -209,7 +209,7 @@ def load_environment(
 
 
 def locate_env_file(file: str, folder: str, findings: Diagnostics) -> str:
-    """A file of the command line: where the command runs, or else beside the stack file."""
+    """Find an ``--env-file``: in the working directory, or else beside the stack file."""
     in_folder = Path(folder, file)
     if Path(file).exists() or not in_folder.exists():
         return file
@@ -224,10 +224,10 @@ def _text(file: str) -> tuple[SourceFile, str]:
 
 
 def inline_env_files(services: YamlNode, environ: Environment, findings: Diagnostics) -> YamlNode:
-    """Services that name no such files any more, and have the values instead.
+    """Replace each service's ``env_file`` and ``label_file`` with the values of those files.
 
-    A key alone has the value of the environment. Without one it has none: then the container does
-    not get the variable, not even by its image. In a file such a key means nothing.
+    A bare name in ``environment`` gets its value from ``environ``. If it is unset there, the
+    container does not get the variable, even from its image; in a file, such a name is ignored.
     """
     return _EnvFileInliner(environ, findings).inline(services)
 
@@ -237,7 +237,7 @@ class _EnvFileInliner:
         self._environ = environ
         self._findings = findings
         self._count = 0
-        #: Files without a variable in them, which say the same to every service.
+        #: Cache of the files that refer to no variable, and so are the same for every service.
         self._file_cache: dict[tuple[str, bool], dict[str, Variable]] = {}
 
     def inline(self, services: YamlNode) -> YamlNode:
@@ -268,7 +268,7 @@ class _EnvFileInliner:
         return YamlNode(service.mark, fields, keys={key: keys[key] for key in fields})
 
     def _inherit_values(self, values: YamlNode) -> YamlNode:
-        """The variables, where keys without a value have that of the environment."""
+        """Fill in the variables that have no value from the environment."""
         mapping = pairs_to_mapping(values)
         inherited = {
             name: YamlNode(node.mark, self._environ[name], self._environ[name])
@@ -296,7 +296,7 @@ class _EnvFileInliner:
     def _file(self, entry: YamlNode, defaults: dict[str, str]) -> YamlNode:
         """The variables of one file as a mapping. Raises ValueError, StackError."""
         if self._count > MAX_NODES:
-            return YamlNode(entry.mark, {})  # too many, which is told already
+            return YamlNode(entry.mark, {})  # too many, which is already reported
         path_node = entry.fields.get("path", entry)
         if not path_node.text:
             raise ValueError("a path, or path: with required: and format:, is wanted")

@@ -1,4 +1,4 @@
-"""Every place of a stack file that the schema lets a user leave out, in a small valid stack."""
+"""Generates each optional key and list item of the stack schema, in a small valid stack."""
 
 import copy
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ _BASE = {
     "secrets": {"it": {"environment": "DATA"}},
     "configs": {"it": {"file": "/dev/null"}},
 }
-#: Makes use of what is declared at the top, so that it is a part of the stack.
+#: Uses the top-level declarations, so that they become part of the stack.
 _USER = {"volumes": ["it:/mounted"], "networks": ["it"], "secrets": ["it"], "configs": ["it"]}
 
 #: What a mapping needs to be valid, by the key that leads to it or to its list.
@@ -37,29 +37,29 @@ _MOUNTS = {"bind": {"type": "bind", "source": "/srv"}, "tmpfs": {"type": "tmpfs"
 
 
 class OptionalPlace(NamedTuple):
-    """A key or a list item, and a stack that has all that leads to it."""
+    """The path of an optional key or list item, and a stack that contains its parents."""
 
     path: KeyPath
     document: Json
 
     @property
     def name(self) -> str:
-        """Its path as a text."""
+        """The path, joined with dots."""
         return ".".join(map(str, self.path))
 
     def having(self, value: Json) -> Json:
-        """The stack with a value there."""
+        """The stack with ``value`` at this path."""
         return _put(self.document, self.path, value)
 
     def without(self) -> Json:
-        """The stack with nothing there."""
+        """The stack without this key or item."""
         document = self.having(None)
         del _get(document, self.path[:-1])[self.path[-1]]
         return document
 
 
 def optional_places() -> Iterator[OptionalPlace]:
-    """Optional keys, keys that are warned of or refused, and items of lists."""
+    """Yield every optional key, ignored or refused key, and list item of the schema."""
     return _places(load_schema(), (), _put(_BASE, ("services", "it"), {"image": "a"} | _USER))
 
 

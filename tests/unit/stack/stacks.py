@@ -1,4 +1,4 @@
-"""Stack files of a test, written to a folder of their own and read from there."""
+"""Writes a test's stack files to a temporary folder, and loads them."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import chdir
@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 from swarmlet.stack.plan import Stack, validate_stack
 from swarmlet.stack.project import load_project
 
-#: What a file is called that a test has no name for.
+#: The default name of a stack file.
 FILE = "x.yml"
 
 
@@ -19,7 +19,7 @@ def stack_of(
     env_files: Sequence[str] = (),
     profiles: Sequence[str] = (),
 ) -> Stack:
-    """The stack ``shop`` of these files, or of the ``given`` ones among them."""
+    """Write ``files``, and load them (or only the ``given`` ones) as the stack ``shop``."""
     texts = {FILE: files} if isinstance(files, str) else files
     with TemporaryDirectory() as folder, chdir(folder):
         for name, text in texts.items():

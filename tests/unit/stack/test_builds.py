@@ -1,4 +1,4 @@
-"""``build:`` with ``--build``."""
+"""The ``build:`` keys of a stack become arguments of ``docker build``."""
 
 import pytest
 from swarmlet.stack.builds import ImageBuild, extract_builds
@@ -46,7 +46,7 @@ def test_builds_become_arguments_with_paths_from_the_stack_file(tmp_path):
         (" a: {build: {secrets: [s]}}\nsecrets: {s: {environment: C}}", "C of secret s is not set"),
     ],
 )
-def test_a_wrong_build_is_refused_at_its_line(tmp_path, services, expected):
+def test_an_invalid_build_is_refused_at_its_line(tmp_path, services, expected):
     with pytest.raises(StackError) as caught:
         builds_of(tmp_path, services)
     (problem,) = caught.value.problems
@@ -84,7 +84,7 @@ def test_keys_of_buildkit_become_options(tmp_path):
     )
 
 
-def test_a_secret_of_a_build_is_in_no_argument_and_not_for_the_cluster(tmp_path):
+def test_a_build_secret_is_neither_in_the_arguments_nor_sent_to_the_cluster(tmp_path):
     (tmp_path / "x.yml").write_text("""
     services:
       web:
@@ -101,7 +101,7 @@ def test_a_secret_of_a_build_is_in_no_argument_and_not_for_the_cluster(tmp_path)
     assert [file.name for file in validate_stack(project, "s").files] == ["s_both"]
 
 
-def test_a_key_that_builds_lack_may_be_empty(tmp_path):
+def test_an_unsupported_build_key_is_accepted_if_empty(tmp_path):
     assert builds_of(tmp_path, " a: {build: {isolation: '${UNSET:-}'}}") == builds_of(
         tmp_path, " a: {build: .}"
     )

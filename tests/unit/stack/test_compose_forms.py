@@ -1,4 +1,4 @@
-"""What Compose and Docker's client make of the forms that people write.
+"""Stack files mean the same as in Compose and in Docker's client, in all their forms.
 
 The expected values were compared with both when the tests were written.
 """
@@ -26,7 +26,7 @@ Json = Any
 
 
 def service(keys: str, more: str = "", **given: Any) -> Json:
-    """The spec of a service with these keys, over which a second file is laid."""
+    """The spec of a service with these keys, merged with the keys ``more`` of a second file."""
     files = {
         "a.yml": f"services:\n  api:\n    image: x\n    {keys}\nsecrets: {{s: {{external: true}}}}"
     }
@@ -68,32 +68,34 @@ def container(keys: str, more: str = "", **given: Any) -> Json:
            "File": {"Name": "/run/secrets/s", "UID": "0", "GID": "0", "Mode": 0o400}}]),
     ],
 )  # fmt: skip
-def test_a_second_file_is_laid_over_the_first(below, above, field, value):
+def test_a_second_file_is_merged_over_the_first(below, above, field, value):
     assert container(below, above, variables={"MODE": "shell"}).get(field) == value
 
 
 @pytest.mark.parametrize("labels", ["labels", "deploy"])
-def test_an_empty_label_takes_the_place_of_another(labels):
+def test_an_empty_label_overrides_an_earlier_value(labels):
     inner = "labels: {team: %s}" if labels == "labels" else "deploy: {labels: {team: %s}}"
     spec = service(inner % "front", inner % "")
-    of = spec["TaskTemplate"]["ContainerSpec"]["Labels"] if labels == "labels" else spec["Labels"]
-    assert of["team"] == ""
+    merged = (
+        spec["TaskTemplate"]["ContainerSpec"]["Labels"] if labels == "labels" else spec["Labels"]
+    )
+    assert merged["team"] == ""
 
 
 @pytest.mark.parametrize(
     "above", ["'8080:80'", "{target: 80, published: 8080}", "'0.0.0.0:8080:80'"]
 )
-def test_a_port_takes_the_place_of_the_same_port_at_one_address(above):
+def test_a_port_replaces_an_earlier_one_with_the_same_number_and_an_address(above):
     spec = service("ports: ['127.0.0.1:8080:80', '9090:90']", f"ports: [{above}]")
     assert [port["PublishedPort"] for port in spec["EndpointSpec"]["Ports"]] == [8080, 9090]
     assert "swarmlet.publish.address" not in spec["Labels"]
 
 
 @pytest.mark.parametrize("name", ["test", "command", "labels", "environment", "logging", "config"])
-def test_a_service_may_be_called_like_a_key(name):
-    one = f"services: {{{name}: {{image: x, labels: {{a: b}}, logging: {{driver: d}}}}}}"
-    two = f"services: {{{name}: {{labels: {{c: d}}}}}}"
-    [spec] = stack_of({"a.yml": one, "b.yml": two}).services
+def test_a_service_named_like_a_key_merges_normally(name):
+    first = f"services: {{{name}: {{image: x, labels: {{a: b}}, logging: {{driver: d}}}}}}"
+    second = f"services: {{{name}: {{labels: {{c: d}}}}}}"
+    [spec] = stack_of({"a.yml": first, "b.yml": second}).services
     labels = spec["TaskTemplate"]["ContainerSpec"]["Labels"]
     assert (spec["TaskTemplate"]["ContainerSpec"]["Image"], labels["a"], labels["c"]) == (
         "x", "b", "d",
@@ -124,17 +126,17 @@ def test_restart_no_is_warned_of_only_where_a_task_is_started_again(own, others,
     assert len(stack_of(text).warnings) == warnings
 
 
-def test_ranges_of_one_subnet_are_one():
-    one = (
+def test_ipam_ranges_with_the_same_subnet_are_merged():
+    first = (
         "services: {a: {image: x}}\nnetworks: {default: {ipam: {config: [{subnet: 10.7.0.0/24}]}}}"
     )
-    two = "networks: {default: {ipam: {config: [{subnet: 10.7.0.0/24, gateway: 10.7.0.9}]}}}"
-    [network] = stack_of({"a.yml": one, "b.yml": two}).networks
+    second = "networks: {default: {ipam: {config: [{subnet: 10.7.0.0/24, gateway: 10.7.0.9}]}}}"
+    [network] = stack_of({"a.yml": first, "b.yml": second}).networks
     assert network.body
     assert network.body["IPAM"]["Config"] == [{"Subnet": "10.7.0.0/24", "Gateway": "10.7.0.9"}]
 
 
-def test_documents_of_one_file_are_as_good_as_files():
+def test_documents_of_one_file_merge_like_separate_files():
     text = "services: {a: {image: x}}\n---\nservices: {a: {hostname: h}, b: {image: y}}\n"
     a, b = stack_of(text).services
     assert a["TaskTemplate"]["ContainerSpec"]["Hostname"] == "h"
@@ -147,8 +149,8 @@ def test_a_service_extends_one_of_an_included_file():
         "lib/b.yml": "services: {base: {image: x, volumes: ['./d:/d']}}",
     }
     specs = {
-        one["Name"]: one["TaskTemplate"]["ContainerSpec"]
-        for one in stack_of(files, "a.yml").services
+        spec["Name"]: spec["TaskTemplate"]["ContainerSpec"]
+        for spec in stack_of(files, "a.yml").services
     }
     assert specs["shop_job"]["Args"] == ["work"]
     assert specs["shop_job"]["Mounts"] == specs["shop_base"]["Mounts"]
@@ -173,15 +175,15 @@ def test_the_last_file_that_names_a_variable_wins_in_whatever_form(layers):
         tree = {"environment": _environment(values, as_list=as_list)}
         roots.append(load(json.dumps(tree).encode(), "x"))
         expected |= values
-    found = merge_trees(roots).to_builtins()["environment"]
-    if isinstance(found, list):
-        found = {one.split("=", 1)[0]: (one.split("=", 1)[1:] or [None])[0] for one in found}
-    assert found == expected
+    merged = merge_trees(roots).to_builtins()["environment"]
+    if isinstance(merged, list):
+        merged = {item.split("=", 1)[0]: (item.split("=", 1)[1:] or [None])[0] for item in merged}
+    assert merged == expected
 
 
 @given(st.lists(_MAPPINGS, min_size=3, max_size=3))
-def test_it_makes_no_difference_which_files_are_merged_first(layers):
-    a, b, c = (load(json.dumps({"labels": one, "x": [*one]}).encode(), "x") for one in layers)
+def test_merging_files_is_associative(layers):
+    a, b, c = (load(json.dumps({"labels": keys, "x": [*keys]}).encode(), "x") for keys in layers)
     assert (
         merge_trees([merge_trees([a, b]), c]).to_builtins()
         == merge_trees([a, merge_trees([b, c])]).to_builtins()
@@ -201,12 +203,12 @@ def test_it_makes_no_difference_which_files_are_merged_first(layers):
         ("${NONE:-a{b} ${SET}", "a{b s"),
     ],
 )
-def test_pairs_of_braces_belong_to_a_default(text, filled):
+def test_balanced_braces_belong_to_a_variables_default(text, filled):
     assert substitute(text, {"SET": "s"}, lambda _: None) == filled
 
 
 @given(st.recursive(st.text("ab:-+? ", max_size=4), lambda t: t.map("{{{}}}".format), max_leaves=5))
-def test_a_default_comes_back_whole_however_its_braces_are_nested(default):
+def test_a_variables_default_keeps_its_nested_braces(default):
     text = f"<${{NONE:-{default}}}>"
     assert substitute(text, {}, lambda _: None) == f"<{default}>"
     assert substitute(text, {"NONE": "x"}, lambda _: None) == "<x>"
@@ -229,7 +231,7 @@ def test_the_name_of_the_stack_is_a_variable():
         ("${COMPOSE_PROJECT_NAME:?}_data", {}, "shop_data", ""),
     ],
 )
-def test_a_volume_that_the_first_release_named_otherwise_is_warned_of(
+def test_a_volume_that_had_another_name_in_the_first_version_gets_a_warning(
     name, variables, volume, former
 ):
     text = (
@@ -242,14 +244,14 @@ def test_a_volume_that_the_first_release_named_otherwise_is_warned_of(
     assert [f'this was "{former}"' in line for line in warnings] == ([True] if former else [])
 
 
-def test_env_files_of_the_command_line_are_where_it_runs():
+def test_the_env_file_option_prefers_the_working_directory():
     files = {"in/a.yml": "services: {a: {image: 'a:$TAG'}}", "t.env": "TAG=1", "in/t.env": "TAG=2"}
     stack = stack_of(files, "in/a.yml", env_files=["t.env"])
     assert stack.services[0]["TaskTemplate"]["ContainerSpec"]["Image"] == "a:1"
     del files["t.env"]
     stack = stack_of(files, "in/a.yml", env_files=["t.env"])
     assert stack.services[0]["TaskTemplate"]["ContainerSpec"]["Image"] == "a:2"
-    assert [one.message for one in stack.warnings] == [
+    assert [warning.message for warning in stack.warnings] == [
         "there is no such file here; in/t.env is taken"
     ]
 
@@ -262,10 +264,10 @@ def env(files: dict[str, str], keys: str = "", **variables: str) -> Json:
     return container(text, files=files, variables=variables)["Env"]
 
 
-def test_an_env_file_may_use_those_before_it_and_the_services_own_variables():
+def test_an_env_file_may_use_earlier_files_and_the_services_environment():
     files = {"1.env": "HOST=db\n", "2.env": "URL=$USER_@${HOST}:$PORT\n"}
-    found = env(files, "environment: {PORT: 5}", USER_="me")
-    assert found == ["HOST=db", "PORT=5", "URL=me@db:5"]
+    variables = env(files, "environment: {PORT: 5}", USER_="me")
+    assert variables == ["HOST=db", "PORT=5", "URL=me@db:5"]
 
 
 @pytest.mark.parametrize(
@@ -275,26 +277,26 @@ def test_an_env_file_may_use_those_before_it_and_the_services_own_variables():
         ('A="$HOST$"', "h$"), ('A="p$$1"', "p$1"), ("A=5$", "5$"),
     ],
 )  # fmt: skip
-def test_only_what_makes_no_sense_stays_as_it_is_written(line, value):
+def test_env_files_expand_valid_variables_and_keep_stray_dollar_signs(line, value):
     assert env({"e": f"{line}\n"}, HOST="h") == [f"A={value}"]
 
 
-def test_a_name_alone_that_nobody_set_leaves_the_images_value():
+def test_an_unset_bare_name_in_an_env_file_is_ignored():
     assert env({"e": "GONE\nHERE\n"}, HERE="1") == ["HERE=1"]
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_lines_end_as_on_every_system(end):
+def test_env_files_accept_unix_windows_and_mac_line_endings(end):
     text = end.join(["# first", "A=1", "B='x y'", ""])
-    found = parse_dotenv(SourceFile("e"), text, {}, Diagnostics(), defaults={})
-    assert [(one.name, one.value) for one in found] == [("A", "1"), ("B", "x y")]
+    variables = parse_dotenv(SourceFile("e"), text, {}, Diagnostics(), defaults={})
+    assert [(name, value) for name, value, _ in variables] == [("A", "1"), ("B", "x y")]
 
 
 @given(st.text(st.characters(codec="utf-8", exclude_characters="'\\\r\0"), max_size=30))
-def test_whatever_is_between_single_quotes_comes_back(value):
+def test_single_quoted_env_values_are_literal(value):
     findings = Diagnostics()
-    [found] = parse_dotenv(SourceFile("e"), f"A='{value}'\n", {"x": "y"}, findings, defaults={})
-    assert (found.value, findings.problems, findings.warnings) == (value, [], [])
+    [parsed] = parse_dotenv(SourceFile("e"), f"A='{value}'\n", {"x": "y"}, findings, defaults={})
+    assert (parsed.value, findings.problems, findings.warnings) == (value, [], [])
 
 
 # --- one value in many forms --------------------------------------------------------------------
@@ -311,7 +313,7 @@ def test_whatever_is_between_single_quotes_comes_back(value):
         ("extra_hosts: {a: [10.1.0.1, 10.1.0.2]}", "Hosts", ["10.1.0.1 a", "10.1.0.2 a"]),
     ],
 )  # fmt: skip
-def test_a_value_is_taken_in_each_form(keys, field, value):
+def test_alternative_spellings_of_values_are_accepted(keys, field, value):
     assert container(keys).get(field) == value
 
 
@@ -319,7 +321,7 @@ def test_a_value_is_taken_in_each_form(keys, field, value):
     ("mode", "bits"),
     [("'400'", 0o400), ("'0400'", 0o400), ("0400", 0o400), ("0o400", 0o400), ("256", 0o400)],
 )
-def test_permissions_of_a_secret(mode, bits):
+def test_a_secrets_mode_may_be_octal_or_decimal(mode, bits):
     [secret] = container(f"secrets: [{{source: s, mode: {mode}}}]")["Secrets"]
     assert secret["File"]["Mode"] == bits
 
@@ -331,8 +333,8 @@ def test_permissions_of_a_secret(mode, bits):
         ("'0700'", 0o700), ("448", 0o700), ("755", 0o755),
     ],
 )  # fmt: skip
-def test_permissions_of_a_tmpfs(mode, bits):
-    """``docker compose config`` prints them in decimal, and people write them in octal."""
+def test_a_tmpfs_mode_may_be_octal_or_decimal(mode, bits):
+    """``docker compose config`` prints modes in decimal, and people write them in octal."""
     [mount] = container(f"volumes: [{{type: tmpfs, target: /t, tmpfs: {{mode: {mode}}}}}]")[
         "Mounts"
     ]
@@ -347,9 +349,9 @@ def test_permissions_of_a_tmpfs(mode, bits):
         ("{target: '80', published: '', protocol: ''}", [(0, 80)]),
     ],
 )  # fmt: skip
-def test_ports_in_each_form(port, ports):
-    found = service(f"ports: [{port}]")["EndpointSpec"]["Ports"]
-    assert [(one.get("PublishedPort", 0), one["TargetPort"]) for one in found] == ports
+def test_ports_with_empty_parts_or_ranges_are_accepted(port, ports):
+    specs = service(f"ports: [{port}]")["EndpointSpec"]["Ports"]
+    assert [(spec.get("PublishedPort", 0), spec["TargetPort"]) for spec in specs] == ports
 
 
 RESERVED = "deploy: {resources: {reservations: {devices: [{%s}]}}}"
@@ -365,12 +367,12 @@ RESERVED = "deploy: {resources: {reservations: {devices: [{%s}]}}}"
         (RESERVED % "capabilities: [gpu], device_ids: ['0', '3']", "2"),
     ],
 )  # fmt: skip
-def test_gpus_are_asked_for_as_in_compose_files(keys, number):
+def test_compose_gpu_requests_become_the_gpus_label(keys, number):
     assert container(keys)["Labels"]["swarmlet.gpus"] == number
 
 
 @pytest.mark.parametrize("keys", ["pids_limit: -1", "deploy: {resources: {limits: {pids: -1}}}"])
-def test_no_limit_of_processes(keys):
+def test_a_pids_limit_of_minus_one_means_no_limit(keys):
     assert "Resources" not in service(keys)["TaskTemplate"]
 
 
@@ -380,7 +382,7 @@ def test_only_gpus_can_be_reserved():
     assert "only GPUs can be reserved" in caught.value.problems[0].message
 
 
-def test_a_device_in_its_long_form():
+def test_a_device_in_long_form_becomes_the_devices_label():
     labels = container("devices: [{source: /dev/a, target: /dev/b, permissions: r}]")["Labels"]
     assert labels["swarmlet.devices"] == "/dev/a:/dev/b:r"
 
@@ -395,7 +397,7 @@ def test_relative_paths_of_mounts_start_at_the_stack_file():
     assert volume["VolumeOptions"]["DriverConfig"]["Options"]["device"].endswith("/in/data")
 
 
-def test_keys_that_begin_with_x_are_the_users_own_everywhere():
+def test_x_keys_are_accepted_at_every_level_without_warnings():
     text = """
 services:
   a:
@@ -415,7 +417,7 @@ secrets: {s: {external: true, x-a: 1}}
 
 
 @pytest.mark.parametrize(
-    ("keys", "said"),
+    ("keys", "message"),
     [
         ("hostname: {{.Node.Hostname}}", "a value that begins with {{ needs quotes"),
         ("environment: [{{.Task.Slot}}]", "a value that begins with {{ needs quotes"),
@@ -441,10 +443,10 @@ secrets: {s: {external: true, x-a: 1}}
                            "a job that others depend on can prepare something")),
     ],
 )  # fmt: skip
-def test_a_common_slip_gets_one_sentence_that_names_the_cure(keys, said):
+def test_a_common_mistake_gets_one_error_that_names_the_fix(keys, message):
     with pytest.raises(StackError) as caught:
         service(keys)
-    assert [problem.message for problem in caught.value.problems] == [said]
+    assert [problem.message for problem in caught.value.problems] == [message]
 
 
 @pytest.mark.parametrize(
@@ -492,7 +494,7 @@ def test_a_profile_that_no_service_has_is_warned_of():
         ("gpus: [{driver: nvidia, capabilities: [compute]}]", "gpus: all"),
     ],
 )
-def test_a_rare_form_means_what_the_plain_one_does(form, plain):
+def test_a_rare_syntax_gives_the_same_spec_as_the_usual_one(form, plain):
     assert service(form) == service(plain)
 
 
@@ -508,17 +510,17 @@ def test_a_bind_mount_may_leave_out_the_mounts_below_it():
     assert container(keys)["Mounts"][0]["BindOptions"] == {"NonRecursive": True}
 
 
-def test_a_service_at_the_top_is_told_where_it_belongs():
+def test_a_service_key_at_the_top_level_gets_advice_on_its_place():
     with pytest.raises(StackError) as caught:
         stack_of("services: {a: {image: x}}\nports: ['80:80']\n")
     assert "ports: belongs to a service" in caught.value.problems[0].message
 
 
-def test_what_exists_already_keeps_its_settings():
+def test_settings_of_an_external_volume_are_ignored_with_a_warning():
     text = (
         "services: {a: {image: x, volumes: ['d:/d']}}\nvolumes: {d: {external: true, driver: nfs}}"
     )
-    assert [one.path for one in stack_of(text).warnings] == ["volumes.d.driver"]
+    assert [warning.path for warning in stack_of(text).warnings] == ["volumes.d.driver"]
 
 
 # --- what stack config prints -------------------------------------------------------------------
@@ -540,8 +542,8 @@ secrets: {s: {external: "true", labels: {a: b}}}
 """
 
 
-def test_other_tools_read_what_config_prints(tmp_path):
-    """Docker's client wants numbers and texts at their places; others read YAML 1.1."""
+def test_stack_config_output_is_valid_for_other_tools(tmp_path):
+    """Docker's client needs exact types, and other tools read YAML 1.1."""
     file = tmp_path / "a.yml"
     file.write_text(PRINTED)
     project = load_project([str(file)], {"PORT": "8080", "TWO": "2"})
@@ -565,7 +567,7 @@ def test_other_tools_read_what_config_prints(tmp_path):
     }  # fmt: skip
 
 
-def test_a_thousand_services_are_no_large_file():
+def test_a_file_with_a_thousand_services_is_within_the_limits():
     text = "services:\n" + "".join(
         f"  s{i}: {{image: 'shop/s{i}:1.4', environment: {{A: {i}, TEXT: '{'x' * 250}'}}}}\n"
         for i in range(1000)

@@ -27,9 +27,9 @@ from swarmlet.stack.dockerfile import used_images
         ("FROM a:${TARGETARCH}", ["a:${TARGETARCH}"]),
     ],
 )
-def test_images_are_found_wherever_the_builder_takes_one(dockerfile, images):
+def test_images_are_found_in_from_copy_and_run_instructions(dockerfile, images):
     assert used_images(dockerfile, {"GIVEN": "given"}) == images
 
 
-def test_a_target_needs_no_later_stage():
+def test_stages_after_the_build_target_are_ignored():
     assert used_images("FROM a AS one\nFROM b\nCOPY --from=one / /", {}, "one") == ["a"]

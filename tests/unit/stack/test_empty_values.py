@@ -18,7 +18,7 @@ PAIRS = ("environment", "labels", "sysctls", "options", "driver_opts")
 
 
 def outcome(document):
-    """What is deployed and what is warned of, or the messages of what is wrong."""
+    """A stack's specs and warnings, or its error messages if it is invalid."""
     try:
         stack = stack_of(document if isinstance(document, str) else json.dumps(document))
     except StackError as error:
@@ -29,7 +29,7 @@ def outcome(document):
 
 
 @pytest.mark.parametrize("place", PLACES, ids=lambda place: place.name)
-def test_an_empty_text_says_the_same_as_nothing(place):
+def test_an_empty_string_is_equivalent_to_an_absent_key(place):
     of_variable = outcome(place.having("${UNSET:-}"))
     assert outcome(place.having("")) == of_variable
     is_entry = place.path[-1] == "it"
@@ -42,7 +42,7 @@ def test_an_empty_text_says_the_same_as_nothing(place):
         assert of_variable == outcome(place.without())
 
 
-def test_the_places_are_in_stacks_that_are_valid_unless_something_used_is_gone():
+def test_generated_stacks_are_valid_unless_a_used_declaration_is_removed():
     invalid = {place.name for place in PLACES if isinstance(outcome(place.without()), list)}
     used = {"volumes", "networks", "secrets", "configs", "volumes.it", "networks.it"}
     assert invalid == used | {"secrets.it.environment", "configs.it.file"}
@@ -62,16 +62,16 @@ def test_the_places_are_in_stacks_that_are_valid_unless_something_used_is_gone()
         "\ninclude:",
     ],
 )
-def test_empty_values_outside_the_schema_say_nothing(keys):
+def test_empty_values_of_keys_outside_the_schema_are_ignored(keys):
     assert outcome(WEB + keys) == outcome(WEB)
 
 
-def test_an_empty_profile_is_none_whichever_are_chosen():
+def test_a_service_with_an_empty_profile_is_always_enabled():
     stack = stack_of(WEB + "profiles: ['']", variables={"COMPOSE_PROFILES": "debug"})
     assert len(stack.services) == 1
 
 
-def test_an_empty_item_stays_in_a_command_that_shares_its_list():
+def test_an_empty_item_stays_in_a_command_that_shares_its_list_by_alias():
     [spec] = stack_of(WEB + "cap_add: &words [chown, '']\n    command: *words").services
     container = spec["TaskTemplate"]["ContainerSpec"]
     assert (container["CapabilityAdd"], container["Args"]) == (["CAP_CHOWN"], ["chown", ""])
@@ -87,5 +87,5 @@ def test_an_empty_list_of_a_later_file_changes_nothing(empty):
 @pytest.mark.parametrize(
     "keys", ["ports: [{target: ''}]", "secrets: [{source: ''}]", "imagee: ''", "ports:"]
 )
-def test_what_is_required_or_unknown_or_has_no_value_at_all_is_still_refused(keys):
+def test_empty_required_keys_unknown_keys_and_null_lists_are_refused(keys):
     assert isinstance(outcome(WEB + keys), list)

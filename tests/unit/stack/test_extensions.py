@@ -30,30 +30,30 @@ def warnings_of(text):
         ("", False),
     ],
 )
-def test_atomic_is_read_like_every_boolean(value, atomic):
+def test_the_atomic_setting_accepts_every_form_of_boolean(value, atomic):
     stack = stack_of(f"{WEB}x-swarmlet:\n  atomic: {value}\n")
     assert (stack.atomic, stack.warnings) == (atomic, [])
 
 
-def test_atomic_that_is_no_boolean_is_refused():
+def test_a_non_boolean_atomic_setting_is_refused():
     with pytest.raises(StackError) as caught:
         stack_of(WEB + "x-swarmlet: {atomic: maybe}")
     assert [problem.path for problem in caught.value.problems] == ["x-swarmlet.atomic"]
 
 
-def test_a_later_file_overrides_atomic_or_leaves_it():
+def test_a_later_file_overrides_atomic_only_if_it_sets_it():
     files = {"a.yml": WEB + "x-swarmlet: {atomic: true}", "b.yml": WEB}
     assert stack_of(files).atomic
     assert not stack_of(files | {"b.yml": "x-swarmlet: {atomic: false}"}).atomic
     assert not stack_of(WEB).atomic
 
 
-def test_the_printed_stack_is_still_atomic(tmp_path):
+def test_a_dumped_stack_keeps_its_atomic_setting(tmp_path):
     (tmp_path / "x.yml").write_text(WEB + "x-swarmlet: {atomic: true}")
     assert stack_of(dump_stack(load_project([str(tmp_path / "x.yml")], {}).root)).atomic
 
 
-def test_other_settings_at_the_top_are_warned_of():
+def test_top_level_x_swarmlet_keys_other_than_atomic_get_a_warning():
     text = WEB + "x-swarmlet: {atomc: true, lb: {sticky: client-ip}, colour: red}"
     assert warnings_of(text) == [
         "x-swarmlet.atomc: has no effect: a stack has no such setting; did you mean atomic?",
@@ -122,7 +122,7 @@ def test_a_misspelt_extension_is_warned_of(key):
         (f"services: {{web: {{image: a}}, x-swarmlet: {STICKY}}}", BELOW_DEPLOY),
     ],
 )
-def test_an_error_names_the_right_spelling_or_place(text, advice):
+def test_a_misspelt_or_misplaced_x_swarmlet_key_gets_an_error_with_advice(text, advice):
     with pytest.raises(StackError) as caught:
         stack_of(text)
     [problem] = caught.value.problems
@@ -138,7 +138,7 @@ def test_an_error_names_the_right_spelling_or_place(text, advice):
         f"x-deploy: {{x-swarmlet: &shared {STICKY}}}",
     ],
 )
-def test_an_anchor_at_the_top_is_no_mistake(top, tmp_path):
+def test_a_top_level_x_swarmlet_key_used_as_an_anchor_gets_no_warning(top, tmp_path):
     text = f"{top}\n" + service("deploy: {x-swarmlet: {<<: *shared}}")
     stack = stack_of(text)
     assert (stack.services[0]["Labels"]["swarmlet.lb.sticky"], stack.warnings) == ("client-ip", [])
@@ -147,13 +147,13 @@ def test_an_anchor_at_the_top_is_no_mistake(top, tmp_path):
     assert warnings_of(dump_stack(load_project([str(tmp_path / "x.yml")], {}).root)) == []
 
 
-def test_names_of_the_user_are_left_alone():
+def test_user_chosen_names_that_resemble_x_swarmlet_get_no_warning():
     keys = "environment: {x-swarmlet: a, swarmlet: b}, x-swarm: 1, x-notes: {x-swarmlet: 1}"
     assert warnings_of(f"services: {{swarmlet: {{image: a, {keys}}}}}") == []
 
 
 @pytest.mark.parametrize("empty", ['"${UNSET:-}"', "''", "null", '["${UNSET:-}"]'])
-def test_every_setting_may_be_left_empty(empty):
+def test_every_x_swarmlet_setting_may_be_left_empty(empty):
     labels = SETTINGS[Place.SERVICE] | SETTINGS[Place.CONTAINER]
     keys = [name.removeprefix("swarmlet.") for name in labels if name.startswith("swarmlet.")]
     settings = ", ".join(f"{key}: {empty}" for key in keys)
@@ -161,11 +161,11 @@ def test_every_setting_may_be_left_empty(empty):
 
 
 @pytest.mark.parametrize("value", ['"${UNSET:-}"', "{scale: , lb: ''}"])
-def test_the_extension_and_its_groups_may_be_left_empty(value):
+def test_x_swarmlet_and_its_groups_may_be_left_empty(value):
     assert stack_of(service(f"deploy: {{x-swarmlet: {value}}}")) == stack_of(WEB)
 
 
-def test_a_label_that_the_extension_overrides_is_warned_of():
+def test_a_label_that_x_swarmlet_overrides_gets_a_warning():
     keys = "labels: [swarmlet.lb.weight=1], deploy: {x-swarmlet: {lb: {weight: 2}}}"
     [warning] = warnings_of(service(keys))
     assert warning.endswith("weight: has no effect: another key of the service makes it 2")

@@ -1,4 +1,4 @@
-"""Broken stack files and exactly what is said of them. ``UPDATE_GOLDEN=1`` rewrites the texts."""
+"""Invalid stack files and their exact messages. ``UPDATE_GOLDEN=1`` rewrites the texts."""
 
 import os
 from pathlib import Path
@@ -16,9 +16,9 @@ def test_broken_stacks_get_exactly_these_messages(path, monkeypatch):
     monkeypatch.chdir(CASES)
     with pytest.raises(StackError) as caught:
         validate_stack(load_project([path.name], {"TAG": "1.29"}), "shop")
-    said = "\n".join(p.render() for p in caught.value.problems)
-    said += f"\n{caught.value.message}, nothing was deployed.\n"
+    output = "\n".join(p.render() for p in caught.value.problems)
+    output += f"\n{caught.value.message}, nothing was deployed.\n"
     expected = path.with_suffix(".txt")
     if os.environ.get("UPDATE_GOLDEN"):
-        expected.write_text(said)
-    assert said == expected.read_text()
+        expected.write_text(output)
+    assert output == expected.read_text()

@@ -11,7 +11,7 @@ from tests.unit.stack.stacks import stack_of
 VARIABLES = {"A": "a", "EMPTY": "", "DOLLAR": "$A"}
 
 
-def filled(text: str) -> str:
+def expand(text: str) -> str:
     return substitute(text, VARIABLES, lambda _: None)
 
 
@@ -31,11 +31,11 @@ def filled(text: str) -> str:
     ],
 )  # fmt: skip
 def test_a_variable_becomes_its_value(text, expected):
-    assert filled(text) == expected
+    assert expand(text) == expected
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("${NONE:?say $A}", "the variable NONE must be set: say a"),
         ("${EMPTY:?}", "the variable EMPTY must be set"),
@@ -48,22 +48,22 @@ def test_a_variable_becomes_its_value(text, expected):
         ("${X:-" * 20 + "}" * 20, "variables within variables"),
     ],
 )
-def test_what_is_no_variable_is_refused_with_the_way_out(text, said):
+def test_a_malformed_or_missing_required_variable_is_refused_with_advice(text, message):
     with pytest.raises(ValueError, match=r"[$]|variable|brace") as caught:
-        filled(text)
-    assert said in str(caught.value)
+        expand(text)
+    assert message in str(caught.value)
 
 
 @given(st.text(st.sampled_from(list("${}:-?+A1 _b")), max_size=60))
-def test_no_text_makes_it_fail_otherwise(text):
+def test_substitution_raises_only_value_error(text):
     try:
-        assert isinstance(filled(text), str)
+        assert isinstance(expand(text), str)
     except ValueError as error:
         assert str(error)  # noqa: PT017 - either way is fine, but not silence
 
 
-def test_a_variable_is_a_number_or_a_switch_where_one_is_wanted():
-    """And a text where a text is wanted, whatever it looks like."""
+def test_a_variable_becomes_a_number_or_boolean_where_the_schema_needs_one():
+    """Where the schema needs a string, the value stays one, even if it looks like a number."""
     text = """
 services:
   web:
@@ -97,7 +97,7 @@ def test_a_problem_names_the_unset_variable_that_it_comes_from(line):
     assert problem.message.endswith("filled in: the variable NONE is not set and counts as empty")
 
 
-def test_one_variable_that_is_missing_is_told_once_however_many_use_it():
+def test_a_missing_variable_in_an_aliased_fragment_is_reported_once():
     text = "x-e: &e {A: '${A:?}'}\nservices:\n"
     text += "".join(f"  s{i}: {{image: x, environment: *e}}\n" for i in range(3))
     with pytest.raises(StackError, match="1 problem"):

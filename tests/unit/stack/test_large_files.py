@@ -1,4 +1,4 @@
-"""Files within the limit of bytes whose chains, repetitions or mistakes multiply the work."""
+"""Stack files under the size limit whose chains, repetitions or errors multiply the work."""
 
 import pytest
 from swarmlet.stack import problems
@@ -28,7 +28,7 @@ def test_a_long_chain_of_extends_is_followed():
     ],
     ids=["extends", "alias", "ports", "documents"],
 )
-def test_what_multiplies_beyond_the_limits_is_one_error(text, message):
+def test_a_stack_that_expands_beyond_the_limits_gets_one_error(text, message):
     with pytest.raises(StackError) as caught:
         stack_of(text)
     [problem] = caught.value.problems
@@ -36,7 +36,7 @@ def test_what_multiplies_beyond_the_limits_is_one_error(text, message):
 
 
 @pytest.mark.parametrize("kind", ["networks", "secrets", "configs", "volumes"])
-def test_all_misspelt_names_are_reported_and_only_the_first_are_compared(kind, monkeypatch):
+def test_all_misspelt_names_are_reported_and_only_the_first_get_suggestions(kind, monkeypatch):
     monkeypatch.setattr(problems, "_MAX_COMPARISONS", 100)
     mount = ":/data" if kind == "volumes" else ""
     declared = ", ".join(f"name{i}: {{external: true}}" for i in range(50))

@@ -1,4 +1,4 @@
-"""The loader: YAML 1.2 with places, and nothing that a file can do to it."""
+"""The loader reads YAML 1.2 with source locations, and withstands hostile files."""
 
 import contextlib
 import json
@@ -30,17 +30,16 @@ def _value(text: str) -> object:
         (".inf", ".inf"), ("2001-01-01", "2001-01-01"), ("-", None),
     ],
 )  # fmt: skip
-def test_words_and_numbers_are_those_of_yaml_1_2(text, value):
+def test_scalars_are_resolved_as_in_yaml_1_2(text, value):
     if text == "-":
         text = ""
-    found = _value(text)
-    assert found == value
-    assert type(found) is type(value)
+    parsed = _value(text)
+    assert parsed == value
+    assert type(parsed) is type(value)
 
 
 @pytest.mark.parametrize("coding", ["utf-8-sig", "utf-16"])
-def test_what_windows_saves_is_read(coding):
-    """With a mark at the beginning that tells the coding, and its line ends."""
+def test_files_with_a_byte_order_mark_and_crlf_are_read(coding):
     root = load("services:\r\n  wéb: {image: a}\r\n".encode(coding), "x.yml")
     assert root.to_builtins() == {"services": {"wéb": {"image": "a"}}}
 
@@ -50,11 +49,11 @@ def test_a_number_keeps_its_text():
     assert load(b"services: {a: 1.10}", "x").fields["services"].fields["a"].text == "1.10"
 
 
-def test_a_last_line_of_dashes_begins_no_document():
+def test_a_trailing_document_separator_adds_no_document():
     assert load(b"services: {a: 1}\n---\n# end\n", "x.yml").to_builtins() == {"services": {"a": 1}}
 
 
-def test_every_key_and_item_knows_its_place():
+def test_keys_and_items_have_their_line_and_column():
     root = load(b"services:\n  web:\n    ports:\n      - a\n      - b\n", "x")
     web = root.fields["services"].fields["web"]
     ports = web.fields["ports"]
@@ -69,8 +68,8 @@ def test_merge_keys_and_anchors_work_and_own_keys_win():
     assert web.keys["user"].line == 0
 
 
-def _alone(root: YamlNode) -> Project:
-    """A file that refers to no others, and has no variables."""
+def _project_of(root: YamlNode) -> Project:
+    """A project of one file, without includes or variables."""
     return Project(root, Diagnostics(), {})
 
 
@@ -98,7 +97,7 @@ HOSTILE = {
 def test_hostile_files_fail_with_one_error_within_a_second(raw):
     start = time.process_time()
     with pytest.raises(StackError) as caught:
-        validate_stack(_alone(load(raw, "x")), "shop")
+        validate_stack(_project_of(load(raw, "x")), "shop")
     assert time.process_time() - start < 2  # a second is promised; the machine may be busy
     assert all(len(p.render()) < 1000 for p in caught.value.problems)
 
@@ -116,18 +115,18 @@ _YAML = st.text(
 
 @settings(max_examples=300, deadline=None)
 @given(_YAML)
-def test_no_text_makes_the_loader_fail_otherwise(text):
-    found: YamlNode | StackError
+def test_loading_any_text_raises_only_stack_error(text):
+    result: YamlNode | StackError
     try:
-        found = load(text.encode(), "x")
+        result = load(text.encode(), "x")
     except StackError as error:
-        found = error
-    assert isinstance(found, YamlNode) or all(p.render() for p in found.problems)
+        result = error
+    assert isinstance(result, YamlNode) or all(p.render() for p in result.problems)
 
 
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=200))
-def test_no_bytes_make_the_loader_fail_otherwise(raw):
+def test_loading_any_bytes_raises_only_stack_error(raw):
     with contextlib.suppress(StackError):
         load(raw, "x")
 
@@ -154,13 +153,13 @@ _TREE = st.recursive(
 
 @settings(max_examples=200, deadline=None)
 @given(st.dictionaries(_KEYS, _TREE, max_size=4), _TREE, _TREE)
-def test_no_well_formed_file_makes_the_checks_fail_otherwise(service, volumes, networks):
-    """Whatever stands where: specs, or problems with places."""
+def test_validating_any_yaml_tree_raises_only_stack_error(service, volumes, networks):
+    """Any value under any key gives either specs or errors with locations."""
     tree = {"services": {"web": service}, "volumes": volumes, "networks": networks}
     root = load(json.dumps(tree, indent=1).encode(), "x.json")
     problems, names = [], ["shop_web"]
     try:
-        names = [s["Name"] for s in validate_stack(_alone(root), "shop").services]
+        names = [s["Name"] for s in validate_stack(_project_of(root), "shop").services]
     except StackError as error:
         problems = error.problems
     assert all(p.render() and p.message for p in problems)
@@ -175,17 +174,17 @@ FOREIGN = [
 ]
 
 
-#: What they expect to be told.
-_EXPECTED = {"DOMAIN": "shop.example", "USERNAME": "me", "HASHED_PASSWORD": "x", "EMAIL": "a@b.c"}
+#: The variables that these files need.
+_VARIABLES = {"DOMAIN": "shop.example", "USERNAME": "me", "HASHED_PASSWORD": "x", "EMAIL": "a@b.c"}
 
 
 EXAMPLES = sorted((Path(__file__).parents[3] / "examples").glob("*.yml"))
 
 
 @pytest.mark.parametrize("path", [*EXAMPLES, *FOREIGN], ids=lambda path: path.stem)
-def test_whole_stacks_are_understood(path):
-    """Ours and other people's. So is what ``stack config`` makes of them, and it says the same."""
-    project = load_project([str(path)], _EXPECTED)
+def test_real_stack_files_validate_and_survive_a_dump_and_reload(path):
+    """This covers the examples and, if present, other people's files."""
+    project = load_project([str(path)], _VARIABLES)
     stack = validate_stack(project, "shop")
     again = stack_of(dump_stack(project.root))
     assert stack.services

@@ -26,7 +26,7 @@ def _container(line: str, more: str = "") -> Json:
     return _specs(text)[0]["TaskTemplate"]["ContainerSpec"]
 
 
-def test_the_smallest_stack():
+def test_a_minimal_stack_becomes_one_replicated_service():
     assert _specs("services: {web: {image: 'nginx:1.29'}}") == [
         {
             "Name": "shop_web",
@@ -98,12 +98,12 @@ def test_the_smallest_stack():
         ("labels: [a=b]", "Labels", {"a": "b", "com.docker.stack.namespace": "shop"}),
     ],
 )  # fmt: skip
-def test_a_services_fields(line, field, value):
+def test_service_keys_become_fields_of_the_container_spec(line, field, value):
     assert _container(line)[field] == value
 
 
-def test_what_has_no_order_is_in_that_of_dockers_client():
-    """Or the tasks of its stacks are replaced when swarmlet's client deploys the same file."""
+def test_unordered_lists_are_sorted_as_by_dockers_client():
+    """Otherwise swarmlet would replace the tasks of a stack that Docker's client deployed."""
     [spec] = _specs("""
 services:
   web:
@@ -117,11 +117,11 @@ networks: {front: , back: }
 secrets: {tls: {external: true}, db: {external: true}}
 """)
     container = spec["TaskTemplate"]["ContainerSpec"]
-    targets = [one["Target"] for one in spec["TaskTemplate"]["Networks"]]
+    targets = [network["Target"] for network in spec["TaskTemplate"]["Networks"]]
     assert targets == ["shop_back", "shop_front"]
-    assert [one["SecretName"] for one in container["Secrets"]] == ["db", "tls"]
+    assert [secret["SecretName"] for secret in container["Secrets"]] == ["db", "tls"]
     assert container["CapabilityAdd"] == ["CAP_CHOWN", "CAP_SYS_TIME"]
-    assert [one["Name"] for one in container["Ulimits"]] == ["core", "nproc"]
+    assert [ulimit["Name"] for ulimit in container["Ulimits"]] == ["core", "nproc"]
     assert container["Hosts"] == ["10.0.0.1 one", "10.0.0.2 two"]
 
 
@@ -147,7 +147,7 @@ def test_named_volumes_get_the_stacks_name_and_driver():
     ]
 
 
-def test_deploy_becomes_the_rest_of_the_spec():
+def test_deploy_keys_become_mode_resources_placement_and_update_settings():
     [spec] = _specs(
         """
 services:
@@ -207,8 +207,8 @@ services:
     }
 
 
-def test_an_empty_word_is_as_good_as_none():
-    """As when a variable is empty: Docker takes it."""
+def test_an_empty_string_for_a_choice_counts_as_absent():
+    """An empty variable leaves such a string, and Docker accepts it."""
     [spec] = _specs("""
 services:
   web:
@@ -223,7 +223,7 @@ services:
     msgspec.convert(spec, ServiceSpec)
 
 
-def test_specs_are_what_the_model_takes():
+def test_converted_specs_decode_as_service_spec_without_loss():
     """Every field that the plan writes exists in the daemon's ServiceSpec."""
     [spec] = _specs(
         """
@@ -238,16 +238,16 @@ services:
     deploy: {replicas: 2, restart_policy: {delay: 1s}}
 """
     )
-    taken = msgspec.convert(spec, ServiceSpec)
-    again = msgspec.json.decode(msgspec.json.encode(taken))
+    decoded = msgspec.convert(spec, ServiceSpec)
+    again = msgspec.json.decode(msgspec.json.encode(decoded))
     assert again["TaskTemplate"] == spec["TaskTemplate"]
     assert again["Mode"] == spec["Mode"]
 
 
-def test_later_files_override_and_add():
-    one = "services: {web: {image: a, command: [x], environment: {A: 1}}}"
-    two = "services: {web: {image: b, command: [y], environment: {B: 2}}, db: {image: c}}"
-    web, db = stack_of({"1.yml": one, "2.yml": two}).services
+def test_later_files_override_and_extend_earlier_ones():
+    first = "services: {web: {image: a, command: [x], environment: {A: 1}}}"
+    second = "services: {web: {image: b, command: [y], environment: {B: 2}}, db: {image: c}}"
+    web, db = stack_of({"1.yml": first, "2.yml": second}).services
     container = web["TaskTemplate"]["ContainerSpec"]
     assert container["Image"] == "b"
     assert container["Args"] == ["y"]
@@ -256,13 +256,13 @@ def test_later_files_override_and_add():
 
 
 def test_a_problem_names_the_file_it_is_in():
-    two = "services:\n  web:\n    foo: 1\n"
+    second = "services:\n  web:\n    foo: 1\n"
     with pytest.raises(StackError) as caught:
-        stack_of({"one.yml": "services: {web: {image: a}}", "two.yml": two})
+        stack_of({"one.yml": "services: {web: {image: a}}", "two.yml": second})
     assert [p.render().split(": ")[0] for p in caught.value.problems] == ["two.yml:3:5"]
 
 
-def test_one_mistake_in_a_shared_piece_is_told_once():
+def test_an_error_in_an_aliased_fragment_is_reported_once():
     text = "x-d: &d {replicas: many}\nservices:\n"
     text += "".join(f"  s{i}: {{image: x, deploy: *d}}\n" for i in range(3))
     with pytest.raises(StackError, match="1 problem"):
@@ -285,8 +285,8 @@ networks:
 
 def _attached(line: str) -> Json:
     text = f"services:\n  web:\n    image: nginx\n    {line}\n{NETWORKS}"
-    found = stack_of(text)
-    return found.services[0]["TaskTemplate"]["Networks"], found.networks
+    stack = stack_of(text)
+    return stack.services[0]["TaskTemplate"]["Networks"], stack.networks
 
 
 @pytest.mark.parametrize(
@@ -302,25 +302,25 @@ def _attached(line: str) -> Json:
     ],
 )  # fmt: skip
 def test_a_service_is_in_its_networks_under_its_short_name(line, targets):
-    """As with Docker: only networks that a service is in are made, and one by default."""
+    """As with Docker: only networks that a service is in are created, and one by default."""
     attachments, networks = _attached(line)
     assert {a["Target"]: a["Aliases"] for a in attachments} == targets
     assert {n.name for n in networks} == targets.keys()
     assert {n.name for n in networks if n.body is None} == {"theirs", "ext"} & targets.keys()
 
 
-def test_a_nodes_own_network_has_no_aliases():
-    """Or the task is replaced when swarmlet's client deploys what Docker's did."""
+def test_a_node_local_network_has_no_aliases():
+    """Otherwise swarmlet would replace a task that Docker's client deployed."""
     text = "services: {web: {image: x, networks: [h]}}\nnetworks: {h: {external: true, name: host}}"
     assert _specs(text)[0]["TaskTemplate"]["Networks"] == [{"Target": "host"}]
 
 
-def test_a_network_that_no_service_joins_may_be_of_one_machine():
+def test_an_unused_network_may_have_a_local_driver():
     [spec] = _specs("services: {web: {image: x}}\nnetworks: {old: {driver: bridge}}")
     assert spec["TaskTemplate"]["Networks"] == [{"Target": "shop_default", "Aliases": ["web"]}]
 
 
-def test_a_network_becomes_dockers_request():
+def test_a_network_becomes_dockers_create_request():
     _, networks = _attached("networks: [back, front]")
     label = {"com.docker.stack.namespace": "shop"}
     back, front = (n.body for n in networks)
@@ -350,7 +350,7 @@ def test_a_network_becomes_dockers_request():
     }
 
 
-def test_ports_and_the_endpoint_mode():
+def test_ports_and_the_endpoint_mode_become_the_endpoint_spec():
     [spec] = _specs(
         "services: {web: {image: x, deploy: {endpoint_mode: vip}, "
         "ports: ['8080:80', '53:53/udp', {target: 9000-9001, published: '9100-9101'}]}}"
@@ -371,18 +371,18 @@ def test_ports_and_the_endpoint_mode():
     ("text", "nanos"),
     [("0", 0), ("1.5s", 1_500_000_000), ("1h2m3s", 3_723_000_000_000), ("2d", 172_800 * 10**9)],
 )
-def test_lengths_of_time(text, nanos):
+def test_durations_are_parsed_to_nanoseconds(text, nanos):
     assert quantities.parse_duration(text) == nanos
 
 
 @pytest.mark.parametrize("text", ["", "10", "s", "1x", "1s ", "-1s", "1e3s", "9" * 30 + "h"])
-def test_what_is_no_length_of_time(text):
+def test_a_malformed_duration_is_refused(text):
     with pytest.raises(ValueError, match="is wanted"):
         quantities.parse_duration(text)
 
 
 @given(st.integers(0, 10**18))
-def test_a_length_of_time_reads_back(nanos):
+def test_a_formatted_duration_parses_back(nanos):
     assert (
         abs(quantities.parse_duration(quantities.format_duration(nanos)) - nanos) <= nanos * 1e-12
     )
@@ -392,18 +392,18 @@ def test_a_length_of_time_reads_back(nanos):
     ("text", "number"),
     [("64", 64), ("64b", 64), ("1K", 1024), ("1.5GiB", 3 << 29), ("2tb", 2 << 40)],
 )
-def test_sizes(text, number):
+def test_sizes_are_parsed_to_bytes(text, number):
     assert quantities.parse_size(text) == number
 
 
 @pytest.mark.parametrize("text", ["", "x", "-1", "1Z", "1 2", "9" * 30])
-def test_what_is_no_size(text):
+def test_a_malformed_size_is_refused(text):
     with pytest.raises(ValueError, match=r"wanted|machine"):
         quantities.parse_size(text)
 
 
 @given(st.text(max_size=30))
-def test_readers_raise_nothing_but_value_errors(text):
+def test_value_parsers_raise_only_value_error(text):
     readers = (
         quantities.parse_duration, quantities.parse_size, quantities.parse_cpus,
         quantities.parse_count,
@@ -429,15 +429,15 @@ def test_readers_raise_nothing_but_value_errors(text):
         ("{target: 80, published: 8080, protocol: TCP}", [(8080, 80)]),
     ],
 )
-def test_ports_as_dockers_client_takes_them(line, ports):
+def test_ports_are_parsed_as_by_dockers_client(line, ports):
     [spec] = _specs(f"services: {{web: {{image: x, ports: [{line}]}}}}")
-    found = spec["EndpointSpec"]["Ports"]
-    assert [(p.get("PublishedPort", 0), p["TargetPort"]) for p in found] == ports
-    assert {p["Protocol"] for p in found} == {"tcp"}
+    published_ports = spec["EndpointSpec"]["Ports"]
+    assert [(p.get("PublishedPort", 0), p["TargetPort"]) for p in published_ports] == ports
+    assert {p["Protocol"] for p in published_ports} == {"tcp"}
 
 
-def test_a_service_for_windows_does_not_keep_the_others_from_running():
-    """It waits for a node of Windows, as in Swarm."""
+def test_a_windows_named_pipe_mount_is_accepted():
+    """The service stays pending, as in Swarm, and the other services of the stack run."""
     pipe = r"\\.\pipe\docker_engine"
     mount = f"{{type: npipe, source: '{pipe}', target: '{pipe}'}}"
     assert _container(f"volumes: [{mount}]")["Mounts"] == [
@@ -445,25 +445,27 @@ def test_a_service_for_windows_does_not_keep_the_others_from_running():
     ]
 
 
-def test_a_mode_that_no_port_has_is_ingress_with_a_warning():
+def test_an_unknown_port_mode_is_ingress_with_a_warning():
     stack = stack_of("services: {web: {image: x, ports: [{target: 80, mode: overlay}]}}")
     assert stack.services[0]["EndpointSpec"]["Ports"][0]["PublishMode"] == "ingress"
-    assert [one.message for one in stack.warnings] == [
+    assert [warning.message for warning in stack.warnings] == [
         "overlay is no mode: it is published on every node (ingress), as in Docker"
     ]
 
 
-def test_an_option_that_no_mount_has_is_passed_over_with_a_warning():
+def test_an_unknown_mount_option_is_ignored_with_a_warning():
     stack = stack_of("services: {web: {image: x, volumes: ['/a:/b:RO']}}")
-    assert [one.message for one in stack.warnings] == ["RO has no effect: unknown mount option"]
+    assert [warning.message for warning in stack.warnings] == [
+        "RO has no effect: unknown mount option"
+    ]
 
 
 @pytest.mark.parametrize(
     ("ports", "only"),
     [("['127.0.0.1:8080:80', '443:443']", "127.0.0.1"), ("['[fe80::1]:8080:80']", "fe80::1")],
 )
-def test_addresses_that_a_service_cannot_have_are_warned_of(ports, only):
-    """Its ports are published everywhere, as in Docker."""
+def test_unusable_port_addresses_get_a_warning(ports, only):
+    """The service's ports are published everywhere, as in Docker."""
     stack = stack_of(f"services: {{web: {{image: x, ports: {ports}}}}}")
     assert "swarmlet.publish.address" not in stack.services[0]["Labels"]
     [warning] = stack.warnings
@@ -473,7 +475,7 @@ def test_addresses_that_a_service_cannot_have_are_warned_of(ports, only):
     )
 
 
-def test_port_ranges():
+def test_a_port_range_expands_to_one_port_for_each_number():
     ports = values.parse_short_port("8000-8002:80-82/udp")
     assert [(p["PublishedPort"], p["TargetPort"]) for p in ports] == [
         (8000, 80),

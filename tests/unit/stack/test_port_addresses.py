@@ -1,4 +1,4 @@
-"""Addresses in the ports of a stack file open no more than they name, or are warned of."""
+"""A stack's ports are published only at the addresses that they name, or get a warning."""
 
 import pytest
 from swarmlet.stack.port_addresses import address_labels, unique_ports
@@ -21,7 +21,7 @@ def bindings(*ports, mode="ingress"):
         ([("::1", 80), ("127.0.0.1", 80)], {ADDRESS: "127.0.0.1,::1"}),
     ],
 )
-def test_addresses_become_labels(ports, labels):
+def test_port_addresses_become_publish_labels(ports, labels):
     assert address_labels(bindings(*ports)) == (labels, "")
 
 
@@ -35,12 +35,12 @@ def test_addresses_become_labels(ports, labels):
     ],
 )
 def test_addresses_that_no_label_can_express_are_warned_of(ports, labels):
-    found, warning = address_labels(bindings(*ports))
-    assert found == labels
+    actual, warning = address_labels(bindings(*ports))
+    assert actual == labels
     assert warning.startswith("all are published at every address")
 
 
-def test_ports_in_mode_host_get_no_label_that_would_be_refused_or_warned_of():
+def test_host_mode_ports_get_no_publish_label_that_validation_rejects():
     assert address_labels(bindings(("0.0.0.0", 80), mode="host")) == ({}, "")
     assert address_labels(bindings(("::1", 80), mode="host"))[0] == {}
 

@@ -36,7 +36,7 @@ def test_variables_come_from_the_environment_then_from_dotenv():
     assert environment(stack) == ["MINE=outer/1", "OTHER", "TAG=outer"]
 
 
-def test_env_files_are_taken_instead_of_dotenv_the_last_one_wins():
+def test_env_files_replace_dotenv_and_the_last_one_wins():
     files = {"x.yml": "services: {web: {image: 'a:$A$B'}}", ".env": "A=no"}
     files |= {"1.env": "A=1\nB=1", "2.env": "B=2"}
     stack = stack_of(files, "x.yml", env_files=["1.env", "2.env"])
@@ -73,14 +73,14 @@ def test_an_env_file_is_read_as_compose_reads_it():
     ]
 
 
-def test_a_raw_env_file_is_taken_as_it_stands():
+def test_a_raw_env_file_is_read_literally():
     text = "services: {web: {image: a, env_file: [{path: e, format: raw}]}}"
     stack = stack_of({"x.yml": text, "e": "A='$x' # y\nB=\"1\"\n"}, "x.yml")
     assert environment(stack) == ["A='$x' # y", 'B="1"']
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("A=pa$word", "the variable word is not set"),
         ("A=5$1{", '"$1{" is no variable such as ${NAME} or ${NAME:-default}'),
@@ -89,26 +89,26 @@ def test_a_raw_env_file_is_taken_as_it_stands():
         ('A="x" -D"y"', "no closing quote ends it"),
     ],
 )
-def test_what_makes_no_sense_in_an_env_file_is_taken_as_docker_takes_it(line, said):
+def test_a_malformed_env_file_value_is_kept_literally_with_a_warning(line, message):
     text = "services: {web: {image: a, env_file: e}}"
     stack = stack_of({"x.yml": text, "e": f"{line}\nB='b'\n"}, "x.yml")
     assert environment(stack) == [line, "B=b"]
     [warning] = stack.warnings
-    assert warning.line.startswith(f"e:1:1: A: {said}")
+    assert warning.line.startswith(f"e:1:1: A: {message}")
     assert warning.line.endswith("; the value is taken as it stands")
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("A=1\nwhat is this\n", "e:2:1: KEY=VALUE is wanted"),
         ("A=${B:?}\n", "e:1:1: A: the variable B must be set"),
     ],
 )
-def test_a_bad_env_file_says_where(text, said):
+def test_an_env_file_error_names_its_line(text, message):
     with pytest.raises(StackError) as caught:
         stack_of({"x.yml": "services: {web: {image: a, env_file: e}}", "e": text}, "x.yml")
-    assert said in caught.value.problems[0].line
+    assert message in caught.value.problems[0].line
 
 
 # --- several files ------------------------------------------------------------------------------
@@ -136,7 +136,7 @@ def merged(text: str) -> Json:
     return spec
 
 
-def test_files_are_merged_by_the_specifications_rules():
+def test_files_are_merged_by_the_rules_of_the_compose_specification():
     container = merged("environment: {B: 2, C: 3}")["TaskTemplate"]["ContainerSpec"]
     assert container["Env"] == ["A=1", "B=2", "C=3"]
     assert merged("command: z")["TaskTemplate"]["ContainerSpec"]["Args"] == ["z"]
@@ -152,12 +152,12 @@ def test_files_are_merged_by_the_specifications_rules():
         ("/etc/a", "/a"),
     ]
     networks = merged("networks: {back: {aliases: [x]}}")["TaskTemplate"]["Networks"]
-    assert [one["Target"] for one in networks] == ["shop_back", "shop_front"]
+    assert [network["Target"] for network in networks] == ["shop_back", "shop_front"]
     constraints = merged("deploy: {placement: {constraints: [node.id==x]}}")["TaskTemplate"]
     assert constraints["Placement"]["Constraints"] == ["node.role==worker", "node.id==x"]
 
 
-def test_a_text_and_a_list_of_texts_are_merged_alike():
+def test_a_single_string_merges_like_a_list_of_one_string():
     base = "services: {web: {image: a, dns: 1.1.1.1, env_file: a}}"
     more = "services: {web: {dns: [8.8.8.8], env_file: b}}"
     files = {"x.yml": base, "y.yml": more, "a": "A=1\nB=1", "b": "B=2"}
@@ -176,7 +176,7 @@ def test_options_of_another_log_driver_are_dropped():
     }
 
 
-def test_reset_and_override_take_back_what_an_earlier_file_says():
+def test_reset_and_override_tags_discard_values_of_earlier_files():
     spec = merged("ports: !override ['1:1']\n    environment: !reset\n    deploy: !reset null")
     assert [port["PublishedPort"] for port in spec["EndpointSpec"]["Ports"]] == [1]
     assert "Env" not in spec["TaskTemplate"]["ContainerSpec"]
@@ -197,14 +197,14 @@ def test_an_included_file_has_its_own_folder_and_variables():
     assert sorted(names(stack)) == ["db", "web"]
 
 
-def test_a_home_of_nobody_is_an_ordinary_path():
-    """As in a shell."""
+def test_a_tilde_path_of_an_unknown_user_is_not_expanded():
+    """A shell treats ``~no-such-user`` the same way."""
     stack = stack_of("services: {web: {image: a, volumes: ['~no-such-user/x:/y']}}")
     [mount] = stack.services[0]["TaskTemplate"]["ContainerSpec"]["Mounts"]
     assert mount["Source"].endswith("/~no-such-user/x")
 
 
-def test_a_service_extends_others_through_files():
+def test_extends_follows_a_chain_across_files():
     files = {
         "x.yml": "services:\n  web: {extends: {file: lib/c.yml, service: app}, user: me}\n",
         "lib/c.yml": "services:\n  app: {extends: base, command: run}\n"
@@ -218,7 +218,7 @@ def test_a_service_extends_others_through_files():
 
 
 @pytest.mark.parametrize(
-    ("files", "said"),
+    ("files", "message"),
     [
         ({"x.yml": "include: [x.yml]\nservices: {a: {image: b}}"}, "x.yml includes itself"),
         (
@@ -242,21 +242,21 @@ def test_a_service_extends_others_through_files():
         ),
     ],
 )
-def test_circles_and_bad_files_end_with_a_problem(files, said):
+def test_include_cycles_extends_cycles_and_bad_includes_are_errors(files, message):
     with pytest.raises(StackError) as caught:
         stack_of(files, "x.yml")
-    assert any(said in problem.message for problem in caught.value.problems)
+    assert any(message in problem.message for problem in caught.value.problems)
 
 
-def test_a_file_that_cannot_be_read_hides_nothing_that_was_found_in_others():
+def test_an_unreadable_file_does_not_hide_errors_of_other_files():
     files = {"x.yml": "services: {a: {image: '${'}}", "y.yml": "a: ["}
     with pytest.raises(StackError) as caught:
         stack_of(files)
     assert [problem.mark.source.name for problem in caught.value.problems] == ["x.yml", "y.yml"]
 
 
-def test_many_large_pieces_are_too_large_together():
-    """Each file is within its limit; what it extends is counted for each service."""
+def test_extended_services_count_towards_the_size_limit():
+    """Each file is within its limit, but a base counts once for each service that extends it."""
     labels = ",".join(f"l{i}=1" for i in range(5000))
     base = f"services: {{b: {{image: x, labels: [{labels}]}}}}"
     text = "services:\n" + "".join(
@@ -272,7 +272,7 @@ _LONG = "A=" + "x" * 200_000
 
 
 @pytest.mark.parametrize(
-    ("files", "said"),
+    ("files", "message"),
     [
         ({"x.yml": "services: {a: {image: x, env_file: e}}", "e": _DOUBLING}, "too long"),
         ({"x.yml": "services: {a: {image: x}}", ".env": _DOUBLING}, "too long"),
@@ -299,16 +299,16 @@ _LONG = "A=" + "x" * 200_000
     ],
     ids=["env_file", ".env", "text", "texts", "many env_file", "many include"],
 )
-def test_small_files_that_grow_end_with_a_problem(files, said, monkeypatch):
+def test_small_files_that_expand_beyond_the_limits_are_refused(files, message, monkeypatch):
     """Without a limit each of these takes all memory, or minutes."""
     monkeypatch.setattr("swarmlet.stack.variables.MAX_NODES", 10_000)
     monkeypatch.setattr("swarmlet.stack.project.MAX_READ", 40_000)
     with pytest.raises(StackError) as caught:
         stack_of(files, "x.yml")
-    assert any(said in problem.message for problem in caught.value.problems)
+    assert any(message in problem.message for problem in caught.value.problems)
 
 
-def test_services_with_a_profile_are_there_when_it_is_asked_for():
+def test_a_service_with_a_profile_is_enabled_only_by_that_profile():
     text = "services:\n  web: {image: a}\n  debug: {image: a, profiles: [dev, test]}\n"
     assert names(stack_of(text)) == ["web"]
     assert names(stack_of(text, profiles=["test"])) == ["web", "debug"]
@@ -316,18 +316,18 @@ def test_services_with_a_profile_are_there_when_it_is_asked_for():
     assert names(stack_of(text, variables={"COMPOSE_PROFILES": "a,dev"})) == ["web", "debug"]
 
 
-def test_what_config_prints_needs_no_profile_and_no_variable(tmp_path):
+def test_stack_config_output_needs_no_profile_and_no_variable(tmp_path):
     text = "services:\n  web: {image: a, profiles: [dev], tty: '$YES', init: '$NO'}\n"
     (tmp_path / "x.yml").write_text(text)
     project = load_project([f"{tmp_path}/x.yml"], {"YES": "y", "NO": "off"}, profiles=["dev"])
-    said = validate_stack(project, "shop").services
-    assert stack_of(dump_stack(project.root)).services == said
+    specs = validate_stack(project, "shop").services
+    assert stack_of(dump_stack(project.root)).services == specs
 
 
 # --- order --------------------------------------------------------------------------------------
 
 
-def test_services_wait_for_those_that_they_depend_on():
+def test_depends_on_orders_services_into_deployment_stages():
     stack = stack_of(
         "services:\n  web: {image: a, depends_on: [api]}\n"
         "  api: {image: a, depends_on: {db: {condition: service_healthy, required: false},"
@@ -342,8 +342,8 @@ def test_services_wait_for_those_that_they_depend_on():
     assert order == [["shop_db"], ["shop_migrate"], ["shop_api"], ["shop_web"]]
 
 
-def test_what_others_wait_for_to_complete_is_a_job():
-    """Unless its own keys make it one that ends; one that never ends is refused."""
+def test_a_service_whose_completion_others_await_becomes_a_job():
+    """A service that ends by its own settings keeps its mode; one that never ends is refused."""
     wait = "{x: {condition: service_completed_successfully}}"
     web = f"services:\n  web: {{image: a, depends_on: {wait}}}\n"
     modes = {
@@ -371,7 +371,7 @@ def test_services_that_wait_for_each_other_are_refused():
 # --- extensions ---------------------------------------------------------------------------------
 
 
-def test_extensions_stand_for_labels_where_they_belong():
+def test_x_swarmlet_keys_become_service_or_container_labels():
     [spec] = stack_of(
         "services: {web: {image: a, deploy: {x-swarmlet:"
         " {lb: {sticky: client-ip, weight: 50}, devices: [/dev/a, /dev/b], privileged: true}}}}"
@@ -385,7 +385,7 @@ def test_extensions_stand_for_labels_where_they_belong():
     assert spec["TaskTemplate"]["ContainerSpec"]["Labels"]["swarmlet.lb.weight"] == "50"
 
 
-def test_ports_of_one_address_are_published_there_only():
+def test_ports_that_share_an_address_are_published_only_there():
     [spec] = stack_of("services: {web: {image: a, ports: ['192.0.2.1:80:80']}}").services
     assert spec["Labels"]["swarmlet.publish.address"] == "192.0.2.1"
     [spec] = stack_of("services: {web: {image: a, ports: ['0.0.0.0:80:80', '81:81']}}").services
@@ -395,8 +395,8 @@ def test_ports_of_one_address_are_published_there_only():
 # --- as one file --------------------------------------------------------------------------------
 
 
-def test_a_dumped_tree_reads_back_to_the_letter():
-    """Numbers keep their texts, and texts that look like something else their quotes."""
+def test_a_dumped_tree_loads_back_unchanged():
+    """Numbers keep their spelling, and strings that look like other types keep their quotes."""
     text = "a: 1.10\nb: '1.10'\nd: {}\n"
     text += "c: ['yes', yes, ~, '~', '', 0x10, '22:22', \"a\\nb\", '$x', '#', ' ']\n"
     source = load(text.encode(), "x")
