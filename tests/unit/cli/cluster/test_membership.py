@@ -147,6 +147,15 @@ def test_update_keeps_what_it_does_not_change(cli, api):
     assert "warning" not in cli("update", "--suspect-after", "3s", "--down-after", "5s").err
 
 
+@pytest.mark.parametrize(
+    ("flag", "value"), [("--allow-privileged", "true"), ("--no-allow-privileged", "false")]
+)
+def test_update_sets_the_cluster_label_of_a_switch(cli, api, flag, value):
+    assert cli("update", flag).status == 0
+    [sent] = api.sent("POST /swarm/update")
+    assert sent.body["Labels"] == {"a": "b", "swarmlet.allow-privileged": value}
+
+
 def test_update_sets_periods_in_nanoseconds(cli, api):
     cli("update", "--dispatcher-heartbeat", "2s", "--cert-expiry", "24h")
     body = api.sent("POST /swarm/update")[0].body
