@@ -42,7 +42,7 @@ from tests.fakes.world import START, World, a_node, a_service
         (MetricReading(), 10),
     ],
 )
-def test_ten_replicas_with_a_target_of_100(reading, needed):
+def test_needed_replicas_follow_the_ratio_of_load_to_target(reading, needed):
     assert needed_replicas(ScalingTarget("cpu", 100), reading, 10, 0.1) == needed
 
 
@@ -61,7 +61,7 @@ def test_a_task_counts_after_its_warmup_also_if_the_clock_went_back(age, counted
 
 
 class Run:
-    """Decisions every ten seconds, while the wall clock jumps."""
+    """Drives an autoscaler with one decision every ten seconds, while the wall clock jumps."""
 
     def __init__(self, replicas, **labels):
         self.service = autoscaled(replicas, query="jobs", **labels)
@@ -92,15 +92,15 @@ class Run:
         return seen
 
 
-def test_by_default_it_grows_by_four_or_doubles_in_fifteen_seconds():
+def test_by_default_a_service_grows_by_four_or_doubles_in_fifteen_seconds():
     assert Run(1, max=30).under(*[1e308] * 7) == [5, 5, 10, 10, 20, 20, 30]
 
 
-def test_the_highest_answer_counts():
+def test_the_metric_that_needs_the_most_replicas_wins():
     assert Run(2, rate=1).under(1, rate=MetricReading(4, 2)) == [4]
 
 
-def test_it_shrinks_to_the_highest_answer_of_the_window():
+def test_a_service_shrinks_to_the_highest_recommendation_of_the_down_window():
     assert Run(8, down_window="30s").under(2, 5, 2, 2, 2) == [8, 8, 8, 5, 2]
 
 
@@ -108,13 +108,13 @@ def test_an_up_window_ignores_a_spike():
     assert Run(2, up_window="20s").under(6, 2, 6, 2, 5, 6, 6) == [2, 2, 2, 2, 2, 5, 6]
 
 
-def test_a_down_limit_spreads_the_steps():
+def test_a_down_limit_spreads_scaling_down_over_time():
     run = Run(80, max=80, down_window="0s", down_limit="4/20s,10%/20s")
     assert run.under(*[1] * 5) == [80, 80, 72, 72, 64]
 
 
 @pytest.mark.parametrize("interruption", ["election", "standstill"])
-def test_the_window_begins_anew_after(interruption):
+def test_the_down_window_restarts_after_an_election_or_a_stall(interruption):
     run = Run(8, down_window="30s")
     run.under(1, 1, 1)
     if interruption == "election":
@@ -136,14 +136,14 @@ def test_a_manual_change_is_not_reversed_during_the_hold(manual, loads, replicas
 
 
 @pytest.mark.parametrize("state", ["updating", "paused", "rollback_started", "rollback_paused"])
-def test_during_an_update_it_only_grows(state):
+def test_an_autoscaled_service_only_grows_during_an_update(state):
     run = Run(3, min=0, idle="5s", down_window="0s")
     status = UpdateStatus(state=UpdateState(state), started_at=START)
     run.service = replace(run.service, update_status=status)
     assert run.under(1, 0, 0, 5, idle=math.inf) == [3, 3, 3, 5]
 
 
-def test_a_stopped_or_paused_service_is_left_alone():
+def test_a_stopped_or_paused_service_is_not_autoscaled():
     assert Run(0).under(9) == [0]
     assert Run(30, paused="true", down_window="0s").under(9) == [30]
 
@@ -154,13 +154,13 @@ def test_a_query_wakes_a_service_and_keeps_it_awake():
 
 
 @pytest.mark.parametrize("obstacle", ["pause", "hold"])
-def test_a_query_wakes_it_despite_a(obstacle):
+def test_a_query_wakes_a_service_despite_a_pause_or_a_manual_hold(obstacle):
     run = Run(0, min=0, paused=str(obstacle == "pause").lower())
     run.service = replace(run.service, scaling=ScalingStatus(manual=-(obstacle == "hold")))
     assert run.under(0, 1) == [0, 1]
 
 
-def test_a_query_that_keeps_failing_wakes_it():
+def test_a_query_that_keeps_failing_wakes_a_sleeping_service():
     assert Run(0, min=0).under(None, None, 0, None, None, None) == [0, 0, 0, 0, 0, 1]
 
 
@@ -190,7 +190,7 @@ def test_replicas_that_a_paused_update_has_broken_are_no_capacity():
 @pytest.mark.parametrize(
     ("share", "cpu", "memory"), [(0, 3 * 6, 3 * 6), (10, 3 * 6 + 2, 3 * 6), (100, 300, 300)]
 )
-def test_a_version_counts_no_more_than_its_share_of_the_clients_explains(share, cpu, memory):
+def test_canary_load_counts_only_up_to_its_traffic_share(share, cpu, memory):
     labels = scale_labels(max=9, cpu=1, memory="1G", rate=1, warmup="0s")
     world = Releasing(f"{share}%:manual,100%", labels=labels).deploy()
     readings = count_load(
@@ -208,7 +208,7 @@ def count_load(world, figure):
     return counter
 
 
-def test_a_task_on_a_lost_node_does_not_count():
+def test_a_task_on_a_down_node_adds_no_load():
     world = Releasing(labels=scale_labels(max=9, rate=1, warmup="0s"))
     lost = world.running()[0]
     world.node_state(lost.node_id, NodeState.DOWN)
@@ -218,7 +218,7 @@ def test_a_task_on_a_lost_node_does_not_count():
 
 
 @pytest.mark.parametrize("slot", [1, 2, 3])
-def test_busy_tasks_go_last(slot):
+def test_scaling_down_removes_busy_tasks_last(slot):
     world = Releasing(labels=scale_labels(max=9, rate=10, down_window="0s"))
     counter = count_load(world, lambda task: 12 * (task.slot == slot))
     load = ServiceLoad(counter.readings(), busy=tuple(counter.busy))
@@ -232,7 +232,7 @@ def test_busy_tasks_go_last(slot):
     assert slot in {task.slot for task in world.running()}
 
 
-def test_an_update_that_ends_a_pause_or_cuts_the_replicas_says_so():
+def test_an_update_that_resumes_autoscaling_or_cuts_replicas_warns():
     paused, filed = (
         autoscaled(6, max=4, rate=1, paused="true").spec,
         autoscaled(4, max=4, rate=1).spec,
@@ -253,7 +253,7 @@ def test_an_update_that_ends_a_pause_or_cuts_the_replicas_says_so():
         ({"swarmlet.prometheus": "http://[::1]:9090"}, ""),
     ],
 )
-def test_settings_that_mean_something_else_are_warned_of(labels, words):
+def test_likely_mistakes_in_scaling_labels_cause_warnings(labels, words):
     warnings = [text for _, text in service_labels.warnings(a_service(labels=labels).spec)]
     assert [words in text for text in warnings] == [True] * bool(words)
 
@@ -274,7 +274,7 @@ def test_only_a_lasting_problem_is_recorded_and_only_once():
     assert run.service.scaling.problem == ""
 
 
-def test_a_replay_follows_the_same_rules_and_holds_over_gaps():
+def test_a_dry_run_scales_like_the_autoscaler_and_holds_over_gaps_in_the_history():
     policy = scaling_policy(autoscaled(rate=10, max=4, down_window="20s").spec)
     rates = {at * SECOND: rate for at, rate in {0: 10, 10: 90, 40: 10, 50: 10}.items()}
     steps = list(replay(policy, {"rate": rates}))
@@ -297,7 +297,7 @@ def test_one_busy_task_among_idle_ones_keeps_the_service_awake():
 
 
 @pytest.mark.parametrize(("serving", "replicas"), [(1, 1), (0, 0)])
-def test_a_task_that_is_not_started_again_is_not_put_to_sleep(serving, replicas):
+def test_a_service_with_a_running_task_that_never_restarts_stays_awake(serving, replicas):
     service = autoscaled(1, min=0, max=1, idle="5s")
     template = replace(service.spec.task_template, restart_policy=RestartPolicy(condition="none"))
     service = replace(service, spec=replace(service.spec, task_template=template))

@@ -1,4 +1,4 @@
-"""What is said of nodes that do not reach each other, and what is refused for them."""
+"""Reports about nodes that cannot reach each other, and the operations refused for them."""
 
 import pytest
 from msgspec.structs import replace
@@ -39,7 +39,9 @@ def cluster(**descriptions: dict) -> VolumeWorld:
         ({"n1": NAT, "n2": {"network_version": 0}}, "host-n2 runs an older release"),
     ],
 )
-def test_a_gap_is_named_from_both_ends_while_they_are_ready(descriptions, reason):
+def test_an_unreachable_pair_is_reported_under_both_nodes_while_they_are_ready(
+    descriptions, reason
+):
     world = cluster(**descriptions)
     gaps = connectivity.find_gaps(world.store)
     assert {node: set(others) for node, others in gaps.items()} == {"n1": {"n2"}, "n2": {"n1"}}
@@ -49,7 +51,7 @@ def test_a_gap_is_named_from_both_ends_while_they_are_ready(descriptions, reason
 
 
 @pytest.mark.parametrize(("replicas", "lines"), [(1, 0), (3, 2)])
-def test_a_service_is_told_of_gaps_between_the_nodes_of_its_network(replicas, lines):
+def test_service_notes_list_unreachable_nodes_of_its_network(replicas, lines):
     world = cluster(n1=NAT, n2=NAT)
     world.networks(a_network("back"))
     world.service(a_service("web", replicas=replicas, networks=("back",)))
@@ -73,7 +75,7 @@ def test_a_node_behind_nat_cannot_be_promoted():
         roles.check_promotion(cluster(n1=NAT).store.node("n1"))
 
 
-def test_a_volume_does_not_go_from_one_node_behind_nat_to_another():
+def test_a_volume_cannot_move_between_two_nodes_behind_nat():
     world = cluster(n1=NAT, n2=NAT)
     world.disks["n1"].volumes["data"] = ("first",)
     world.service(with_volumes("web", "data", volumes_policy="move"))
@@ -84,7 +86,7 @@ def test_a_volume_does_not_go_from_one_node_behind_nat_to_another():
         user_requests.move(world.store, group, world.store.node("n2"), "r")
 
 
-def test_a_drain_that_nat_blocks_says_so():
+def test_a_drain_blocked_by_nat_reports_the_reason():
     world = cluster(n1=NAT, n2=NAT, n3=NAT)
     world.disks["n1"].volumes["data"] = ("first",)
     world.service(with_volumes("web", "data", volumes_policy="move"))

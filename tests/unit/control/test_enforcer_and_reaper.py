@@ -1,4 +1,4 @@
-"""Who may stay, and who may be forgotten."""
+"""Which tasks the enforcer evicts, which the reaper deletes, and what a change makes dirty."""
 
 import pytest
 from swarmlet.control import dirty, enforcer
@@ -33,14 +33,14 @@ def leaving(world: World, node_id: str = "n0") -> int:
     return sum(len(getattr(command, "changes", ())) for command in decision.commands)
 
 
-def test_a_node_that_fits_keeps_its_tasks(world):
+def test_a_node_that_meets_the_constraints_keeps_its_tasks(world):
     assert leaving(world) == 0
     world.nodes(a_node("n0", labels={"zone": "A", "more": "b"}))
     assert leaving(world) == 0
 
 
-def test_an_engine_that_lost_a_resource_loses_who_holds_it(world):
-    """The youngest, where it only has fewer of them."""
+def test_a_task_is_evicted_when_its_node_loses_its_generic_resource(world):
+    """If only a count shrinks, the youngest task is evicted."""
     world.nodes(a_node("n2", generic=(*named("gpu", "a", "b"), *counted("ssd", 2))))
     world.service(a_service("gpu", replicas=2, generic=(*counted("gpu", 1), *counted("ssd", 1))))
     world.run()
@@ -54,23 +54,23 @@ def test_an_engine_that_lost_a_resource_loses_who_holds_it(world):
 
 
 @pytest.mark.parametrize("state", [NodeState.DISCONNECTED, NodeState.UNKNOWN])
-def test_a_node_in_doubt_keeps_its_tasks(world, state):
+def test_a_suspect_or_unknown_node_keeps_its_tasks(world, state):
     world.node_state("n0", state)
     assert leaving(world) == 0
 
 
-def test_a_dead_node_keeps_what_may_run_there(world):
+def test_a_down_node_keeps_its_running_tasks(world):
     world.node_state("n0", NodeState.DOWN)
     assert leaving(world) == 0
 
 
-def test_a_dead_node_that_is_drained_keeps_nothing(world):
+def test_a_down_node_that_is_drained_loses_its_tasks(world):
     world.nodes(a_node("n0", availability=Availability.DRAIN))
     world.node_state("n0", NodeState.DOWN)
     assert leaving(world) == 1
 
 
-def test_a_dead_node_keeps_nothing_that_had_not_begun(world):
+def test_a_down_node_loses_the_tasks_that_had_not_started(world):
     world.service(a_service("late", replicas=3))
     world.settle()
     begun = [t.status.state is TaskState.RUNNING for t in world.store.tasks_on_node("n0")]
@@ -79,8 +79,8 @@ def test_a_dead_node_keeps_nothing_that_had_not_begun(world):
     assert leaving(world) == begun.count(False)
 
 
-def test_a_day_later_nobody_waits_for_what_a_dead_node_ran(world):
-    """What its tasks held is free then, though it may never come back nor be removed."""
+def test_tasks_of_a_down_node_are_orphaned_after_a_day(world):
+    """Their addresses are then free, even if the node never returns and is never removed."""
     down_at = world.now
     world.node_state("n0", NodeState.DOWN)
     world.run()
@@ -98,19 +98,19 @@ def test_a_day_later_nobody_waits_for_what_a_dead_node_ran(world):
 @pytest.mark.parametrize(
     ("availability", "expected"), [(Availability.DRAIN, 1), (Availability.PAUSE, 0)]
 )
-def test_availability(world, availability, expected):
+def test_drain_evicts_tasks_and_pause_does_not(world, availability, expected):
     world.nodes(a_node("n0", labels={"zone": "a"}, availability=availability))
     assert leaving(world) == expected
 
 
-def test_a_label_or_platform_that_changed(world):
+def test_a_task_is_evicted_when_its_node_changes_label_or_platform(world):
     world.nodes(a_node("n0", labels={"zone": "b"}))
     assert leaving(world) == 1
     world.nodes(a_node("n1", labels={"zone": "a"}, platform=Platform(os="windows")))
     assert leaving(world, "n1") == 1
 
 
-def test_less_memory_than_was_reserved_evicts_nobody():
+def test_a_node_with_less_capacity_than_is_reserved_evicts_no_task():
     world = World()
     world.nodes(a_node("n0", cpus=4))
     world.service(a_service(replicas=1, cpus=3))
@@ -138,8 +138,8 @@ def history(world: World) -> int:
 
 
 @pytest.mark.parametrize(("kept", "expected"), [(5, 4), (2, 1), (0, 0), (-1, 8)])
-def test_history_limit(kept, expected):
-    """The task that runs counts, as in Swarm."""
+def test_ended_tasks_are_kept_up_to_the_history_limit(kept, expected):
+    """The running task counts towards the limit, as in Swarm."""
     world = World()
     world.history_limit(kept)
     world.nodes(a_node("n0"))
@@ -148,7 +148,7 @@ def test_history_limit(kept, expected):
     assert history(world) == expected
 
 
-def test_history_covers_max_attempts():
+def test_task_history_keeps_enough_tasks_to_count_max_attempts():
     """The restart policy counts ended tasks: they must be there."""
     world = World()
     world.history_limit(1)
@@ -172,7 +172,7 @@ def test_without_history_a_finished_task_is_still_not_started_again():
     assert (world.wanted(), history(world)) == ([], 1)
 
 
-def test_quick_attempts_stay_for_the_guard_and_go_later():
+def test_recent_failures_are_kept_for_the_restart_rate_limit_and_deleted_later():
     world = World()
     world.history_limit(1)
     world.nodes(a_node("n0"))
@@ -189,7 +189,7 @@ def test_quick_attempts_stay_for_the_guard_and_go_later():
     assert history(world) == 0
 
 
-def test_a_removed_service_waits_for_its_living_tasks(world):
+def test_tasks_of_a_removed_service_are_deleted_only_after_they_stop(world):
     world.ok(DeleteService(id="web"))
     world.settle()
     assert len(list(world.store.tasks())) == 2
@@ -199,7 +199,7 @@ def test_a_removed_service_waits_for_its_living_tasks(world):
     assert [task.id for task in world.store.tasks()] == [second.id]
 
 
-def test_a_dead_node_does_not_keep_a_removed_service(world):
+def test_tasks_of_a_removed_service_on_down_nodes_are_deleted_at_once(world):
     world.node_state("n0", NodeState.DOWN)
     world.node_state("n1", NodeState.DOWN)
     world.ok(DeleteService(id="web"))
@@ -207,7 +207,7 @@ def test_a_dead_node_does_not_keep_a_removed_service(world):
     assert list(world.store.tasks()) == []
 
 
-def test_tasks_of_a_removed_node_go(world):
+def test_tasks_of_a_removed_node_are_deleted_and_replaced(world):
     node = world.store.node("n0")
     assert node is not None
     world.ok(DeleteNode(id="n0", expect=node.version))
@@ -219,7 +219,7 @@ def test_tasks_of_a_removed_node_go(world):
 # --- what is dirty --------------------------------------------------------------------------------
 
 
-def test_a_node_makes_dirty_what_depends_on_it(world):
+def test_a_node_change_marks_its_services_and_slots_dirty(world):
     world.service(a_service("everywhere", replicas=None))
     world.service(a_service("nowhere", replicas=0))
     world.store.take_change()
@@ -257,12 +257,12 @@ def test_a_cluster_setting_makes_every_slot_dirty(world):
     assert len(dirty.dirty_slots(world.store, change)) == 2
 
 
-def test_alarms_remember_what_the_last_decision_did_not_look_at():
-    alarms = WakeupTimers()
+def test_wakeup_timers_keep_the_deadlines_of_ids_that_a_decision_did_not_cover():
+    timers = WakeupTimers()
     soon, late = START, Instant(START + 2 * SECOND)
-    alarms.schedule(["a", "b"], Decision(again={"a": late, "b": soon}, wake_at=soon))
-    alarms.schedule(["c"], Decision())
-    assert alarms.wake_at == soon
-    assert alarms.due(soon) == {"b"}
-    alarms.schedule(["b"], Decision())
-    assert alarms.wake_at == late
+    timers.schedule(["a", "b"], Decision(again={"a": late, "b": soon}, wake_at=soon))
+    timers.schedule(["c"], Decision())
+    assert timers.wake_at == soon
+    assert timers.due(soon) == {"b"}
+    timers.schedule(["b"], Decision())
+    assert timers.wake_at == late

@@ -1,4 +1,4 @@
-"""While an update is paused or undecided, only the update exchanges the version that works."""
+"""While an update is paused or unproven, tasks that are replaced keep the last working version."""
 
 from collections import Counter
 
@@ -66,7 +66,7 @@ def preempt(world, task):
 
 @pytest.mark.parametrize("event", [crash, lose_node, drain, preempt])
 @pytest.mark.parametrize("update", [START_FIRST, STOP_FIRST, None])
-def test_a_task_that_a_paused_update_has_left_is_replaced_by_its_own_version(event, update):
+def test_a_lost_old_task_keeps_its_version_while_the_update_is_paused(event, update):
     world = Updating(update=update).change()
     assert world.state is UpdateState.PAUSED
     before, task = world.after(1), world.running()[0]
@@ -77,7 +77,7 @@ def test_a_task_that_a_paused_update_has_left_is_replaced_by_its_own_version(eve
 
 @pytest.mark.parametrize("event", [lose_node, drain, preempt])
 @pytest.mark.parametrize("slot", [0, 1])
-def test_so_is_one_that_an_undecided_update_has_not_reached(event, slot):
+def test_a_lost_old_task_keeps_its_version_while_no_new_task_runs_yet(event, slot):
     world = Updating(TaskState.STARTING, replicas=3).change()
     task = sorted(world.running(), key=lambda task: task.slot)[slot + 1]
     event(world, task)
@@ -104,7 +104,7 @@ def test_the_autoscaler_adds_the_version_that_works_and_a_correction_replaces_it
     assert (world.state, world.found().fallback) == (UpdateState.COMPLETED, None)
 
 
-def test_a_slot_that_the_update_has_taken_keeps_trying_the_new_version():
+def test_a_slot_whose_old_task_was_stopped_keeps_retrying_the_new_version():
     world = Updating(update=STOP_FIRST).change()
     assert world.after(120) == {GOOD: 1}
     assert failing_slots(world.store, world.found()) == 1
@@ -112,7 +112,7 @@ def test_a_slot_that_the_update_has_taken_keeps_trying_the_new_version():
     assert world.after(20) == {GOOD: 1, BAD: 1}
 
 
-def test_the_version_that_works_outlasts_further_bad_updates_and_a_paused_rollback():
+def test_the_fallback_version_survives_more_bad_updates_and_a_paused_rollback():
     world = Updating().change()
     bad = world.found().spec
     world.fates["app:3"] = TaskState.FAILED
@@ -125,7 +125,7 @@ def test_the_version_that_works_outlasts_further_bad_updates_and_a_paused_rollba
     assert world.after(10)[GOOD] == 3  # a rollback stops first
 
 
-def test_an_update_of_which_no_task_has_had_a_place_does_not_give_up_the_old_version():
+def test_an_update_that_has_placed_no_task_keeps_the_fallback_version():
     world = Updating()
     world.deploy("vip", replicas=3, cpus=8, labels=policy(priority=1))
     world.change().after(30)
@@ -157,7 +157,7 @@ def test_an_old_task_that_hangs_in_its_start_does_not_keep_the_slot_for_ever():
     assert GOOD not in {task.spec.container.image for task in world.wanted()}
 
 
-def test_a_version_that_keeps_crashing_is_nothing_to_fall_back_on():
+def test_a_version_that_keeps_crashing_is_not_kept_as_fallback():
     world = Updating(replicas=1)
     for _ in range(2):
         crash(world, world.running()[0])
@@ -186,7 +186,7 @@ def test_a_paused_update_stays_paused_when_its_service_is_put_to_sleep_by_hand()
     assert world.after(10) == {GOOD: 1}
 
 
-def test_the_old_version_keeps_its_login():
+def test_the_fallback_version_keeps_its_registry_login():
     world = Updating()
     service = world.found()
     world.ok(PutService(service=replace(service, registry_auth="old"), expect=service.version))
@@ -195,7 +195,7 @@ def test_the_old_version_keeps_its_login():
     assert build_assignment(world.store, world.running()[0]).registry_auth == "old"
 
 
-def test_it_says_when_the_old_version_has_lost_a_secret():
+def test_notes_report_that_the_fallback_version_has_lost_a_secret():
     world = Updating(secrets=("key",)).change(secrets=())
     assert "keep the version that ran before" in world.notes()[0]
     world.ok(DeleteSecret(id="id-key"))
@@ -205,7 +205,7 @@ def test_it_says_when_the_old_version_has_lost_a_secret():
 SLEEPS = scale_labels(min=0, max=1, query="up") | {"swarmlet.prometheus": "http://a"}
 
 
-def test_a_rollback_passes_over_the_version_of_a_paused_update():
+def test_a_rollback_skips_the_version_of_a_paused_update():
     world = Updating(replicas=1).change()
     (good,) = world.running()
     world.fates["app:3"] = TaskState.FAILED
@@ -239,7 +239,7 @@ def test_the_old_version_does_not_return_to_data_that_the_new_one_has_used(event
 
 
 @pytest.mark.parametrize("history", [0, 5])
-def test_the_leader_rests_if_neither_version_has_a_place(history):
+def test_the_leader_writes_nothing_while_neither_version_can_be_placed(history):
     world = Updating(replicas=1, placement=Placement(constraints=("node.id==n1",)))
     world.history_limit(history)
     world.node_state("n1", NodeState.DOWN)
@@ -250,13 +250,13 @@ def test_the_leader_rests_if_neither_version_has_a_place(history):
     assert world.store.index == index
 
 
-def test_a_spec_that_would_not_fit_into_a_log_entry_is_not_kept():
+def test_a_spec_too_large_for_a_log_entry_is_not_kept_as_fallback():
     world = Updating(labels={"large": "x" * 400_000}).change()
     assert world.found().fallback is None
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_a_smaller_number_of_replicas_keeps_the_tasks_that_work(replicas):
+def test_scaling_down_in_a_paused_update_keeps_the_working_tasks(replicas):
     world = Updating(replicas=3, update=STOP_FIRST).change()
     good = {task.id for task in world.running()}
     world.change(replicas=replicas)

@@ -1,4 +1,4 @@
-"""What nodes are told to forward by."""
+"""The forwarding records that nodes receive."""
 
 from swarmlet.control import forwarding
 from swarmlet.model.objects import Node, NodeDescription, NodeStatus
@@ -19,10 +19,10 @@ def a_node(data_addr: str = "") -> Node:
     )
 
 
-def test_packets_reach_a_node_at_the_address_that_it_has_for_them():
-    """Where the others find its daemon is where they send packets, unless it says otherwise."""
-    reached = [
+def test_a_peer_record_uses_the_data_address_of_its_node():
+    """Without a data address, packets go to the address of the node's daemon."""
+    peers = [
         forwarding.peer_record(a_node()),
         forwarding.peer_record(a_node(data_addr="192.168.7.1")),
     ]
-    assert [peer and peer.addr for peer in reached] == ["10.0.0.1", "192.168.7.1"]
+    assert [peer and peer.addr for peer in peers] == ["10.0.0.1", "192.168.7.1"]

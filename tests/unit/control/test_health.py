@@ -1,4 +1,4 @@
-"""Whether a service runs as asked, and why not, as short stories."""
+"""The health of a service in typical situations: its state, counts and reasons."""
 
 import pytest
 from msgspec.structs import replace
@@ -23,23 +23,23 @@ def world():
     return world
 
 
-def judged(world: World) -> ServiceHealth:
-    return result_of(health.evaluate_health(world.store, world.found()))
+def health_of(world: World) -> ServiceHealth:
+    return result_of(health.evaluate_health(world.store, world.status()))
 
 
 def causes(world: World) -> list[SlotProblemCause]:
-    return [reason.cause for reason in judged(world).reasons]
+    return [reason.cause for reason in health_of(world).reasons]
 
 
-def test_what_ended_with_success_does_not_run(world):
+def test_a_task_that_exited_with_success_counts_as_ended_not_running(world):
     """A backup tool stopped it, and its restart condition is on-failure."""
     world.service(a_service(replicas=1, restart=RestartPolicy(condition="on-failure")))
     world.run()
-    assert judged(world).state is ServiceState.RUNNING
+    assert health_of(world).state is ServiceState.RUNNING
     world.report(world.wanted()[0].id, TaskState.COMPLETE)
     world.run()
-    found = judged(world)
-    assert (found.state, found.counts, found.ended) == (ServiceState.ENDED, TaskCounts(0, 1), 1)
+    status = health_of(world)
+    assert (status.state, status.counts, status.ended) == (ServiceState.ENDED, TaskCounts(0, 1), 1)
     assert causes(world) == [SlotProblemCause.ENDED]
 
 
@@ -49,18 +49,18 @@ def fail_check(world: World, task_id: str, text: str) -> None:
     world.ok(ReportTasks(node_id=task.node_id, reports=(report,)))
 
 
-def test_a_failing_check_is_named_and_changes_no_verdict(world):
+def test_a_failing_health_check_is_reported_but_the_service_stays_converged(world):
     world.service(a_service(replicas=2))
     world.run()
     ident = world.wanted()[0].id
     fail_check(world, ident, "health check failed: no")
-    found = judged(world)
-    assert (found.converged, found.main_reason.message) == (True, "health check failed: no")
+    status = health_of(world)
+    assert (status.converged, status.main_reason.message) == (True, "health check failed: no")
     fail_check(world, ident, "")
-    assert judged(world).main_reason is None
+    assert health_of(world).main_reason is None
 
 
-def test_an_update_that_gives_up_quotes_the_check(world):
+def test_an_update_that_times_out_quotes_the_failing_health_check(world):
     world.service(a_service(replicas=1))
     world.run()
     world.fates["slow"] = TaskState.STARTING
@@ -68,7 +68,7 @@ def test_an_update_that_gives_up_quotes_the_check(world):
     world.run()
     fail_check(world, world.wanted()[0].id, "health check failed: no")
     world.finish()
-    assert world.found().update_status.message.endswith("in time: health check failed: no")
+    assert world.status().update_status.message.endswith("in time: health check failed: no")
 
 
 def test_a_paused_update_names_its_failure_though_the_old_task_runs(world):
@@ -77,9 +77,9 @@ def test_a_paused_update_names_its_failure_though_the_old_task_runs(world):
     world.run()
     world.update(a_service(replicas=1, image="broken", update=config))
     world.finish()
-    found = judged(world)
-    assert (found.state, found.counts) == (ServiceState.PAUSED, TaskCounts(1, 1))
-    assert found.main_reason.task.spec.container.image == "broken"
+    status = health_of(world)
+    assert (status.state, status.counts) == (ServiceState.PAUSED, TaskCounts(1, 1))
+    assert status.main_reason.task.spec.container.image == "broken"
 
 
 def test_the_old_task_counts_until_it_is_replaced(world):
@@ -88,41 +88,44 @@ def test_the_old_task_counts_until_it_is_replaced(world):
     world.run()
     world.update(a_service(replicas=2, image="app:2", ports=(PORT,), update=config))
     world.run()
-    found = judged(world)
-    assert (found.state, found.counts, found.updated) == (
+    status = health_of(world)
+    assert (status.state, status.counts, status.updated) == (
         ServiceState.UPDATING,
         TaskCounts(2, 2),
         0,
     )
-    [reason] = found.reasons
+    [reason] = status.reasons
     assert reason.cause is SlotProblemCause.NO_PLACE
     assert "host-mode port already in use" in reason.task.status.err
 
 
-def test_a_replica_without_a_place_is_all_that_is_missing(world):
+def test_a_service_that_lacks_only_an_unschedulable_replica_is_waiting(world):
     world.service(a_service(replicas=3, placement=Placement(max_replicas=1)))
     world.run()
-    found = judged(world)
-    assert (found.state, found.counts) == (ServiceState.WAITING, TaskCounts(2, 3))
+    status = health_of(world)
+    assert (status.state, status.counts) == (ServiceState.WAITING, TaskCounts(2, 3))
     assert causes(world) == [SlotProblemCause.NO_PLACE]
 
 
-def test_what_fails_is_told_apart_by_whether_it_is_tried_again(world):
+def test_a_failure_is_failing_while_retried_and_failed_once_final(world):
     policy = RestartPolicy(delay=SECOND, max_attempts=1)
     world.service(a_service(replicas=1, image="broken", restart=policy))
     world.run()
-    assert (judged(world).state, causes(world)) == (
+    assert (health_of(world).state, causes(world)) == (
         ServiceState.STARTING,
         [SlotProblemCause.FAILING],
     )
     world.pass_time(2)
     world.run()
-    assert (judged(world).state, causes(world)) == (ServiceState.FAILED, [SlotProblemCause.FAILED])
-    assert judged(world).reasons[0].times == 2
+    assert (health_of(world).state, causes(world)) == (
+        ServiceState.FAILED,
+        [SlotProblemCause.FAILED],
+    )
+    assert health_of(world).reasons[0].times == 2
 
 
 @pytest.mark.parametrize("by_hand", [True, False])
-def test_a_rollback_that_nobody_asked_for_is_known_as_one(world, *, by_hand):
+def test_an_automatic_rollback_is_marked_as_automatic(world, *, by_hand):
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     world.service(a_service(replicas=2))
     world.run()
@@ -131,39 +134,39 @@ def test_a_rollback_that_nobody_asked_for_is_known_as_one(world, *, by_hand):
         world.run()
         world.roll_back()
     world.finish()
-    found = judged(world)
-    assert (found.state, found.automatic) == (ServiceState.RUNNING, not by_hand)
+    status = health_of(world)
+    assert (status.state, status.automatic) == (ServiceState.RUNNING, not by_hand)
     assert causes(world) == ([] if by_hand else [SlotProblemCause.FAILING])
 
 
 def test_a_job_is_complete_when_all_its_tasks_have_completed(world):
     world.fates["app:1"] = TaskState.COMPLETE
     world.service(a_job(total=3))
-    assert judged(world).others == {"waiting": 3}
+    assert health_of(world).others == {"waiting": 3}
     world.run()
-    assert (judged(world).state, judged(world).counts) == (
+    assert (health_of(world).state, health_of(world).counts) == (
         ServiceState.COMPLETE,
         TaskCounts(0, 2, 3),
     )
 
 
-def test_a_task_on_a_node_that_is_down_counts_nowhere_but_is_told_of(world):
+def test_a_task_on_a_down_node_is_listed_as_unreachable_and_not_counted(world):
     world.service(a_service(replicas=2))
     world.run()
     world.node_state("n1", NodeState.DOWN)
     world.run()
-    found = judged(world)
-    assert (found.state, found.counts) == (ServiceState.RUNNING, TaskCounts(2, 2))
-    assert [task.node_id for task in found.unreachable] == ["n1"]
+    status = health_of(world)
+    assert (status.state, status.counts) == (ServiceState.RUNNING, TaskCounts(2, 2))
+    assert [task.node_id for task in status.unreachable] == ["n1"]
 
 
-def test_what_a_running_task_says_of_its_node_is_a_remark(world):
+def test_the_error_of_a_running_task_becomes_a_remark(world):
     world.service(a_service(replicas=1))
     world.run()
     [task] = world.wanted()
     world.report(task.id, TaskState.RUNNING, err="volume data already exists with other options")
-    found = judged(world)
-    assert found.state is ServiceState.RUNNING
-    assert [task.status.err for task in found.remarks] == [
+    status = health_of(world)
+    assert status.state is ServiceState.RUNNING
+    assert [task.status.err for task in status.remarks] == [
         "volume data already exists with other options"
     ]

@@ -1,4 +1,4 @@
-"""What no node has, by name."""
+"""The explanation of which requirement of a pending task no node meets."""
 
 from functools import partial
 
@@ -10,11 +10,11 @@ from tests.fakes.world import World, a_node, a_service, counted, named, result_o
 
 GIB = 1 << 30
 
-one = partial(a_service, replicas=1)
+single_replica = partial(a_service, replicas=1)
 
 
-def told(world: World) -> tuple[str, ...]:
-    """Of the one task that has no place."""
+def unmet_lines(world: World) -> tuple[str, ...]:
+    """The unmet requirements of the only unschedulable task."""
     world.run()
     [task] = [task for task in world.store.tasks() if task.status.err]
     return result_of(unmet_requirements(world.store, task))
@@ -41,31 +41,31 @@ def told(world: World) -> tuple[str, ...]:
             ),
         ),
         (
-            one(cpus=9),
+            single_replica(cpus=9),
             ("it reserves 9 processors; at most 4 is free, on host-n1",),
         ),
         (
-            one(memory=64 * GIB),
+            single_replica(memory=64 * GIB),
             ("it reserves 64GiB of memory; at most 4GiB is free, on host-n1",),
         ),
         (
-            one(cpus=4, generic=counted("gpu", 1)),
+            single_replica(cpus=4, generic=counted("gpu", 1)),
             ("no node has 4 processors and 1 gpu free together",),
         ),
     ],
     ids=["constraint", "together", "processors", "memory", "both"],
 )
-def test_what_no_node_has_is_named(service, lines):
+def test_a_requirement_that_no_node_meets_is_named(service, lines):
     world = World()
     world.nodes(a_node("n0", cpus=2, generic=named("gpu", "A")), a_node("n1", cpus=4))
     world.service(service)
-    assert told(world) == lines
+    assert unmet_lines(world) == lines
 
 
-def test_what_others_reserve_is_not_free():
+def test_reservations_of_other_tasks_do_not_count_as_free():
     world = World()
     world.nodes(a_node("n0", cpus=4))
     world.service(a_service("first", replicas=1, cpus=3))
     world.run()
     world.service(a_service("second", replicas=1, cpus=2))
-    assert told(world) == ("it reserves 2 processors; at most 1 is free, on host-n0",)
+    assert unmet_lines(world) == ("it reserves 2 processors; at most 1 is free, on host-n0",)

@@ -52,14 +52,14 @@ def test_a_task_gets_the_image_that_was_pushed_last_under_its_name(name, digest)
         assert images.image_source(store, name) == (digest and ImageSource(f"app@{digest}"))
 
 
-def test_too_many_tags_change_nothing():
+def test_a_push_with_too_many_tags_is_refused_and_changes_nothing():
     world = World()
     world.ok(put(A, *map(str, range(MAX_TAGS))), put(B, "last"))
     assert "at most 100 tags" in world.do(put(A, "last"))[0].message
     assert world.store.images.find("app", "last").digest == B
 
 
-def test_an_unused_image_goes_after_its_time_which_a_push_restarts():
+def test_an_unused_image_expires_unless_it_is_pushed_again():
     world = World()
     world.ok(put(A, "1"), put(B, "2"))
     collect(world, 24)
@@ -92,7 +92,7 @@ def test_a_deletion_spares_what_was_pushed_or_deployed_after_its_decision():
     assert digests(world) == [A, B]
 
 
-def test_a_lost_holder_is_replaced_and_a_copy_goes_only_when_it_is_back():
+def test_a_down_image_holder_is_replaced_and_the_surplus_copy_dropped_when_it_returns():
     world = World()
     world.nodes(*map(a_node, ("n1", "n2", "n3")))
 
@@ -112,7 +112,7 @@ def test_a_lost_holder_is_replaced_and_a_copy_goes_only_when_it_is_back():
     assert decision() == (None, ("n3",))
 
 
-def test_drained_nodes_are_not_the_only_holders():
+def test_an_image_held_only_by_drained_nodes_is_copied_to_an_active_one():
     world = World()
     drained = (a_node(name, availability=Availability.DRAIN) for name in ("n1", "n2", "n3"))
     world.nodes(*drained)
@@ -124,7 +124,7 @@ def test_drained_nodes_are_not_the_only_holders():
     assert image_holders.surplus_holders(world.store, *world.store.images.ordered()) == ("n2",)
 
 
-def test_a_node_is_not_forgotten_with_the_last_copy_of_an_image_that_matters():
+def test_removing_a_node_with_the_last_copy_of_a_tagged_or_used_image_is_refused():
     world = World()
     world.nodes(a_node("n1", state=NodeState.DOWN), a_node("n2"))
     world.ok(put(A, holders=("n1",)), put(B, "2", holders=("n1",), cached=True))
@@ -136,7 +136,7 @@ def test_a_node_is_not_forgotten_with_the_last_copy_of_an_image_that_matters():
         image_holders.require_other_copies(world.store, "n1")
 
 
-def test_a_service_says_that_no_holder_of_its_image_is_up():
+def test_service_notes_report_that_no_holder_of_the_image_is_up():
     world = World()
     world.nodes(a_node("n1", state=NodeState.DOWN))
     world.ok(put(A, "1", holders=("n1",)))
@@ -144,7 +144,7 @@ def test_a_service_says_that_no_holder_of_its_image_is_up():
 
 
 @pytest.mark.parametrize(("key", "text"), [("copies", "0"), ("keep", "soon"), ("cache", "true")])
-def test_a_malformed_setting_is_refused_or_ignored(key, text):
+def test_a_malformed_image_setting_is_refused_and_ignored_if_stored(key, text):
     labels = {f"swarmlet.images.{key}": text}
     assert [p.path for p in cluster_problems(ClusterSpec(labels=labels))] == [
         f"Labels.swarmlet.images.{key}"

@@ -1,4 +1,4 @@
-"""Jobs: slots that are filled until one task of each has completed, as short stories."""
+"""Jobs: each slot is filled until one of its tasks has completed."""
 
 import pytest
 from msgspec.structs import replace
@@ -32,7 +32,7 @@ def done(world: World) -> list[int]:
 
 
 def end(world: World, slot: int, state: TaskState = COMPLETE) -> Task:
-    """Let the task that runs in a slot come to its end."""
+    """End the running task of a slot with a state."""
     [task] = [task for task in world.running() if task.slot == slot]
     world.report(task.id, state)
     world.run()
@@ -44,7 +44,7 @@ def end_all(world: World) -> None:
         end(world, world.running()[0].slot)
 
 
-def test_so_many_tasks_run_at_a_time_until_all_completed(world):
+def test_a_job_runs_max_concurrent_tasks_until_all_have_completed(world):
     world.service(a_job(total=5, at_a_time=2))
     world.run()
     assert running(world) == [1, 2]
@@ -55,7 +55,7 @@ def test_so_many_tasks_run_at_a_time_until_all_completed(world):
     assert world.orchestrate().commands == ()
 
 
-def test_a_failed_task_is_tried_again_after_the_delay_and_leaves_its_room_meanwhile(world):
+def test_a_failed_job_task_is_retried_after_the_delay_while_other_slots_run(world):
     world.service(a_job(total=3, at_a_time=1, restart=RestartPolicy(delay=5 * SECOND)))
     world.run()
     end(world, 1, FAILED)
@@ -71,8 +71,8 @@ def test_a_failed_task_is_tried_again_after_the_delay_and_leaves_its_room_meanwh
     assert done(world) == [0, 1, 2]
 
 
-def test_attempts_are_limited(world):
-    """The first try and two more; the other slot is none the worse for it."""
+def test_a_job_slot_is_retried_only_up_to_max_attempts(world):
+    """The first try and two more. The other slot is not affected."""
     policy = RestartPolicy(condition="on-failure", delay=0, max_attempts=2)
     world.service(a_job(total=2, at_a_time=1, restart=policy))
     for _ in range(3):
@@ -94,7 +94,7 @@ def test_without_restarts_a_failure_is_final(world):
     assert not world.running()
 
 
-def test_any_end_means_any_failure(world):
+def test_restart_condition_any_does_not_rerun_a_completed_job_task(world):
     """``any`` is Docker's default; a task that completed is never started again."""
     world.service(a_job(total=1, restart=RestartPolicy(condition="any", delay=0)))
     world.run()
@@ -104,7 +104,7 @@ def test_any_end_means_any_failure(world):
     assert not world.running()
 
 
-def test_what_ran_on_a_lost_node_runs_elsewhere_and_what_completed_there_stays_done(world):
+def test_a_lost_node_reruns_its_running_job_tasks_elsewhere_but_not_completed_ones(world):
     world.service(a_job(total=3, at_a_time=3))
     world.run()
     lost, other = world.running()[:2]
@@ -117,7 +117,7 @@ def test_what_ran_on_a_lost_node_runs_elsewhere_and_what_completed_there_stays_d
     assert other.slot not in running(world)
 
 
-def test_a_job_is_not_begun_anew_while_its_node_stands_still(world):
+def test_a_job_task_is_not_rerun_while_its_node_is_briefly_down(world):
     world.service(a_job(total=1))
     world.run()
     [task] = world.running()
@@ -131,7 +131,7 @@ def test_a_job_is_not_begun_anew_while_its_node_stands_still(world):
     assert world.task(task.id).is_active
 
 
-def test_a_lost_task_that_completed_all_the_same_ends_the_second_try(world):
+def test_a_lost_job_task_that_completed_stops_its_replacement(world):
     world.service(a_job(total=1))
     world.run()
     [lost] = world.running()
@@ -147,8 +147,8 @@ def test_a_lost_task_that_completed_all_the_same_ends_the_second_try(world):
     assert done(world) == [0]
 
 
-def test_a_drained_node_gives_its_tasks_away_once_they_have_stopped(world):
-    """There are never more than may run at a time, and never two in a slot."""
+def test_a_job_task_on_a_drained_node_is_replaced_only_after_it_stops(world):
+    """A job never exceeds its concurrency, and never has two tasks in a slot."""
     world.service(a_job(total=1))
     world.run()
     [task] = world.running()
@@ -161,7 +161,7 @@ def test_a_drained_node_gives_its_tasks_away_once_they_have_stopped(world):
 
 
 @pytest.mark.parametrize("change", ["image", "total"])
-def test_a_changed_job_is_carried_out_anew(world, change):
+def test_a_changed_job_runs_again(world, change):
     world.service(a_job(total=2, at_a_time=1))
     world.run()
     end(world, 1)
@@ -184,7 +184,7 @@ def test_a_changed_job_is_carried_out_anew(world, change):
 
 
 @pytest.mark.parametrize("labels", [{}, {"a": "b"}, {RERUN.name: ALWAYS}])
-def test_any_update_carries_a_job_out_anew(world, labels):
+def test_any_update_runs_a_job_again(world, labels):
     """As in Docker: stacks are deployed again to migrate a database."""
     world.service(a_job(total=2))
     world.run()
@@ -195,7 +195,7 @@ def test_any_update_carries_a_job_out_anew(world, labels):
     assert {task.job_iteration for task in world.running()} == {1}
 
 
-def test_a_job_can_stay_done_until_it_changes(world):
+def test_a_rerun_on_change_job_runs_again_only_when_it_changes(world):
     once = {RERUN.name: ON_CHANGE}
     world.service(a_job(total=1, labels=once))
     world.run()
@@ -210,7 +210,7 @@ def test_a_job_can_stay_done_until_it_changes(world):
     assert running(world) == [1]
 
 
-def test_another_place_for_the_same_networks_is_no_change_of_a_job():
+def test_moving_networks_into_the_task_template_does_not_rerun_a_job():
     spec, networks = a_job(labels={RERUN.name: ON_CHANGE}).spec, (NetworkAttachment(target="a"),)
     beside = replace(spec, networks=networks)
     within = replace(spec, task_template=replace(spec.task_template, networks=networks))
@@ -218,7 +218,7 @@ def test_another_place_for_the_same_networks_is_no_change_of_a_job():
     assert runs_again(spec, within)
 
 
-def test_a_rollback_is_an_execution_with_the_previous_spec(world):
+def test_a_job_rollback_runs_the_previous_spec_again(world):
     world.service(a_job(total=1))
     world.run()
     world.update(a_job(total=1, image="app:2"))
@@ -233,8 +233,8 @@ def test_a_rollback_is_an_execution_with_the_previous_spec(world):
     assert not status.state.in_progress
 
 
-def test_what_was_decided_too_late_is_dropped(world):
-    """A leader that was one without knowing: its tasks would be too many, or for what is done."""
+def test_stale_job_tasks_from_a_former_leader_are_dropped(world):
+    """A deposed leader's tasks would exceed the concurrency, or repeat completed work."""
     world.service(a_job(total=3, at_a_time=2))
     world.run()
     end(world, 1)
@@ -245,8 +245,8 @@ def test_what_was_decided_too_late_is_dropped(world):
     assert not any(task.id.startswith("late") for task in world.store.tasks())
 
 
-def test_what_completed_is_never_forgotten_while_it_counts(world):
-    """Whatever else happened in its slot, and whatever the history's limit is."""
+def test_a_completed_task_of_the_current_execution_is_never_reaped(world):
+    """This holds whatever else happened in its slot, and whatever the history limit is."""
     world.service(a_job(total=1))
     world.run()
     [lost] = world.running()
@@ -281,7 +281,7 @@ def test_a_global_job_completes_once_on_each_node_that_fits(world):
     assert not world.running()
 
 
-def test_a_node_that_joins_gets_its_task(world):
+def test_a_node_that_joins_gets_a_task_of_a_global_job(world):
     world.service(a_job(total=None))
     world.run()
     for task in world.running():
@@ -291,7 +291,7 @@ def test_a_node_that_joins_gets_its_task(world):
     assert [task.node_id for task in world.running()] == ["n9"]
 
 
-def test_a_node_that_was_drained_has_its_turn_later(world):
+def test_a_drained_node_runs_a_global_job_once_it_is_active(world):
     world.nodes(a_node("n0", availability=Availability.DRAIN))
     world.service(a_job(total=None))
     world.run()
@@ -313,7 +313,7 @@ def test_a_removed_node_leaves_nothing_of_a_global_job(world):
     assert {task.node_id for task in world.store.tasks()} == {"n1", "n2"}
 
 
-def test_a_job_beside_a_service(world):
+def test_a_job_and_a_service_run_side_by_side(world):
     world.service(a_service("api", replicas=2))
     world.service(a_job(total=2))
     world.run()

@@ -1,4 +1,4 @@
-"""Failure detection in two steps, on a clock of our own."""
+"""The failure detector's two steps, suspect and down, on a fake clock."""
 
 from collections.abc import Collection
 
@@ -23,7 +23,7 @@ READY, SUSPECT, DOWN = NodeState.READY, NodeState.DISCONNECTED, NodeState.DOWN
 
 
 class Bench:
-    """A detector with punctual ticks, and a store that believes it."""
+    """A failure detector with punctual ticks, and the node states that it produces."""
 
     def __init__(self, *names: str, state: NodeState = NodeState.READY, me: str = "") -> None:
         self.now = 100.0
@@ -37,17 +37,17 @@ class Bench:
         self.tick()
 
     def tick(self) -> None:
-        judgement = self.detector.tick(self.now, self.states, has_link=self.linked)
-        self._unreached = judgement.unreached
-        for change in judgement.transitions:
+        result = self.detector.tick(self.now, self.states, has_link=self.linked)
+        self._unreached = result.unreached
+        for change in result.transitions:
             self.states[change.node_id] = change.state
             self.history.append((self.now, change.node_id, change.state))
-        self.probes += judgement.probes
-        self._wake_at = judgement.wake_at
+        self.probes += result.probes
+        self._wake_at = result.wake_at
         assert self._wake_at > self.now
 
     def live(self, *silent: str, seconds: float, dead: Collection[str] = ()) -> None:
-        """Let time pass; these live but only peers hear them, all others that live beat."""
+        """Let time pass: ``silent`` nodes answer only probes, ``dead`` ones nothing."""
         for _ in range(round(seconds * 2)):
             self.advance(0.5)
             for name in self.states.keys() - {*silent, *dead}:
@@ -71,7 +71,9 @@ class Bench:
         self.tick()
 
     def when(self, state: NodeState, name: str = "n") -> float:
-        return next(at for at, node, found in self.history if (node, found) == (name, state))
+        return next(
+            at for at, node, new_state in self.history if (node, new_state) == (name, state)
+        )
 
 
 @pytest.fixture
@@ -88,14 +90,14 @@ def test_a_silent_node_is_suspect_then_down(bench):
     assert bench.probes == ["n", "n"]
 
 
-def test_one_lost_beat_is_not_noticed(bench):
+def test_a_late_heartbeat_within_the_timeout_changes_no_state(bench):
     for _ in range(10):
         bench.advance(1.6)
         bench.beat()
     assert bench.history == []
 
 
-def test_a_suspect_that_speaks_is_ready_at_once(bench):
+def test_a_heartbeat_makes_a_suspect_node_ready_at_once(bench):
     bench.advance(2)
     bench.beat()
     assert bench.states["n"] is READY
@@ -103,14 +105,14 @@ def test_a_suspect_that_speaks_is_ready_at_once(bench):
     assert bench.probes == ["n", "n"]
 
 
-def test_a_node_that_was_down_comes_back(bench):
+def test_a_heartbeat_makes_a_down_node_ready_again(bench):
     bench.advance(10)
     bench.beat()
     assert [state for _, _, state in bench.history] == [SUSPECT, DOWN, READY]
 
 
-def test_a_lost_connection_is_not_death(bench):
-    """A daemon that was killed and is back within the time was never away."""
+def test_a_lost_connection_alone_does_not_mark_a_node_down(bench):
+    """A daemon that was killed and returns within the timeout goes unnoticed."""
     bench.detector.on_disconnect("n", bench.now)
     bench.advance(1.6)
     bench.detector.on_heartbeat("n", bench.now)
@@ -118,7 +120,7 @@ def test_a_lost_connection_is_not_death(bench):
     assert bench.history == []
 
 
-def test_a_shutdown_is_believed_at_once(bench):
+def test_an_announced_shutdown_marks_a_node_down_at_once(bench):
     bench.detector.on_goodbye("n", bench.now, restart=False)
     bench.tick()
     assert bench.states["n"] is DOWN
@@ -127,7 +129,7 @@ def test_a_shutdown_is_believed_at_once(bench):
     assert len(bench.history) == 1
 
 
-def test_a_restart_has_its_own_grace(bench):
+def test_an_announced_restart_gets_a_longer_timeout(bench):
     bench.detector.on_goodbye("n", bench.now, restart=True)
     bench.detector.on_disconnect("n", bench.now)
     bench.advance(RESTART_GRACE - 0.1)
@@ -137,15 +139,15 @@ def test_a_restart_has_its_own_grace(bench):
     assert bench.when(DOWN) == pytest.approx(100 + RESTART_GRACE + 1.6)
 
 
-def test_a_node_that_a_peer_hears_has_twice_the_time():
-    """It may have lost its way to the leader: somebody must run its tasks."""
+def test_a_silent_node_that_answers_probes_gets_twice_the_timeout():
+    """It may have lost only its path to the leader, but its tasks must still be replaced."""
     bench = Bench("n", "b", "c")
     bench.live(seconds=1)
     bench.live("n", seconds=10)
     assert bench.when(DOWN) == pytest.approx(101 + 6.6, abs=0.5)
 
 
-def test_one_that_dies_after_that_has_no_more_than_the_answer_counts():
+def test_a_silent_node_goes_down_once_its_last_successful_probe_expires():
     bench = Bench("n", "b", "c")
     bench.live(seconds=1)
     bench.live("n", seconds=2.5)
@@ -158,7 +160,7 @@ OTHERS = [f"n{i}" for i in range(4)]
 
 @pytest.mark.parametrize("others", [["n0"], ["n0", "n1"], OTHERS])
 def test_a_leader_that_nobody_reaches_declares_nobody_down(others):
-    """Not for a minute, though its own agent does, and one by one once they are reached again."""
+    """No node goes down in a minute of this, and each is ready again once it reconnects."""
     bench = Bench("me", *others, me="me")
     bench.live(seconds=1)
     bench.live(*others, seconds=60)
@@ -170,7 +172,7 @@ def test_a_leader_that_nobody_reaches_declares_nobody_down(others):
     assert set(bench.states.values()) == {READY}
 
 
-def test_a_leader_that_half_of_the_others_do_not_reach_spares_them():
+def test_nodes_that_answer_probes_stay_up_if_half_of_all_cannot_reach_the_leader():
     """Two managers reach it, two workers do not: their port to it is closed."""
     bench = Bench("me", *OTHERS, me="me")
     bench.live(seconds=1)
@@ -179,7 +181,7 @@ def test_a_leader_that_half_of_the_others_do_not_reach_spares_them():
     assert DOWN not in bench.states.values()
 
 
-def test_who_dies_among_them_is_found():
+def test_a_dead_node_is_detected_even_while_the_leader_is_unreachable():
     bench = Bench("me", *OTHERS, me="me")
     bench.live(seconds=1)
     bench.live(*OTHERS, seconds=20)
@@ -188,8 +190,8 @@ def test_who_dies_among_them_is_found():
 
 
 @pytest.mark.parametrize("lost", [["n0", "n1"], OTHERS[:3], OTHERS])
-def test_many_that_die_at_once_are_down_in_time(lost):
-    """A rack without power: nobody hears them."""
+def test_many_nodes_that_die_at_once_go_down_on_time(lost):
+    """A rack loses power: its nodes answer no probes either."""
     bench = Bench("me", *OTHERS, me="me")
     bench.live(seconds=1)
     bench.live(dead=lost, seconds=5)
@@ -197,8 +199,8 @@ def test_many_that_die_at_once_are_down_in_time(lost):
     assert [bench.when(DOWN, name) for name in lost] == pytest.approx([104.3] * len(lost))
 
 
-def test_a_leader_without_a_link_blames_nobody():
-    """Its cable is pulled for a minute: then the others have a new leader's time."""
+def test_a_leader_without_a_network_link_marks_no_node_down():
+    """Its cable is pulled for a minute. Afterwards the nodes get a new leader's timeout."""
     bench = Bench("me", *OTHERS, me="me")
     bench.live(seconds=1)
     bench.linked = False
@@ -211,8 +213,8 @@ def test_a_leader_without_a_link_blames_nobody():
     assert {bench.states[name] for name in OTHERS} == {DOWN}
 
 
-def test_a_leader_that_no_node_gets_through_to_blames_nobody():
-    """Not even its own, which works: the machines are too busy to find a new leader in time."""
+def test_an_overloaded_leader_that_gets_no_heartbeats_marks_no_node_down():
+    """Even its own working node is silent: the machines are too busy to find a new leader."""
     bench = Bench("me", *OTHERS, me="me")
     bench.live("me", dead=OTHERS, seconds=60)
     assert DOWN not in bench.states.values()
@@ -220,20 +222,20 @@ def test_a_leader_that_no_node_gets_through_to_blames_nobody():
     assert bench.states == {"me": READY, **dict.fromkeys(OTHERS, DOWN)}
 
 
-def test_a_leader_whose_own_node_does_not_work_finds_the_dead():
+def test_a_leader_whose_own_node_is_dead_still_marks_dead_nodes_down():
     bench = Bench("me", *OTHERS, me="me")
     bench.live(dead=["me", *OTHERS], seconds=7)
     assert set(bench.states.values()) == {DOWN}
 
 
-def test_an_answer_that_comes_too_late_raises_nobody(bench):
+def test_a_late_probe_result_does_not_revive_a_down_node(bench):
     bench.advance(4)
     bench.detector.on_probe_result("n", bench.now, reachable=True)
     bench.advance(10)
     assert [state for _, _, state in bench.history] == [SUSPECT, DOWN]
 
 
-def test_a_late_answer_about_a_node_that_speaks_is_forgotten(bench):
+def test_a_probe_result_for_a_responsive_node_is_ignored(bench):
     bench.advance(2)
     bench.beat()
     bench.detector.on_probe_result("n", bench.now, reachable=True)
@@ -242,7 +244,7 @@ def test_a_late_answer_about_a_node_that_speaks_is_forgotten(bench):
     assert bench.when(DOWN) == pytest.approx(105.3)
 
 
-def test_a_new_leader_waits_twice_as_long():
+def test_a_new_leader_doubles_the_timeouts():
     bench = Bench()
     bench.advance(10)
     assert bench.when(SUSPECT) == pytest.approx(103.4)
@@ -250,8 +252,8 @@ def test_a_new_leader_waits_twice_as_long():
 
 
 @pytest.mark.parametrize("state", [DOWN, SUSPECT])
-def test_a_new_leader_does_not_raise_the_dead(state):
-    """Grace is no sign of life: what the last leader found stays until the node speaks."""
+def test_a_new_leader_keeps_a_node_down_or_suspect_until_its_heartbeat(state):
+    """A longer timeout is no sign of life."""
     bench = Bench(state=state)
     bench.advance(3)
     assert bench.states["n"] is state
@@ -259,7 +261,7 @@ def test_a_new_leader_does_not_raise_the_dead(state):
     assert bench.states["n"] is READY
 
 
-def test_a_node_that_joins_has_its_time_from_then_on(bench):
+def test_the_timeout_of_a_new_node_starts_when_it_joins(bench):
     bench.advance(50)
     bench.states["new"] = NodeState.UNKNOWN
     bench.tick()
@@ -269,7 +271,7 @@ def test_a_node_that_joins_has_its_time_from_then_on(bench):
     assert bench.states["new"] is READY
 
 
-def test_a_frozen_leader_blames_nobody(bench):
+def test_a_frozen_leader_marks_no_node_suspect_when_it_resumes(bench):
     """SIGSTOP for a minute: beats wait in the sockets, the first tick comes before them."""
     bench.advance(0.9)
     bench.now += 60
@@ -280,14 +282,14 @@ def test_a_frozen_leader_blames_nobody(bench):
     assert bench.history == []
 
 
-def test_after_a_freeze_the_dead_are_still_found(bench):
+def test_a_dead_node_is_still_detected_after_the_leader_was_frozen(bench):
     bench.now += 60
     bench.tick()
     bench.advance(3.4)
     assert bench.states["n"] is DOWN
 
 
-def test_a_freeze_does_not_raise_the_dead(bench):
+def test_a_freeze_of_the_leader_does_not_revive_a_down_node(bench):
     bench.advance(10)
     bench.now += 60
     bench.tick()
@@ -295,7 +297,7 @@ def test_a_freeze_does_not_raise_the_dead(bench):
     assert [state for _, _, state in bench.history] == [SUSPECT, DOWN]
 
 
-def test_a_removed_node_is_forgotten(bench):
+def test_a_removed_node_gets_no_state_changes(bench):
     del bench.states["n"]
     bench.advance(10)
     assert bench.history == []
@@ -305,14 +307,14 @@ gaps = st.lists(st.floats(0.01, 8), min_size=1, max_size=12)
 
 
 @given(gaps)
-def test_down_after_its_time_of_silence_and_never_before(gaps):
+def test_a_node_is_suspect_and_down_exactly_after_the_timeouts(gaps):
     bench = Bench()
     bench.beat()
     for gap in gaps:
-        spoke = bench.now
+        beat_at = bench.now
         bench.advance(gap)
         # Rounding of sums of floats; ticks are exact.
-        silence = bench.now - spoke
+        silence = bench.now - beat_at
         if silence < SETTINGS.suspect_after - 1e-6:
             assert bench.states["n"] is READY
         elif silence > SETTINGS.down_after + 1e-6:
@@ -323,11 +325,11 @@ def test_down_after_its_time_of_silence_and_never_before(gaps):
 
 
 @given(st.lists(st.tuples(st.floats(0.01, 1.5), st.floats(0, 30)), max_size=15))
-def test_freezes_of_the_leader_never_make_a_beating_node_down(story):
-    """Beats at least each 1.5 s; between them the leader may stand still for any time."""
+def test_freezes_of_the_leader_never_make_a_beating_node_down(events):
+    """Heartbeats come at least every 1.5 s; between them the leader may freeze for any time."""
     bench = Bench()
     bench.beat()
-    for gap, frozen in story:
+    for gap, frozen in events:
         bench.advance(gap)
         bench.now += frozen
         bench.tick()
@@ -336,9 +338,9 @@ def test_freezes_of_the_leader_never_make_a_beating_node_down(story):
 
 
 @given(st.lists(st.sampled_from(["beat", "lost", "restart", "shutdown", "heard", "wait"])))
-def test_whatever_was_said_silence_is_down_in_the_end(story):
+def test_lasting_silence_marks_a_node_down_after_any_sequence_of_events(events):
     bench = Bench()
-    for event in story:
+    for event in events:
         match event:
             case "beat":
                 bench.beat()
@@ -354,8 +356,8 @@ def test_whatever_was_said_silence_is_down_in_the_end(story):
     assert bench.states["n"] is DOWN
 
 
-def test_the_constants_fit_together():
-    """A freeze too short to be forgiven must not cost a node its life."""
+def test_the_down_timeout_exceeds_the_longest_uncompensated_stall():
+    """A freeze that is too short to be detected must not mark a node down."""
     assert SETTINGS.down_after > STALL_THRESHOLD + TICK + 1.0
 
 
@@ -371,24 +373,24 @@ def test_the_constants_fit_together():
         (DOWN, 10**17, "heartbeat failure", True, False),  # by a clock that was years ahead
     ],
 )
-def test_a_certificate_was_replaced_if_its_node_was_heard_after_its_end(
+def test_a_certificate_counts_as_replaced_if_its_node_was_connected_after_its_expiry(
     state, since, message, heard, newer
 ):
-    """Then it is that of an old copy of the disk."""
+    """The expired certificate then comes from an old copy of the node's disk."""
     status = NodeStatus(state=state, since=Instant(since), message=message)
     assert has_newer_certificate(status, Instant(100), responsive=heard, now=Instant(200)) is newer
 
 
-def test_of_a_node_that_was_silent_from_the_beginning_that_is_said():
+def test_a_node_silent_since_the_leader_started_gets_the_unheard_message():
     detector, known = FailureDetector(SETTINGS, 0.0), {"heard": READY, "silent": READY}
     detector.on_heartbeat("heard", 0.0)
-    judged = [detector.tick(tick * TICK, known) for tick in range(20)]
-    said = {one.node_id: one.message == UNHEARD for one in judged[-1].transitions}
-    assert said == {"heard": False, "silent": True}
+    results = [detector.tick(tick * TICK, known) for tick in range(20)]
+    is_unheard = {change.node_id: change.message == UNHEARD for change in results[-1].transitions}
+    assert is_unheard == {"heard": False, "silent": True}
 
 
-def test_nodes_that_wait_for_their_turn_at_a_new_leader_are_not_silent():
-    """The one that never comes has the usual time from the last arrival on."""
+def test_nodes_queued_to_connect_to_a_new_leader_do_not_become_suspect():
+    """A node that never connects gets the usual timeout from the last connection on."""
     names = [f"n{number}" for number in range(20)]
     bench = Bench(*names, "dead")
     for arrived in range(1, len(names) + 1):
@@ -411,7 +413,7 @@ def test_nodes_that_join_do_not_keep_a_dead_one_alive():
     assert bench.when(DOWN, "dead") == pytest.approx(start + 2 * SETTINGS.down_after)
 
 
-def test_shorter_times_count_from_their_change(bench):
+def test_shorter_timeouts_count_from_their_change(bench):
     bench.detector.configure(LivenessTimeouts(suspect_after=17, down_after=33), bench.now)
     bench.advance(9)
     changed = bench.now
@@ -424,7 +426,7 @@ def test_shorter_times_count_from_their_change(bench):
     ("nodes", "suspect", "down"),
     [(3, 1.7, 3.3), (299, 1.7, 3.3), (503, 4.25, 8.25), (1003, 8.5, 16.5), (4095, 34, 66)],
 )
-def test_the_documented_times_at_each_size(nodes, suspect, down):
+def test_timeouts_match_the_documented_values_at_each_cluster_size(nodes, suspect, down):
     settings = LivenessTimeouts.for_cluster(ClusterSpec(), nodes)
     assert (settings.suspect_after, settings.down_after) == pytest.approx((suspect, down))
 
@@ -432,7 +434,7 @@ def test_the_documented_times_at_each_size(nodes, suspect, down):
 @pytest.mark.parametrize(
     ("size", "silent", "down_at"), [(100, 51, 63.5), (100, 50, 4), (99, 90, 4)]
 )
-def test_most_nodes_of_a_large_cluster_are_down_a_minute_later(size, silent, down_at):
+def test_mass_silence_in_a_large_cluster_delays_down_by_a_minute(size, silent, down_at):
     detector = FailureDetector(LivenessTimeouts(suspect_after=2, down_after=4), 0)
     states = {f"n{number}": NodeState.READY for number in range(size)}
     times: dict[NodeState, list[float]] = {}
@@ -446,7 +448,7 @@ def test_most_nodes_of_a_large_cluster_are_down_a_minute_later(size, silent, dow
 
 
 @pytest.mark.parametrize(("per_tick", "down", "down_at"), [(10, 5, 18), (1, 87, 63.5)])
-def test_after_mass_silence_the_rest_has_time_while_nodes_return(per_tick, down, down_at):
+def test_after_mass_silence_the_grace_period_lasts_while_nodes_return(per_tick, down, down_at):
     """From 5 s on the nodes return one after the other, but five are dead."""
     detector = FailureDetector(LivenessTimeouts(suspect_after=2, down_after=4), 0)
     states = {f"n{number}": NodeState.READY for number in range(205)}

@@ -1,4 +1,4 @@
-"""A node that stands still, or is cut off: which of two tasks stays when it is back."""
+"""Which of two tasks in a slot stays when a down node returns: the original or its successor."""
 
 from collections import Counter
 
@@ -33,7 +33,7 @@ SETTLED = lost_nodes.SETTLED_AFTER / SECOND
 
 @pytest.fixture
 def world():
-    """One task, on n0, and two nodes without."""
+    """A cluster of three nodes whose only task runs on n0."""
     world = World()
     world.nodes(*(a_node(node_id) for node_id in ("n0", "n1", "n2")))
     world.service(a_service(replicas=1, placement=Placement(constraints=("node.id==n0",))))
@@ -49,21 +49,21 @@ def original(world: World) -> Task:
 
 
 def lose(world: World, node_id: str = "n0") -> Task:
-    """The node is down; returns the successor of its task, as soon as that is placed."""
+    """Mark a node down, and return the successor of its task as soon as that is placed."""
     world.pass_time(1)
     world.node_state(node_id, NodeState.DOWN)
     world.settle()
     return max(world.wanted(), key=lambda task: task.created_at)
 
 
-def stay(world: World) -> list[str]:
-    """The tasks that are left when all is done."""
+def survivors(world: World) -> list[str]:
+    """Run until settled, and return the IDs of the remaining tasks."""
     world.run()
     assert [task.id for task in world.wanted()] == [task.id for task in world.running()]
     return [task.id for task in world.wanted()]
 
 
-def test_the_original_stays_though_its_successor_runs(world):
+def test_the_task_of_a_returning_node_stays_though_its_successor_runs(world):
     first = original(world)
     second = lose(world)
     world.run()
@@ -71,11 +71,11 @@ def test_the_original_stays_though_its_successor_runs(world):
     assert {task.id for task in world.running()} == {first.id, second.id}
     world.pass_time(60)
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == [first.id]
+    assert survivors(world) == [first.id]
 
 
 @pytest.mark.parametrize("fate", ["drained", "removed"])
-def test_the_successor_runs_on_if_the_lost_node_is_given_up(world, fate):
+def test_the_successor_stays_if_the_down_node_is_drained_or_removed(world, fate):
     successor = lose(world)
     world.run()
     node = world.store.node("n0")
@@ -88,14 +88,14 @@ def test_the_successor_runs_on_if_the_lost_node_is_given_up(world, fate):
     assert [task.id for task in world.wanted()] == [successor.id]
 
 
-def test_the_original_stays_while_its_successor_is_placed(world):
+def test_the_task_of_a_returning_node_stays_if_its_successor_is_only_placed(world):
     first = original(world)
     lose(world)
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == [first.id]
+    assert survivors(world) == [first.id]
 
 
-def test_a_successor_that_ran_for_long_has_the_slot_for_good(world):
+def test_a_successor_that_ran_for_five_minutes_keeps_the_slot(world):
     second = lose(world)
     world.run()
     due = world.orchestrate().wake_at
@@ -104,14 +104,14 @@ def test_a_successor_that_ran_for_long_has_the_slot_for_good(world):
     world.run()
     assert [task.id for task in world.wanted()] == [second.id]
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == [second.id]
+    assert survivors(world) == [second.id]
 
 
 YEAR = 365 * 24 * 3600
 
 
 @pytest.mark.parametrize("jump", [-10 * YEAR, -YEAR, -60, YEAR])
-def test_the_original_stays_if_a_wrong_clock_dated_its_successor(world, jump):
+def test_the_task_of_a_returning_node_stays_if_a_wrong_clock_dated_its_successor(world, jump):
     first = original(world)
     world.jump(jump)
     lose(world)
@@ -120,10 +120,10 @@ def test_the_original_stays_if_a_wrong_clock_dated_its_successor(world, jump):
     world.jump(-jump)
     world.run()
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == [first.id]
+    assert survivors(world) == [first.id]
 
 
-def test_the_original_stays_if_a_clock_that_was_ahead_dated_it(world):
+def test_the_task_of_a_returning_node_stays_if_it_was_dated_in_the_future(world):
     world.jump(YEAR)
     world.service(a_service(replicas=1, image="app:2"))
     world.run()
@@ -133,12 +133,12 @@ def test_the_original_stays_if_a_clock_that_was_ahead_dated_it(world):
     world.run()
     assert len(world.running()) == 2
     world.node_state(first.node_id, NodeState.READY)
-    assert stay(world) == [first.id]
+    assert survivors(world) == [first.id]
 
 
 @pytest.mark.parametrize("jump", [-YEAR, -3600, 600, 2 * 24 * 3600, 10 * YEAR])
-def test_five_minutes_must_really_pass_after_a_jump_of_the_clock(world, jump):
-    """So it is with a new leader, whose clock may be another."""
+def test_a_clock_jump_does_not_shorten_the_five_minutes_before_a_lost_task_is_stopped(world, jump):
+    """The same holds for a new leader, whose clock may differ."""
     first = original(world)
     lose(world)
     world.run()
@@ -173,10 +173,10 @@ def test_a_task_that_no_other_node_can_run_waits_for_its_node(world):
     world.pass_time(10 * SETTLED)
     world.run()
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == [first.id]
+    assert survivors(world) == [first.id]
 
 
-def test_what_a_reboot_ended_is_not_started_beside_its_successor(world):
+def test_a_task_ended_by_a_reboot_is_not_restarted_beside_its_successor(world):
     second = lose(world)
     assert lost_nodes.stop_ended(world.store, "n0", running=()) == []
     world.run()
@@ -184,20 +184,20 @@ def test_what_a_reboot_ended_is_not_started_beside_its_successor(world):
     assert lost_nodes.stop_ended(world.store, "n0", running=(stop.id,)) == []
     world.ok(ChangeTasks(changes=(stop,)))
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == [second.id]
+    assert survivors(world) == [second.id]
 
 
-def test_a_task_without_a_process_gives_way_to_one_that_runs(world):
+def test_a_halted_task_of_a_returning_node_gives_way_to_its_running_successor(world):
     first = original(world)
     second = lose(world)
     world.run()
     halted = TaskStatus(state=TaskState.RUNNING, at=world.now, halted=True)
     world.ok(ReportTasks(node_id="n0", reports=(TaskReport(first.id, halted),)))
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == [second.id]
+    assert survivors(world) == [second.id]
 
 
-def test_the_oldest_of_three_stays(world):
+def test_the_oldest_of_three_tasks_in_a_slot_stays_when_their_nodes_return(world):
     first = original(world)
     second = lose(world)
     world.run()
@@ -208,10 +208,10 @@ def test_the_oldest_of_three_stays(world):
     world.run()
     assert {task.id for task in world.wanted()} == {first.id, second.id}
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == [first.id]
+    assert survivors(world) == [first.id]
 
 
-def test_a_standstill_uses_up_no_attempt(world):
+def test_a_node_outage_uses_up_no_restart_attempt(world):
     world.service(a_service(replicas=1, restart=RestartPolicy(max_attempts=1)))
     world.run()
     first = original(world)
@@ -219,33 +219,35 @@ def test_a_standstill_uses_up_no_attempt(world):
         lose(world, first.node_id)
         world.run()
         world.node_state(first.node_id, NodeState.READY)
-        assert stay(world) == [first.id]
+        assert survivors(world) == [first.id]
 
 
 @pytest.mark.parametrize(
     ("condition", "end"), [("none", TaskState.FAILED), ("on-failure", TaskState.COMPLETE)]
 )
-def test_the_restart_policy_judges_the_original_that_stayed(world, condition, end):
-    """Its stopped successor is the newer task, but says nothing of how the slot ended."""
+def test_the_restart_policy_applies_to_the_exit_of_the_task_that_survived_an_outage(
+    world, condition, end
+):
+    """Its stopped successor is the newer task, but does not show how the slot ended."""
     world.service(a_service(replicas=1, restart=RestartPolicy(condition=condition)))
     world.run()
     first = original(world)
     lose(world, first.node_id)
     world.run()
     world.node_state(first.node_id, NodeState.READY)
-    assert stay(world) == [first.id]
+    assert survivors(world) == [first.id]
     world.pass_time(60)
     world.report(first.id, end)
     for limit in (5, 1):
         world.history_limit(limit)
         world.pass_time(60)
-        assert stay(world) == []
+        assert survivors(world) == []
         (reason,) = result_of(health.evaluate_health(world.store, world.found())).reasons
         assert reason.task.id == first.id
 
 
-def test_a_successor_that_failed_is_remembered_while_the_node_is_down(world):
-    """Else one followed another, though the service asks for no restart."""
+def test_a_failed_successor_is_not_reaped_while_the_lost_node_is_down(world):
+    """Otherwise successors would follow each other despite restart condition none."""
     world.history_limit(0)
     world.service(a_service(replicas=1, restart=RestartPolicy(condition="none")))
     world.run()
@@ -257,7 +259,7 @@ def test_a_successor_that_failed_is_remembered_while_the_node_is_down(world):
     assert world.task(second.id).status.state is TaskState.FAILED
 
 
-def test_a_slot_that_is_not_wanted_any_more_has_nothing_to_come_back_to(world):
+def test_a_lost_task_does_not_resume_after_its_service_was_scaled_to_zero(world):
     lose(world)
     world.run()
     old = world.found().spec
@@ -265,10 +267,10 @@ def test_a_slot_that_is_not_wanted_any_more_has_nothing_to_come_back_to(world):
     world.service(replace(world.found(), spec=none))
     world.run()
     world.node_state("n0", NodeState.READY)
-    assert stay(world) == []
+    assert survivors(world) == []
 
 
-def test_a_node_that_left_is_not_waited_for(world):
+def test_the_task_of_a_node_that_left_the_cluster_is_stopped_at_once(world):
     node = world.store.node("n0")
     assert node is not None
     assert node.description is not None
@@ -280,7 +282,7 @@ def test_a_node_that_left_is_not_waited_for(world):
 
 
 def test_new_tasks_are_spread_as_if_the_lost_ones_were_gone(world):
-    """Else they would flee the zone of the lost node, though it has room."""
+    """Otherwise new tasks would avoid the lost node's zone, although it has room."""
     zones = {"n0": "a", "n1": "a", "n2": "b"}
     world.nodes(*(a_node(node_id, labels={"zone": zone}) for node_id, zone in zones.items()))
     even = PlacementPreference(spread=SpreadOver(spread_descriptor="node.labels.zone"))
@@ -294,7 +296,7 @@ def test_new_tasks_are_spread_as_if_the_lost_ones_were_gone(world):
     assert living == {"n1": 5, "n2": 5}
 
 
-def test_a_global_task_goes_on_with_its_node(world):
+def test_a_global_task_resumes_when_its_node_returns(world):
     world.service(a_service("agent", replicas=None))
     world.run()
     before = {task.id for task in world.wanted("agent")}
@@ -307,14 +309,14 @@ def test_a_global_task_goes_on_with_its_node(world):
     assert {task.id for task in world.running("agent")} == before
 
 
-def test_users_see_one_task_in_a_slot(world):
+def test_the_api_shows_a_lost_task_as_shut_down_and_counts_only_its_successor(world):
     first = original(world)
     second = lose(world)
     world.run()
     shown = lost_nodes.displayed_task(world.store, world.task(first.id))
     assert (shown.desired, shown.status.err) == (TaskState.SHUTDOWN, lost_nodes.MAY_RUN)
     assert lost_nodes.displayed_task(world.store, world.task(second.id)) is world.task(second.id)
-    asked = {"service": ("web",), "desired-state": ("running",)}
-    assert [task.id for task in filters.filter_tasks(world.store, asked) if task] == [second.id]
+    criteria = {"service": ("web",), "desired-state": ("running",)}
+    assert [task.id for task in filters.filter_tasks(world.store, criteria) if task] == [second.id]
     counted = result_of(service_status.task_counts_to_json(world.found(), world.store))
     assert (counted["RunningTasks"], counted["DesiredTasks"]) == (1, 1)

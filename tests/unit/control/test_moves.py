@@ -13,7 +13,7 @@ HOURLY = UpdateConfig(parallelism=1, order="start-first", delay=3600 * SECOND)
 
 
 def lopsided(replicas=4, **options):
-    """All tasks run on n0, and n1 has just joined."""
+    """An unbalanced cluster: all tasks run on n0, and n1 has just joined."""
     world = PlacementWorld(1)
     world.deploy(replicas=replicas, **options)
     world.nodes(a_node("n1"))
@@ -49,7 +49,7 @@ def test_the_next_move_waits_for_the_delay(seconds, moved):
     assert world.places()["n1"] == moved
 
 
-def test_local_data_jobs_and_services_that_opt_out_stay():
+def test_a_rebalance_skips_local_data_jobs_and_services_that_opt_out():
     world = PlacementWorld(1)
     world.service(with_volume(a_service("db")))
     world.service(a_job("job"))
@@ -72,7 +72,7 @@ def test_the_only_task_behind_a_proxy_moves_only_start_first(update, moves):
     assert len(world.plan().moves) == moves
 
 
-def test_single_replicas_spread_and_pack_again():
+def test_a_rebalance_spreads_or_packs_services_of_one_replica():
     world = PlacementWorld(1)
     for name in "abcd":
         world.deploy(name, replicas=1)
@@ -120,7 +120,7 @@ def test_an_update_takes_over_from_a_rebalance(update):
     assert not world.store.open_evictions()
 
 
-def test_a_late_plan_does_not_restart_a_move():
+def test_a_repeated_rebalance_plan_does_not_restart_a_move():
     world = lopsided(2)
     commands = world.plan().commands()
     for _ in range(2):
@@ -305,7 +305,7 @@ def test_a_service_that_is_starting_is_rebalanced_later():
     assert world.places() == {"n0": 1, "n1": 1}
 
 
-def test_without_the_setting_nothing_moves_and_no_timer_runs():
+def test_without_rebalance_after_nothing_moves_and_no_timer_runs():
     world = lopsided()
     world.run()
     assert (world.places(), world.timers.wake_at) == ({"n0": 4}, None)

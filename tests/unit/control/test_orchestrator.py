@@ -1,4 +1,4 @@
-"""Slots, replacements and rolling updates, as short stories."""
+"""How the orchestrator fills slots, scales services and replaces tasks."""
 
 import pytest
 from swarmlet.model.objects import NodeState, TaskState
@@ -27,7 +27,7 @@ def test_a_new_service_gets_one_task_in_each_slot(world):
     assert len(world.running()) == 5
 
 
-def test_scaling_down_stops_first_what_does_not_run(world):
+def test_scaling_down_removes_tasks_that_do_not_run_first(world):
     world.service(a_service(replicas=3))
     world.run()
     waiting = a_service(replicas=4)
@@ -42,7 +42,7 @@ def test_scaling_down_stops_first_what_does_not_run(world):
 
 
 def test_scaling_down_takes_from_the_fullest_node(world):
-    """Six tasks on n0, n1, n2; after n2 lost its two to the others, the others give."""
+    """While n2 is paused, n0 and n1 get the extra tasks; scaling down takes those again."""
     world.service(a_service(replicas=6))
     world.run()
     world.nodes(a_node("n2", availability=Availability.PAUSE))
@@ -87,7 +87,7 @@ def test_a_failed_task_is_replaced_in_its_slot_after_the_delay(world):
     assert world.running() == [world.task(held.id)]
 
 
-def test_the_loss_of_a_node_waits_for_nothing(world):
+def test_tasks_of_a_down_node_are_replaced_without_delay(world):
     world.service(a_service(replicas=3))
     world.run()
     world.node_state("n0", NodeState.DOWN)
@@ -109,7 +109,7 @@ def test_a_drained_task_ends_before_its_successor_runs(world):
 
 
 def test_a_task_that_must_move_keeps_its_slot(world):
-    """Slot 1 was given up while it did not run; the gap is not filled by the task of slot 3."""
+    """Slot 1 was removed by scaling down; the moved task of slot 3 does not fill the gap."""
     world.service(a_service(replicas=3))
     world.run()
     world.report(world.wanted()[0].id, TaskState.FAILED)
@@ -142,7 +142,7 @@ def test_a_task_without_restart_stays_ended(world):
     assert world.wanted() == []
 
 
-def test_an_update_begins_with_what_does_not_run(world):
+def test_an_update_replaces_tasks_that_do_not_run_first(world):
     """A crashed slot loses nothing: it gets the new template at once, without its delay."""
     world.service(a_service(replicas=3))
     world.run()
@@ -156,7 +156,7 @@ def test_an_update_begins_with_what_does_not_run(world):
     assert len(world.running()) == 2
 
 
-def test_labels_of_a_service_restart_nothing(world):
+def test_changing_service_labels_restarts_no_task(world):
     world.service(a_service(replicas=3))
     world.run()
     before = world.wanted()
@@ -165,7 +165,7 @@ def test_labels_of_a_service_restart_nothing(world):
     assert world.wanted() == before
 
 
-def test_a_removed_service_leaves_nothing(world):
+def test_a_removed_service_leaves_no_tasks(world):
     world.service(a_service(replicas=3))
     world.run()
     world.ok(DeleteService(id="web"))
@@ -204,7 +204,7 @@ def test_a_drained_node_loses_its_global_task(world):
     assert [task.node_id for task in world.wanted()] == ["n1", "n2"]
 
 
-def test_a_label_that_goes_takes_the_task_with_it(world):
+def test_a_task_moves_when_its_node_loses_a_required_label(world):
     world.nodes(a_node("n0", labels={"zone": "a"}))
     placement = Placement(constraints=("node.labels.zone == a",))
     world.service(a_service(replicas=1, placement=placement))
@@ -215,8 +215,8 @@ def test_a_label_that_goes_takes_the_task_with_it(world):
     assert [task.node_id for task in world.running()] == ["n1"]
 
 
-def test_scaling_down_leaves_nothing_of_the_slots_that_go(world):
-    """Neither tasks nor history: a service of 200 replicas would leave 198 containers behind."""
+def test_scaling_down_deletes_the_tasks_and_history_of_removed_slots(world):
+    """Otherwise a service of 200 replicas would leave 198 containers behind."""
     world.service(a_service(replicas=4, restart=RestartPolicy(delay=0)))
     world.run()
     for task in world.running():

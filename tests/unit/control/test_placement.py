@@ -62,7 +62,7 @@ def test_an_affinity_waits_for_its_service_and_names_it():
     assert world.places() == dict.fromkeys(world.places("db"), 2)
 
 
-def test_an_anti_affinity_binds_both_services_until_its_label_goes():
+def test_an_anti_affinity_binds_both_services_until_its_label_is_removed():
     world = PlacementWorld()
     world.deploy(labels=policy(anti_affinity="name-db"))
     world.deploy("db", replicas=1)
@@ -73,7 +73,7 @@ def test_an_anti_affinity_binds_both_services_until_its_label_goes():
     assert not world.refusals()
 
 
-def test_a_task_that_is_being_replaced_still_keeps_its_opponent_away():
+def test_anti_affinity_counts_a_task_that_is_being_replaced():
     world, labels = PlacementWorld(1), policy(anti_affinity="name-db")
     world.deploy(replicas=1, labels=labels, update=START_FIRST)
     world.service(a_service("db", replicas=1))
@@ -82,18 +82,18 @@ def test_a_task_that_is_being_replaced_still_keeps_its_opponent_away():
     assert not world.places("db")
 
 
-@pytest.mark.parametrize(("wish", "beside"), [("soft_affinity", 2), ("soft_anti_affinity", 1)])
-def test_a_wish_gives_way_when_its_nodes_are_full(wish, beside):
+@pytest.mark.parametrize(("kind", "beside"), [("soft_affinity", 2), ("soft_anti_affinity", 1)])
+def test_a_soft_affinity_gives_way_when_its_nodes_are_full(kind, beside):
     world = PlacementWorld(2)
     world.deploy("db", replicas=1)
     (home,) = world.places("db")
-    world.deploy(replicas=2, cpus=4, labels=policy(**{wish: "name-db"}))
+    world.deploy(replicas=2, cpus=4, labels=policy(**{kind: "name-db"}))
     assert len(world.places()) == 1
-    world.deploy(replicas=3, cpus=4, labels=policy(**{wish: "name-db"}))
+    world.deploy(replicas=3, cpus=4, labels=policy(**{kind: "name-db"}))
     assert (world.places()[home], world.places().total()) == (beside, 3)
 
 
-def test_a_name_means_the_service_of_the_same_stack_first():
+def test_an_affinity_name_resolves_to_the_service_of_the_same_stack_first():
     world = PlacementWorld()
     for name in ("db", "shop_db"):
         service = a_service(name, replicas=1)
@@ -129,7 +129,7 @@ def test_a_rebalance_relieves_a_node_that_is_full_by_measured_use():
     assert not world.plan().moves
 
 
-def test_preemption_takes_few_of_the_lowest_and_keeps_their_room_through_an_election():
+def test_preemption_evicts_few_low_priority_tasks_and_reserves_the_room_across_an_election():
     world = PlacementWorld(1)
     world.deploy("api", cpus=1)
     world.deploy("batch", cpus=1, labels=policy(priority=-1))
@@ -160,7 +160,7 @@ def test_preemption_takes_few_of_the_lowest_and_keeps_their_room_through_an_elec
     ],
     ids=["there is room", "it would not help", "same priority", "global", "local data"],
 )
-def test_nothing_is_preempted_if(other, cpus):
+def test_nothing_is_preempted_needlessly_or_from_a_protected_service(other, cpus):
     world = PlacementWorld(1)
     world.service(other)
     world.run()
@@ -177,7 +177,7 @@ def test_a_service_inherits_the_priority_of_one_that_needs_it():
     assert world.places("cache") == {"n0": 1}
 
 
-def test_room_that_is_being_freed_spares_others():
+def test_nothing_is_preempted_while_stopping_tasks_free_enough_room():
     world = PlacementWorld(2)
     world.deploy("batch", replicas=2, cpus=8)
     world.service(a_service("batch", replicas=1, cpus=8))
@@ -193,7 +193,7 @@ def test_a_global_service_preempts_for_its_host_port():
     assert (world.places().total(), world.places("old").total()) == (2, 0)
 
 
-def test_a_nomination_ends_with_its_node():
+def test_a_preempting_task_is_placed_elsewhere_if_its_nominated_node_goes_down():
     world = PlacementWorld(2)
     world.deploy("batch", replicas=2, cpus=8)
     world.service(a_service(replicas=1, cpus=8, labels=policy(priority=1)))
@@ -226,7 +226,7 @@ def test_preemption_waits_for_the_upgrade_and_says_so():
         (policy(soft_affinity="db", anti_affinity="db"), "also in an anti-affinity"),
     ],
 )
-def test_a_wrong_label_is_refused_and_does_no_harm_if_it_is_stored(labels, reason):
+def test_an_invalid_placement_label_is_refused_and_harmless_if_stored(labels, reason):
     world = PlacementWorld(1)
     world.deploy(replicas=1, labels=labels)
     ((_, message),) = service_labels.problems(world.found().spec)

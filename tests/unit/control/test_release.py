@@ -1,4 +1,4 @@
-"""Releases in steps: shares, judgement, promotion, and changes on the way."""
+"""Canary releases: traffic shares, analysis, promotion, and changes during a release."""
 
 import re
 
@@ -36,11 +36,11 @@ from tests.fakes.scaling import scale_labels
 from tests.fakes.world import a_job, a_node, a_secret, a_service, result_of
 
 AT_ONCE = RestartPolicy(delay=0)
-ASKS = {QUERY.name: "{{new}} {{old}}", QUERY_MAX.name: "0.01"}
+QUERY_LABELS = {QUERY.name: "{{new}} {{old}}", QUERY_MAX.name: "0.01"}
 
 
 @pytest.mark.parametrize(("replicas", "old", "half"), [(1, 1, 1), (7, 7, 4), (None, 3, 2)])
-def test_steps_give_their_share_whatever_the_number_of_tasks(replicas, old, half):
+def test_release_steps_give_their_traffic_share_whatever_the_number_of_tasks(replicas, old, half):
     world = Releasing(replicas=replicas).deploy()
     assert (world.shares(), world.images()) == ({OLD: 90, NEW: 10}, {OLD: old, NEW: 1})
     world.tick(20)
@@ -61,7 +61,7 @@ def test_steps_give_their_share_whatever_the_number_of_tasks(replicas, old, half
     ]
 
 
-def test_blue_green_goes_back_with_one_write_and_only_once():
+def test_blue_green_rolls_back_with_one_write_and_only_once():
     world = Releasing("0%:manual,100%:1h")
     before = world.wanted()
     assert world.deploy().shares() == {OLD: 100}
@@ -76,7 +76,7 @@ def test_blue_green_goes_back_with_one_write_and_only_once():
 
 
 @pytest.mark.parametrize("end", [TaskState.FAILED, TaskState.COMPLETE])
-def test_a_canary_that_ends_is_rolled_back_however_late_and_the_scale_stays(end):
+def test_a_canary_that_exits_rolls_back_the_release_and_keeps_the_replica_count(end):
     world = Releasing().deploy().deploy(replicas=5)
     world.history_limit(0)
     world.pass_time(600)
@@ -89,7 +89,7 @@ def test_a_canary_that_ends_is_rolled_back_however_late_and_the_scale_stays(end)
     assert world.images() == {OLD: 5}
 
 
-def test_a_canary_that_never_starts_gets_nothing_and_is_given_up():
+def test_a_canary_that_never_starts_blocks_promotion_and_times_out():
     world = Releasing()
     world.fates[NEW] = TaskState.STARTING
     world.deploy().tick(10)
@@ -108,7 +108,7 @@ def test_a_failure_after_the_steps_is_rolled_back_too():
     assert world.images() == {OLD: 4}
 
 
-def test_a_lost_node_is_no_failure_and_each_version_replaces_its_own():
+def test_a_canary_on_a_down_node_is_replaced_without_failing_the_release():
     world = Releasing().deploy()
     world.node_state(world.task_of(NEW).node_id, NodeState.DOWN)
     world.run()
@@ -142,7 +142,7 @@ def test_a_fix_passes_its_steps_while_the_old_version_keeps_crashing():
 
 
 @pytest.mark.parametrize("steps", ["10%:5s,100%", "100%:5s"])
-@pytest.mark.parametrize("labels", [{}, ASKS])
+@pytest.mark.parametrize("labels", [{}, QUERY_LABELS])
 def test_a_step_waits_while_only_the_old_version_has_clients(steps, labels):
     world = Releasing(steps, labels=labels).deploy()
     world.traffic[OLD] = TaskTraffic(open=1)
@@ -153,7 +153,7 @@ def test_a_step_waits_while_only_the_old_version_has_clients(steps, labels):
     assert world.finish().message == "update completed"
 
 
-def test_a_new_leader_passes_no_step_before_it_knows_who_uses_the_old_version():
+def test_a_new_leader_passes_no_step_before_it_has_measured_the_old_version():
     world = Releasing("10%:5s,100%").deploy()
     world.traffic[OLD] = TaskTraffic(open=1)
     world.tick(10)
@@ -164,7 +164,7 @@ def test_a_new_leader_passes_no_step_before_it_knows_who_uses_the_old_version():
         assert "not known whether the old one has" in world.message
 
 
-def test_each_step_needs_clients_of_its_own():
+def test_each_release_step_needs_new_connections_to_the_canaries():
     world = Releasing("10%:5s,50%:5s,100%").deploy()
     for second in range(30):
         world.traffic = {OLD: TaskTraffic(opened=second), NEW: TaskTraffic(opened=min(second, 2))}
@@ -193,7 +193,7 @@ def test_steps_without_a_health_check_are_warned_of_and_so_is_their_rollback():
     assert world.message.endswith("if it only starts slowly, give it a health check")
 
 
-def test_a_rollback_keeps_a_range_that_was_raised_during_the_release():
+def test_a_rollback_keeps_an_autoscaling_range_raised_during_the_release():
     world = Releasing(replicas=2, labels=scale_labels(max=2, rate=5)).deploy()
     world.labels |= scale_labels(max=4)
     world.deploy(replicas=4).roll_back()
@@ -202,7 +202,7 @@ def test_a_rollback_keeps_a_range_that_was_raised_during_the_release():
 
 
 @pytest.mark.parametrize("replicas", [1, None])
-def test_a_canary_waits_for_room_and_gives_back_that_of_a_stable_task(replicas):
+def test_a_canary_waits_for_room_and_yields_it_to_a_stable_task(replicas):
     world = Releasing(nodes=1, replicas=replicas, cpus=8, restart=AT_ONCE).deploy()
     world.report(world.task_of(OLD).id, TaskState.FAILED)
     world.ok(*world.schedule().commands)
@@ -226,7 +226,7 @@ def test_a_new_leader_continues_the_time_of_a_step_whatever_its_clock_says():
     assert world.shares()[NEW] == 50
 
 
-def test_only_a_new_version_or_new_steps_start_again():
+def test_only_a_new_version_or_new_steps_restart_a_release():
     world = Releasing().deploy()
     world.tick(6)
     tasks = world.wanted()
@@ -240,7 +240,7 @@ def test_only_a_new_version_or_new_steps_start_again():
     assert world.finish().state is UpdateState.COMPLETED
 
 
-def test_what_a_release_cannot_do_is_refused_unless_the_steps_are_skipped():
+def test_an_unsupported_release_is_refused_unless_the_steps_are_skipped():
     world = Releasing()
     with pytest.raises(FailedPrecondition, match="no release"):
         world.promote()
@@ -329,8 +329,8 @@ def test_the_dashboard_and_the_metrics_follow_a_release():
     assert shown() == ({}, [])
 
 
-def test_a_step_without_figures_does_not_pass():
-    world = Releasing(labels=ASKS).deploy()
+def test_a_release_step_without_measurements_does_not_pass():
+    world = Releasing(labels=QUERY_LABELS).deploy()
     world.answer = "no series"
     world.tick(20)
     assert world.message == "step 1 of 2 (10%) cannot be judged: no series"
@@ -343,7 +343,7 @@ def test_a_step_without_figures_does_not_pass():
 
 
 def test_a_query_names_each_version_and_fails_at_its_third_bad_result():
-    world = Releasing(labels=ASKS).deploy()
+    world = Releasing(labels=QUERY_LABELS).deploy()
     world.answer = 0.2
     world.tick(10)
     assert world.shares()[NEW] == 10
@@ -355,7 +355,7 @@ def test_a_query_names_each_version_and_fails_at_its_third_bad_result():
     assert world.message.endswith("the query returned 0.2, above the maximum of 0.01")
 
 
-def test_sticky_clients_only_move_to_the_new_version():
+def test_a_growing_canary_share_moves_sticky_clients_only_to_the_new_version():
     stable = tuple(WeightedBackend(f"old{n}", 1) for n in range(3))
     before = sticky_slots(stable)
     for count, share, slots in ((1, 10, 25), (2, 50, 125), (3, 100, 251)):
@@ -389,11 +389,11 @@ def with_volume():
         ("100%:1m", a_service(endpoint="dnsrr"), "dnsrr"),
         ("100%:1m", a_service(networks=("host",)), "network host"),
         ("100%:1m", a_service(ports=(PortConfig(publish_mode="host"),)), "mode host"),
-        ("100%:1m", a_service(labels=ASKS), "needs the label swarmlet.prometheus"),
+        ("100%:1m", a_service(labels=QUERY_LABELS), "needs the label swarmlet.prometheus"),
         ("100%:1m", with_volume(), "volume db"),
     ],
 )
-def test_steps_that_cannot_hold_are_refused(steps, service, reason):
+def test_invalid_or_unsupported_release_steps_are_refused(steps, service, reason):
     spec = replace(service.spec, labels=service.spec.labels | {STEPS.name: steps})
     ((_, message),) = service_labels.problems(spec)
     assert reason in message
@@ -424,7 +424,7 @@ def test_a_release_in_which_no_step_has_a_share_says_that_it_had_no_evidence():
     assert "passed without evidence" in world.finish().message
 
 
-def test_a_failure_of_the_old_version_is_a_reason_during_a_release():
+def test_health_reports_a_failure_of_the_old_version_during_a_release():
     world = Releasing("10%:manual,100%").deploy()
     old = max(world.running(), key=lambda task: task.slot)
     world.report(old.id, TaskState.FAILED, err="out of memory")

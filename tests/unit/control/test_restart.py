@@ -1,4 +1,4 @@
-"""Restart policy: what the last attempts say about the next one."""
+"""The restart policy: when a slot's earlier attempts allow the next one."""
 
 from collections.abc import Sequence
 
@@ -61,19 +61,19 @@ def decide(
         ("none", TaskState.RUNNING, True),
     ],
 )
-def test_condition(condition, state, again):
-    """What was asked to stop, or lost its node, is replaced whatever the condition says."""
-    found = decide(policy(condition), [attempt(state, created=900)])
-    assert (found is not None) == again
+def test_the_restart_condition_decides_which_ended_tasks_are_replaced(condition, state, again):
+    """A task that was stopped or lost its node is replaced under any condition."""
+    start = decide(policy(condition), [attempt(state, created=900)])
+    assert (start is not None) == again
 
 
-def test_the_delay_counts_from_now():
+def test_the_restart_delay_counts_from_now():
     assert decide(policy(delay=5), [attempt(TaskState.FAILED, created=900)]) == NOW + 5 * SECOND
 
 
 @pytest.mark.parametrize("state", [TaskState.SHUTDOWN, TaskState.ORPHANED, TaskState.RUNNING])
-def test_no_delay_after_what_is_not_the_tasks_fault(state):
-    """RUNNING is a task that we gave up: its node is down, or drained."""
+def test_a_stopped_or_orphaned_task_is_replaced_without_delay(state):
+    """RUNNING stands for a task that was told to stop because its node is down or drained."""
     assert decide(policy(delay=5), [attempt(state, created=900)]) == NOW
 
 
@@ -81,7 +81,7 @@ def test_an_empty_slot_starts_at_once():
     assert decide(policy(), []) == NOW
 
 
-def test_attempts_at_an_older_template_do_not_count():
+def test_restart_attempts_of_an_older_template_do_not_count():
     old = [attempt(TaskState.FAILED, created=900 + i) for i in range(4)]
     assert decide(policy(attempts=1), old, spec_version=2) == NOW
 
@@ -95,14 +95,14 @@ def test_max_attempts_counts_restarts_not_starts():
     assert decide(policy(attempts=2), failures(900, 910, 920)) is None
 
 
-def test_only_attempts_within_the_window_count():
+def test_only_restart_attempts_within_the_window_count():
     """Restarts at 700 and 990; the last one ended at 991."""
     assert decide(policy(attempts=2, window=60), failures(600, 700, 990)) is not None
     assert decide(policy(attempts=2, window=300), failures(600, 700, 990)) is None
 
 
-def test_waiting_does_not_bring_attempts_back():
-    """The window reaches back from the last failure: later is never again, too."""
+def test_waiting_does_not_restore_used_up_restart_attempts():
+    """The window reaches back from the last failure, not from now."""
     used_up = failures(900, 910, 920)
     rules = policy(attempts=2, window=30)
     for seconds in (0, 100, 10_000):
@@ -110,12 +110,12 @@ def test_waiting_does_not_bring_attempts_back():
         assert next_start(rules, used_up, spec_version=1, now=now) is None
 
 
-def test_the_first_restarts_are_never_slowed():
+def test_the_first_restarts_are_not_rate_limited():
     quick = failures(*(999 + i / 10 for i in range(GUARD_STARTS - 1)))
     assert decide(policy(delay=0), quick) == NOW
 
 
-def test_a_hot_loop_is_slowed():
+def test_a_fast_crash_loop_is_rate_limited():
     quick = failures(*(999 + i / 10 for i in range(GUARD_STARTS)))
     assert decide(policy(delay=0), quick) == 999 * SECOND + GUARD_PERIOD
 
@@ -125,11 +125,11 @@ def test_a_hot_loop_is_slowed():
     st.sampled_from([0.0, 0.1, 5.0]),
     st.sampled_from([TaskState.FAILED, TaskState.COMPLETE, TaskState.SHUTDOWN]),
 )
-def test_the_guard_is_bounded(created, delay, state):
-    """Whatever clocks did: never in the past, never longer than the delay or the guard."""
-    found = decide(policy(delay=delay), [attempt(state, created=second) for second in created])
-    assert found is not None
-    assert NOW <= found <= NOW + max(int(delay * SECOND), GUARD_PERIOD)
+def test_the_restart_wait_is_bounded_whatever_the_timestamps(created, delay, state):
+    """The start is never in the past, and never later than the delay or the rate limit needs."""
+    start = decide(policy(delay=delay), [attempt(state, created=second) for second in created])
+    assert start is not None
+    assert NOW <= start <= NOW + max(int(delay * SECOND), GUARD_PERIOD)
 
 
 def test_a_task_that_crashes_at_once_is_started_less_than_twice_a_second():

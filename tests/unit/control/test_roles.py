@@ -22,7 +22,7 @@ from tests.fakes.world import World, a_node
     ("managers", "needed", "may_be_lost"),
     [(1, 1, 0), (2, 2, 0), (3, 2, 1), (4, 3, 1), (5, 3, 2), (6, 4, 2), (7, 4, 3)],
 )
-def test_quorum_table(managers, needed, may_be_lost):
+def test_the_quorum_is_a_majority_of_the_managers(managers, needed, may_be_lost):
     assert quorum(managers) == needed
     assert managers - quorum(managers) == may_be_lost
 
@@ -55,21 +55,23 @@ def refusal(world: World, leaving: str, voters: list[str], answering: set[str]) 
         (3, "nobody", set(), None),
     ],
 )
-def test_refusal(count, leaving, reachable, expected):
-    """What counts is the cluster without the one that leaves; a dead manager may go."""
+def test_a_demotion_is_refused_if_it_loses_the_quorum_or_the_last_manager(
+    count, leaving, reachable, expected
+):
+    """The quorum is counted without the departing manager, so a dead one may be demoted."""
     voters = [f"m{i}" for i in range(count)]
     assert refusal(managers(count), leaving, voters, reachable) == expected
 
 
 def test_two_demotions_at_once_do_not_lose_the_last_manager():
-    """One is already on its way out: what operators want counts, not only what is."""
+    """One manager is already being demoted, so it does not count as remaining."""
     world = managers(2)
     demoted = replace(a_node("m0", role=Role.WORKER), role=Role.MANAGER)
     world.nodes(demoted)
     assert refusal(world, "m1", ["m0", "m1"], {"m0", "m1"}) == LAST_MANAGER
 
 
-def test_a_promotion_can_be_taken_back():
+def test_an_unfinished_promotion_can_be_reverted():
     world = managers(1)
     promoted = replace(a_node("worker", role=Role.MANAGER), role=Role.WORKER)
     world.nodes(promoted)
@@ -103,7 +105,7 @@ def test_a_promotion_is_awaited_while_its_node_is_ready_and_has_no_vote(state, v
     assert awaits_promotion(world.store, voters) is awaited
 
 
-def test_unwanted_managers_are_demoted_whether_the_state_or_raft_has_them():
+def test_a_demoted_node_is_found_whether_it_is_a_manager_in_the_state_or_in_raft():
     world = managers(1)
     world.nodes(replace(a_node("demoted"), role=Role.MANAGER))
     assert to_demote(world.store, ["m0", "demoted", "worker", "gone"], ["m0"]) == ["demoted"]
@@ -116,5 +118,5 @@ def test_a_worker_that_is_down_cannot_be_promoted():
         check_promotion(a_node("w1", state=NodeState.DOWN))
 
 
-def test_the_demotion_of_a_manager_that_is_down_can_be_taken_back():
+def test_the_unfinished_demotion_of_a_down_manager_can_be_reverted():
     check_promotion(replace(a_node("m1", state=NodeState.DOWN), role=Role.MANAGER))

@@ -1,4 +1,4 @@
-"""Placement: filters, ranking, preferences, and the words for a refusal."""
+"""The scheduler: filters, ranking, spread preferences, and the errors of pending tasks."""
 
 import pytest
 from msgspec.structs import replace
@@ -49,7 +49,7 @@ def refusal(world: World) -> str:
     return text
 
 
-def test_a_placement_is_told_in_dockers_words():
+def test_an_assigned_task_has_dockers_status_message():
     world = world_with(a_node("n0"))
     world.service(a_service(replicas=1))
     world.settle()
@@ -58,8 +58,8 @@ def test_a_placement_is_told_in_dockers_words():
     assert task.status.message == "scheduler assigned task to node"
 
 
-def test_a_task_of_an_encrypted_network_runs_where_that_is_possible():
-    """A node without a key would run it apart from all others."""
+def test_a_task_in_an_encrypted_network_needs_a_node_with_tunnel_keys():
+    """On a node without a key, the task could reach no other task."""
     world = World()
     hidden = NetworkSpec(name="hidden", options={"encrypted": ""})
     world.networks(Network(id="id-hidden", spec=hidden))
@@ -76,7 +76,7 @@ def test_a_task_of_an_encrypted_network_runs_where_that_is_possible():
     assert placed(world) == ["n1", "n1"]
 
 
-def test_the_fewest_tasks_of_the_service_win_then_the_fewest_in_all():
+def test_the_scheduler_prefers_fewest_tasks_of_the_service_then_fewest_in_all():
     world = world_with(a_node("n0"), a_node("n1"), a_node("n2"))
     only = Placement(constraints=("node.id == n0",))
     world.service(a_service("other", replicas=3, placement=only))
@@ -89,7 +89,7 @@ def test_the_fewest_tasks_of_the_service_win_then_the_fewest_in_all():
 
 
 def test_a_node_where_the_service_keeps_failing_comes_last():
-    """Five failures within five minutes; then it is forgiven."""
+    """Five failures within five minutes count; afterwards the node is ranked normally."""
     world = world_with(a_node("n0"), a_node("n1", availability=Availability.PAUSE))
     world.service(a_service(replicas=5, restart=RestartPolicy(delay=0, max_attempts=9)))
     world.settle()
@@ -105,7 +105,7 @@ def test_a_node_where_the_service_keeps_failing_comes_last():
 
 
 def test_preferences_spread_over_zones_before_nodes():
-    """Zone a has one node, zone b three: half of the tasks each."""
+    """Zone a has one node and zone b two; each zone gets half of the tasks."""
     world = world_with(
         a_node("n0", labels={"zone": "a"}), *(a_node(f"n{i}", labels={"zone": "b"}) for i in (1, 2))
     )
@@ -114,8 +114,8 @@ def test_preferences_spread_over_zones_before_nodes():
     assert placed(world) == ["n0", "n0", "n1", "n2"]
 
 
-def test_preferences_make_a_tree():
-    """Half to each zone, within it half to each rack; no label is a value of its own."""
+def test_several_spread_preferences_apply_level_by_level():
+    """Equal shares for each zone, then for each rack in it. A missing label is a value too."""
     labels = [("a", "1"), ("a", "2"), ("a", "2"), ("b", "1")]
     world = world_with(
         *(a_node(f"n{i}", labels={"zone": z, "rack": r}) for i, (z, r) in enumerate(labels)),
@@ -127,7 +127,7 @@ def test_preferences_make_a_tree():
     assert counts == [2, 1, 1, 4, 4]
 
 
-def test_a_full_zone_gives_way():
+def test_tasks_go_to_other_zones_when_one_is_full():
     world = world_with(
         a_node("n0", labels={"zone": "a"}, cpus=1), a_node("n1", labels={"zone": "b"}, cpus=8)
     )
@@ -159,7 +159,7 @@ def test_a_full_zone_gives_way():
         (a_node("n"), a_service(ports=(HOST_PORT,)), "host-mode port already in use on 1 node"),
     ],
 )
-def test_each_refusal_has_dockers_words(node, service, words):
+def test_each_filter_rejects_a_node_with_dockers_message(node, service, words):
     world = world_with(node)
     assert isinstance(service, type(a_service()))
     world.service(service)
@@ -170,7 +170,7 @@ def test_each_refusal_has_dockers_words(node, service, words):
     assert pending.status.message == "pending task scheduling"
 
 
-def test_reasons_are_counted_and_the_commonest_comes_first():
+def test_a_pending_task_counts_nodes_by_reason_with_the_commonest_first():
     world = world_with(
         a_node("n0", availability=Availability.DRAIN),
         a_node("n1", availability=Availability.PAUSE),
@@ -186,14 +186,14 @@ def test_reasons_are_counted_and_the_commonest_comes_first():
     )
 
 
-def test_without_nodes_there_is_nothing_to_count():
+def test_without_nodes_the_error_is_only_no_suitable_node():
     world = World()
     world.service(a_service(replicas=1))
     world.settle()
     assert refusal(world) == "no suitable node"
 
 
-def test_a_reason_that_stays_is_not_written_again():
+def test_an_unchanged_pending_reason_is_not_written_again():
     world = world_with(a_node("n0", state=NodeState.DOWN))
     world.service(a_service(replicas=2))
     world.settle()
@@ -215,7 +215,7 @@ def test_a_brief_explanation_names_the_reasons_without_counts(reasons, words):
     assert explain_briefly(FilterReason[name] for name in reasons) == f"no suitable node ({words})"
 
 
-def test_the_first_tasks_that_are_left_over_count_the_nodes():
+def test_only_the_first_pending_tasks_get_node_counts_in_their_error():
     world = world_with(a_node("n0", cpus=60))
     world.service(a_service(replicas=60 + scheduler.DETAILED_TASKS + 1, cpus=1))
     world.ok(*world.orchestrate().commands)
@@ -248,8 +248,8 @@ def test_a_global_task_is_checked_on_its_node_only():
     assert second.status.state is TaskState.ASSIGNED
 
 
-def test_generic_resources_are_counted_and_given():
-    """Whether a node names them or has so many of a kind."""
+def test_generic_resources_are_counted_and_assigned_to_tasks():
+    """This holds for named resources and for counted ones."""
     world = world_with(
         a_node("n0", generic=named("gpu", "a", "b")), a_node("n1", generic=counted("gpu", 1))
     )
@@ -268,7 +268,7 @@ def test_generic_resources_are_counted_and_given():
 
 
 def test_a_task_may_ask_for_a_resource_by_name():
-    """It waits for that one, though others are free."""
+    """The task waits for that resource, although others are free."""
     world = world_with(*(a_node(f"n{i}", generic=named("gpu", f"{i}", "x")) for i in range(3)))
     world.service(a_service("other", replicas=1, generic=named("gpu", "1")))
     world.service(a_service(replicas=2, generic=named("gpu", "1")))
@@ -280,7 +280,7 @@ def test_a_task_may_ask_for_a_resource_by_name():
     assert placed(world) == ["n1"]
 
 
-def test_who_asks_for_any_resource_leaves_the_one_that_another_asks_for():
+def test_a_task_that_takes_any_resource_leaves_the_one_another_task_names():
     world = world_with(a_node("n0", generic=named("gpu", "a", "b")))
     world.service(a_service("any", replicas=1, generic=counted("gpu", 1)))
     world.do(*world.orchestrate().commands)
@@ -290,7 +290,7 @@ def test_who_asks_for_any_resource_leaves_the_one_that_another_asks_for():
     assert (placed(world, "any"), placed(world, "that")) == (["n0"], ["n0"])
 
 
-def test_a_zone_may_be_any_key_of_a_constraint():
+def test_a_spread_preference_may_use_any_constraint_key():
     world = world_with(a_node("n0", addr="10.0.0.1"), *(a_node(f"n{i}") for i in (1, 2)))
     world.service(a_service(replicas=6, placement=spread("node.hostname")))
     world.settle()
@@ -310,8 +310,8 @@ def test_a_port_stays_taken_until_the_task_has_ended():
     assert placed(world) == ["n0"]
 
 
-def test_ties_fall_differently_for_each_service():
-    """Fifty services of one task on five equal nodes of fifty clusters of their own."""
+def test_ties_between_nodes_are_broken_differently_for_each_service():
+    """Each of fifty services is placed alone in a cluster of five equal nodes."""
     chosen = set()
     for number in range(50):
         world = world_with(*(a_node(f"n{i}") for i in range(5)))
@@ -321,7 +321,7 @@ def test_ties_fall_differently_for_each_service():
     assert len(chosen) == 5
 
 
-def test_only_the_named_tasks_are_placed():
+def test_the_scheduler_places_only_the_requested_tasks():
     world = world_with(a_node("n0"))
     world.service(a_service(replicas=3))
     world.do(*world.orchestrate().commands)
@@ -332,7 +332,7 @@ def test_only_the_named_tasks_are_placed():
     assert [change.id for change in command.changes] == [task.id]
 
 
-def test_deciding_does_not_take_what_is_not_committed():
+def test_an_uncommitted_placement_does_not_change_the_node_set():
     """The node set follows the store; a proposal that fails must leave no trace in it."""
     world = world_with(a_node("n0", cpus=2))
     world.service(a_service(replicas=2, cpus=1, ports=()))
@@ -362,8 +362,8 @@ def test_a_node_set_follows_nodes_that_come_and_go():
     assert nodes.loads == NodeSet.from_view(world.store).loads
 
 
-def test_a_held_task_is_placed_before_its_time():
-    """So that its image is there when it may start."""
+def test_a_task_is_placed_while_it_waits_for_its_restart_delay():
+    """Its image is then ready when it may start."""
     world = world_with(a_node("n0"))
     world.service(a_service(replicas=1, restart=RestartPolicy(delay=60 * SECOND)))
     world.run()

@@ -177,7 +177,7 @@ def test_a_run_waits_until_the_one_that_it_replaces_has_stopped():
     assert (states(world), len(world.running())) == ("stopped running", 1)
 
 
-def test_a_run_keeps_its_parallelism_and_needs_no_task_history():
+def test_a_scheduled_run_keeps_its_parallelism_and_needs_no_task_history():
     world = world_with(a_job(total=3, at_a_time=2, labels=labels()))
     world.history_limit(0)
     after(world, HOUR)
@@ -285,7 +285,7 @@ def test_a_job_for_the_hour_that_summer_time_skips_is_never_due():
         (None, {"swarm.cronjob.skip-running": "true"}, [0, 0], "running skipped"),
     ],
 )
-def test_labels_of_swarm_cronjob(replicas, more, slots, history):
+def test_swarm_cronjob_labels_set_the_schedule_replicas_and_overlap(replicas, more, slots, history):
     world = world_with(a_service(replicas=replicas, restart=NEVER, labels=CRONJOB | more))
     assert world.wanted() == []
     after(world, HOUR)
@@ -293,7 +293,7 @@ def test_labels_of_swarm_cronjob(replicas, more, slots, history):
     assert ([task.number for task in world.wanted()], states(world)) == (slots, history)
 
 
-def test_a_lasting_service_with_those_labels_keeps_running_and_is_restarted():
+def test_a_long_running_service_with_cronjob_labels_is_restarted_on_schedule():
     world = world_with(a_service(replicas=1, labels=CRONJOB))
     [before] = world.running()
     after(world, HOUR)
@@ -355,7 +355,7 @@ def test_a_wrong_label_of_swarm_cronjob_is_only_a_warning():
         (a_job(labels=labels(), total=1001), "at most 1000 tasks"),
     ],
 )
-def test_a_wrong_label_is_refused_and_explained_if_it_is_stored(service, message):
+def test_an_invalid_schedule_label_is_refused_and_explained_if_stored(service, message):
     assert message in service_problems(service.spec)[0].message
     assert message in notes(world_with(service))[0]
 
@@ -365,7 +365,7 @@ NOWHERE = Placement(constraints=("node.labels.typo==1",))
 
 @pytest.mark.parametrize("mistake", ["constraint", "pull", "delay"])
 @pytest.mark.parametrize("scheduled", [True, False])
-def test_a_correction_reaches_a_job_that_waits(mistake, scheduled):
+def test_an_update_unblocks_a_job_that_is_stuck_on_its_old_spec(mistake, scheduled):
     options = {"total": 1, "labels": labels() if scheduled else {}}
     options["restart"] = RestartPolicy(condition="on-failure", delay=HOUR * SECOND)
     world = world_with()
@@ -380,7 +380,7 @@ def test_a_correction_reaches_a_job_that_waits(mistake, scheduled):
     assert len(world.running()) == 1
 
 
-def test_a_correction_reaches_a_job_that_waited_before_it_got_a_schedule():
+def test_an_update_that_adds_a_schedule_unblocks_a_stuck_job():
     world = world_with(a_job(total=1, placement=NOWHERE))
     world.update(a_job(total=1, labels=labels()))
     world.run()
@@ -403,7 +403,7 @@ def test_a_run_fails_at_its_time_limit_and_the_next_one_starts(placement):
     assert states(world) == "failed running"
 
 
-def test_a_run_that_completed_while_no_leader_looked_is_not_late():
+def test_a_run_that_completed_while_there_was_no_leader_does_not_time_out():
     world = hourly(timeout="10m")
     after(world, HOUR)
     world.report(world.running()[0].id, TaskState.COMPLETE)
@@ -431,6 +431,6 @@ def test_a_scheduled_restart_does_not_continue_a_paused_update():
     ("expression", "advice"),
     [("*/90 * * * *", "90m"), ("TZ=UTC 0 0 */36 * * *", "36h"), ("*/60 */24 * * *", "")],
 )
-def test_a_step_beyond_its_field_is_warned_of(expression, advice):
+def test_a_cron_step_larger_than_its_field_causes_a_warning(expression, advice):
     warnings = service_warnings(a_job(labels=labels(expression)).spec)
     assert [f"@every {advice}" in warning for warning in warnings] == [True] * bool(advice)

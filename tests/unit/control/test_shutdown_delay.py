@@ -1,4 +1,4 @@
-"""Which tasks run on after they have left the lists."""
+"""Which stopping tasks keep running for a shutdown delay, so that a proxy can drop them."""
 
 import pytest
 from msgspec.structs import replace
@@ -32,7 +32,9 @@ def delays(world: World) -> list[int]:
 @pytest.mark.parametrize(
     ("replicas", "parallelism", "expected"), [(1, 1, [0]), (2, 0, [0, 0]), (2, 1, [20])]
 )
-def test_a_stop_first_update_waits_only_if_another_task_serves(replicas, parallelism, expected):
+def test_a_stop_first_update_delays_shutdown_only_if_another_task_serves(
+    replicas, parallelism, expected
+):
     world = deployed(replicas=replicas)
     update = UpdateConfig(parallelism=parallelism)
     world.update(a_service(replicas=replicas, image="app:2", labels=TRAEFIK, update=update))
@@ -40,20 +42,20 @@ def test_a_stop_first_update_waits_only_if_another_task_serves(replicas, paralle
 
 
 @pytest.mark.parametrize(("replicas", "expected"), [(1, [20]), (0, [0, 0])])
-def test_a_scale_down_waits_and_says_why(replicas, expected):
+def test_scaling_down_delays_shutdown_and_reports_why(replicas, expected):
     world = deployed(replicas=2)
     world.update(a_service(replicas=replicas, labels=TRAEFIK))
     assert delays(world) == expected
     assert ("stopping" in dict(service_notes(world.store, world.found()))) is bool(replicas)
 
 
-def test_a_removed_service_stops_at_once():
+def test_a_removed_service_gets_no_shutdown_delay():
     world = deployed(replicas=2)
     world.ok(DeleteService(id="web"))
     assert delays(world) == [0, 0]
 
 
-def test_a_task_on_a_node_that_is_down_serves_nobody():
+def test_a_task_on_a_down_node_does_not_count_as_serving():
     world = deployed(replicas=2)
     first, second = world.wanted()
     world.node_state(second.node_id, NodeState.DOWN)
@@ -61,14 +63,14 @@ def test_a_task_on_a_node_that_is_down_serves_nobody():
     assert not shutdown_delay.is_served(world.store, "web")
 
 
-def test_the_update_that_turns_to_the_virtual_address_still_waits():
+def test_an_update_to_the_virtual_ip_keeps_the_previous_shutdown_delay():
     world = deployed(replicas=2)
     labels = TRAEFIK | {"traefik.swarm.lbswarm": "true"}
     world.update(a_service(replicas=2, image="app:2", labels=labels))
     assert delays(world) == [20]
 
 
-def test_a_task_away_from_the_present_data_of_its_volume_stops_at_once():
+def test_a_task_with_outdated_volume_data_gets_no_shutdown_delay():
     world = VolumeWorld()
     settings = {"volumes_policy": "move", "lb_shutdown-delay": "9s"}
     world.service(with_volumes("web", "data{{.Task.Slot}}", replicas=2, **settings))

@@ -34,7 +34,7 @@ def deploy(world, **container):
     return list(world.store.active_tasks("web"))
 
 
-def test_only_a_new_version_wakes_it_and_is_judged_as_an_update(world):
+def test_only_a_new_version_wakes_a_sleeping_service_and_is_monitored_as_an_update(world):
     assert deploy(world) == []
     (task,) = deploy(world, image="broken")
     world.report(task.id, TaskState.FAILED)
@@ -43,14 +43,14 @@ def test_only_a_new_version_wakes_it_and_is_judged_as_an_update(world):
 
 
 @pytest.mark.parametrize(("minimum", "word"), [(0, "asleep"), (1, "")])
-def test_the_dashboard_tells_a_sleeping_service_from_a_stopped_one(world, minimum, word):
+def test_the_dashboard_distinguishes_a_sleeping_service_from_a_stopped_one(world, minimum, word):
     world.service(autoscaled(0, min=minimum, rate=5))
     row = service_row(world.found(), result_of(evaluate_health(world.store, world.found())))
     assert row.health.converged
     assert service_state(ClusterModel(), row).text == word
 
 
-def test_the_next_task_waits_for_the_one_that_falls_asleep(world):
+def test_a_waking_service_waits_for_its_last_task_to_stop(world):
     world.service(autoscaled(1, min=0, max=1))
     world.run()
     for replicas in (0, 1):
@@ -71,7 +71,7 @@ def test_without_its_labels_a_sleeping_service_wakes_and_a_stopped_one_does_not(
     assert edited_spec(service, requested, 0)[0].replicas == replicas
 
 
-def test_with_start_first_the_next_task_does_not_wait():
+def test_a_waking_start_first_service_does_not_wait_for_its_last_task():
     world = sleeping_world(update=START_FIRST)
     for replicas in (1, 0, 1):
         world.run()
@@ -90,7 +90,7 @@ def sleeping_world(nodes=1, adapt=lambda service: service, labels=None, **option
 
 
 @pytest.mark.parametrize(("minimum", "running"), [(1, (1, 2)), (3, (0, 4))])
-def test_it_takes_back_the_room_that_autoscaling_gave_to_another_service(minimum, running):
+def test_a_waking_service_preempts_replicas_that_autoscaling_added_to_another(minimum, running):
     world = sleeping_world(cpus=4)
     labels = scale_labels(min=minimum, max=9, cpu="50%")
     world.deploy("api", replicas=4, cpus=2, labels=labels)
@@ -99,7 +99,7 @@ def test_it_takes_back_the_room_that_autoscaling_gave_to_another_service(minimum
     assert (len(world.running()), len(world.running("api"))) == running
 
 
-def test_only_its_first_task_takes_room_from_others():
+def test_only_the_first_task_of_a_waking_service_preempts():
     world = sleeping_world(cpus=2, labels=scale_labels(max=3))
     world.deploy("api", replicas=4, cpus=2, labels=scale_labels(max=9, cpu="50%"))
     rescale(world, 3)
@@ -107,7 +107,7 @@ def test_only_its_first_task_takes_room_from_others():
     assert (len(world.running()), len(world.running("api"))) == (1, 3)
 
 
-def test_it_takes_the_room_of_a_canary():
+def test_a_waking_service_preempts_a_canary():
     world = sleeping_world(cpus=4)
     options = {"replicas": 1, "cpus": 4, "labels": {"swarmlet.update.steps": "10%:manual,100%"}}
     world.deploy("api", **options)
@@ -123,7 +123,7 @@ def test_it_takes_the_room_of_a_canary():
     ("needs", "moves"),
     [({"cpus": 8}, 0), ({"labels": policy(anti_affinity="name-api")}, 0), ({"cpus": 1}, 1)],
 )
-def test_a_rebalance_leaves_it_a_node_to_wake_on(needs, moves):
+def test_a_rebalance_leaves_a_sleeping_service_a_node_to_wake_on(needs, moves):
     world = sleeping_world(**needs)
     world.deploy("api", replicas=2, cpus=4)
     world.nodes(a_node("n1"))
@@ -131,7 +131,7 @@ def test_a_rebalance_leaves_it_a_node_to_wake_on(needs, moves):
 
 
 @pytest.mark.parametrize(("state", "node"), [(NodeState.READY, "n0"), (NodeState.DOWN, "n1")])
-def test_it_wakes_where_its_local_volume_is(state, node):
+def test_a_service_wakes_on_the_node_of_its_local_volume(state, node):
     world = sleeping_world(adapt=with_volume)
     rescale(world, 1)
     world.run()

@@ -1,4 +1,4 @@
-"""Which subnets a new network gets, whatever one node routes elsewhere."""
+"""Which subnet a new network gets, given the subnets and routes of the nodes."""
 
 import pytest
 from msgspec.structs import replace
@@ -11,13 +11,13 @@ from tests.fakes.world import World, a_network, a_node
 
 
 def a_cluster(*pools: str, **subnets: tuple[str, ...]) -> World:
-    """One whose nodes have these subnets themselves."""
+    """A cluster with these address pools, whose nodes have these subnets of their own."""
     world = World()
     world.history_limit(5)
-    for name, theirs in subnets.items():
+    for name, host_subnets in subnets.items():
         node = a_node(name, addr="192.0.2.1")
         assert node.description is not None
-        world.nodes(replace(node, description=replace(node.description, subnets=theirs)))
+        world.nodes(replace(node, description=replace(node.description, subnets=host_subnets)))
     cluster = world.store.cluster
     assert cluster is not None
     world.do(PutCluster(cluster=replace(cluster, address_pools=pools), expect=cluster.version))
@@ -30,16 +30,16 @@ def chosen(world: World, name: str = "shop") -> str:
     assert world.do(PutNetwork(network=network, avoid=reserved_subnets(world.store, spec))) == [
         None
     ]
-    made = world.store.network_by_name(name)
-    assert made is not None
-    return made.subnet
+    stored = world.store.network_by_name(name)
+    assert stored is not None
+    return stored.subnet
 
 
 @pytest.mark.parametrize(
     "wide", [("10.0.0.0/8",), ("10.0.0.0/9", "10.128.0.0/9"), ("10.0.0.0/8", "10.78.0.0/16")]
 )
-def test_one_nodes_wide_route_stops_no_network(wide):
-    """What any node has more specifically is still avoided."""
+def test_a_wide_route_on_one_node_does_not_block_new_networks(wide):
+    """The more specific subnets of any node are still avoided."""
     world = a_cluster(w7=(*wide, "10.76.0.5/32"), w8=("10.77.1.0/24",))
     assert chosen(world) == ("10.79.0.0/24" if "10.78.0.0/16" in wide else "10.78.0.0/24")
 
@@ -63,8 +63,8 @@ def test_a_wide_route_is_avoided_while_there_is_room_beside_it():
     assert chosen(a_cluster(w7=("10.0.0.0/9",))) == "10.128.0.0/24"
 
 
-def test_who_is_in_the_way_is_named():
-    """The widest of them; or that it is the cluster's own networks."""
+def test_the_error_for_exhausted_pools_names_the_node_in_the_way():
+    """It names the widest subnet, or else blames the cluster's own networks."""
     quarters = tuple(f"172.30.{third}.0/18" for third in (0, 64, 128, 192))
     world = a_cluster("172.30.0.0/16", w7=quarters[:3], w8=(*quarters[3:], "192.168.0.0/16"))
     with pytest.raises(FailedPrecondition, match="shop: node host-w7 has an address in"):
@@ -76,17 +76,17 @@ def test_who_is_in_the_way_is_named():
     assert "remove unused networks" in refused.value.advice
 
 
-def asked(subnet: str) -> NetworkSpec:
+def spec_with(subnet: str) -> NetworkSpec:
     return NetworkSpec(name="shop", ipam=Ipam(config=(IpamConfig(subnet=subnet),)))
 
 
 def test_a_chosen_subnet_that_a_node_routes_elsewhere_is_warned_of():
-    """By the node's name; one that the node has itself is refused."""
+    """The warning names the node. A subnet that the node itself is in is refused."""
     world = a_cluster(w7=("10.0.0.0/8", "10.0.0.5/32"), w8=("10.3.0.0/24",))
-    (said,) = overlap_warnings(world.store, asked("10.7.0.0/24"))
-    assert said.startswith("node host-w7 has a route to 10.0.0.0/8")
-    assert overlap_warnings(world.store, asked("172.30.0.0/24")) == []
+    (warning,) = overlap_warnings(world.store, spec_with("10.7.0.0/24"))
+    assert warning.startswith("node host-w7 has a route to 10.0.0.0/8")
+    assert overlap_warnings(world.store, spec_with("172.30.0.0/24")) == []
     world = a_cluster(w7=("10.0.0.0/8", "10.0.0.5/32", "172.17.0.0/16"), w8=("10.3.0.0/24",))
     for subnet in ("172.17.9.0/24", "10.0.0.0/24", "10.3.0.0/25", "10.3.0.0/16", "192.0.2.0/28"):
         with pytest.raises(FailedPrecondition, match="has an address in"):
-            overlap_warnings(world.store, asked(subnet))
+            overlap_warnings(world.store, spec_with(subnet))

@@ -39,7 +39,7 @@ def test_a_service_is_idle_only_if_all_its_tasks_are_known_to_be(view):
 
 
 @pytest.mark.parametrize(("waited", "idle"), [(0, 100), (12, 88), (90, 36)])
-def test_the_idle_time_begins_when_a_client_that_waited_has_had_its_next_try(view, waited, idle):
+def test_idle_time_starts_after_the_next_tcp_retry_of_a_waiting_client(view, waited, idle):
     table = TrafficTable()
     for now in (100 - waited, 100):
         table.record(view, "a", {}, {"web": "10.0.0.8"}, now)
@@ -48,7 +48,7 @@ def test_the_idle_time_begins_when_a_client_that_waited_has_had_its_next_try(vie
     assert [table.idle_for(view, "web", now) for now in (100, 200)] == [0, idle]
 
 
-def test_a_client_waits_while_any_node_says_so(view):
+def test_a_service_has_a_waiting_client_while_any_node_reports_one(view):
     table, woken = TrafficTable(), []
     table.on_waiting = woken.append
     table.record(view, "a", {}, {"web": "\x1b[2J", "removed": "10.0.0.7"}, 0)

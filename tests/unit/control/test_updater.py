@@ -1,4 +1,4 @@
-"""Updates of services as short stories: pace, order, failures, pause, rollback."""
+"""Rolling updates: pace, order, failures, pause and rollback."""
 
 import pytest
 from msgspec.structs import replace
@@ -45,8 +45,8 @@ def world():
     return world
 
 
-def deployed(world: World, replicas: int | None = 3, **how: object) -> None:
-    world.service(a_service(replicas=replicas, **how))
+def deployed(world: World, replicas: int | None = 3, **options: object) -> None:
+    world.service(a_service(replicas=replicas, **options))
     world.run()
 
 
@@ -55,19 +55,19 @@ def image(task: Task) -> str:
 
 
 def images(world: World, service_id: str = "web") -> list[str]:
-    """What runs, by slot; on nodes that are down nobody knows."""
+    """The images of the running tasks by slot, without tasks on down nodes."""
     wanted = [t for t in world.wanted(service_id) if not is_down(world.store.node(t.node_id))]
     return [image(task) for task in wanted if task.status.state is TaskState.RUNNING]
 
 
 def status(world: World) -> UpdateStatus:
-    found = world.found().update_status
-    assert found is not None
-    return found
+    update_status = world.update_status().update_status
+    assert update_status is not None
+    return update_status
 
 
 def steps(world: World) -> list[tuple[int, int]]:
-    """An update to its end: the fewest running, and the most wanted, after each step."""
+    """Run an update to its end; return the running and active task counts after each step."""
     seen = []
     for _ in range(300):
         seen.append((len(world.running()), len(world.wanted())))
@@ -97,8 +97,8 @@ def steps(world: World) -> list[tuple[int, int]]:
         (UpdateConfig(parallelism=0, order="start-first"), 4, 8),
     ],
 )
-def test_parallelism_bounds_what_is_missing_or_in_excess(world, config, fewest, most):
-    """stop-first: so many slots below at most; start-first: none, and so many tasks too many."""
+def test_parallelism_limits_the_missing_or_extra_tasks_of_an_update(world, config, fewest, most):
+    """Stop-first lacks at most that many tasks; start-first has at most that many extra."""
     deployed(world, 4, update=config)
     world.update(a_service(replicas=4, image=NEW, update=config))
     seen = steps(world)
@@ -110,7 +110,7 @@ def test_parallelism_bounds_what_is_missing_or_in_excess(world, config, fewest, 
     assert status(world).message == "update completed"
 
 
-def test_the_delay_counts_from_when_a_slot_runs_again(world):
+def test_the_update_delay_counts_from_when_a_slot_runs_again(world):
     config = UpdateConfig(parallelism=1, delay=60 * SECOND)
     deployed(world, 2)
     world.update(a_service(replicas=2, image=NEW, update=config))
@@ -126,7 +126,7 @@ def test_the_delay_counts_from_when_a_slot_runs_again(world):
     assert images(world) == [NEW, NEW]
 
 
-def test_each_of_several_slots_at_a_time_has_its_own_delay(world):
+def test_slots_updated_in_parallel_each_have_their_own_delay(world):
     config = UpdateConfig(parallelism=2, delay=60 * SECOND)
     deployed(world, 4)
     world.update(a_service(replicas=4, image=NEW, update=config))
@@ -137,7 +137,7 @@ def test_each_of_several_slots_at_a_time_has_its_own_delay(world):
     assert images(world) == [NEW] * 4
 
 
-def test_an_update_is_complete_when_the_last_task_was_watched(world):
+def test_an_update_completes_after_the_monitor_period_of_its_last_task(world):
     deployed(world, 2)
     world.update(a_service(replicas=2, image=NEW, update=UpdateConfig(monitor=30 * SECOND)))
     world.run()
@@ -150,7 +150,7 @@ def test_an_update_is_complete_when_the_last_task_was_watched(world):
     assert status(world).completed_at == world.now
 
 
-def test_an_old_task_that_fails_meanwhile_is_replaced_by_the_new_template(world):
+def test_an_old_task_that_fails_during_an_update_is_replaced_by_the_new_version(world):
     config = UpdateConfig(parallelism=1, delay=60 * SECOND)
     deployed(world)
     world.update(a_service(image=NEW, update=config))
@@ -160,7 +160,7 @@ def test_an_old_task_that_fails_meanwhile_is_replaced_by_the_new_template(world)
     assert images(world) == [NEW, OLD, NEW]
 
 
-def test_scaling_meanwhile_makes_new_tasks_and_does_not_disturb_the_update(world):
+def test_scaling_during_an_update_does_not_restart_the_update(world):
     deployed(world, 2)
     world.update(a_service(replicas=2, image=NEW))
     world.settle()
@@ -192,7 +192,7 @@ def test_start_first_stops_the_old_task_when_the_new_one_runs(world):
 
 
 def test_start_first_finds_room_beside_the_old_task(world):
-    """One replica a node at most, on every node: the replacement takes its place all the same."""
+    """Each node is at its limit of one replica, but the old task does not count against it."""
     placement = Placement(max_replicas=1)
     deployed(world, placement=placement)
     before = {task.slot: task.node_id for task in world.wanted()}
@@ -239,7 +239,7 @@ def test_start_first_waits_for_resources_and_says_so(world):
     assert images(world) == [OLD] * 3
 
 
-def test_a_global_service_starts_first_too(world):
+def test_a_global_service_can_be_updated_start_first(world):
     deployed(world, None)
     world.update(a_service(replicas=None, image=NEW, update=START_FIRST))
     seen = steps(world)
@@ -268,7 +268,7 @@ def test_a_failed_replacement_leaves_the_old_task_alone(world):
     assert len(world.wanted()) == 3
 
 
-def test_a_second_update_meanwhile_replaces_the_replacement(world):
+def test_a_second_update_replaces_a_replacement_that_is_still_starting(world):
     deployed(world, 1)
     world.fates[NEW] = TaskState.PREPARING
     world.update(a_service(replicas=1, image=NEW, update=START_FIRST))
@@ -279,7 +279,7 @@ def test_a_second_update_meanwhile_replaces_the_replacement(world):
     assert images(world) == ["app:3"]
 
 
-def test_scaling_down_takes_the_replacement_along(world):
+def test_scaling_down_also_removes_a_starting_replacement(world):
     deployed(world, 2)
     world.fates[NEW] = TaskState.PREPARING
     world.update(a_service(replicas=2, image=NEW, update=START_FIRST))
@@ -292,7 +292,7 @@ def test_scaling_down_takes_the_replacement_along(world):
 # --- failures -------------------------------------------------------------------------------------
 
 
-def test_a_failure_pauses_the_update_and_tells_which_task(world):
+def test_a_failure_pauses_the_update_and_names_the_task(world):
     deployed(world)
     world.update(a_service(image=BROKEN))
     end = world.finish()
@@ -306,7 +306,7 @@ def test_a_failure_pauses_the_update_and_tells_which_task(world):
     assert images(world) == [OLD, OLD]
 
 
-def test_a_failure_after_the_monitor_is_none_of_the_update(world):
+def test_a_failure_after_the_monitor_period_does_not_pause_the_update(world):
     deployed(world)
     config = UpdateConfig(parallelism=1, delay=60 * SECOND, monitor=10 * SECOND)
     world.update(a_service(image=NEW, update=config))
@@ -318,7 +318,7 @@ def test_a_failure_after_the_monitor_is_none_of_the_update(world):
 
 
 @pytest.mark.parametrize("end", [TaskState.FAILED, TaskState.COMPLETE])
-def test_an_end_within_the_monitor_is_a_failure(world, end):
+def test_an_exit_within_the_monitor_period_pauses_the_update(world, end):
     deployed(world)
     config = UpdateConfig(parallelism=1, delay=60 * SECOND, monitor=10 * SECOND)
     world.update(a_service(image=NEW, update=config))
@@ -328,8 +328,8 @@ def test_an_end_within_the_monitor_is_a_failure(world, end):
     assert world.finish().state is UpdateState.PAUSED
 
 
-def test_a_task_whose_work_is_done_is_no_failure(world):
-    """It ends early, and its restart policy wants no other: that is what was asked for."""
+def test_an_early_successful_exit_without_restarts_does_not_fail_the_update(world):
+    """The restart policy asks for no successor, so the exit is intended."""
     once = RestartPolicy(condition="none")
     deployed(world, restart=once)
     world.fates[NEW] = TaskState.COMPLETE
@@ -344,7 +344,7 @@ def test_a_task_whose_work_is_done_is_no_failure(world):
     ("ratio", "end"),
     [(0, UpdateState.PAUSED), (0.24, UpdateState.PAUSED), (0.25, UpdateState.COMPLETED)],
 )
-def test_a_share_of_failures_is_allowed(world, ratio, end):
+def test_an_update_tolerates_failures_up_to_max_failure_ratio(world, ratio, end):
     deployed(world, 4)
     config = UpdateConfig(parallelism=1, max_failure_ratio=ratio)
     world.update(a_service(replicas=4, image=NEW, update=config))
@@ -356,7 +356,7 @@ def test_a_share_of_failures_is_allowed(world, ratio, end):
     assert world.finish().state is end
 
 
-def test_continue_goes_on_whatever_fails(world):
+def test_failure_action_continue_completes_the_update_whatever_fails(world):
     deployed(world, 4)
     config = UpdateConfig(parallelism=1, failure_action="continue")
     world.update(a_service(replicas=4, image=BROKEN, update=config))
@@ -364,7 +364,7 @@ def test_continue_goes_on_whatever_fails(world):
     assert images(world) == []
 
 
-def test_a_slot_that_goes_on_failing_counts_once(world):
+def test_a_slot_that_keeps_failing_counts_as_one_update_failure(world):
     deployed(world, 4, restart=RestartPolicy(delay=SECOND))
     config = UpdateConfig(parallelism=1, max_failure_ratio=0.3, delay=100 * SECOND)
     spec = a_service(replicas=4, image=NEW, update=config, restart=RestartPolicy(delay=SECOND))
@@ -391,8 +391,8 @@ class Faulty(World):
         return TaskState.FAILED if broken else super().fate(task)
 
 
-def test_a_slot_that_goes_on_failing_does_not_hold_up_the_others():
-    """Its delay counts from its first failure, which is not forgotten for all that came after."""
+def test_a_slot_that_keeps_failing_does_not_hold_up_the_update():
+    """Its delay counts from its first failure, which the reaper keeps."""
     world = Faulty()
     world.nodes(a_node("n0"))
     restart = RestartPolicy(delay=10 * SECOND)
@@ -407,7 +407,7 @@ def test_a_slot_that_goes_on_failing_does_not_hold_up_the_others():
 
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
-def test_a_task_that_does_not_come_up_counts_as_failed(world, order):
+def test_a_task_that_does_not_start_in_time_fails_the_update(world, order):
     config = UpdateConfig(parallelism=1, order=order)
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
@@ -425,8 +425,8 @@ def test_a_task_that_does_not_come_up_counts_as_failed(world, order):
     assert len(world.wanted()) == 3
 
 
-def test_news_in_the_last_moment_counts(world):
-    """A cluster that had no quorum for an hour does not take its own silence for the task's."""
+def test_a_status_report_in_the_grace_period_saves_a_task_from_the_progress_timeout(world):
+    """After an hour without quorum, the missing reports are not the task's fault."""
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
     world.update(a_service(image=NEW))
@@ -444,7 +444,7 @@ def test_news_in_the_last_moment_counts(world):
     assert world.finish().state is UpdateState.COMPLETED
 
 
-def test_a_task_that_comes_up_late_runs_on(world):
+def test_a_task_that_starts_after_the_progress_timeout_keeps_running(world):
     """Stop-first has nothing else for the slot."""
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
@@ -455,7 +455,7 @@ def test_a_task_that_comes_up_late_runs_on(world):
     assert images(world) == [NEW, OLD, OLD]
 
 
-def test_a_slow_health_check_has_its_time(world):
+def test_a_health_check_start_period_extends_the_progress_timeout(world):
     deployed(world)
     world.fates[NEW] = TaskState.STARTING
     service = a_service(image=NEW)
@@ -471,7 +471,7 @@ def test_a_slow_health_check_has_its_time(world):
     assert status(world).state is UpdateState.PAUSED
 
 
-def test_a_task_without_a_place_is_waited_for(world):
+def test_an_update_waits_without_timeout_for_an_unschedulable_task(world):
     """It is not the new template that failed. The message says what is missing."""
     deployed(world)
     world.update(a_service(image=NEW, placement=Placement(constraints=("node.id == n9",))))
@@ -491,7 +491,7 @@ def test_a_task_without_a_place_is_waited_for(world):
 # --- pause and resume -----------------------------------------------------------------------------
 
 
-def test_any_change_goes_on_with_a_paused_update(world):
+def test_a_label_change_resumes_a_paused_update(world):
     deployed(world)
     world.update(a_service(image=BROKEN))
     world.finish()
@@ -504,7 +504,7 @@ def test_any_change_goes_on_with_a_paused_update(world):
     assert images(world) == [BROKEN] * 3
 
 
-def test_a_task_that_was_given_up_is_replaced_when_the_update_goes_on(world):
+def test_a_timed_out_task_is_replaced_when_the_update_resumes(world):
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
     world.update(a_service(image=NEW))
@@ -527,7 +527,7 @@ def test_an_update_that_still_fails_pauses_again(world):
     assert images(world) == [OLD, OLD]
 
 
-def test_the_cure_of_a_paused_update_replaces_all(world):
+def test_a_fixed_spec_replaces_all_tasks_of_a_paused_update(world):
     deployed(world)
     world.update(a_service(image=BROKEN))
     world.finish()
@@ -539,7 +539,7 @@ def test_the_cure_of_a_paused_update_replaces_all(world):
 # --- rollback -------------------------------------------------------------------------------------
 
 
-def test_a_failure_can_bring_the_previous_spec_back(world):
+def test_failure_action_rollback_restores_the_previous_spec(world):
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, update=config)
     untouched = {task.id for task in world.wanted()[1:]}
@@ -552,8 +552,8 @@ def test_a_failure_can_bring_the_previous_spec_back(world):
     assert status(world).message.startswith(
         "update rolled back due to failure or early termination of task "
     )
-    assert world.found().spec.task_template.container.image == OLD
-    assert world.found().previous_spec is None
+    assert world.update_status().spec.task_template.container.image == OLD
+    assert world.update_status().previous_spec is None
     end = world.finish()
     assert (end.state, end.message) == (UpdateState.ROLLBACK_COMPLETED, "rollback completed")
     [change] = world.store.history("web")
@@ -563,8 +563,8 @@ def test_a_failure_can_bring_the_previous_spec_back(world):
     assert untouched <= {task.id for task in world.wanted()}  # what was not replaced stays
 
 
-def test_an_update_without_a_way_back_pauses_and_says_so(world):
-    """Somebody removed the network that the previous spec is in: the way back would be refused."""
+def test_an_update_pauses_if_its_rollback_needs_a_removed_network(world):
+    """The state machine would refuse the previous spec."""
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     world.networks(a_network("before"), a_network("after"))
     deployed(world, 1, update=config, networks=("id-before",))
@@ -577,7 +577,7 @@ def test_an_update_without_a_way_back_pauses_and_says_so(world):
     assert end.message.endswith("it cannot be rolled back: network id-before not found")
 
 
-def test_a_port_that_somebody_took_is_no_way_back_either(world):
+def test_an_update_pauses_if_its_rollback_needs_a_port_that_is_taken(world):
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     port = replace(PORT, publish_mode="ingress")
     world.networks(a_network("ingress"))
@@ -600,7 +600,7 @@ def test_behind_a_proxy_a_rollback_is_start_first_like_the_update(world, labels,
     assert len(world.wanted()) == wanted
 
 
-def test_a_rollback_keeps_to_its_own_terms(world):
+def test_a_rollback_follows_the_rollback_config(world):
     update = UpdateConfig(parallelism=1, failure_action="rollback", max_failure_ratio=0.5)
     back = UpdateConfig(parallelism=2, order="start-first", monitor=77 * SECOND)
     deployed(world, 4, update=update, rollback=back)
@@ -628,18 +628,18 @@ def test_a_rollback_that_fails_pauses_and_never_rolls_back(world):
     assert images(world) == [NEW, NEW]
 
 
-def test_a_first_spec_has_nothing_to_go_back_to(world):
-    """After an automatic rollback neither: what failed is no way out."""
+def test_an_update_without_a_previous_spec_pauses_instead_of_rolling_back(world):
+    """An automatic rollback leaves no previous spec either: the failed one is discarded."""
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, update=config)
     world.update(a_service(image=BROKEN, update=config))
     world.finish()
-    assert world.found().previous_spec is None
+    assert world.update_status().previous_spec is None
     world.service(a_service(image=BROKEN, update=config), updating=True)  # no previous spec
     assert world.finish().state is UpdateState.PAUSED
 
 
-def test_a_rollback_passes_over_a_change_of_labels_during_the_update(world):
+def test_a_rollback_skips_a_label_change_made_during_the_update(world):
     """That spec has the same template, so going back to it would cure nothing."""
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, update=config)
@@ -649,10 +649,10 @@ def test_a_rollback_passes_over_a_change_of_labels_during_the_update(world):
     world.update(a_service(image=NEW, update=config, labels={"a": "b"}))
     world.fates[NEW] = TaskState.FAILED
     assert world.finish().state is UpdateState.ROLLBACK_COMPLETED
-    assert world.found().spec.task_template.container.image != NEW
+    assert world.update_status().spec.task_template.container.image != NEW
 
 
-def test_going_back_by_hand_leaves_alone_what_was_not_replaced(world):
+def test_updating_to_the_old_spec_keeps_the_tasks_that_were_not_replaced(world):
     """A new deployment of the old file is a rollback in all but name."""
     deployed(world)
     before = {task.slot: task.id for task in world.wanted()}
@@ -666,7 +666,7 @@ def test_going_back_by_hand_leaves_alone_what_was_not_replaced(world):
     assert (after[2], after[3]) == (before[2], before[3])
 
 
-def test_a_successor_that_was_never_needed_holds_up_no_rollback(world):
+def test_a_brief_node_outage_does_not_hold_up_a_rollback(world):
     """The node of an untouched task is down for a moment, and back before its successor runs."""
     deployed(world)
     world.update(a_service(image=NEW, update=UpdateConfig(parallelism=1, delay=600 * SECOND)))
@@ -680,7 +680,7 @@ def test_a_successor_that_was_never_needed_holds_up_no_rollback(world):
     assert world.wanted()[-1].id == untouched.id
 
 
-# --- what restarts nothing ------------------------------------------------------------------------
+# --- changes without a restart---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -694,11 +694,11 @@ def test_a_successor_that_was_never_needed_holds_up_no_rollback(world):
         {},
     ],
 )
-def test_what_concerns_no_container_restarts_nothing(world, change):
+def test_a_change_that_affects_no_container_restarts_no_task(world, change):
     deployed(world)
     before = world.wanted()
     world.update(a_service(**change))
-    assert world.found().update_status is None
+    assert world.update_status().update_status is None
     world.run()
     assert world.wanted() == before
 
@@ -707,7 +707,9 @@ def test_what_concerns_no_container_restarts_nothing(world, change):
 @pytest.mark.parametrize(
     ("is_version", "data", "stays"), [(True, b"1", True), (True, b"2", False), (False, b"1", False)]
 )
-def test_the_other_clients_copy_of_a_file_restarts_nothing(world, order, is_version, data, stays):
+def test_an_equal_secret_or_config_under_its_other_name_restarts_no_task(
+    world, order, is_version, data, stays
+):
     for make, store in ((a_secret, world.secrets), (a_config, world.configs)):
         kind = make.__name__
         version = make(f"{kind}.ab", data=data)
@@ -763,7 +765,7 @@ def test_secrets_and_configs_in_another_order_restart_nothing(world):
     deployed(world, secrets=("a", "b"), configs=("c", "d"))
     before = world.wanted()
     world.update(a_service(secrets=("b", "a"), configs=("d", "c")))
-    assert world.found().update_status is None
+    assert world.update_status().update_status is None
     world.run()
     assert world.wanted() == before
 
@@ -772,42 +774,42 @@ def test_the_tag_that_the_stock_client_adds_to_an_image_restarts_nothing(world):
     deployed(world, image="app")
     before = world.wanted()
     world.update(a_service(image="app:latest"))
-    assert world.found().update_status is None
+    assert world.update_status().update_status is None
     world.run()
     assert world.wanted() == before
 
 
-def test_a_name_server_that_no_client_was_shown_restarts_nothing_when_it_goes(world):
-    def asking(*servers: str) -> Service:
+def test_dropping_an_invalid_stored_name_server_restarts_no_task(world):
+    def with_servers(*servers: str) -> Service:
         service = a_service()
-        made = service.spec.task_template
-        container = replace(made.container, dns_config=DnsConfig(nameservers=servers))
-        made = replace(made, container_spec=container)
-        return replace(service, spec=replace(service.spec, task_template=made))
+        task_spec = service.spec.task_template
+        container = replace(task_spec.container, dns_config=DnsConfig(nameservers=servers))
+        task_spec = replace(task_spec, container_spec=container)
+        return replace(service, spec=replace(service.spec, task_template=task_spec))
 
-    world.service(asking("10.0.0.1", "resolver.local"))
+    world.service(with_servers("10.0.0.1", "resolver.local"))
     world.run()
     before = world.wanted()
-    world.update(asking("10.0.0.1"))
+    world.update(with_servers("10.0.0.1"))
     world.run()
     assert world.wanted() == before
 
 
-def test_what_a_client_writes_though_it_is_empty_restarts_nothing(world):
+def test_empty_objects_that_a_client_adds_to_a_spec_restart_no_task(world):
     """As ``docker stack deploy`` does with ``Resources: {}`` and privileges that are null."""
     deployed(world)
     before = world.wanted()
     service = a_service()
-    made = service.spec.task_template
-    container = replace(made.container, privileges=Privileges(), dns_config=DnsConfig())
-    made = replace(made, container_spec=container, resources=ResourceRequirements())
-    world.update(replace(service, spec=replace(service.spec, task_template=made)))
-    assert world.found().update_status is None
+    task_spec = service.spec.task_template
+    container = replace(task_spec.container, privileges=Privileges(), dns_config=DnsConfig())
+    task_spec = replace(task_spec, container_spec=container, resources=ResourceRequirements())
+    world.update(replace(service, spec=replace(service.spec, task_template=task_spec)))
+    assert world.update_status().update_status is None
     world.run()
     assert world.wanted() == before
 
 
-def test_new_constraints_move_only_who_breaks_them(world):
+def test_new_constraints_move_only_the_tasks_that_violate_them(world):
     deployed(world)
     before = {task.node_id: task.id for task in world.wanted()}
     world.update(a_service(placement=Placement(constraints=("node.id != n1",))))
@@ -817,8 +819,8 @@ def test_new_constraints_move_only_who_breaks_them(world):
     assert "n1" not in after.values()
 
 
-def test_the_constraints_of_the_service_count_from_then_on(world):
-    """Of a task that was made before them, too."""
+def test_new_constraints_also_apply_to_tasks_that_stayed(world):
+    """Such a task is evicted when its node stops meeting the new constraints."""
     zone = {"zone": "a"}
     world.nodes(*(a_node(f"n{i}", labels=zone) for i in range(3)))
     deployed(world)
@@ -829,7 +831,7 @@ def test_the_constraints_of_the_service_count_from_then_on(world):
     assert {task.node_id for task in world.wanted()} == {"n1", "n2"}
 
 
-def test_an_update_of_global_tasks_passes_over_a_paused_node(world):
+def test_an_update_of_a_global_service_skips_a_paused_node(world):
     deployed(world, None)
     world.nodes(a_node("n0", availability=Availability.PAUSE))
     world.update(a_service(replicas=None, image=NEW))
@@ -840,7 +842,7 @@ def test_an_update_of_global_tasks_passes_over_a_paused_node(world):
     assert images(world) == [NEW] * 3
 
 
-def test_the_message_of_an_old_wait_goes_when_it_is_over(world):
+def test_the_update_message_drops_a_wait_that_is_over(world):
     deployed(world, cpus=6)
     world.update(a_service(image=NEW, cpus=6, update=UpdateConfig(order="start-first", delay=1)))
     world.run()
@@ -858,17 +860,17 @@ ONE_A_NODE = Placement(max_replicas=1)
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
 @pytest.mark.parametrize("parallelism", [0, 1, 2])
 @pytest.mark.parametrize("replicas", [4, 6])
-def test_replicas_without_a_place_hold_up_no_update(world, order, parallelism, replicas):
+def test_unschedulable_replicas_do_not_hold_up_an_update(world, order, parallelism, replicas):
     config = UpdateConfig(parallelism=parallelism, order=order)
     deployed(world, replicas, placement=ONE_A_NODE)
-    for release in (NEW, "app:3"):
+    for version in (NEW, "app:3"):
         world.update(
-            a_service(replicas=replicas, image=release, placement=ONE_A_NODE, update=config)
+            a_service(replicas=replicas, image=version, placement=ONE_A_NODE, update=config)
         )
         seen = [running for running, _ in steps(world)]
         assert min(seen) >= (3 - (parallelism or 3) if order == "stop-first" else 3)
-        assert images(world) == [release] * 3
-        assert [image(task) for task in world.wanted()] == [release] * replicas
+        assert images(world) == [version] * 3
+        assert [image(task) for task in world.wanted()] == [version] * replicas
         names = {4: "name-web.4", 6: "name-web.4, name-web.5, name-web.6"}[replicas]
         assert status(world).message == (
             f"update completed; {names} had no place: "
@@ -876,8 +878,8 @@ def test_replicas_without_a_place_hold_up_no_update(world, order, parallelism, r
         )
 
 
-def test_an_update_goes_on_when_memory_is_short(world):
-    """Room for three of five, and another service that waits for any that gets free."""
+def test_an_update_keeps_the_room_that_it_frees_when_resources_are_short(world):
+    """Three of five replicas fit, and another service waits for any room that is freed."""
     deployed(world, 5, cpus=6)
     world.service(a_service("other", cpus=6))
     world.run()
@@ -890,11 +892,11 @@ def test_an_update_goes_on_when_memory_is_short(world):
 @pytest.mark.parametrize("before", [True, False])
 def test_a_node_that_is_off_holds_up_no_update(world, *, before):
     deployed(world, placement=ONE_A_NODE)
-    wish = a_service(image=NEW, placement=ONE_A_NODE)
+    updated = a_service(image=NEW, placement=ONE_A_NODE)
     if before:
         world.node_state("n1", NodeState.DOWN)
         world.run()
-    world.update(wish)
+    world.update(updated)
     world.settle()
     world.node_state("n1", NodeState.DOWN)
     assert world.finish().state is UpdateState.COMPLETED
@@ -904,8 +906,8 @@ def test_a_node_that_is_off_holds_up_no_update(world, *, before):
     assert images(world) == [NEW] * 3
 
 
-def test_versions_that_fit_nowhere_take_no_more_than_one_replica(world):
-    """Neither the first nor the next; the one that cures it takes all."""
+def test_repeated_updates_that_fit_nowhere_stop_only_one_replica(world):
+    """A version that fits then replaces all replicas."""
     world.history_limit(0)
     deployed(world, 4, placement=ONE_A_NODE)
     nowhere = Placement(constraints=("node.id == n9",), max_replicas=1)
@@ -920,7 +922,7 @@ def test_versions_that_fit_nowhere_take_no_more_than_one_replica(world):
     assert images(world) == [NEW] * 3
 
 
-def test_a_fix_that_comes_meanwhile_reaches_what_waits(world):
+def test_a_second_update_also_reaches_unschedulable_replicas(world):
     deployed(world, 5, placement=ONE_A_NODE)
     world.update(a_service(replicas=5, image=BROKEN, placement=ONE_A_NODE))
     world.settle()
@@ -931,31 +933,34 @@ def test_a_fix_that_comes_meanwhile_reaches_what_waits(world):
     assert len(images(world)) == 3
 
 
-def test_a_rollback_passes_over_replicas_without_a_place(world):
+def test_a_rollback_skips_unschedulable_replicas(world):
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, 5, placement=ONE_A_NODE)
     world.update(a_service(replicas=5, image=BROKEN, placement=ONE_A_NODE, update=config))
-    found = world.finish()
-    assert (found.state, found.message) == (UpdateState.ROLLBACK_COMPLETED, "rollback completed")
+    update_status = world.finish()
+    assert (update_status.state, update_status.message) == (
+        UpdateState.ROLLBACK_COMPLETED,
+        "rollback completed",
+    )
     assert images(world) == [OLD] * 3
     assert [image(task) for task in world.wanted()] == [OLD] * 5
 
 
-def test_a_global_task_without_a_place_holds_up_no_update(world):
+def test_an_unschedulable_global_task_does_not_hold_up_an_update(world):
     world.service(a_service("other", replicas=1, cpus=6))
     world.run()
     deployed(world, None, cpus=6)
     world.update(a_service(replicas=None, image=NEW, cpus=6))
-    found = world.finish()
+    update_status = world.finish()
     (full,) = [task.node_id for task in world.wanted("other")]
-    assert found.message == (
+    assert update_status.message == (
         f"update completed; name-web.host-{full} had no place: "
         "no suitable node (insufficient resources on 1 node)"
     )
     assert images(world) == [NEW] * 2
 
 
-def test_an_update_that_waits_for_room_beside_can_go_on_stop_first(world):
+def test_a_start_first_update_without_room_continues_when_changed_to_stop_first(world):
     deployed(world, ports=(PORT,))
     world.update(a_service(image=NEW, ports=(PORT,), update=START_FIRST))
     world.run()
@@ -965,7 +970,7 @@ def test_an_update_that_waits_for_room_beside_can_go_on_stop_first(world):
     assert images(world) == [NEW] * 3
 
 
-def test_a_fix_goes_on_though_others_took_the_room_of_a_version_that_fits_nowhere(world):
+def test_a_fix_completes_though_another_service_took_the_room_of_the_failed_update(world):
     deployed(world, cpus=6)
     world.service(a_service("other", replicas=1, cpus=6))
     world.run()
@@ -980,8 +985,8 @@ def test_a_fix_goes_on_though_others_took_the_room_of_a_version_that_fits_nowher
     assert images(world) == [NEW, NEW]
 
 
-def test_versions_that_need_more_than_is_left_take_no_more_than_one_replica(world):
-    """Each would fit on a node that is empty, and none is."""
+def test_repeated_updates_that_need_too_many_resources_stop_only_one_replica(world):
+    """Each version would fit on an empty node, but no node is empty."""
     world.service(a_service("base", replicas=None, cpus=2))
     deployed(world, cpus=6)
     for bad in ("bad:1", "bad:2", "bad:3"):
@@ -1034,5 +1039,9 @@ def test_a_restart_delay_ends_when_the_clock_is_set_back(world):
 def test_a_new_slot_index_is_built_by_appending(world, monkeypatch):
     deployed(world, 20)
     monkeypatch.setattr("swarmlet.control.slot_index.insort", lambda *_: pytest.fail("inserted"))
-    index = SlotIndex(world.store, world.found())
-    assert [index.refresh(world.store, world.found(), world.now, 8) for _ in range(3)] == [8, 8, 4]
+    index = SlotIndex(world.store, world.update_status())
+    assert [index.refresh(world.store, world.update_status(), world.now, 8) for _ in range(3)] == [
+        8,
+        8,
+        4,
+    ]

@@ -1,4 +1,4 @@
-"""What keeps volumes protected through updates, drains and failures, and what is said if not."""
+"""How volumes stay protected through updates, drains and failures, and the warnings if not."""
 
 import pytest
 from msgspec.structs import replace
@@ -91,7 +91,7 @@ def test_a_second_service_on_the_volume_of_a_database_is_warned():
 
 
 @pytest.mark.parametrize("fate", [TaskState.REJECTED, TaskState.RUNNING])
-def test_a_volume_that_an_update_added_and_took_back_does_not_end_the_protection(fate):
+def test_failover_still_works_after_an_update_that_added_a_volume_is_rolled_back(fate):
     world = deployed(**COPIES)
     world.failing = {Kind.COPY}
     world.fates["app:1"] = fate
@@ -105,7 +105,7 @@ def test_a_volume_that_an_update_added_and_took_back_does_not_end_the_protection
     assert places(world) == ["n2"]
 
 
-def test_a_copy_that_lacks_a_volume_is_used_only_by_a_person():
+def test_a_copy_that_lacks_a_volume_takes_over_only_on_request():
     world = deployed(**COPIES)
     world.failing = {Kind.COPY}
     world.update(with_volumes("web", "data", "logs", **COPIES))
@@ -117,7 +117,7 @@ def test_a_copy_that_lacks_a_volume_is_used_only_by_a_person():
     assert "volume logs was not in that data, and starts empty" in notes(world)
 
 
-def test_volumes_that_were_saved_together_come_back_together_on_a_new_cluster():
+def test_volumes_backed_up_together_are_restored_together_on_a_new_cluster():
     world = VolumeWorld()
     world.backups.append({"data": (1,), "wal": (1,)})
     ask_restore(world, "wal", ("wal", *user_requests.restorable_with(world.store, ["data"])), "n3")
@@ -144,7 +144,7 @@ LISTED = {
     ("source", "companion"),
     [("data-aside-1", "wal-aside-1"), ("old-data", "old"), ("data", "wal"), ("import", None)],
 )
-def test_a_restore_from_a_volume_takes_its_companions_along(source, companion):
+def test_a_restore_from_a_volume_includes_those_set_aside_with_it(source, companion):
     group = VolumeGroup(names=("data", "wal"))
     sources = user_requests.sources_for(group, "data", source, LISTED)
     assert (sources["data"], sources.get("wal")) == (source, companion)
@@ -155,7 +155,7 @@ def test_a_restore_from_a_volume_takes_its_companions_along(source, companion):
 # --- planned work ---------------------------------------------------------------------------------
 
 
-def test_a_drain_ends_with_a_last_copy_and_then_the_node_may_go():
+def test_a_drain_makes_a_last_copy_so_that_the_node_can_be_removed():
     world = deployed(**COPIES)
     world.write()
     with pytest.raises(FailedPrecondition, match="only node host-n1 has the writes to volume data"):
@@ -215,7 +215,7 @@ def test_a_drain_copies_what_a_plain_container_wrote_while_no_task_ran():
     assert not list(volume_notes.drain_lines(world.store, "n1"))
 
 
-def test_a_placement_ends_the_time_in_which_a_copy_has_all_writes():
+def test_placing_a_task_means_that_a_copy_no_longer_has_all_writes():
     world = deployed(**COPIES)
     for replicas in (0, 1):
         world.service(with_volumes("web", "data", replicas=replicas, **COPIES))
@@ -241,7 +241,7 @@ def test_the_node_of_the_last_copy_is_not_removed():
         protection.require_dispensable(world.store, "n2")
 
 
-# --- good data and worse --------------------------------------------------------------------------
+# --- outdated data --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("settings", "primary"), [({}, "n1"), ({"volumes_max-age": "2h"}, "n2")])
@@ -293,7 +293,7 @@ def test_a_failover_waits_for_the_image_and_says_so_beforehand():
 
 
 @pytest.mark.parametrize("choice", ["n1", "n2"])
-def test_a_volume_that_was_made_anew_replaces_no_copy_until_a_person_decides(choice):
+def test_a_recreated_volume_replaces_no_copy_until_a_user_decides(choice):
     world = deployed(**COPIES)
     disk = world.disks["n1"]
     disk.volumes["data"], disk.stamps["data"] = ("new",), 0
@@ -317,7 +317,7 @@ def test_a_rejected_task_shows_that_a_volume_without_copies_is_gone():
         move(world, "data", "n1", "n1")
 
 
-def test_other_data_replaces_that_of_running_tasks_only_by_force_and_sets_it_aside():
+def test_data_of_running_tasks_is_replaced_only_by_force_and_is_set_aside():
     world = deployed(volumes_policy="stay")
     world.disks["n3"].volumes["data"] = ("other",)
     with pytest.raises(FailedPrecondition, match="tasks run on newer data"):
@@ -330,7 +330,7 @@ def test_other_data_replaces_that_of_running_tasks_only_by_force_and_sets_it_asi
 
 
 @pytest.mark.parametrize("kind", [Kind.BACKUP, Kind.RESTORE, Kind.VERIFY])
-def test_copies_go_on_while_a_store_hangs(kind):
+def test_copies_continue_while_a_backup_repository_hangs(kind):
     world = backed_up(**COPIES, backup_verify="true")
     world.hanging = {kind}
     ask_restore(world) if kind is Kind.RESTORE else wait(world, 3600)
@@ -339,7 +339,7 @@ def test_copies_go_on_while_a_store_hangs(kind):
     assert "is not done" in problems(world)
 
 
-def test_a_task_that_never_comes_up_holds_up_copies_for_one_round():
+def test_a_task_that_never_starts_delays_copies_for_one_interval_only():
     world = deployed(**COPIES, volumes_every="1m")
     world.fates["app:1"] = TaskState.STARTING
     world.service(with_volumes("web", "data", replicas=2, **COPIES, volumes_every="1m"))
@@ -371,7 +371,7 @@ def test_a_node_with_an_older_release_gets_one_operation_at_a_time(monkeypatch):
     assert (world.group().operation.kind, world.group().background) == (Kind.BACKUP, None)
 
 
-def test_managers_that_write_format_6_store_nothing_that_it_lacks():
+def test_stamps_and_backup_records_of_a_group_are_dropped_in_format_6():
     group = backed_up(**COPIES, backup_verify="true").group()
     assert set(formats.dropped_fields(group, 6)) == {
         "stamp",
@@ -381,7 +381,7 @@ def test_managers_that_write_format_6_store_nothing_that_it_lacks():
     }
 
 
-def test_each_backup_is_verified_beside_production_and_a_failure_stays_shown():
+def test_each_backup_is_verified_on_another_node_and_a_failure_stays_visible():
     world = backed_up(backup_verify="true")
     assert (world.group().verified_id, world.group().result(Kind.VERIFY).target) == ("1", "n2")
     world.failing = {Phase.TRIAL}
@@ -406,7 +406,7 @@ def ask_verify(world, name="data", service_id="web", backup_id=""):
     world.rest()
 
 
-def test_the_schedule_does_not_pass_a_backup_that_has_failed_the_check_of_a_user():
+def test_a_scheduled_verification_does_not_clear_a_failed_manual_one():
     world = backed_up(backup_verify="true")
     wait(world, 3600)
     world.failing = {Phase.TRIAL}
@@ -421,7 +421,7 @@ def test_the_schedule_does_not_pass_a_backup_that_has_failed_the_check_of_a_user
     assert (world.group().verified_id, problems(world)) == ("2", "")
 
 
-def test_a_scheduled_verification_runs_beside_the_trial_that_a_user_has_asked_for():
+def test_a_scheduled_verification_runs_beside_a_manual_one_of_another_group():
     world = backed_up(backup_verify="true")
     world.service(with_volumes("two", "other", backup_to="/b", backup_secret="key"))
     world.rest()
@@ -474,7 +474,7 @@ def test_a_scheduled_verification_leaves_the_repository_to_others_and_gives_way_
     assert "restored on node" in world.group("d2").result(Kind.RESTORE).message
 
 
-def test_the_secret_of_backups_is_not_removed():
+def test_a_secret_that_backups_use_cannot_be_removed():
     with pytest.raises(FailedPrecondition, match="opens the backups of service name-web"):
         user_requests.require_secret_unneeded(backed_up().store, a_secret())
 
@@ -482,7 +482,7 @@ def test_the_secret_of_backups_is_not_removed():
 # --- what is shown --------------------------------------------------------------------------------
 
 
-def test_ages_and_problems_are_shown_and_counted():
+def test_copy_and_backup_ages_and_problems_appear_in_notes_and_metrics():
     world = backed_up(**COPIES)
     world.node_state("n2", NodeState.DOWN)
     later = world.now + 90 * SECOND
@@ -495,7 +495,7 @@ def test_ages_and_problems_are_shown_and_counted():
     assert samples["swarmlet_volume_problems", ("data",)] == 1
 
 
-def test_a_service_that_has_lost_its_settings_is_told_that_its_copies_grow_old():
+def test_a_service_that_lost_its_volume_labels_is_warned_of_aging_copies():
     world = deployed(**COPIES)
     world.service(with_volumes("web", "data"))
     world.rest()

@@ -70,7 +70,7 @@ def test_the_state_machine_refuses_a_placement_away_from_the_data():
     assert places(world) == ["n1", "its volumes are on node host-n1"]
 
 
-def test_without_a_label_tasks_spread_and_the_service_is_warned():
+def test_without_a_volume_policy_tasks_spread_and_the_service_is_warned():
     world = deployed(replicas=3)
     assert sorted(places(world)) == ["n1", "n2", "n3"]
     assert "finds local volume data empty" in notes(world)
@@ -78,7 +78,7 @@ def test_without_a_label_tasks_spread_and_the_service_is_warned():
     assert notes(deployed(volumes_policy="none")) == ""
 
 
-def test_of_several_volumes_with_one_name_a_user_chooses_and_the_others_are_set_aside():
+def test_a_user_chooses_among_volumes_of_one_name_and_the_others_are_set_aside():
     world = deployed(replicas=3)
     world.write()
     world.service(with_volumes("web", "data", replicas=3, volumes_policy="stay"))
@@ -100,17 +100,17 @@ def test_a_move_takes_all_volumes_of_a_task_along_even_without_a_label():
 
 def test_each_slot_finds_its_own_volume_after_scaling_to_zero():
     world = deployed("d{{.Task.Slot}}", replicas=3, volumes_policy="stay")
-    one, _, three = places(world)
-    move(world, "d2", one)
+    first_node, _, third_node = places(world)
+    move(world, "d2", first_node)
     for replicas in (0, 3):
         world.service(
             with_volumes("web", "d{{.Task.Slot}}", replicas=replicas, volumes_policy="stay")
         )
         world.rest()
-    assert places(world) == [one, one, three]
+    assert places(world) == [first_node, first_node, third_node]
 
 
-def test_scaling_down_removes_the_highest_slots():
+def test_scaling_down_a_service_with_slot_volumes_removes_the_highest_slots():
     world = deployed("d{{.Task.Slot}}", replicas=3, volumes_policy="stay")
     move(world, "d2", places(world)[0])
     world.service(with_volumes("web", "d{{.Task.Slot}}", replicas=2, volumes_policy="stay"))
@@ -128,7 +128,7 @@ def test_a_task_that_starts_is_not_paused_for_a_copy():
     assert len(world.group().copies) == 1
 
 
-def test_a_drain_stops_what_stays_and_keeps_running_what_cannot_move_yet():
+def test_a_drain_stops_a_task_with_policy_stay_and_keeps_one_whose_move_waits():
     staying, moving = deployed(volumes_policy="stay"), deployed(volumes_policy="move")
     for world in (staying, moving):
         world.old_nodes = {"n2", "n3"}
@@ -139,7 +139,7 @@ def test_a_drain_stops_what_stays_and_keeps_running_what_cannot_move_yet():
     assert "waiting for a node that suits its tasks" in notes(moving)
 
 
-def test_a_copy_takes_over_after_its_time_and_says_how_old_it_is():
+def test_a_copy_takes_over_after_the_failover_delay_and_reports_its_age():
     world = deployed(volumes_copies="2")
     world.write()
     world.node_state("n1", NodeState.DOWN)
@@ -165,7 +165,7 @@ def test_a_schedule_makes_up_for_missed_backups_once_and_follows_the_clock():
         assert len(world.backups) == count
 
 
-def test_a_machine_that_joined_anew_brings_its_data_back():
+def test_a_machine_that_rejoined_can_supply_the_data_of_its_removed_node():
     world = deployed(volumes_policy="stay")
     world.ok(DeleteNode(id="n1", expect=world.store.node("n1").version))
     world.rest()
@@ -176,7 +176,7 @@ def test_a_machine_that_joined_anew_brings_its_data_back():
     assert places(world) == ["n2"]
 
 
-def test_a_copy_that_the_cluster_has_forgotten_takes_over_if_it_is_complete():
+def test_an_unrecorded_copy_can_take_over_if_it_is_complete():
     world = deployed("data", "wal", volumes_policy="stay")
     world.ok(DeleteNode(id="n1", expect=world.store.node("n1").version))
     world.rest()
@@ -192,7 +192,7 @@ def test_a_copy_that_the_cluster_has_forgotten_takes_over_if_it_is_complete():
 
 
 @pytest.mark.parametrize("was_installing", [False, True])
-def test_records_that_name_only_removed_nodes_leave_a_way_to_the_data(was_installing):
+def test_data_can_be_chosen_when_a_group_names_only_removed_nodes(was_installing):
     world = deployed(volumes_copies="2")
     view, group = world.store, world.group()
     installing = operations.enter(group, operations.failover_to(group.copies[0]))
@@ -204,7 +204,7 @@ def test_records_that_name_only_removed_nodes_leave_a_way_to_the_data(was_instal
     assert places(world) == ["n3"]
 
 
-def test_a_policy_that_returns_does_not_take_a_task_back_to_old_data():
+def test_restoring_a_volume_policy_does_not_move_a_task_back_to_old_data():
     world = deployed(volumes_copies="2")
     world.service(with_volumes("web", "data", volumes_policy="none"))
     for availability in (Availability.DRAIN, Availability.ACTIVE):
@@ -228,7 +228,7 @@ def test_the_volume_of_a_service_that_sleeps_or_waits_is_not_removed(replicas):
         user_requests.require_unused(world.store, "data", force=False)
 
 
-def test_shared_storage_is_left_alone():
+def test_a_volume_on_shared_storage_is_not_moved_or_copied():
     world = VolumeWorld()
     world.service(with_volumes("web", "data", replicas=3, volumes_copies="2"))
     world.settle()
@@ -240,7 +240,7 @@ def test_shared_storage_is_left_alone():
         move(world, "data", "n2")
 
 
-def test_a_volume_that_is_given_up_lets_its_task_start_elsewhere():
+def test_removing_a_lost_volume_lets_its_task_start_elsewhere():
     world = deployed(volumes_policy="stay")
     with pytest.raises(FailedPrecondition, match="in use by service name-web"):
         user_requests.require_unused(world.store, "data", force=True)
@@ -263,7 +263,7 @@ def test_a_volume_that_is_given_up_lets_its_task_start_elsewhere():
         ("d", {"backup_to": "s3:http://me:pw@127.0.0.1/b"}, "must not hold credentials"),
     ],
 )
-def test_wrong_labels_are_refused(source, settings, reason):
+def test_invalid_volume_labels_are_refused(source, settings, reason):
     ((_, message),) = service_labels.problems(with_volumes("web", source, **settings).spec)
     assert reason in message
 
@@ -284,7 +284,7 @@ def test_a_backup_that_is_never_due_has_no_date():
 
 
 @pytest.mark.parametrize(("replicas", "pause"), [(1, False), (0, True)])
-def test_a_backup_has_its_command_or_a_pause(replicas, pause, monkeypatch):
+def test_a_backup_pauses_containers_unless_its_command_can_run(replicas, pause, monkeypatch):
     monkeypatch.setattr("swarmlet.model.objects.Task.container_id", "c1")
     world = deployed(volumes_policy="stay")
     world.service(with_volumes("web", "data", replicas=replicas, volumes_policy="stay"))
@@ -316,7 +316,7 @@ def test_moves_and_copies_respect_an_anti_affinity():
     assert [copy.node_id for copy in world.group().copies] == ["n3"]
 
 
-def test_a_drain_moves_a_volume_to_the_partner_of_its_service():
+def test_a_drain_moves_a_volume_to_a_node_that_meets_the_affinity_of_its_service():
     world = beside_others()
     world.service(
         with_volumes("web", "data", volumes_policy="move", placement_affinity="name-many")
@@ -326,7 +326,7 @@ def test_a_drain_moves_a_volume_to_the_partner_of_its_service():
     assert places(world) == ["n3"]
 
 
-def test_a_failover_waits_for_the_partner_of_its_service_and_moves_on_to_it():
+def test_a_failover_waits_for_a_node_that_meets_the_affinity_and_moves_there():
     def put_partner(node):
         world.service(a_service("partner", placement=Placement(constraints=(f"node.id=={node}",))))
         world.rest()

@@ -1,4 +1,4 @@
-"""Files that are replaced whole."""
+"""Atomic and durable replacement of files."""
 
 import errno
 import os
@@ -12,7 +12,7 @@ from swarmlet.runtime import durable
 
 
 def test_a_replacement_is_synced_with_its_directory(tmp_path):
-    """A name that is not on disk is as bad as data that is not."""
+    """Without that sync, a crash could lose the file's new name."""
     with mock.patch.object(os, "fsync", wraps=os.fsync) as fsync:
         durable.replace_file(tmp_path / "file", b"new")
     assert fsync.call_count == 2
@@ -20,8 +20,8 @@ def test_a_replacement_is_synced_with_its_directory(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_a_leftover_does_not_lend_its_mode(tmp_path):
-    """What a crash left behind may be readable for others; what replaces it is not."""
+def test_a_leftover_temporary_file_does_not_pass_on_its_mode(tmp_path):
+    """A file left by a crash may be readable by others; the new file must not be."""
     leftover = tmp_path / f"key{durable.TEMPORARY}"
     leftover.write_bytes(b"half")
     leftover.chmod(0o644)
@@ -39,7 +39,7 @@ def test_a_leftover_does_not_lend_its_mode(tmp_path):
         (errno.EIO, "dmesg"),
     ],
 )
-def test_a_disk_that_fails_comes_with_a_way_out(tmp_path, code, advice):
+def test_a_disk_error_comes_with_advice(tmp_path, code, advice):
     failing = mock.patch.object(os, "open", side_effect=OSError(code, os.strerror(code)))
     with failing, pytest.raises(DiskFailed) as caught:
         durable.save_file(tmp_path / "file", b"new")
@@ -47,7 +47,7 @@ def test_a_disk_that_fails_comes_with_a_way_out(tmp_path, code, advice):
 
 
 def test_a_directory_that_cannot_be_made_is_named(tmp_path):
-    """At the first start it is the first thing that a disk refuses."""
+    """At a daemon's first start, this is the first write that a disk can refuse."""
     refusing = mock.patch.object(Path, "mkdir", side_effect=OSError(errno.EROFS, "Read-only"))
     with refusing, pytest.raises(DiskFailed, match=f"{tmp_path / 'new'} cannot be made: Read-only"):
         durable.save_private_file(tmp_path / "new" / "file", b"")
@@ -63,8 +63,8 @@ def test_a_failed_sync_leaves_the_old_file_and_names_it(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["folder", "", ".."])
-def test_what_cannot_be_put_in_its_place_leaves_nothing_behind(tmp_path, name):
-    """Somebody names a folder for a backup: nobody would look for a copy beside it."""
+def test_a_failed_replacement_leaves_no_temporary_file(tmp_path, name):
+    """If a user names a folder as a backup file, no copy of the secret may stay beside it."""
     (tmp_path / "in" / "folder").mkdir(parents=True)
     before = sorted(tmp_path.rglob("*"))
     with pytest.raises(OSError, match=r"."):

@@ -15,9 +15,7 @@ import trio.testing
 from swarmlet.runtime import garbage
 
 
-async def test_young_cycles_are_freed_after_some_work_and_without_python_s_trigger(
-    nursery, monkeypatch, request
-):
+async def test_young_cycles_are_collected_after_some_processor_time(nursery, monkeypatch, request):
     class Link:
         pass
 
@@ -79,7 +77,7 @@ def test_free_pages_between_used_ones_return_to_the_system():
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
-def test_threads_get_no_heaps_of_their_own():
+def test_threads_share_one_malloc_arena():
     script = (
         "import ctypes, threading; from swarmlet.runtime import garbage; garbage.configure(); "
         "thread = threading.Thread(target=bytearray, args=(4096,)); thread.start(); thread.join(); "

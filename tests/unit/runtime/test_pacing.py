@@ -26,7 +26,7 @@ async def test_work_within_a_slice_does_not_yield(mock_clock):
         assert await run_steps([0, None, 2]) == [0, 2]
 
 
-async def test_many_tasks_share_one_slice_a_round(mock_clock):
+async def test_many_tasks_share_one_time_slice_in_each_round_of_the_loop(mock_clock):
     results, rounds = list[list[int]](), [0.0]
 
     def step(number: int) -> int:
@@ -61,14 +61,14 @@ async def test_many_tasks_of_one_kind_do_not_starve_another_kind(mock_clock, nur
     assert 5 <= len(client_steps) <= 20
 
 
-async def test_a_gate_is_open_in_a_short_round(mock_clock):
+async def test_a_round_gate_does_not_block_in_a_short_round(mock_clock):
     gate = RoundGate(2)
     with assert_no_checkpoints():
         for _ in range(10):
             await gate.wait()
 
 
-async def test_a_gate_spreads_a_burst_over_rounds(mock_clock):
+async def test_a_round_gate_spreads_a_burst_over_rounds(mock_clock):
     gate, done, rounds = RoundGate(2), [], [0.0]
 
     async def work():
@@ -85,7 +85,7 @@ async def test_a_gate_spreads_a_burst_over_rounds(mock_clock):
     assert max(after - before for before, after in pairwise(rounds)) < LONG_ROUND + 4 * TIME_SLICE
 
 
-async def test_a_burst_passes_at_once_and_the_rest_at_the_rate(autojump_clock):
+async def test_a_rate_limiter_passes_a_burst_at_once_and_the_rest_at_its_rate(autojump_clock):
     limiter, times = RateLimiter(rate=2, burst=3), list[float]()
     for _ in range(5):
         await limiter.wait()
@@ -118,7 +118,7 @@ async def test_a_short_computation_runs_on_the_loop():
 
 
 @pytest.mark.parametrize("size", [0, BATCH, BATCH + 1, 3 * BATCH])
-async def test_checkpoints_leave_no_item_out(size):
+async def test_paced_iteration_yields_every_item(size):
     assert await compute(lambda: list(paced(range(size))), is_long=True) == list(range(size))
 
 

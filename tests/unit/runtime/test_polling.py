@@ -1,4 +1,4 @@
-"""Shared timers, in virtual time."""
+"""Periodic checks with a shared timer, in virtual time."""
 
 from unittest import mock
 
@@ -37,7 +37,7 @@ async def test_a_cancelled_wait_is_checked_no_more(autojump_clock):
     assert condition.call_count == 2
 
 
-async def test_an_error_reaches_only_its_waiter(autojump_clock):
+async def test_an_error_in_a_polled_condition_reaches_only_its_waiter(autojump_clock):
     with pytest.raises(KeyError):
         await poll_until(mock.Mock(side_effect=KeyError), period=1)
     await poll_until(lambda: True, period=1)

@@ -1,4 +1,4 @@
-"""Lines out of an engine's streams, and as clients get them."""
+"""Decoding of an engine's log streams, and formatting of log lines for clients."""
 
 import itertools
 import struct
@@ -12,7 +12,7 @@ from swarmlet.engine.core.lines import LINE_LIMIT
 from swarmlet.errors import EngineUnavailable
 
 TIME = b"2026-11-22T13:10:33.341763070Z"
-OF = log_lines.format_details(
+TASK_DETAILS = log_lines.format_details(
     (("com.docker.swarm.task.id", "t1"), ("com.docker.swarm.node.id", "n 1"))
 )
 
@@ -28,26 +28,26 @@ def cut(data: bytes, at: list[int]) -> list[bytes]:
     ),
     at=st.lists(st.integers(0, 1000), max_size=8),
 )
-def test_frames_are_found_however_they_arrive(lines, at):
-    cutter = MultiplexedLogDecoder()
+def test_log_frames_are_decoded_however_the_stream_is_split(lines, at):
+    decoder = MultiplexedLogDecoder()
     data = b"".join(map(log_lines.frame_line, lines))
-    assert [line for piece in cut(data, at) for line in cutter.feed(piece)] == lines
-    assert cutter.flush() == []
+    assert [line for piece in cut(data, at) for line in decoder.feed(piece)] == lines
+    assert decoder.flush() == []
 
 
 @given(
     texts=st.lists(st.binary(max_size=50).map(lambda b: b.replace(b"\n", b"")), min_size=1),
     at=st.lists(st.integers(0, 1000), max_size=8),
 )
-def test_a_terminals_lines_are_found_however_they_arrive(texts, at):
-    cutter = TtyLogDecoder()
-    found = [line for piece in cut(b"\n".join(texts), at) for line in cutter.feed(piece)]
-    found += cutter.flush()
-    assert b"".join(line.text for line in found) == b"\n".join(texts)
-    assert all(b"\n" not in line.text[:-1] for line in found)
+def test_tty_log_lines_are_decoded_however_the_stream_is_split(texts, at):
+    decoder = TtyLogDecoder()
+    decoded = [line for piece in cut(b"\n".join(texts), at) for line in decoder.feed(piece)]
+    decoded += decoder.flush()
+    assert b"".join(line.text for line in decoded) == b"\n".join(texts)
+    assert all(b"\n" not in line.text[:-1] for line in decoded)
 
 
-def test_a_line_without_an_end_is_not_kept_for_ever():
+def test_an_oversized_log_line_raises_an_error():
     with pytest.raises(EngineUnavailable):
         MultiplexedLogDecoder().feed(struct.pack(">BxxxI", 1, LINE_LIMIT + 1))
     with pytest.raises(EngineUnavailable):
@@ -66,18 +66,18 @@ def test_a_line_without_an_end_is_not_kept_for_ever():
         ),
     ],
 )
-def test_a_line_is_worded_as_asked_for(*, details, timestamps, text):
-    """Sorted by name, with what the engine knows of the line (moby, daemon/logger)."""
+def test_a_log_line_has_the_requested_timestamp_and_details(*, details, timestamps, text):
+    """Details are sorted by name, the engine's own among them (moby, daemon/logger)."""
     own = b" z=%2C,a=b" if details else b""
     line = LogLine(2, TIME + own + b" out of two\n")
-    worded = log_lines.format_line(line, OF, details=details, timestamps=timestamps)
-    assert worded == LogLine(2, text)
+    formatted = log_lines.format_line(line, TASK_DETAILS, details=details, timestamps=timestamps)
+    assert formatted == LogLine(2, text)
 
 
-def test_a_line_of_which_the_engine_knows_nothing_has_our_details():
+def test_a_log_line_without_engine_details_gets_the_task_details():
     line = LogLine(1, TIME + b"  out\n")  # two spaces: no details of its own
-    worded = log_lines.format_line(line, OF, details=True, timestamps=True)
-    assert worded.text == TIME + b" " + b",".join(sorted(OF)) + b" out\n"
+    formatted = log_lines.format_line(line, TASK_DETAILS, details=True, timestamps=True)
+    assert formatted.text == TIME + b" " + b",".join(sorted(TASK_DETAILS)) + b" out\n"
 
 
 @pytest.mark.parametrize(
@@ -88,10 +88,10 @@ def test_a_line_of_which_the_engine_knows_nothing_has_our_details():
         (b"2026-11-22T13:10:33Z", "1795353033.000000000"),
     ],
 )
-def test_a_time_as_since_takes_it(time, seconds):
+def test_a_log_timestamp_converts_to_unix_seconds_and_nanoseconds(time, seconds):
     assert log_lines.to_unix_timestamp(time) == seconds
 
 
 @pytest.mark.parametrize("time", [b"", b"yesterday", b"\xff", b"2026-11-22T13:10:33"])
-def test_what_is_no_time(time):
+def test_an_invalid_log_timestamp_converts_to_an_empty_string(time):
     assert log_lines.to_unix_timestamp(time) == ""

@@ -1,11 +1,11 @@
-"""Objects as JSON, where no recorded one shows how."""
+"""The JSON form of objects that no recorded response of Docker covers."""
 
 from swarmlet.api.core import shapes
 
 from tests.fakes.world import World, a_node, a_service, counted, named
 
 
-def test_generic_resources_are_shown_of_nodes_and_tasks():
+def test_node_and_task_json_include_generic_resources():
     world = World()
     world.nodes(a_node("n0", generic=(*named("gpu", "a", "b"), *counted("ssd", 3))))
     world.service(a_service(replicas=1, generic=(*counted("gpu", 1), *counted("ssd", 2))))

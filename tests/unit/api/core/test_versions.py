@@ -1,4 +1,4 @@
-"""What clients of each API version get, and what is said when an engine or a manager is older."""
+"""Responses for each API version, and the errors for features that an engine or manager lacks."""
 
 from typing import Any
 from urllib.parse import quote
@@ -16,8 +16,8 @@ from tests.unit.api.http_client import Reply, ask
 Json = Any
 
 
-class Spoken:
-    """The API in front of an engine of one version, which answers everything alike."""
+class VersionedApi:
+    """The API in front of a fake engine of one version, which gives one answer to all requests."""
 
     def __init__(self, engine: FakeEngine, backend: FakeBackend, version: str) -> None:
         self.api = Api(backend, EngineHttpClient(unix_connector(engine.path)))
@@ -25,11 +25,11 @@ class Spoken:
         self.answer: Json = {}
         self.bodies: list[Json] = []
         self._engine = engine
-        engine.scripts["/version"] = self._tell
+        engine.scripts["/version"] = self._send_version
 
-    async def _tell(self, visit: Visit) -> None:
-        told = VERSION | {"ApiVersion": self.version}
-        await visit.answer(200, msgspec.json.encode(told))
+    async def _send_version(self, visit: Visit) -> None:
+        document = VERSION | {"ApiVersion": self.version}
+        await visit.answer(200, msgspec.json.encode(document))
 
     async def _answer(self, visit: Visit) -> None:
         body = await visit.read_body()
@@ -39,10 +39,10 @@ class Spoken:
     async def ask(
         self, request: str, body: Json = None, *, version: str = "", **headers: str
     ) -> Reply:
-        """Ask in a version, or in none."""
+        """Send a request, with or without an API version in its path."""
         method, target = request.split()
-        for spoken in (self.version, version):
-            self._engine.scripts[f"/v{spoken}{target.partition('?')[0]}"] = self._answer
+        for number in (self.version, version):
+            self._engine.scripts[f"/v{number}{target.partition('?')[0]}"] = self._answer
         target = (f"/v{version}" if version else "") + target
         return await ask(self.api, method, target, body, **headers)
 
@@ -79,16 +79,16 @@ ARM = quote('{"os":"linux","architecture":"arm64"}')
         ("1.48", "POST /build/prune?min-free-space=5", "builder prune --min-free-space"),
     ],
 )
-async def test_what_an_engine_would_ignore_is_refused_by_name(
+async def test_a_query_parameter_that_the_engine_would_ignore_is_refused_by_name(
     engine, backend, since, request_, what
 ):
-    """But not to a client of the engine's time, for which it means nothing either."""
-    old = Spoken(engine, backend, before(since))
+    """A client as old as the engine is not refused: its API version lacks the parameter too."""
+    old = VersionedApi(engine, backend, before(since))
     refused = await old.ask(request_)
     assert refused.status == 400
     assert refused.message.startswith(f"{what} needs Docker Engine 2")
     assert (await old.ask(request_, version=before(since))).status == 200
-    new = Spoken(engine, backend, since)
+    new = VersionedApi(engine, backend, since)
     assert (await new.ask(request_)).status == 200
     assert new.passed_on == f"/v{since}{request_.split()[1]}"
 
@@ -117,13 +117,15 @@ def mounted(**mount: Json) -> Json:
         ("1.55", "/containers/c/update", {"BlkioDeviceReadBps": [{}]}, "a limit for a block dev"),
     ],
 )
-async def test_so_is_what_stands_in_a_body(engine, backend, since, path, body, what):
-    old = Spoken(engine, backend, before(since))
+async def test_a_body_field_that_the_engine_would_ignore_is_refused_by_name(
+    engine, backend, since, path, body, what
+):
+    old = VersionedApi(engine, backend, before(since))
     refused = await old.ask(f"POST {path}", body)
     assert refused.status == 400
     assert refused.message.startswith(what)
     assert "needs Docker Engine 2" in refused.message
-    new = Spoken(engine, backend, since)
+    new = VersionedApi(engine, backend, since)
     assert (await new.ask(f"POST {path}", body)).status == 200
     assert new.bodies[-1] == body
 
@@ -138,28 +140,28 @@ async def test_so_is_what_stands_in_a_body(engine, backend, since, path, body, w
         ("1.48", in_network(GwPriority=100), "gw-priority"),
     ],
 )
-async def test_a_container_is_made_without_lesser_things_and_its_user_is_told(
+async def test_a_minor_setting_that_the_engine_lacks_only_warns_at_container_create(
     engine, backend, since, body, what
 ):
-    old = Spoken(engine, backend, before(since))
+    old = VersionedApi(engine, backend, before(since))
     old.answer = {"Id": "c", "Warnings": ["the engine's"]}
-    made = await old.ask("POST /containers/create", body)
-    own, ours = made.json["Warnings"]
+    created = await old.ask("POST /containers/create", body)
+    own, ours = created.json["Warnings"]
     assert own == "the engine's"
     assert ours.startswith(what)
     assert ours.endswith("or newer, and has no effect on this node")
-    for spoken, version in ((old, before(since)), (Spoken(engine, backend, since), "")):
-        spoken.answer = old.answer
-        made = await spoken.ask("POST /containers/create", body, version=version)
-        assert made.json["Warnings"] == ["the engine's"]
+    for versioned, version in ((old, before(since)), (VersionedApi(engine, backend, since), "")):
+        versioned.answer = old.answer
+        created = await versioned.ask("POST /containers/create", body, version=version)
+        assert created.json["Warnings"] == ["the engine's"]
 
 
-async def test_an_older_engine_keeps_what_a_prune_of_its_build_cache_shall_leave(engine, backend):
-    """It would remove everything: it knows the amount by another name."""
+async def test_build_prune_sends_reserved_space_as_keep_storage_to_an_older_engine(engine, backend):
+    """An older engine would ignore the new name, and remove the whole cache."""
     for version, word in (("1.47", "keep-storage"), ("1.48", "reserved-space")):
-        spoken = Spoken(engine, backend, version)
-        assert (await spoken.ask("POST /build/prune?all=1&reserved-space=5")).status == 200
-        assert spoken.passed_on == f"/v{version}/build/prune?all=1&{word}=5"
+        versioned = VersionedApi(engine, backend, version)
+        assert (await versioned.ask("POST /build/prune?all=1&reserved-space=5")).status == 200
+        assert versioned.passed_on == f"/v{version}/build/prune?all=1&{word}=5"
 
 
 # --- sums of disk usage (1.52) ---
@@ -196,8 +198,8 @@ SUMS = {
 }
 
 
-async def test_new_clients_get_the_sums_of_what_an_older_engine_has(engine, backend):
-    old = Spoken(engine, backend, "1.51")
+async def test_disk_usage_totals_are_computed_for_new_clients_of_an_older_engine(engine, backend):
+    old = VersionedApi(engine, backend, "1.51")
     old.answer = DISK
     assert (await old.ask("GET /system/df")).json == DISK | SUMS
     assert (await old.ask("GET /system/df", version="1.51")).json == DISK
@@ -208,7 +210,7 @@ async def test_new_clients_get_the_sums_of_what_an_older_engine_has(engine, back
     }
     assert old.passed_on == "/v1.51/system/df?type=image&type=volume&verbose=1"
     assert (await old.ask("GET /system/df?type=x")).message == "unknown object type: x"
-    new = Spoken(engine, backend, "1.52")
+    new = VersionedApi(engine, backend, "1.52")
     new.answer = SUMS
     assert (await new.ask("GET /system/df")).json == SUMS
 
@@ -216,7 +218,7 @@ async def test_new_clients_get_the_sums_of_what_an_older_engine_has(engine, back
 # --- networks (1.47, 1.52) ---
 
 
-async def test_a_network_shows_what_the_version_of_its_reader_has(api):
+async def test_network_fields_depend_on_the_api_version_of_the_client(api):
     addresses = {"Driver": "default", "Config": [{"Subnet": "10.9.0.0/29", "Gateway": "10.9.0.1"}]}
     body = {"Name": "n", "Driver": "overlay", "IPAM": addresses}
     assert (await ask(api, "POST", "/networks/create", body)).status == 201
@@ -226,7 +228,7 @@ async def test_a_network_shows_what_the_version_of_its_reader_has(api):
     shown: Json = {}
     for version in ("1.46", "1.47", "1.51", "1.52"):
         shown[version] = (await ask(api, "GET", f"/v{version}/networks/n")).json
-    assert [one.get("EnableIPv4") for one in shown.values()] == [None, True, True, True]
+    assert [network.get("EnableIPv4") for network in shown.values()] == [None, True, True, True]
     assert "Status" not in shown["1.51"]
     # In use: the first and the last address, the gateway's and the service's.
     counts = {"IPsInUse": 4, "DynamicIPsAvailable": 4}
@@ -247,13 +249,13 @@ async def test_a_network_shows_what_the_version_of_its_reader_has(api):
         ("1.55", "application/jsonl;q=0,application/x-ndjson;q=0.9", "application/x-ndjson"),
     ],
 )
-async def test_events_come_in_the_form_that_a_client_accepts(
+async def test_events_use_the_content_type_that_the_client_accepts(
     engine, backend, version, accept, form
 ):
-    spoken = Spoken(engine, backend, "1.55")
-    spoken.answer = {"Type": "container"}
+    versioned = VersionedApi(engine, backend, "1.55")
+    versioned.answer = {"Type": "container"}
     named = {"Accept": accept} if accept else {}
-    reply = await spoken.ask("GET /events?since=1&until=2", version=version, **named)
+    reply = await versioned.ask("GET /events?since=1&until=2", version=version, **named)
     assert reply.headers["content-type"] == form
     assert reply.body.startswith(b"\x1e{" if form.endswith("seq") else b"{")
 
@@ -275,7 +277,7 @@ async def resources(api: Api) -> Json:
     return shown["Version"]["Index"], shown["Spec"]["TaskTemplate"].get("Resources")
 
 
-async def test_a_service_keeps_its_swap(api):
+async def test_a_service_stores_its_swap_settings(api):
     assert (await ask(api, "POST", "/services/create", service(**LIMITS, **SWAP))).status == 201
     assert (await resources(api))[1] == EMPTY | LIMITS | SWAP
 
@@ -288,7 +290,7 @@ async def test_a_service_keeps_its_swap(api):
         (LIMITS | {"SwapBytes": 5}, LIMITS | SWAP | {"SwapBytes": 5}),
     ],
 )
-async def test_a_client_without_words_for_swap_does_not_take_it_away(api, sent, kept):
+async def test_an_update_by_an_old_client_keeps_the_swap_settings(api, sent, kept):
     await ask(api, "POST", "/services/create", service(**LIMITS, **SWAP))
     version, _ = await resources(api)
     path = f"/v1.41/services/web/update?version={version}"
@@ -305,7 +307,7 @@ async def test_swap_is_refused_while_a_manager_cannot_store_it(api, backend):
     assert (await ask(api, "POST", "/services/create", service(**LIMITS))).status == 201
 
 
-async def test_a_connect_with_a_mac_address_reaches_every_engine(engine, backend):
+async def test_network_connect_with_a_mac_address_is_accepted_for_an_old_engine(engine, backend):
     body = {"EndpointConfig": {"MacAddress": "02:00:00:00:00:01"}}
-    reply = await Spoken(engine, backend, "1.41").ask("POST /networks/n/connect", body)
+    reply = await VersionedApi(engine, backend, "1.41").ask("POST /networks/n/connect", body)
     assert reply.status == 200

@@ -46,7 +46,7 @@ NEWER: list[tuple[Json, str]] = [
     ),
 ]
 
-#: What a client drops that does not know it.
+#: The fields that an old client drops when it reads a spec.
 UNKNOWN = {
     "NoNewPrivileges", "AppArmor", "StartInterval", "OomScoreAdj", "Subpath",
     "ReadOnlyForceRecursive",
@@ -55,7 +55,7 @@ UNKNOWN = {
 
 def read_by_an_old_client(part: Json) -> Json:
     if isinstance(part, list):
-        return [read_by_an_old_client(one) for one in part]
+        return [read_by_an_old_client(item) for item in part]
     if not isinstance(part, dict):
         return part
     return {k: read_by_an_old_client(v) for k, v in part.items() if k not in UNKNOWN}
@@ -69,7 +69,9 @@ async def send(api: Api, version: str, body: Json) -> None:
 
 
 @pytest.mark.parametrize(("part", "since"), NEWER)
-async def test_what_an_old_client_does_not_know_stays_when_it_scales(api, backend, part, since):
+async def test_scaling_by_an_old_client_keeps_fields_of_newer_api_versions(
+    api, backend, part, since
+):
     await create(api, spec(TaskTemplate=template(**part)))
     before = service(backend)
     shown = read_by_an_old_client((await get(api, "/services/web"))["Spec"])
@@ -78,12 +80,12 @@ async def test_what_an_old_client_does_not_know_stays_when_it_scales(api, backen
     assert after.spec.replicas == 3
     assert after.spec.template == before.spec.template
     assert after.spec_version == before.spec_version
-    await send(api, since, shown)  # who knows it means it
+    await send(api, since, shown)  # a client that has the field removes it on purpose
     assert service(backend).spec.template != before.spec.template
 
 
-async def test_what_an_old_client_says_all_the_same_counts(api, backend):
-    """Some ask in an old version for ever, and pass on all that they read."""
+async def test_a_newer_field_sent_under_an_old_api_version_is_applied(api, backend):
+    """Some clients always use an old API version, but send back every field that they read."""
     await create(api, spec(TaskTemplate=template(Privileges={"NoNewPrivileges": True})))
     shown = copy.deepcopy((await get(api, "/services/web"))["Spec"])
     shown["TaskTemplate"]["ContainerSpec"]["Privileges"]["NoNewPrivileges"] = False
@@ -93,11 +95,11 @@ async def test_what_an_old_client_says_all_the_same_counts(api, backend):
     assert not privileges.no_new_privileges
 
 
-async def test_a_mount_of_something_else_takes_nothing_over(api, backend):
+async def test_a_mount_with_a_new_source_does_not_inherit_the_old_subpath(api, backend):
     mount = {"Type": "volume", "Source": "db", "Target": "/a", "VolumeOptions": {"Subpath": "a"}}
     await create(api, spec(TaskTemplate=template(Mounts=[mount])))
     other = {**mount, "Source": "new", "VolumeOptions": {}}
     await send(api, "1.41", spec(TaskTemplate=template(Mounts=[other])))
-    [found] = service(backend).spec.task_template.container.mounts
-    assert found.volume_options is not None
-    assert (found.source, found.volume_options.subpath) == ("new", "")
+    [stored] = service(backend).spec.task_template.container.mounts
+    assert stored.volume_options is not None
+    assert (stored.source, stored.volume_options.subpath) == ("new", "")

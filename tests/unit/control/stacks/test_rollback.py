@@ -1,4 +1,4 @@
-"""What the return of a stack to an earlier version changes, and what it leaves."""
+"""Which services a stack rollback changes, and which settings it leaves alone."""
 
 import base64
 import json
@@ -30,7 +30,7 @@ def obstacles(world: StackWorld, target: int) -> list[str]:
     return list(rollback.obstacles(world.store, "shop", steps, world.now))
 
 
-def test_any_version_comes_back_with_its_services(world):
+def test_a_stack_rollback_restores_the_services_of_any_earlier_version(world):
     world.deploy(member("web"), member("old"))
     world.deploy(member("web", "app:2"), member("new"), prune=("old",))
     world.deploy(member("web", "app:3"), member("new", "app:3"))
@@ -42,7 +42,7 @@ def test_any_version_comes_back_with_its_services(world):
     assert world.states() == ["succeeded"] * 5
 
 
-def test_the_default_is_the_last_earlier_version_that_succeeded(world):
+def test_the_default_rollback_target_is_the_last_earlier_version_that_succeeded(world):
     world.deploy(member("web"))
     with pytest.raises(FailedPrecondition, match="no earlier version"):
         rollback.default_target("shop", world.history)
@@ -51,14 +51,14 @@ def test_the_default_is_the_last_earlier_version_that_succeeded(world):
     assert rollback.default_target("shop", world.history) == 1
 
 
-def test_after_an_automatic_rollback_the_default_goes_no_further_back(world):
+def test_after_an_automatic_rollback_the_default_target_is_the_restored_version(world):
     world.deploy(member("web"))
     world.deploy(member("web", "app:2"))
     world.deploy(member("web", "bad"), atomic=True)
     assert rollback.default_target("shop", world.history) == 2
 
 
-def test_a_new_service_is_removed_only_when_the_others_are_back(world):
+def test_a_rollback_removes_a_new_service_only_after_the_others_are_restored(world):
     world.deploy(member("web"))
     world.deploy(member("web", "app:2"), member("cache"))
     world.start_rollback()
@@ -68,7 +68,7 @@ def test_a_new_service_is_removed_only_when_the_others_are_back(world):
     assert world.running_images("web") == ["app:1"] * 2
 
 
-def test_a_service_that_starts_first_keeps_all_replicas_during_a_rollback(world):
+def test_a_start_first_service_keeps_all_replicas_during_a_rollback(world):
     update = UpdateConfig(parallelism=1, order="start-first")
     steps = {"swarmlet.update.steps": "50%:manual,100%"}
     world.deploy(member("web", update=update, labels=steps))
@@ -81,7 +81,7 @@ def test_a_service_that_starts_first_keeps_all_replicas_during_a_rollback(world)
     assert world.named("web").spec == member("web", update=update, labels=steps).spec
 
 
-def test_a_port_returns_to_its_earlier_service(world):
+def test_a_rollback_returns_a_published_port_to_its_earlier_service(world):
     world.networks(a_network("ingress"))
     world.deploy(member("a", ports=HTTP), member("b"))
     world.deploy(member("a"), member("b", ports=HTTP))
@@ -106,7 +106,7 @@ def test_a_port_of_another_stack_stops_a_rollback_before_any_change(world):
     assert world.images()["a"] == "app:2"
 
 
-def test_a_secret_that_was_removed_is_named_and_may_be_created_again(world):
+def test_a_removed_secret_blocks_a_rollback_until_it_is_recreated(world):
     world.secrets(a_secret("one"), a_secret("two"))
     world.deploy(member("web", secrets=("one",)))
     world.deploy(member("web", secrets=("two",)))
@@ -135,7 +135,7 @@ def test_no_job_runs_because_of_a_rollback(world):
     assert {task.id for task in world.store.tasks_of_service("migrate")} == tasks
 
 
-def test_a_scheduled_job_gets_its_earlier_spec(world):
+def test_a_rollback_restores_a_scheduled_job_without_running_it(world):
     nightly = {"swarmlet.schedule": "@daily"}
     world.deploy(member("backup", "done:1", job=True, labels=nightly))
     world.deploy(member("backup", "done:2", job=True, labels=nightly))
@@ -144,7 +144,7 @@ def test_a_scheduled_job_gets_its_earlier_spec(world):
     assert not world.store.tasks_of_service("backup")
 
 
-def test_replicas_that_were_set_by_hand_stay_unless_the_deployment_changed_them(world):
+def test_a_rollback_keeps_manual_scaling_unless_the_deployment_changed_the_replicas(world):
     world.deploy(member("web"), member("worker"))
     world.deploy(member("web", "app:2"), member("worker", "app:2", replicas=3))
     world.write(member("web", "app:2", replicas=5))
@@ -163,7 +163,7 @@ def test_the_store_keeps_the_image_of_a_service_that_was_pruned(world):
     assert (image.id, "old") in image_users(world.store)
 
 
-def test_a_job_that_got_a_schedule_loses_it_and_does_not_run(world):
+def test_a_rollback_removes_a_new_schedule_without_running_the_job(world):
     world.deploy(member("once", "done:1", job=True))
     world.deploy(member("once", "done:2", job=True, labels={"swarmlet.schedule": "@every 20s"}))
     world.roll_back_stack()
@@ -172,7 +172,9 @@ def test_a_job_that_got_a_schedule_loses_it_and_does_not_run(world):
     assert {task.id for task in world.store.tasks_of_service("once")} <= tasks
 
 
-def test_a_service_that_fell_asleep_gets_its_replicas_back_with_its_earlier_labels(world):
+def test_a_rollback_to_a_spec_without_autoscaling_restores_the_replicas_of_a_sleeping_service(
+    world,
+):
     sleeps = scale_labels(min=0, max=2, query="up") | {"swarmlet.prometheus": "http://a"}
     world.deploy(member("web"))
     world.deploy(member("web", labels=sleeps))
@@ -181,7 +183,7 @@ def test_a_service_that_fell_asleep_gets_its_replicas_back_with_its_earlier_labe
     assert len(world.running()) == 2
 
 
-def test_an_update_order_that_was_set_by_hand_stays(world):
+def test_a_rollback_keeps_a_manually_set_update_order(world):
     update = UpdateConfig(order="start-first")
     world.deploy(member("web"))
     world.deploy(member("web", "app:2"))
@@ -191,7 +193,7 @@ def test_an_update_order_that_was_set_by_hand_stays(world):
 
 
 @pytest.mark.parametrize(("image", "login"), [("acme/app:2", "new"), ("other/app:2", "old")])
-def test_a_later_login_counts_only_for_its_own_repository(world, image, login):
+def test_a_rollback_uses_a_newer_registry_login_only_for_the_same_repository(world, image, login):
     def auth(user: str) -> str:
         return base64.urlsafe_b64encode(json.dumps({"username": user}).encode()).decode()
 
@@ -204,7 +206,7 @@ def test_a_later_login_counts_only_for_its_own_repository(world, image, login):
     assert world.named("web").registry_auth == auth(login)
 
 
-def test_a_network_that_was_removed_is_named_and_may_be_created_again(world):
+def test_a_removed_network_blocks_a_rollback_until_it_is_recreated(world):
     world.networks(a_network("old"))
     world.deploy(member("web", networks=("id-old",)))
     world.deploy(member("web"))
@@ -226,7 +228,7 @@ def test_the_rollback_of_a_start_first_update_is_start_first(world):
     assert world.running_images("web") == ["app:1"]
 
 
-def test_a_service_outside_the_stack_is_not_overwritten(world):
+def test_a_rollback_does_not_overwrite_a_service_outside_the_stack(world):
     world.deploy(member("web"), member("side"))
     world.deploy(member("web"), prune=("side",))
     other = member("side", "other:1")

@@ -1,4 +1,4 @@
-"""How deployments end without their client, and how atomic ones are taken back."""
+"""How the leader ends stack deployments, and rolls back atomic ones that fail."""
 
 import pytest
 from swarmlet.control.updater import MANUAL_ROLLBACK, with_previous_spec
@@ -32,7 +32,7 @@ def test_a_deployment_succeeds_only_after_its_tasks_have_kept_running(world):
 
 
 @pytest.mark.parametrize("action", ["pause", "rollback", "continue"])
-def test_one_failed_service_takes_an_atomic_deployment_back(world, action):
+def test_one_failed_service_rolls_back_an_atomic_deployment(world, action):
     update = UpdateConfig(parallelism=1, failure_action=action)
     new = member("web", "bad", update=update), member("worker", "app:2"), member("cache")
     world.deploy(*new, atomic=True)
@@ -43,13 +43,13 @@ def test_one_failed_service_takes_an_atomic_deployment_back(world, action):
     assert world.running_images("web") == world.running_images("worker") == ["app:1"] * 2
 
 
-def test_a_deployment_that_is_not_atomic_fails_and_stays(world):
+def test_a_failed_non_atomic_deployment_is_not_rolled_back(world):
     world.deploy(member("web", "bad"), member("worker", "app:2"))
     assert world.states() == ["succeeded", "failed"]
     assert world.images() == {"web": "bad", "worker": "app:2"}
 
 
-def test_every_new_leader_goes_on_with_a_rollback(world):
+def test_a_rollback_continues_across_leader_changes(world):
     world.send(member("web", "bad"), member("worker", "app:2"), member("cache"), atomic=True)
     while world.images() != {"web": "app:1", "worker": "app:1"}:
         assert world.store.index < 500
@@ -76,21 +76,21 @@ def test_a_crash_loop_is_no_failure_while_another_service_still_starts(world):
     assert world.states() == ["succeeded", "succeeded"]
 
 
-def test_a_service_without_a_place_fails_at_the_timeout(world):
+def test_an_unschedulable_service_fails_its_deployment_at_the_timeout(world):
     world.deploy(member("web", "app:2"), member("db", placement=NOWHERE), atomic=True, timeout=40)
     assert "db: no suitable node" in world.history[1].message
     assert world.history[1].message.endswith("after 40s")
     assert world.images() == {"web": "app:1", "worker": "app:1"}
 
 
-def test_a_jump_of_the_clock_is_no_timeout(world):
+def test_a_clock_jump_does_not_time_out_a_deployment(world):
     world.send(member("db", placement=NOWHERE), atomic=True)
     world.tick()
     world.jump(3600)
     assert not world.supervisor.decide(world.store, {"shop"}, world.now, world.now).commands
 
 
-def test_a_client_that_leaves_half_way_is_taken_back_and_cannot_go_on(world):
+def test_an_atomic_deployment_whose_client_is_gone_is_rolled_back_and_refuses_writes(world):
     ident = world.begin("web", "worker", atomic=True)
     world.write(member("web", "app:2"), ident)
     for _ in range(6):
@@ -141,7 +141,7 @@ def test_a_rollback_also_undoes_the_deployment_that_the_failed_one_interrupted(w
     assert world.images() == {"web": "app:1", "worker": "app:1"}
 
 
-def test_a_release_waits_for_its_promotion_and_its_abort_takes_all_back(world):
+def test_a_deployment_waits_for_canary_promotion_and_rolls_back_on_abort(world):
     steps = {"swarmlet.update.steps": "50%:manual,100%"}
     new = member("web", "app:2", labels=steps), member("worker", "app:2")
     world.send(*new, atomic=True, timeout=20)
@@ -162,7 +162,7 @@ def test_services_that_are_removed_during_an_atomic_deployment_stay_removed(worl
     assert world.images() == {"worker": "app:2"}
 
 
-def test_a_failed_migration_gets_no_further_attempt_and_the_old_one_does_not_run(world):
+def test_a_rollback_neither_retries_a_failed_job_nor_reruns_its_old_version(world):
     world.deploy(member("migrate", "done:1", job=True))
     world.deploy(member("migrate", "bad", job=True), member("worker", "app:2"), atomic=True)
     assert world.images()["worker"] == "app:1"
@@ -205,7 +205,7 @@ def test_a_change_of_one_service_is_no_success_while_another_is_paused(world):
     assert world.images() == {"web": "app:1", "worker": "app:2"}
 
 
-def test_a_deployment_that_has_waited_for_long_is_not_undone_with_a_later_one(world):
+def test_a_long_open_deployment_is_not_rolled_back_with_a_later_failed_one(world):
     web = member("web", "app:2", labels={"swarmlet.update.steps": "50%:manual,100%"})
     world.send(web, member("cache"))
     world.tick(5)

@@ -12,7 +12,7 @@ BACKUP = BackupSpec(repository="/b")
 
 
 def deployed(*sources, **settings):
-    """``settings`` are labels, as in :func:`with_volumes`."""
+    """A world with a running service with volumes. ``settings``: see :func:`with_volumes`."""
     world = VolumeWorld()
     world.disks["n1"].volumes["data"] = ("first",)
     settings = settings or {"volumes_policy": "stay"}

@@ -37,8 +37,8 @@ def remove_node(world, node_id):
 def runnable(world):
     """The operations that may run now, without waiting for tasks to stop."""
     for _ in range(10):
-        given = planner.PlannerInput(world.now, 0, world.format_of, world.new_id)
-        plan = planner.plan(world.store, world.group(), given)
+        inputs = planner.PlannerInput(world.now, 0, world.format_of, world.new_id)
+        plan = planner.plan(world.store, world.group(), inputs)
         if not plan.commands:
             return plan.runnable
         world.ok(*plan.commands)
@@ -83,8 +83,8 @@ def test_a_copy_replaces_a_removed_primary_even_without_tasks():
     wait(world, 10)
     remove_node(world, "n1")
     world.rest()
-    given = planner.PlannerInput(world.now, 10**12, world.format_of, world.new_id)
-    (command,) = planner.plan(world.store, world.group(), given).commands
+    inputs = planner.PlannerInput(world.now, 10**12, world.format_of, world.new_id)
+    (command,) = planner.plan(world.store, world.group(), inputs).commands
     assert command.groups[0].operation.kind is Kind.FAILOVER
 
 
@@ -251,7 +251,7 @@ def test_a_cleanup_gets_the_outdated_volumes_and_the_copy_of_its_own_node():
     assert (node_id, sent.volumes, sent.moved_as, sent.keep) == ("n3", (), 0, (8,))
 
 
-def test_noting_a_cleanup_keeps_the_outdated_volumes_of_each_node():
+def test_recording_a_cleanup_keeps_the_outdated_volumes_of_each_node():
     moved = StaleData("n2", ("data",), moved_as=4)
     group = VolumeGroup(names=("data",), stale=(StaleData("n2"),))
     for stale in (moved, StaleData("n2"), StaleData("n3", ("wal",))):
