@@ -8,17 +8,16 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import click
 
 from swarmlet.cli import contexts
-from swarmlet.cli.errors import NotConfirmed
-from swarmlet.client.api import TIMEOUT, Client, DaemonAddress
+from swarmlet.cli.errors import NotConfirmed, PartialFailure, render_error
+from swarmlet.client.api import TIMEOUT, Client, DaemonAddress, Json
+from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 #: Seconds that a command may take without a word.
 SOON: Final = 1.0
@@ -86,6 +85,15 @@ class App:
         return Client(
             first, others, timeout=timeout, on_stale=self._warn_stale, on_error=self._warn_once
         )
+
+    def swarm_info(self) -> Json:
+        """Fetch the ``Swarm`` section of ``/info``: the node's state and role in its cluster."""
+        return self.client.get("/info").get("Swarm") or {}
+
+    def update_cluster(self, swarm: Json, **query: str) -> None:
+        """Write back the ``Spec`` of a cluster that was read from ``/swarm``."""
+        version = str(swarm["Version"]["Index"])
+        self.client.post("/swarm/update", swarm["Spec"], {"version": version, **query})
 
     def close(self) -> None:
         """End what is kept for further calls."""
@@ -211,9 +219,6 @@ def example(*lines: str) -> str:
 
 def for_each_name(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
     """Do something to each name; report failures as they come, then fail if there were any."""
-    from swarmlet.cli.errors import PartialFailure, render_error
-    from swarmlet.errors import SwarmletError
-
     failed: list[SwarmletError] = []
     for name in names:
         try:

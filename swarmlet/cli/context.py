@@ -2,7 +2,7 @@
 
 import os
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -13,8 +13,6 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue
 from swarmlet.client.dial import DEFAULT_SOCKET, TlsAddress
-
-Json = Any
 
 COLUMNS: Final = (
     Column("NAME", "Name", 0),

@@ -11,13 +11,10 @@ import re
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.cli.errors import BadValue, CliError, NoSuchObject
 from swarmlet.client.dial import DEFAULT_SOCKET, DaemonAddress, SshAddress, TlsAddress
-
-Json = Any
-
 
 # --- contexts -----------------------------------------------------------------------------------
 

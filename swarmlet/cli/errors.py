@@ -1,7 +1,8 @@
 """Errors that arise in the command line itself, and how any error looks to the user."""
 
 import re
-from typing import ClassVar, Final
+from collections.abc import Callable
+from typing import ClassVar, Final, TypeVar
 
 import click
 
@@ -10,6 +11,8 @@ from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
+
+T = TypeVar("T")
 
 
 class CliError(SwarmletError):
@@ -89,6 +92,14 @@ _ADVICE: Final = {
 }
 
 
+def parse_option(flag: str, parse: Callable[[str], T], text: str) -> T:
+    """Parse the value of an option. Raises BadValue, naming the flag, in place of ValueError."""
+    try:
+        return parse(text)
+    except ValueError as exc:
+        raise BadValue(f"{flag}: {exc}") from exc
+
+
 def exit_status_of(error: SwarmletError) -> int:
     """The process's exit status for an error."""
     return error.remote_exit_status if isinstance(error, RemoteError) else error.exit_status
@@ -131,7 +142,8 @@ def from_click(error: click.ClickException) -> CliError:
                 f"{command} has no {error.option_name}", why=reason, advice=fix
             )
         if error.option_name in ROOT_OPTIONS:
-            fix = f"put it before the command: swarmlet {error.option_name} … {_tail(command)}"
+            words = command.partition(" ")[2]
+            fix = f"put it before the command: swarmlet {error.option_name} … {words}"
         elif error.possibilities:
             message = f"no such option: {error.option_name}"
             fix = f"did you mean {' or '.join(sorted(error.possibilities))}?   {fix}"
@@ -146,7 +158,3 @@ def rewrite_docker_message(message: str) -> str:
 
 #: Options that belong to ``swarmlet`` itself, not to its commands.
 ROOT_OPTIONS: Final = ("-H", "--host", "--context", "--certs", "--color", "--debug")
-
-
-def _tail(command_path: str) -> str:
-    return command_path.partition(" ")[2]

@@ -1,6 +1,6 @@
 """``job``: scheduled jobs and their runs."""
 
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -11,13 +11,11 @@ from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import NotFound
 from swarmlet.model.cron import parse_zone
 from swarmlet.model.quantities import NANOS, format_duration
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 _JOB_COLUMNS: Final = (
     Column("NAME", "Name"),

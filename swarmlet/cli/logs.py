@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -27,11 +27,8 @@ from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, PartialFailure
 from swarmlet.cli.stack.commands import require_stack_services
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
-
 
 # --- commands -----------------------------------------------------------------------------------
 

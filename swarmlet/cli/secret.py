@@ -4,7 +4,7 @@ import base64
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -24,11 +24,9 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_file_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
-
-Json = Any
 
 COLUMNS: Final = (
     Column("ID", "ID", 4),

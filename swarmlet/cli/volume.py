@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import closing
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -23,11 +23,9 @@ from swarmlet.cli.common.polling import RetryingPoller
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.model.sizes import format_bytes
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 COLUMNS: Final = (
     Column("NAME", "Name", 0),

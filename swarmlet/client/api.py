@@ -200,6 +200,13 @@ class Client:
         finally:
             close_connection(connection)
 
+    def stream_json(self, path: str, query: Mapping[str, str] | None = None) -> Iterator[Json]:
+        """GET a stream of JSON lines, and yield each one decoded. Raises as :meth:`get`."""
+        rest = b""
+        for piece in self.stream(path, query):
+            *complete, rest = (rest + piece).split(b"\n")
+            yield from map(json.loads, filter(None, complete))
+
     @contextmanager
     def upgrade(self, path: str, body: Json) -> Generator[DuplexStream]:
         """POST, and go on without HTTP. Raises as :meth:`post`; what the body does, it raises."""
@@ -253,9 +260,7 @@ class Client:
                 connection = self._idle.pop()
                 if not select((connection.sock,), (), (), 0)[0]:
                     return connection
-                close_connection(
-                    connection
-                )  # it says something without being asked: that is its end
+                close_connection(connection)  # readable while idle: the daemon has closed it
         return None
 
     def _connect_any(self, connect: Callable[[DaemonAddress, float], T]) -> T:

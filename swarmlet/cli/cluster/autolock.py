@@ -31,8 +31,7 @@ def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
             advice="swarmlet update --autolock=true turns it on",
         )
     if rotate:
-        query = {"version": str(swarm["Version"]["Index"]), "rotateManagerUnlockKey": "true"}
-        app.client.post("/swarm/update", swarm["Spec"], query)
+        app.update_cluster(swarm, rotateManagerUnlockKey="true")
     if quiet or app.quiet:
         app.out(str(app.client.get("/swarm/unlockkey")["UnlockKey"]))
         return
@@ -46,7 +45,7 @@ def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
 @pass_app
 def unlock(app: App) -> None:
     """Unlock this manager after a restart. Asks for the key, or reads it from a pipe."""
-    locked = (app.client.get("/info").get("Swarm") or {}).get("LocalNodeState") == "locked"
+    locked = app.swarm_info().get("LocalNodeState") == "locked"
     key = _prompt_for_key() if locked else ""  # the daemon knows why there is nothing to unlock
     app.client_with_timeout(timeout=60.0).post("/swarm/unlock", {"UnlockKey": key})
     app.note("This manager is unlocked.")

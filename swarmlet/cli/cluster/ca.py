@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -11,10 +11,9 @@ from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.times import parse_duration_option, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
+from swarmlet.client.api import Json
 from swarmlet.model.paths import name_first
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -66,8 +65,8 @@ def ca(app: App, /, **given: Json) -> None:
     config = swarm["Spec"].get("CAConfig") or {}
     if "SigningCACert" not in ca_config:
         ca_config["ForceRotate"] = config.get("ForceRotate", 0) + 1
-    spec = swarm["Spec"] | {"CAConfig": config | ca_config}
-    app.client.post("/swarm/update", spec, {"version": str(swarm["Version"]["Index"])})
+    swarm["Spec"]["CAConfig"] = config | ca_config
+    app.update_cluster(swarm)
     if given["detach"]:
         app.note("The CA is being replaced; swarmlet ca --wait shows the progress.")
         return
@@ -130,14 +129,11 @@ def _wait(app: App, limit: float | None) -> bool:
 def _rotation_status(app: App) -> str:
     """How far a replacement has come; "" while there is none."""
     swarm, nodes = app.client.get("/swarm"), app.client.get("/nodes")
-    pending = [node for node in nodes if not _has_tls_info(node, swarm["TLSInfo"])]
+    pending = [
+        node for node in nodes if (node["Description"].get("TLSInfo") or {}) != swarm["TLSInfo"]
+    ]
     in_progress = pending or swarm["RootRotationInProgress"]
     return _progress(pending, len(nodes)) if in_progress else ""
-
-
-def _has_tls_info(node: Json, expected: Json) -> bool:
-    """Whether a node has what the cluster's ``TLSInfo`` says."""
-    return bool((node["Description"].get("TLSInfo") or {}) == expected)
 
 
 def _progress(pending: Sequence[Json], total: int) -> str:

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -13,8 +13,6 @@ from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue
 from swarmlet.client.api import quote_segment
-
-Json = Any
 
 COLUMNS: Final = (
     Column("NAME", "Name"),
@@ -48,17 +46,18 @@ def create(app: App, name: str, out: str | None, expiry: str | None) -> None:
     Anybody who has these files controls the cluster. The key is created here and never leaves this
     machine. You can use a NAME again when its certificate has expired or is void.
     """
+    from swarmlet.runtime import durable
     from swarmlet.security import ca
 
     directory = Path(out or name).expanduser()
     body = {"Name": name, "Life": parse_duration_option("--expiry", expiry) if expiry else 0}
     with _new_directory(directory):
         key = ca.new_key()
-        _write(directory / _KEY, key)
+        durable.replace_file(directory / _KEY, key)
         body["SigningRequest"] = ca.signing_request(key).decode()
         answer = app.client.post("/swarmlet/clients/create", body)
-        _write(directory / _CERT, answer["Certificate"].encode())
-        _write(directory / _CA, answer["CA"].encode())
+        durable.replace_file(directory / _CERT, answer["Certificate"].encode())
+        durable.replace_file(directory / _CA, answer["CA"].encode())
     app.out(str(directory))
     app.note(
         f"Valid until {answer['ExpiresAt'][:10]}, for managers that run with --api-addr:\n\n"
@@ -91,12 +90,6 @@ def _remove(files: list[Path], directory: Path | None) -> None:
             file.unlink(missing_ok=True)
         if directory is not None:
             directory.rmdir()
-
-
-def _write(file: Path, data: bytes) -> None:
-    from swarmlet.runtime import durable
-
-    durable.replace_file(file, data)
 
 
 @click.command(epilog=example("swarmlet client ls"))

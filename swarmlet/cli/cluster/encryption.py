@@ -62,7 +62,7 @@ def _set_stage(app: App, stage: Encryption) -> None:
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]
     spec["Labels"] = (spec.get("Labels") or {}) | {LABEL.name: stage.text}
-    app.client.post("/swarm/update", spec, {"version": str(swarm["Version"]["Index"])})
+    app.update_cluster(swarm)
 
 
 def _failing_tunnels(app: App) -> Sequence[CheckResult]:

@@ -5,7 +5,7 @@ import json
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 import msgspec
@@ -16,12 +16,10 @@ from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initi
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.node.change import volume_losses
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.model import encryption
 from swarmlet.runtime.clock import Instant
-
-Json = Any
 
 #: Joining asks a manager for a certificate and waits until the cluster knows the node.
 FORMING: Final = 120.0
@@ -225,7 +223,7 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
     with app.note_if_slow(f"joining through {', '.join(body['RemoteAddrs'])} …"):
         app.client_with_timeout(timeout=FORMING).post("/swarm/join", body)
     try:
-        swarm_info = app.client.get("/info").get("Swarm") or {}
+        swarm_info = app.swarm_info()
     except SwarmletError:  # it joined; that the daemon is busy now is no failure of that
         swarm_info = {}
     role = "a manager" if swarm_info.get("ControlAvailable") else "a worker"
@@ -290,7 +288,7 @@ def _with_port(address: str) -> str:
 @pass_app
 def leave(app: App, *, force: bool, yes: bool) -> None:
     """Leave the cluster. The tasks of this node move to others."""
-    swarm_info = (app.client.get("/info").get("Swarm") or {}) if force else {}
+    swarm_info = app.swarm_info() if force else {}
     if swarm_info.get("ControlAvailable"):
         if int(swarm_info.get("Managers") or 0) > 1:
             with suppress(RemoteError):  # it may have no quorum
@@ -321,12 +319,7 @@ def _effect(swarm_info: Json) -> str:
 def join_token(app: App, role: str, *, rotate: bool, quiet: bool) -> None:
     """Show the command for joining as a worker or manager, or replace the join token."""
     if rotate:
-        swarm = app.client.get("/swarm")
-        query = {
-            "version": str(swarm["Version"]["Index"]),
-            f"rotate{role.capitalize()}Token": "true",
-        }
-        app.client.post("/swarm/update", swarm["Spec"], query)
+        app.update_cluster(app.client.get("/swarm"), **{f"rotate{role.capitalize()}Token": "true"})
         app.note(
             f"The {role} token was replaced; nodes that joined with the old one are not affected."
         )

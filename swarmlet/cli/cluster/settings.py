@@ -9,14 +9,12 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
-from swarmlet.cli.errors import BadValue, UsageError
+from swarmlet.cli.errors import UsageError, parse_option
+from swarmlet.client.api import Json
 from swarmlet.model import encryption, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.labels import Place
 from swarmlet.model.service_labels import SETTINGS
-
-Json = Any
-
 
 HISTORY: Final = click.option(
     "--task-history-limit",
@@ -84,7 +82,7 @@ def update(
         _set(spec, key, value)
     if changes:
         _warn_of_times(app, spec)
-    app.client.post("/swarm/update", spec, {"version": str(swarm["Version"]["Index"])})
+    app.update_cluster(swarm)
     app.note("The cluster's settings were changed.")
     if autolock:
         app.out(print_unlock_key(app))
@@ -112,11 +110,8 @@ def _take_labels(given: dict[str, Any]) -> dict[str, str]:
         value = given.pop(str(option.name))
         if (text := str(value).lower() if isinstance(value, bool) else value) is not None:
             labels[label.name] = text
-        try:
-            if text:
-                label.parse(text)
-        except ValueError as exc:
-            raise BadValue(f"{label.flag}: {exc}") from None
+        if text:
+            parse_option(label.flag, label.parse, text)
     return labels
 
 

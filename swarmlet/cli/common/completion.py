@@ -8,17 +8,17 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 import click
 from click.shell_completion import CompletionItem
 
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App
-from swarmlet.cli.common import services, tasks
+from swarmlet.cli.common import ago, services, tasks
+from swarmlet.cli.common.output import count_of
 from swarmlet.model.naming import STACK_LABEL
-
-Json = Any
 
 #: Seconds that the API has.
 PATIENCE: Final = 0.3
@@ -44,8 +44,7 @@ def complete_names(
     if kinds[0] in ("file", "dir"):  # the shell knows those better
         return [CompletionItem(incomplete, type=kinds[0])]
     app = _app(ctx)
-    reads = [lambda reader=_KINDS[kind]: reader(app) for kind in kinds]
-    candidates = [offer for reader in reads for offer in _read_with_timeout(reader)]
+    candidates = [c for kind in kinds for c in _read_with_timeout(partial(_KINDS[kind], app))]
     return [
         CompletionItem(text, type=OPEN if text.endswith("=") else "plain", help=description or None)
         for text, description in candidates
@@ -159,7 +158,7 @@ def _stacks(app: App) -> Iterable[Completion]:
         service_labels[STACK_LABEL] for service_labels in labels if STACK_LABEL in service_labels
     )
     for name, count in sorted(counts.items()):
-        yield name, f"{count} service{'s' if count != 1 else ''}"
+        yield name, count_of(count, "service")
 
 
 def _networks(app: App) -> Iterable[Completion]:
@@ -169,8 +168,6 @@ def _networks(app: App) -> Iterable[Completion]:
 
 def _files(path: str) -> Callable[[App], Iterable[Completion]]:
     def read(app: App) -> Iterable[Completion]:
-        from swarmlet.cli.common import ago
-
         for obj in app.client.get(path):
             yield obj["Spec"]["Name"], f"created {ago.format_age(obj['CreatedAt'])}"
 

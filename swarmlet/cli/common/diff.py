@@ -2,14 +2,13 @@
 
 import json
 from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.client.api import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 #: Beginnings of paths that say nothing to people.
 _OMITTED_PREFIXES: Final = (

@@ -2,19 +2,14 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
 
 from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.cli.app import App
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import SwarmletError
-
-Json = Any
-
-
-# --- log lines ----------------------------------------------------------------------------------
 
 
 class TaskLogLine(NamedTuple):
@@ -32,16 +27,12 @@ def parse_log_line(line: log_lines.LogLine) -> TaskLogLine:
     time, _, rest = line.text.partition(b" ")
     details, _, text = rest.partition(b" ")
     attributes = dict(parse_qsl(details.decode(errors="replace"), separator=","))
-    task, node = (
-        attributes.get("com.docker.swarm.task.id"),
-        attributes.get("com.docker.swarm.node.id", ""),
-    )
+    task = attributes.get("com.docker.swarm.task.id")
+    node = attributes.get("com.docker.swarm.node.id", "")
     if not task:
         return TaskLogLine(line.stream, b"", "", "", line.text)
     return TaskLogLine(line.stream, time, task, node, text)
 
-
-# --- reading a log ------------------------------------------------------------------------------
 
 #: What the API is asked for, so that each line tells whose it is.
 EVERYTHING: Final = {"stdout": "1", "stderr": "1", "details": "1", "timestamps": "1"}
@@ -72,7 +63,7 @@ def _tty(template: Json) -> bool:
 
 def last_lines(app: App, task: str, count: int) -> list[str]:
     """The last lines of a task, by its identifier; none where they cannot be had."""
-    query = {"stdout": "1", "stderr": "1", "details": "1", "timestamps": "1", "tail": str(count)}
+    query = {**EVERYTHING, "tail": str(count)}
     try:
         source = task_log_source(app.client.get(f"/tasks/{quote_segment(task)}"))
         entries = [

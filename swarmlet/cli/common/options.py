@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from swarmlet.cli.app import App
-from swarmlet.cli.errors import BadValue
+from swarmlet.cli.errors import BadValue, parse_option
 from swarmlet.client.api import encode_filters
 
 if TYPE_CHECKING:  # only completion needs it
@@ -137,10 +137,7 @@ def parse_pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
     """What an option of ``KEY=VALUE`` was given."""
     from swarmlet.cli.common.values import parse_pair  # dear, and lists do without
 
-    try:
-        return dict(parse_pair(text) for text in texts)
-    except ValueError as exc:
-        raise BadValue(f"{flag}: {exc}") from exc
+    return dict(parse_option(flag, parse_pair, text) for text in texts)
 
 
 def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> FilterValues:

@@ -3,15 +3,15 @@
 import json
 import os
 from pathlib import Path
-from typing import Any
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue
+from swarmlet.client.api import Json
 
-Json = Any
 
-
-# --- objects ------------------------------------------------------------------------------------
+def count_of(number: int, noun: str) -> str:
+    """Return ``1 task`` or ``2 tasks``."""
+    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def print_object(app: App, value: Json, style: str) -> None:
@@ -31,10 +31,6 @@ def print_objects(app: App, values: list[Json], style: str) -> None:
             print_object(app, value, style)
     else:
         app.out_document(json.dumps(values, indent=4, ensure_ascii=False))
-
-
-# --- files --------------------------------------------------------------------------------------
-# A file that a command writes is replaced atomically.
 
 
 def check_writable(file: str) -> Path:

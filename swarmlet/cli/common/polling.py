@@ -4,13 +4,13 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.message_codes import is_out_of_sequence
+from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import DaemonUnreachable, RemoteError
 
 T = TypeVar("T")
 
-
-# --- tasks that are to go -----------------------------------------------------------------------
 
 #: Docker's rhythm.
 POLL: Final = 0.2
@@ -40,10 +40,23 @@ def wait_until_gone(
 
 def format_task_count(count: int) -> str:
     """``1 task`` or ``2 tasks``."""
-    return f"{count} task{'s' if count != 1 else ''}"
+    return count_of(count, "task")
 
 
-# --- outages of the daemon ----------------------------------------------------------------------
+#: Attempts of an update. The leader changes objects too, such as the status of an update.
+ATTEMPTS: Final = 5
+
+
+def retry_on_conflict(update: Callable[[], T]) -> T:
+    """Call ``update``, which reads an object and writes it back, again after each conflict."""
+    for _ in range(ATTEMPTS - 1):
+        try:
+            return update()
+        except RemoteError as error:
+            if not is_out_of_sequence(error):
+                raise
+    return update()
+
 
 #: A lost leader or a restarted daemon is no failure of the service: this long it may be silent.
 SILENCE: Final = 30.0

@@ -1,14 +1,12 @@
 """``inspect --pretty``: a service, a secret or a config for people."""
 
 from collections.abc import Mapping
-from typing import Any
 
 from swarmlet.cli.common import ago, services
+from swarmlet.client.api import Json
 from swarmlet.model import quantities
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
-
-Json = Any
 
 
 def describe_service(service: Json) -> list[str]:

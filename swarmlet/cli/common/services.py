@@ -2,15 +2,13 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.cli.common.table import SHORT_ID, Column, TableRow, print_table
+from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.model import scaling
 from swarmlet.model.publish_addresses import ADDRESS
-
-Json = Any
 
 COLUMNS: Final = (
     Column("ID", "ID", 4),
@@ -20,7 +18,6 @@ COLUMNS: Final = (
     Column("IMAGE", "Image", 2),
     Column("PORTS", "Ports", 5),
 )
-SHORT_ID: Final = 12
 FILTERS: Final = ("id", "label", "mode", "name")
 
 

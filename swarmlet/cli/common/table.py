@@ -9,6 +9,8 @@ from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
 GAP: Final = 3
+#: The length of an identifier in a list, unless ``--no-trunc`` is given.
+SHORT_ID: Final = 12
 #: A shrunk cell keeps this much, or its title.
 LEAST: Final = 8
 

@@ -1,14 +1,12 @@
 """Finds a task by slot (``web.1``), service, identifier, full name or container."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
 from swarmlet.cli.errors import NoSuchObject
-from swarmlet.client.api import RemoteError, encode_filters, quote_segment
-
-Json = Any
+from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
 
 #: States in which a task has a container that runs, the better one last.
 RUNNING: Final = ("starting", "running")

@@ -1,14 +1,13 @@
 """The table of tasks that ``service ps``, ``node ps``, ``stack ps`` and ``task ls`` print."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.cli.common.table import SHORT_ID, Column, TableRow, print_table
+from swarmlet.client.api import Json
 from swarmlet.errors import SwarmletError
-
-Json = Any
 
 COLUMNS: Final = (
     Column("ID", "ID"),
@@ -22,7 +21,6 @@ COLUMNS: Final = (
 )
 #: Docker cuts errors here, on a pipe too; ``--no-trunc`` shows all.
 ERROR_CELLS: Final = 75
-SHORT_ID: Final = 12
 
 #: Tasks whose logs ``--no-trunc`` looks into, and how many lines of each it shows.
 ASKED: Final = 3

@@ -2,13 +2,10 @@
 
 import datetime as dt
 import re
-from collections.abc import Callable
 from typing import Final
 
-from swarmlet.cli.errors import BadValue
+from swarmlet.cli.errors import BadValue, parse_option
 from swarmlet.model import quantities
-
-# --- points in time -----------------------------------------------------------------------------
 
 _SECONDS: Final = re.compile(r"\d{1,11}(?:\.\d{1,9})?")
 
@@ -36,21 +33,11 @@ def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
         ) from exc
 
 
-# --- durations ----------------------------------------------------------------------------------
-
-
 def parse_duration_option(flag: str, text: str) -> int:
     """The value of an option that is a length of time."""
-    return _parse_flag(flag, text, quantities.parse_duration)
+    return parse_option(flag, quantities.parse_duration, text)
 
 
 def parse_timeout(timeout: str) -> float | None:
     """The value of ``--timeout``; None for no limit."""
     return parse_duration_option("--timeout", timeout) / 1e9 if timeout else None
-
-
-def _parse_flag(flag: str, text: str, parse: Callable[[str], int]) -> int:
-    try:
-        return parse(text)
-    except ValueError as exc:
-        raise BadValue(f"{flag}: {exc}") from exc

@@ -7,13 +7,12 @@ holds them; what is here is what only the command line has.
 import csv
 import shlex
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
+from swarmlet.client.api import Json
 from swarmlet.model import quantities
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack import references, values
-
-Json = Any
 
 constraint: Final = values.parse_constraint
 capability: Final = values.normalize_capability

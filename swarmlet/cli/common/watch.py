@@ -3,17 +3,16 @@
 import json
 import shutil
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, CapturedOutput
 from swarmlet.cli.common import ago, template
 from swarmlet.cli.common.polling import RetryingPoller
+from swarmlet.client.api import Json
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 #: Seconds between two looks.
 PERIOD: Final = 1.0

@@ -1,6 +1,6 @@
 """``image push``, ``ls``, ``rm`` and ``login``."""
 
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -9,10 +9,8 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import FILE, HUSH, FilterValues, ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import UsageError
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.model.sizes import format_bytes
-
-Json = Any
 
 COLUMNS: Final = (
     Column("REPOSITORY", "Repository"),

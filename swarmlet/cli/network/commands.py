@@ -1,7 +1,7 @@
 """``network create``, ``ls``, ``inspect``, ``rm`` and ``prune``."""
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -17,10 +17,8 @@ from swarmlet.cli.common.options import (
     parse_pairs,
 )
 from swarmlet.cli.common.output import print_objects
-from swarmlet.cli.common.table import Column, print_table
-from swarmlet.client.api import RemoteError, quote_segment
-
-Json = Any
+from swarmlet.cli.common.table import SHORT_ID, Column, print_table
+from swarmlet.client.api import Json, RemoteError, quote_segment
 
 COLUMNS: Final = (
     Column("NETWORK ID", "ID", 1),
@@ -28,7 +26,6 @@ COLUMNS: Final = (
     Column("DRIVER", "Driver"),
     Column("SCOPE", "Scope"),
 )
-SHORT_ID: Final = 12
 FILTERS: Final = ("dangling", "driver", "id", "label", "name", "scope", "type")
 
 #: Seconds that the removal of a network may wait for its last tasks to stop.

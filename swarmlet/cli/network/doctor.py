@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Final, TypeVar
 
 import click
 
@@ -10,14 +11,14 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
-from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import CliError
+from swarmlet.client.api import Json
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.runtime.plain_text import one_line
 
-Json = Any
 T = TypeVar("T")
 
 COLUMNS: Final = (
@@ -74,7 +75,13 @@ def doctor(app: App, style: str, *, fix: bool) -> None:
     A manager checks all nodes and all connections between them. A worker checks itself and its own
     connections.
     """
-    _print_findings(app, check_all_networks(app, fix=fix), style=style or app.style)
+    findings = check_all_networks(app, fix=fix)
+    draw = partial(print_table, app, COLUMNS, style="table", no_trunc=True)
+    print_findings(app, findings, style, SHOWN, draw)
+    if any(finding.result == network_checks.PROBLEM for finding in findings):
+        problems = network_checks.format_problem_count(findings)
+        raise ChecksFailed(problems, advice="the last column says what to do")
+    app.note(f"{len(findings)} checks, no problem.")
 
 
 def check_all_networks(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
@@ -173,19 +180,19 @@ def query_nodes(
     return reports, silent
 
 
-def _print_findings(app: App, findings: Sequence[CheckResult], *, style: str) -> None:
-    rows = [
-        {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
-    ]
-    hidden = 0
-    if style in {"", "table"} and len(rows) > SHOWN:
-        rows = [row for row in rows if row["Result"] != network_checks.OK]
-        hidden = len(findings) - len(rows)
-    print_table(app, COLUMNS, rows, style=style, no_trunc=True)
-    if hidden:
+def print_findings(
+    app: App,
+    findings: Sequence[CheckResult],
+    style: str,
+    limit: int,
+    draw: Callable[[list[TableRow]], None],
+) -> None:
+    """Print results in ``--format``, or ``draw`` a table: above ``limit``, without the passed."""
+    rows: list[TableRow] = [{c.field: x for c, x in zip(COLUMNS, f, strict=True)} for f in findings]
+    if (style or app.style) not in {"", "table"}:
+        print_table(app, COLUMNS, rows, style=style)
+        return
+    visible = [row for row in rows if len(rows) <= limit or row["Result"] != network_checks.OK]
+    draw(visible)
+    if hidden := len(rows) - len(visible):
         app.note(f"{hidden} more checks are ok; --format json shows them")
-    if any(finding.result == network_checks.PROBLEM for finding in findings):
-        raise ChecksFailed(
-            network_checks.format_problem_count(findings), advice="the last column says what to do"
-        )
-    app.note(f"{len(findings)} checks, no problem.")

@@ -8,37 +8,30 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common.labels import warn_of_ignored_labels
-from swarmlet.cli.common.message_codes import NodeCondition, is_out_of_sequence, node_condition
+from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node.show import resolve_node
-from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import Json, encode_filters, quote_segment
 from swarmlet.runtime.plain_text import one_line
 
-Json = Any
-
-#: Tries of a change: it is made anew on what somebody else changed at that moment.
-ATTEMPTS: Final = 5
 NODES: Final = click.argument("node", nargs=-1, required=True, type=NODE)
 
 
 def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
     """Read a node, edit its spec, write it back. ``edit`` says whether there is a change."""
-    for attempt in range(ATTEMPTS):
+
+    def update() -> bool:
         node = resolve_node(app, name)
         spec = node["Spec"]
         if not edit(spec):
             return False
         query = {"version": str(node["Version"]["Index"])}
-        try:
-            app.client.post(f"/nodes/{quote_segment(node['ID'])}/update", spec, query)
-        except RemoteError as error:
-            if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
-                raise
-        else:
-            return True
-    return False
+        app.client.post(f"/nodes/{quote_segment(node['ID'])}/update", spec, query)
+        return True
+
+    return polling.retry_on_conflict(update)
 
 
 @click.command(

@@ -1,6 +1,6 @@
 """``node ls``, ``ps`` and ``inspect``."""
 
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -16,9 +16,7 @@ from swarmlet.cli.common.options import (
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import encode_filters, quote_segment
-
-Json = Any
+from swarmlet.client.api import Json, encode_filters, quote_segment
 
 COLUMNS: Final = (
     Column("ID", "ID", 1),

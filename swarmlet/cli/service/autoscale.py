@@ -3,7 +3,7 @@
 import json
 import time
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -13,13 +13,11 @@ from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import UsageError
 from swarmlet.cli.service import change, edit, flags
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.model import scaling
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.model.quantities import NANOS, format_duration
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 COLUMNS: Final = (
     Column("METRIC", "Metric"),

@@ -1,77 +1,32 @@
 """``service create``, ``update``, ``scale``, ``promote``, ``rollback``, ``rm``."""
 
-from collections.abc import Callable, Container
-from typing import Any, Final
+from collections.abc import Callable
+from functools import partial
+from typing import Final
 
 import click
 
 from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services
-from swarmlet.cli.common.message_codes import is_out_of_sequence, without_subject
+from swarmlet.cli.common.message_codes import without_subject
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
+from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import BadValue, UsageError
+from swarmlet.cli.errors import BadValue, UsageError, parse_option
 from swarmlet.cli.service import edit, flags
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.release import PROMOTE
 
-Json = Any
-#: The manager itself changes services too (the state of an update): then the change is repeated.
-ATTEMPTS: Final = 5
 
+def _wait(
+    app: App, ids: list[str], timeout: float | None, follow: str, *, scaling: bool = False
+) -> None:
+    from swarmlet.cli.service import wait
 
-def wait_unless_detached(  # noqa: PLR0913 - options by keyword
-    app: App,
-    ids: list[str],
-    *,
-    detach: bool,
-    timeout: float | None,
-    follow: str,
-    unchanged: Container[str] = (),
-    scaling: bool = False,
-    is_default_timeout: bool = False,
-    check: Callable[[], None] = lambda: None,
-) -> list[str]:
-    """Wait for services, unless ``-d`` was given. Returns the names of those still in a release.
-
-    See :func:`swarmlet.cli.service.wait.wait_for_convergence`.
-    """
-    if detach or not ids:
-        return []
-    from swarmlet.cli.service.wait import SHOWN, wait_for_convergence
-
-    statuses = wait_for_convergence(
-        app,
-        ids,
-        timeout=timeout,
-        follow=follow,
-        unchanged=unchanged,
-        scaling=scaling,
-        is_default_timeout=is_default_timeout,
-        check=check,
-    )
-    for status in statuses:
-        if status.scheduled:
-            app.note(f"service {status.name}: runs on its schedule; see swarmlet job ls")
-            continue
-        if status.step:
-            continue  # the wait has said where the release stands
-        if status.desired == 0 and not status.updating:
-            state = "set to 0 tasks" if status.idle else "no node can run it"
-            app.note(f"service {status.name}: {'asleep' if status.asleep else state}")
-            for warning in status.remarks:
-                app.warn(str(warning))
-            continue
-        state = "job complete" if status.job else "converged"
-        suffix = f", {len(status.endings)} complete" if status.endings else ""
-        app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
-        for problem in status.problems if status.accepts_partial else ():
-            app.warn(f"{problem}; it starts when a node has room")
-        for warning in (*status.remarks, *status.failing_checks[:SHOWN]):
-            app.warn(str(warning))
-    return [status.name for status in statuses if status.step]
+    statuses = wait.wait_for_convergence(app, ids, timeout=timeout, follow=follow, scaling=scaling)
+    wait.print_results(app, statuses)
 
 
 def print_warnings(app: App, answer: Json) -> None:
@@ -96,14 +51,10 @@ def _create(context: click.Context, /, image: str, args: tuple[str, ...], **give
     answer = app.client.post("/services/create", spec, query, headers)
     print_warnings(app, answer)
     app.out(str(answer["ID"]))
-    name = spec.get("Name") or answer["ID"]
-    wait_unless_detached(
-        app,
-        [str(answer["ID"])],
-        detach=given["detach"],
-        timeout=timeout,
-        follow=f"swarmlet service ps {name}",
-    )
+    if not given["detach"]:
+        _wait(
+            app, [answer["ID"]], timeout, f"swarmlet service ps {spec.get('Name') or answer['ID']}"
+        )
 
 
 create: Final = click.Command(
@@ -172,26 +123,25 @@ def _with_network_ids(app: App, options: Json) -> Json:
     """Options with networks by identifier, as a service's spec has them."""
     from swarmlet.cli.common import values
 
-    def ident(name: str) -> str:
+    def network_id(name: str) -> str:
         network = app.client.find(f"/networks/{quote_segment(name)}", {"scope": "swarm"})
         # the daemon knows whether a service can join another one, and says why not
         return str(network["Id"]) if network else name
 
-    changed = dict(options)
-    try:
-        changed["f_network_add"] = [
-            values.network_renamed(text, ident) for text in options["f_network_add"]
-        ]
-    except ValueError as exc:
-        raise BadValue(f"--network-add: {exc}") from exc
-    changed["f_network_rm"] = [ident(name) for name in options["f_network_rm"]]
-    return changed
+    rename = partial(values.network_renamed, names=network_id)
+    return options | {
+        "f_network_add": [
+            parse_option("--network-add", rename, t) for t in options["f_network_add"]
+        ],
+        "f_network_rm": [network_id(name) for name in options["f_network_rm"]],
+    }
 
 
 def edit_service(app: App, name: str, options: Json) -> None:
     """Read a service, apply options to its spec, write it back."""
     pin = _pin(app, options)
-    for attempt in range(ATTEMPTS):
+
+    def update() -> None:
         service = services.get_service(app, name)
         spec = edit.update_spec(service["Spec"], options)
         secret.resolve_references(app, spec)
@@ -199,18 +149,13 @@ def edit_service(app: App, name: str, options: Json) -> None:
         headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
         pin(spec, edit.image_of(service["Spec"]))
         query = {"version": str(service["Version"]["Index"]), "registryAuthFrom": "spec"}
-        try:
-            answer = app.client.post(
-                f"/services/{quote_segment(service['ID'])}/update", spec, query, headers
-            )
-        except RemoteError as error:
-            if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
-                raise
-        else:
-            for warning in edit.removal_warnings(service["Spec"], options):
-                app.warn(warning)
-            print_warnings(app, answer)
-            return
+        path = f"/services/{quote_segment(service['ID'])}/update"
+        answer = app.client.post(path, spec, query, headers)
+        for warning in edit.removal_warnings(service["Spec"], options):
+            app.warn(warning)
+        print_warnings(app, answer)
+
+    retry_on_conflict(update)
 
 
 def _pin(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, str], None]:
@@ -246,8 +191,7 @@ def _pin(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, st
 def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
     if not detach:
         service_id = str(services.get_service(app, name)["ID"])
-        follow = f"swarmlet service ps {name}"
-        wait_unless_detached(app, [service_id], detach=False, timeout=timeout, follow=follow)
+        _wait(app, [service_id], timeout, f"swarmlet service ps {name}")
 
 
 @click.command(epilog=example("swarmlet service scale web=5 worker=2"))
@@ -276,9 +220,8 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
         done.append(str(services.get_service(app, name)["ID"]))
 
     for_each_name(app, list(replicas), scale_service)
-    wait_unless_detached(
-        app, done, detach=detach, timeout=limit, follow="swarmlet service ls", scaling=True
-    )
+    if not detach:
+        _wait(app, done, limit, "swarmlet service ls", scaling=True)
 
 
 @click.command(

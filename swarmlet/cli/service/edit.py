@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarmlet.cli.common.values import capability, parse_command, parse_env
-from swarmlet.cli.errors import BadValue
+from swarmlet.cli.errors import BadValue, parse_option
 from swarmlet.cli.service.flags import (
     CONTAINER,
     LABELS,
@@ -17,10 +17,10 @@ from swarmlet.cli.service.flags import (
     RepeatedFlag,
     param_name,
 )
+from swarmlet.client.api import Json
 from swarmlet.model import quantities
 from swarmlet.model.labels import Label, Place
 
-Json = Any
 FlagValues = Mapping[str, Any]
 
 #: Options that change nothing in a spec.
@@ -78,7 +78,7 @@ def update_spec(before: Json, options: FlagValues) -> Json:
     if options.get("image") is not None:
         container["Image"] = options["image"]
     if options.get("args") is not None:
-        container["Args"] = _read("--args", parse_command, options["args"])
+        container["Args"] = parse_option("--args", parse_command, options["args"])
     for list_flag in MANY:
         _remove(spec, list_flag, options.get(param_name(list_flag.flag + "-rm")) or ())
     _remove_superseded(spec, options)
@@ -93,15 +93,15 @@ def _remove_superseded(spec: Json, options: FlagValues) -> None:
     """Remove old values that would defeat the new ones."""
     container = _ensure_path(spec, CONTAINER)
     for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
-        names = {_read(flag, capability, text) for text in options.get(param_name(flag)) or ()}
+        names = {
+            parse_option(flag, capability, text) for text in options.get(param_name(flag)) or ()
+        }
         if names and container.get(opposite):
             old = container[opposite]
-            container[opposite] = [n for n in old if _read(flag, capability, n) not in names]
+            container[opposite] = [n for n in old if parse_option(flag, capability, n) not in names]
     logging = spec["TaskTemplate"].get("LogDriver") or {}
-    if logging.get("Name") and options.get(param_name("--log-driver")) not in (
-        None,
-        logging["Name"],
-    ):
+    driver = options.get(param_name("--log-driver"))
+    if logging.get("Name") and driver not in (None, logging["Name"]):
         logging.pop("Options", None)  # another driver would refuse them
 
 
@@ -111,7 +111,7 @@ def removal_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
         for text in options.get(param_name(f"{list_flag.flag}-rm")) or ():
             items = _ensure_path(copy.deepcopy(spec), list_flag.path)
             keys = items if list_flag.is_map else map(list_flag.rm_key or list_flag.key, items)
-            if _read(f"{list_flag.flag}-rm", list_flag.rm, text) not in keys:
+            if parse_option(f"{list_flag.flag}-rm", list_flag.rm, text) not in keys:
                 noun = "target" if list_flag.flag in ("--publish", "--mount") else "entry"
                 yield f"{list_flag.flag}-rm {text} has no effect: the service has no such {noun}"
 
@@ -135,7 +135,7 @@ def _apply_scalars(spec: Json, options: FlagValues) -> None:
     for scalar in SCALARS:
         text = options.get(param_name(scalar.flag))
         if text is not None:
-            _ensure_path(spec, scalar.path[:-1])[scalar.path[-1]] = _read(
+            _ensure_path(spec, scalar.path[:-1])[scalar.path[-1]] = parse_option(
                 scalar.flag, scalar.parse, text
             )
     for path in absent:
@@ -181,7 +181,7 @@ def _set_container_label(spec: Json, label: Label[Any], value: Json) -> None:
 
 def _set_service_label(spec: Json, label: Label[Any], value: Json) -> None:
     if text := str(value).lower() if isinstance(value, bool) else value:
-        _read(label.flag, label.parse, text)
+        parse_option(label.flag, label.parse, text)
         _ensure_path(spec, ("Labels",))[label.name] = text
     else:
         _ensure_path(spec, ("Labels",)).pop(label.name, None)
@@ -194,7 +194,7 @@ def _disable_healthcheck(spec: Json, options: FlagValues) -> None:
 
 
 def _replicas(spec: Json, text: str) -> None:
-    number = _read("--replicas", quantities.parse_count, text)
+    number = parse_option("--replicas", quantities.parse_count, text)
     mode = spec.setdefault("Mode", {})
     if mode.get("ReplicatedJob") is not None:
         mode["ReplicatedJob"]["TotalCompletions"] = number
@@ -214,7 +214,7 @@ def _set_max_concurrent(spec: Json, text: str) -> None:
             "--max-concurrent is only for replicated jobs",
             advice="create the service with --mode replicated-job",
         )
-    job["MaxConcurrent"] = _read("--max-concurrent", quantities.parse_count, text)
+    job["MaxConcurrent"] = parse_option("--max-concurrent", quantities.parse_count, text)
 
 
 def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
@@ -226,18 +226,11 @@ def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
     return spec
 
 
-def _read(flag: str, parse: Any, text: str) -> Json:  # noqa: ANN401 - readers differ in type
-    try:
-        return parse(text)
-    except ValueError as exc:
-        raise BadValue(f"{flag}: {exc}") from exc
-
-
 def _add(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
     """Add items; one with the key of an old one takes its place."""
     if not texts:
         return
-    parsed = [_read(list_flag.flag, list_flag.parse, text) for text in texts]
+    parsed = [parse_option(list_flag.flag, list_flag.parse, text) for text in texts]
     # A text may stand for several items: a range of ports.
     items = [item for entry in parsed for item in (entry if isinstance(entry, list) else [entry])]
     parent = _ensure_path(spec, list_flag.path[:-1])
@@ -254,7 +247,7 @@ def _remove(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
     if not texts:
         return
     parent = _ensure_path(spec, list_flag.path[:-1])
-    removed = {_read(f"{list_flag.flag}-rm", list_flag.rm, text) for text in texts}
+    removed = {parse_option(f"{list_flag.flag}-rm", list_flag.rm, text) for text in texts}
     before: Json = parent.get(list_flag.path[-1]) or {}
     if list_flag.is_map:
         parent[list_flag.path[-1]] = {k: v for k, v in before.items() if k not in removed}
@@ -272,7 +265,9 @@ def _env_file(name: str) -> list[str]:
     lines = (line.strip() for line in text.splitlines())
     entries = (line for line in lines if line and not line.startswith("#"))
     # A name alone that is not set here is left out, as by Docker.
-    return [_read(name, parse_env, e) for e in entries if not e.isidentifier() or e in os.environ]
+    return [
+        parse_option(name, parse_env, e) for e in entries if not e.isidentifier() or e in os.environ
+    ]
 
 
 def registry_headers(image: str, *, with_auth: bool | None) -> dict[str, str]:

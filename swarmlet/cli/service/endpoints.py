@@ -1,17 +1,16 @@
 """``service endpoints``: by which addresses a service is reached, and who answers there."""
 
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import FORMAT, SERVICE
-from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import encode_filters
+from swarmlet.cli.common.table import SHORT_ID, Column, TableRow, print_table
+from swarmlet.cli.common.tasks import ENDED
+from swarmlet.client.api import Json, encode_filters
 from swarmlet.model.basic_labels import WEIGHT
-
-Json = Any
 
 COLUMNS: Final = (
     Column("NETWORK", "Network", 1),
@@ -22,11 +21,6 @@ COLUMNS: Final = (
     Column("WEIGHT", "Weight"),
     Column("CONNECTIONS", "Connections"),
 )
-
-#: Networks of which the API has only the identifier are shown by its beginning.
-_SHORT_ID: Final = 12
-#: From here on a task's state does not change any more, and it has no address.
-_ENDED: Final = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
 
 
 @click.command(epilog=example("swarmlet service endpoints web"))
@@ -61,7 +55,7 @@ def _vip_rows(service: Json, names: dict[str, str]) -> list[TableRow]:
     addresses = (service.get("Endpoint") or {}).get("VirtualIPs") or ()
     return [
         _row(
-            names.get(str(a["NetworkID"]), str(a["NetworkID"])[:_SHORT_ID]),
+            names.get(str(a["NetworkID"]), str(a["NetworkID"])[:SHORT_ID]),
             _without_prefix(a["Addr"]),
             str(service["Spec"]["Name"]),
             "",
@@ -81,7 +75,7 @@ def _task_rows(
     task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int], canaries: set[str]
 ) -> list[TableRow]:
     state = str((task.get("Status") or {}).get("State", ""))
-    if state in _ENDED:
+    if state in ENDED:
         return []
     node = nodes.get(str(task.get("NodeID", "")), {})
     host = str((node.get("Description") or {}).get("Hostname", ""))
@@ -90,7 +84,7 @@ def _task_rows(
     slot = task.get("Slot") or host
     return [
         _row(
-            str(network.get("Spec", {}).get("Name") or network.get("ID", "")[:_SHORT_ID]),
+            str(network.get("Spec", {}).get("Name") or network.get("ID", "")[:SHORT_ID]),
             _without_prefix(address),
             f"{service}.{slot}" + (" (canary)" if task["ID"] in canaries else ""),
             host,
@@ -107,7 +101,7 @@ def _task_rows(
 def _serving_state(state: str, desired: str) -> str:
     """New connections go to a task that runs (so it is healthy) and shall go on."""
     if desired != "running":
-        return "stopping" if desired in _ENDED else f"{state}, waits"
+        return "stopping" if desired in ENDED else f"{state}, waits"
     return "serving" if state == "running" else state
 
 

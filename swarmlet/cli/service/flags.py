@@ -12,11 +12,11 @@ import click
 
 from swarmlet.cli.common import values
 from swarmlet.cli.common.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
+from swarmlet.client.api import Json
 from swarmlet.model import quantities, service_labels
 from swarmlet.model.labels import Label, Place
 from swarmlet.stack import references
 
-Json = Any
 FlagParser = Callable[[str], Json]
 
 CONTAINER: Final = ("TaskTemplate", "ContainerSpec")

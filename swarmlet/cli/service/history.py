@@ -1,22 +1,17 @@
 """``service history``: who changed a service, when, from where, and what."""
 
-import json
-from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.diff import parse_fields, show_fields, summarize_fields
+from swarmlet.cli.common.history import HistoryView, author_cells, describe_origin, diff_option
 from swarmlet.cli.common.options import FORMAT, SERVICE
-from swarmlet.cli.common.services import SHORT_ID
-from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.cli.errors import NoSuchObject, UsageError
-from swarmlet.client.api import quote_segment
+from swarmlet.cli.common.table import Column, TableRow
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 COLUMNS: Final = (
     Column("VERSION", "Version"),
@@ -26,9 +21,6 @@ COLUMNS: Final = (
     Column("WITH", "With", 3),
     Column("CHANGE", "Change", 4),
 )
-
-#: What ``--diff`` stands for without a version.
-_ALL: Final = "all"
 
 #: Changes that are told with a service that is described.
 _LATEST: Final = 3
@@ -45,10 +37,7 @@ _NOT_STORED: Final = "the changed fields are not stored"
     )
 )
 @click.argument("service", required=False, type=SERVICE)
-@click.option(
-    "--diff", is_flag=False, flag_value=_ALL, metavar="[VERSION]",
-    help="Show the changed fields, of all changes or of one VERSION.",
-)  # fmt: skip
+@diff_option("changes")
 @FORMAT
 @pass_app
 def history(app: App, service: str | None, diff: str | None, style: str) -> None:
@@ -56,27 +45,14 @@ def history(app: App, service: str | None, diff: str | None, style: str) -> None
 
     swarmlet stores the last 20 changes of a service until the service is removed.
     """
-    if service is None and diff not in (None, _ALL):
-        service, diff = diff, _ALL  # --diff web
-    if service is None:
-        raise UsageError(
-            "the name of the service is missing", advice="swarmlet service history SERVICE"
-        )
-    revisions = app.client.get(_path(service)) or []
-    if diff not in (None, _ALL):
-        revisions = [entry for entry in revisions if str(entry["Version"]["Index"]) == diff]
-        if not revisions:
-            raise NoSuchObject(
-                f"version {diff} of {service} is not in the history",
-                advice=f"swarmlet service history {service} shows the known versions",
-            )
-    if (style or app.style) == "json":
-        for entry in revisions:
-            app.out(json.dumps(entry))
-    elif diff is None:
-        print_table(app, COLUMNS, [_row(entry) for entry in revisions], style=style)
-    else:
-        _show_details(app, revisions)
+    hint = "shows the known versions"
+    HistoryView("service", COLUMNS, _fetch, _row, _print_details, hint).show(
+        app, service, diff, style
+    )
+
+
+def _fetch(app: App, service: str) -> list[Json]:
+    return app.client.get(_path(service)) or []
 
 
 def _path(service: str) -> str:
@@ -86,49 +62,16 @@ def _path(service: str) -> str:
 def recent_changes(app: App, service: str) -> list[str]:
     """The last changes of a service, a line each; none from a daemon that keeps none."""
     revisions = (app.client.find(_path(service)) or [])[:_LATEST]
-    return [
-        one_line(
-            f"{ago.format_age(revision['At'])} by {format_author(revision['Author'])}: "
-            f"{_summarize(revision)}"
-        )
-        for revision in revisions
-    ]
+    return [one_line("{When} by {Who}: {Change}".format_map(_row(entry))) for entry in revisions]
 
 
 def _row(change: Json) -> TableRow:
     return {
         "Version": str(change["Version"]["Index"]),
         "When": ago.format_age(change["At"]),
-        "Who": format_author(change["Author"]),
-        "From": _place(change["Author"]),
-        "With": _program(change["Author"]),
+        **author_cells(change["Author"]),
         "Change": _summarize(change),
     }
-
-
-def format_author(author: Json) -> str:
-    """``root (ann)``: ann, by sudo."""
-    if author is None:
-        return "the cluster"
-    name, login = author["Client"] or author["User"], author["Login"]
-    return f"{name} ({login})" if login else str(name)
-
-
-def _place(author: Json) -> str:
-    """The host whose socket it was, or the address that a client with a certificate has."""
-    author = author or {"Address": "", "Node": "", "NodeID": ""}
-    return str(author["Address"] or author["Node"] or author["NodeID"][:SHORT_ID])
-
-
-def _program(author: Json) -> str:
-    """``Docker-Client/28.3.0``, without what it runs on."""
-    return str((author or {"Program": ""})["Program"]).partition(" ")[0]
-
-
-def describe_origin(author: Json) -> str:
-    """``by root from node1 with swarmlet/0.3.0``."""
-    parts = {"by": format_author(author), "from": _place(author), "with": _program(author)}
-    return " ".join(f"{word} {text}" for word, text in parts.items() if text)
 
 
 def _summarize(change: Json) -> str:
@@ -142,18 +85,12 @@ def _summarize(change: Json) -> str:
     return f"rolled back: {summary}" if change["Action"] == "rollback" else summary
 
 
-def _show_details(app: App, changes: Sequence[Json]) -> None:
-    """Each change with its fields, under a line that says whose it is."""
-    for change in changes:
-        heading = describe_origin(change["Author"])
-        app.out(
-            one_line(
-                f"version {change['Version']['Index']}, {ago.format_age(change['At'])}, {heading}"
-            )
-        )
-        if change["Reason"]:
-            app.out(one_line(f"  {change['Reason']}"))
-        if change["Differences"] is None:
-            app.out(f"  {_NOT_STORED}")
-        else:
-            show_fields(app, parse_fields(change["Differences"]))
+def _print_details(app: App, change: Json) -> None:
+    when, origin = ago.format_age(change["At"]), describe_origin(change["Author"])
+    app.out(one_line(f"version {change['Version']['Index']}, {when}, {origin}"))
+    if change["Reason"]:
+        app.out(one_line(f"  {change['Reason']}"))
+    if change["Differences"] is None:
+        app.out(f"  {_NOT_STORED}")
+    else:
+        show_fields(app, parse_fields(change["Differences"]))

@@ -11,17 +11,14 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue
-from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segment
+from swarmlet.client.api import Client, DaemonTimeout, Json, RemoteError, quote_segment
 from swarmlet.model.images import FROM_STORE
 from swarmlet.model.naming import familiar_image_name
-
-Json = Any
-
 
 # --- digests ------------------------------------------------------------------------------------
 

@@ -1,7 +1,5 @@
 """``service ls``, ``ps`` and ``inspect``."""
 
-from typing import Any
-
 import click
 
 from swarmlet.cli.app import App, example, pass_app
@@ -16,8 +14,6 @@ from swarmlet.cli.common.options import (
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.client.api import encode_filters
-
-Json = Any
 
 
 @click.command(epilog=example("swarmlet service ls", "swarmlet service ls --format json"))

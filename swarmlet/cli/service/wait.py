@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import ceil
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, message_codes
@@ -19,11 +19,10 @@ from swarmlet.cli.service.convergence import (
     fetch_progress,
     with_failing_checks,
 )
+from swarmlet.client.api import Json
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 _DIGITS: Final = re.compile(r"\d+")
 #: What runs must go on running for so long, unless the service's update says another time.
@@ -135,6 +134,29 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
         if status.step and until is None and not scaling:
             app.note(f"to go on with the release: swarmlet service promote {status.name}")
     return statuses
+
+
+def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
+    """Print a last line and the warnings for each service after a successful wait."""
+    for status in statuses:
+        warnings = status.remarks
+        if status.scheduled:
+            app.note(f"service {status.name}: runs on its schedule; see swarmlet job ls")
+            continue
+        if status.step:
+            continue  # the wait has printed the step of the release
+        if status.desired == 0 and not status.updating:
+            state = "set to 0 tasks" if status.idle else "no node can run it"
+            app.note(f"service {status.name}: {'asleep' if status.asleep else state}")
+        else:
+            state = "job complete" if status.job else "converged"
+            suffix = f", {len(status.endings)} complete" if status.endings else ""
+            app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
+            for problem in status.problems if status.accepts_partial else ():
+                app.warn(f"{problem}; it starts when a node has room")
+            warnings += status.failing_checks[:SHOWN]
+        for warning in warnings:
+            app.warn(str(warning))
 
 
 def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:

@@ -2,20 +2,20 @@
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, message_codes, services, task_lookup
 from swarmlet.cli.common.options import SERVICE, TASK
+from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.tasks import ENDED, NameCache, error_of
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
+from swarmlet.client.api import Json
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 #: Tasks with the same problem that are named. A large service may have thousands.
 MAX_ALIKE: Final = 20
@@ -166,8 +166,7 @@ def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
 def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
     """What managers cannot know: tasks may run on a node that they do not hear."""
     for name, count in status.health.unheard_nodes.items():
-        task_count = "1 task" if count == 1 else f"{count} tasks"
-        yield f"Node {name} is down, but may still run {task_count}."
+        yield f"Node {name} is down, but may still run {count_of(count, 'task')}."
         yield "When the node returns, one task remains in each slot."
 
 

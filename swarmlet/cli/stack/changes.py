@@ -1,7 +1,7 @@
 """What a deployment changes in each service of a stack, and how a dry run shows it."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -11,6 +11,7 @@ from swarmlet.cli.common.message_codes import without_subject
 from swarmlet.cli.common.services import has_mode
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.service.edit import image_of
+from swarmlet.client.api import Json
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.naming import IMAGE_LABEL
@@ -18,8 +19,6 @@ from swarmlet.model.scaling import CURRENT_LABEL, replica_range
 from swarmlet.model.schedules import SCHEDULE, has_schedule
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.model.specs import ServiceSpec
-
-Json = Any
 
 
 class DesiredService(NamedTuple):
@@ -52,10 +51,8 @@ class DesiredService(NamedTuple):
         """Whether an update or a job stopped half-way: it goes on when the same spec is sent."""
         if (self.existing.get("JobStatus") or {}).get("Stopped"):
             return True
-        return (self.existing.get("UpdateStatus") or {}).get("State") in (
-            "paused",
-            "rollback_paused",
-        )
+        state = (self.existing.get("UpdateStatus") or {}).get("State")
+        return state in ("paused", "rollback_paused")
 
 
 def desired_services(

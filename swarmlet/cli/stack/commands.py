@@ -1,7 +1,7 @@
 """``stack ls``, ``ps``, ``services`` and ``rm``. A stack is the services that carry its label."""
 
 from collections import Counter
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -17,25 +17,20 @@ from swarmlet.cli.common.options import (
     filters_query,
     list_options,
 )
+from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
 from swarmlet.cli.stack import idempotent, networks, secrets
-from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.client.api import Json, encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL
 
-Json = Any
-
-
-# --- commands -----------------------------------------------------------------------------------
-
-LABEL: Final = STACK_LABEL
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
 
 
 def list_stack_services(app: App, name: str) -> list[Json]:
     """The services of a stack."""
-    return listing.fetch_services(app, encode_filters(label=[f"{LABEL}={name}"]))
+    return listing.fetch_services(app, encode_filters(label=[f"{STACK_LABEL}={name}"]))
 
 
 def require_stack_services(app: App, name: str) -> list[Json]:
@@ -51,8 +46,10 @@ def require_stack_services(app: App, name: str) -> list[Json]:
 @pass_app
 def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List stacks."""
-    stack_services = listing.fetch_services(app, encode_filters(label=[LABEL]))
-    counts = Counter(str((s["Spec"].get("Labels") or {}).get(LABEL, "")) for s in stack_services)
+    stack_services = listing.fetch_services(app, encode_filters(label=[STACK_LABEL]))
+    counts = Counter(
+        str((s["Spec"].get("Labels") or {}).get(STACK_LABEL, "")) for s in stack_services
+    )
     rows = [{"Name": name, "Services": str(n)} for name, n in sorted(counts.items())]
     ids = [row["Name"] for row in rows] if quiet or app.quiet else None
     print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
@@ -106,15 +103,12 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
     limit = parse_timeout(timeout)
 
     def remove_stack(name: str) -> None:
-        nets, files = (
-            networks.list_stack_networks(app, name),
-            secrets.list_stack_files(app, name),
-        )
+        nets, files = networks.list_stack_networks(app, name), secrets.list_stack_files(app, name)
         rest = nets or files or how["volumes"]
         stack_services = (
             list_stack_services(app, name) if rest else require_stack_services(app, name)
         )
-        count = f"{len(stack_services)} service{'s' if len(stack_services) != 1 else ''}"
+        count = count_of(len(stack_services), "service")
         data = ", and all their data" if how["volumes"] else ""
         question = f"This removes the stack {name} with {count} and all containers{data}."
         app.confirm(question, assume_yes=how["yes"])
@@ -161,9 +155,6 @@ def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) 
         limit=limit,
     )
 
-
-# --- volumes ------------------------------------------------------------------------------------
-# The volumes of a removed stack, on all nodes.
 
 #: Seconds until nodes have removed the last containers that have a volume, unless it is said.
 VOLUME_REMOVAL_TIMEOUT: Final = 60.0

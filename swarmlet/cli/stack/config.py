@@ -10,15 +10,17 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
-from swarmlet.cli.errors import BadValue, InvalidSpec
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.errors import BadValue, InvalidSpec, parse_option
 from swarmlet.cli.secret import create_body, read_data
 from swarmlet.cli.stack.secrets import DesiredFile
+from swarmlet.client.api import Json
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
@@ -31,9 +33,6 @@ from swarmlet.stack.problems import Diagnostic, StackError
 from swarmlet.stack.project import load_project
 from swarmlet.stack.references import SECRET
 from swarmlet.stack.resources import DataSource, StackFileObject
-
-Json = Any
-
 
 # --- commands -----------------------------------------------------------------------------------
 
@@ -75,10 +74,7 @@ def load_stack(
     ``has_name`` is set: the name is no placeholder.
     """
     data: list[bytes] = []
-    try:
-        validate_namespace(name)
-    except ValueError as exc:
-        raise BadValue(f"the name of the stack: {exc}") from exc
+    parse_option("the name of the stack", validate_namespace, name)
     with report_stack_errors(app, after=after):
         project = load_project(
             [*chain.from_iterable(map(_split_file_list, sources.files))],
@@ -143,8 +139,7 @@ def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: J
     if not (files := (*file, *more)):
         raise click.UsageError("Missing argument 'FILE...'.")
     loaded = load_stack(app, StackInputs(files, **how), UNNAMED, after="nothing would be deployed")
-    count = len(loaded.stack.services)
-    app.note(f"valid: {count} service{'s' if count != 1 else ''}")
+    app.note(f"valid: {count_of(len(loaded.stack.services), 'service')}")
 
 
 @click.command(

@@ -4,7 +4,6 @@ import copy
 from collections.abc import Iterator, Mapping, Sequence
 from graphlib import CycleError
 from itertools import chain
-from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -12,9 +11,10 @@ from click.core import ParameterSource
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
+from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import InvalidSpec, NoSuchObject
-from swarmlet.cli.service.change import wait_unless_detached
+from swarmlet.cli.service.wait import print_results
 from swarmlet.cli.stack import changes, config, idempotent, secrets
 from swarmlet.cli.stack import networks as stack_networks
 from swarmlet.cli.stack import rollout as stack_rollout
@@ -22,14 +22,12 @@ from swarmlet.cli.stack.build import build_images
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stack.deployment import RecordedDeployment, has_older_manager
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.model import host_access
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
-
-Json = Any
-
+from swarmlet.stack.resources import StackNetwork
 
 # --- deploy -------------------------------------------------------------------------------------
 
@@ -86,9 +84,8 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     Services that others depend on start first; the command waits for them even with --detach.
     """
     limit = parse_timeout(timeout)
-    source = click.get_current_context().get_parameter_source("timeout")
+    start, source = app.monotonic(), click.get_current_context().get_parameter_source("timeout")
     is_default_timeout = source is ParameterSource.DEFAULT
-    start = app.monotonic()
     dry = how["dry_run"] or how["diff"]
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"])
     loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
@@ -130,17 +127,9 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         if how["detach"]:
             app.note(f"follow it with: swarmlet stack ps {name}")
             return
-        releasing = wait_unless_detached(
-            app,
-            ids,
-            detach=False,
-            timeout=rollout.remaining,
-            follow=f"swarmlet stack ps {name}",
-            unchanged=rollout.unchanged,
-            is_default_timeout=is_default_timeout,
-            check=record.check,
-        )
-        if not releasing:
+        statuses = rollout.wait(ids, follow=f"swarmlet stack ps {name}")
+        print_results(app, statuses)
+        if not (releasing := [status.name for status in statuses if status.step]):
             _leave(app, record, last, prune=True)
             record.mark_succeeded()
     _conclude(app, name, len(ids), releasing, seconds=app.monotonic() - start)
@@ -153,7 +142,7 @@ def _conclude(app: App, name: str, count: int, releasing: Sequence[str], *, seco
     if releasing:
         app.note(f"{name}: waits for the promotion of {', '.join(releasing)}")
     else:
-        app.note(f"{name}: {count} service{'s' * (count != 1)} converged in {seconds:.0f} s")
+        app.note(f"{name}: {count_of(count, 'service')} converged in {seconds:.0f} s")
     for line in describe_published_ports(services):
         app.note(line)
 
@@ -202,7 +191,7 @@ def _leave(
 
 def resolve_externals(
     app: App,
-    networks: Sequence[stack_networks.DesiredNetwork],
+    networks: Sequence[StackNetwork],
     files: Sequence[secrets.DesiredFile],
 ) -> tuple[dict[str, str], dict[tuple[FileObjectKind, str], Json]]:
     """Identifiers of networks by name, and references to secrets and configs by the stack's name.
@@ -326,14 +315,14 @@ def describe_published_ports(deployed: Sequence[Json]) -> Iterator[str]:
     """For people who deployed: where to find each service that published ports on every node."""
     for service in deployed:
         runs = services.group_port_ranges((service.get("Endpoint") or {}).get("Ports") or ())
+        runs = [run for run in runs if run[0].published and not run[0].bound]
         ports = [
             services.format_port_range(run[0].published, run[-1].published)
             + ("" if run[0].protocol == "tcp" else f"/{run[0].protocol}")
             for run in runs
-            if run[0].published and not run[0].bound
         ]
         if ports:
-            is_plural = len(ports) > 1 or "-" in ports[0]
+            is_plural = sum(map(len, runs)) > 1
             port_list = f"port{'s' if is_plural else ''} {', '.join(ports)}"
             where = " and ".join(services.limited_addresses(service)) or "every node"
             yield f"{service['Spec']['Name']} is published on {port_list} of {where}"
@@ -358,14 +347,9 @@ def with_port_dependencies(
         )
         for name in names
     }
+    needed = {dependency.service for waits in combined.values() for dependency in waits}
     try:
-        deployment_stages(
-            [
-                *combined,
-                *{dependency.service for waits in combined.values() for dependency in waits},
-            ],
-            combined,
-        )
+        deployment_stages([*combined, *needed], combined)
     except CycleError:
         return after
     return combined

@@ -2,7 +2,7 @@
 
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.message_codes import is_unknown_route
@@ -11,11 +11,9 @@ from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
 from swarmlet.cli.stack import rollback
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.history import stack_path
-from swarmlet.client.api import RemoteError
+from swarmlet.client.api import Json, RemoteError
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.paths import name_first
-
-Json = Any
 
 #: Seconds between two reports that more services will be sent. The leader waits for three.
 HEARTBEAT: Final = 10.0

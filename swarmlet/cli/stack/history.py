@@ -1,23 +1,20 @@
 """``stack history``: a stack's deployments: who made them, what changed, and how they ended."""
 
-import json
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.diff import parse_fields, show_fields, summarize_fields
+from swarmlet.cli.common.history import HistoryView, author_cells, describe_origin, diff_option
 from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import FORMAT, STACK
-from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.cli.errors import NoSuchObject, UnsupportedCommand, UsageError
-from swarmlet.cli.service.history import describe_origin, format_author
-from swarmlet.client.api import RemoteError, quote_segment
-
-Json = Any
+from swarmlet.cli.common.table import Column, TableRow
+from swarmlet.cli.errors import UnsupportedCommand
+from swarmlet.client.api import Json, RemoteError, quote_segment
 
 COLUMNS: Final = (
     Column("VERSION", "Version"),
@@ -29,9 +26,6 @@ COLUMNS: Final = (
 )
 
 OPEN_STATES: Final = ("applying", "converging", "monitoring")
-
-#: What ``--diff`` stands for without a version.
-_ALL: Final = "all"
 
 _UNRECORDED: Final = "the stack before its history began"
 
@@ -62,10 +56,7 @@ def requiring_history() -> Generator[None]:
     )
 )
 @click.argument("stack", required=False, type=STACK)
-@click.option(
-    "--diff", is_flag=False, flag_value=_ALL, metavar="[VERSION]",
-    help="Show the changed fields, of all versions or of one VERSION.",
-)  # fmt: skip
+@diff_option("versions")
 @FORMAT
 @pass_app
 def history(app: App, stack: str | None, diff: str | None, style: str) -> None:
@@ -73,28 +64,15 @@ def history(app: App, stack: str | None, diff: str | None, style: str) -> None:
 
     The latest is first. swarmlet stores the last 20 until the stack is removed.
     """
-    if stack is None and diff not in (None, _ALL):
-        stack, diff = diff, _ALL  # --diff shop
-    if stack is None:
-        raise UsageError("the name of the stack is missing", advice="swarmlet stack history STACK")
-    with requiring_history():
-        entries = app.client.get(stack_path(stack, "deployments"))
-    if diff not in (None, _ALL):
-        entries = [entry for entry in entries if str(entry["Version"]) == diff]
-        if not entries:
-            raise NoSuchObject(
-                f"version {diff} of {stack} is not in the history",
-                advice=f"swarmlet stack history {stack} lists the versions",
-            )
-    if (style or app.style) == "json":
-        for entry in entries:
-            app.out(json.dumps(entry))
-    elif diff is None:
-        print_table(app, COLUMNS, list(map(_row, entries)), style=style)
-    else:
-        _show_details(app, entries)
-    if not entries:
+    view = HistoryView("stack", COLUMNS, _fetch, _row, _print_details, "lists the versions")
+    stack, count = view.show(app, stack, diff, style)
+    if not count:
         app.note(f"the history of {stack} begins with its next deployment")
+
+
+def _fetch(app: App, stack: str) -> list[Json]:
+    with requiring_history():
+        return list(app.client.get(stack_path(stack, "deployments")))
 
 
 def _row(entry: Json) -> TableRow:
@@ -102,7 +80,7 @@ def _row(entry: Json) -> TableRow:
     return {
         "Version": str(entry["Version"]),
         "When": ago.format_age(entry["StartedAt"]) if is_recorded else "",
-        "Who": format_author(entry["Author"]) if is_recorded else "",
+        "Who": author_cells(entry["Author"])["Who"] if is_recorded else "",
         "Result": _result(entry) if is_recorded else "",
         "Changes": _summarize(entry) if is_recorded else _UNRECORDED,
         "Reason": entry["Message"],
@@ -133,16 +111,15 @@ def _summarize_change(change: Json) -> str:
     return summarize_fields(parse_fields(change["Differences"])) or "same spec"
 
 
-def _show_details(app: App, entries: Sequence[Json]) -> None:
-    for entry in entries:
-        if entry["State"] == "unrecorded":
-            app.out(f"version {entry['Version']}: {_UNRECORDED}")
-            continue
-        when, origin = ago.format_age(entry["StartedAt"]), describe_origin(entry["Author"])
-        heading = (f"version {entry['Version']}", when, origin, _rollback_note(entry))
-        app.out(f"{', '.join(filter(None, heading))}: {_result(entry)}")
-        if entry["Message"]:
-            app.out(f"  {entry['Message']}")
-        for change in entry["Changes"]:
-            app.out(f"service {change['Service']}  {_summarize_change(change)}")
-            show_fields(app, parse_fields(change["Differences"]))
+def _print_details(app: App, entry: Json) -> None:
+    if entry["State"] == "unrecorded":
+        app.out(f"version {entry['Version']}: {_UNRECORDED}")
+        return
+    when, origin = ago.format_age(entry["StartedAt"]), describe_origin(entry["Author"])
+    heading = (f"version {entry['Version']}", when, origin, _rollback_note(entry))
+    app.out(f"{', '.join(filter(None, heading))}: {_result(entry)}")
+    if entry["Message"]:
+        app.out(f"  {entry['Message']}")
+    for change in entry["Changes"]:
+        app.out(f"service {change['Service']}  {_summarize_change(change)}")
+        show_fields(app, parse_fields(change["Differences"]))

@@ -1,12 +1,9 @@
 """Two people may deploy or remove one stack at the same time: neither fails for the other."""
 
 from collections.abc import Callable, Mapping
-from typing import Any
 
-from swarmlet.client.api import Client, RemoteError
+from swarmlet.client.api import Client, Json, RemoteError
 from swarmlet.errors import AlreadyExists
-
-Json = Any
 
 
 def create_or_get(

@@ -3,18 +3,16 @@
 import copy
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.network.commands import REMOVING
 from swarmlet.cli.stack import idempotent
-from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL
 
-Json = Any
-LABEL: Final = STACK_LABEL
-
-#: Seconds that the removal of a network may wait for its last tasks to stop.
-REMOVING: Final = 120.0
+if TYPE_CHECKING:  # it loads the YAML parser, which "stack ls" does not need
+    from swarmlet.stack.resources import StackNetwork
 
 #: What a network cannot change; and what a file that says nothing of it means.
 _FIXED: Final[tuple[tuple[str, Json], ...]] = (
@@ -24,30 +22,16 @@ _FIXED: Final[tuple[tuple[str, Json], ...]] = (
 )
 
 
-class DesiredNetwork(Protocol):
-    """A network of a stack (:class:`swarmlet.stack.resources.StackNetwork`, not imported here)."""
-
-    @property
-    def name(self) -> str:
-        """Its name in the cluster."""
-        ...
-
-    @property
-    def body(self) -> Json | None:
-        """How to make it; None for one that must exist already."""
-        ...
-
-
 def list_stack_networks(app: App, name: str) -> list[Json]:
     """The networks of a stack, sorted by name."""
     networks = app.client.get(
-        "/networks", encode_filters(label=[f"{LABEL}={name}"], scope=["swarm"])
+        "/networks", encode_filters(label=[f"{STACK_LABEL}={name}"], scope=["swarm"])
     )
     return sorted(networks or (), key=lambda n: str(n["Name"]))
 
 
 def ensure_networks(
-    app: App, name: str, networks: Sequence[DesiredNetwork], *, dry: bool = False
+    app: App, name: str, networks: Sequence["StackNetwork"], *, dry: bool = False
 ) -> dict[str, str]:
     """Make the networks of the stack that are missing; identifiers by name.
 

@@ -1,7 +1,7 @@
 """``stack rollback``: asks the cluster to return a stack to an earlier version, and follows it."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -12,9 +12,8 @@ from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.stack.history import OPEN_STATES, requiring_history, stack_path
+from swarmlet.client.api import Json
 from swarmlet.errors import FailedPrecondition
-
-Json = Any
 
 LIMITS: Final = "data and finished jobs are never rolled back"
 

@@ -1,25 +1,23 @@
 """Creates and updates the services of a stack, in the order of their dependencies."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.message_codes import is_out_of_sequence
+from swarmlet.cli.common.polling import retry_on_conflict
+from swarmlet.cli.common.services import get_service
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service import registry
-from swarmlet.cli.service.change import ATTEMPTS, print_warnings
+from swarmlet.cli.service.change import print_warnings
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.cli.service.wait import wait_for_convergence
 from swarmlet.cli.stack import idempotent
 from swarmlet.cli.stack.changes import DesiredService
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.deployment import RecordedDeployment
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
-
-Json = Any
-
 
 #: What of a stack's services is waited for, by the strictest wish of those that depend on it.
 _ORDER: Final = (
@@ -30,10 +28,7 @@ _ORDER: Final = (
 
 
 class Rollout:
-    """Creates and updates services in their order. ``limit`` is in seconds, for all of it.
-
-    ``unchanged`` holds the identifiers of those that are as they were.
-    """
+    """Creates and updates services in dependency order, within ``limit`` seconds in total."""
 
     def __init__(
         self,
@@ -52,12 +47,22 @@ class Rollout:
         self._dependencies = after
         self._ends = None if limit is None else app.monotonic() + limit
         self._is_default_timeout = is_default_timeout
-        self.unchanged: set[str] = set()
+        self._unchanged_ids: set[str] = set()
 
-    @property
-    def remaining(self) -> float | None:
-        """Seconds that are left."""
-        return None if self._ends is None else max(0.0, self._ends - self._app.monotonic())
+    def wait(
+        self, ids: list[str], *, follow: str, until: Callable[[ServiceProgress], bool] | None = None
+    ) -> list[ServiceProgress]:
+        """Wait for services within the remaining time, as :func:`wait_for_convergence` does."""
+        return wait_for_convergence(
+            self._app,
+            ids,
+            timeout=None if self._ends is None else max(0.0, self._ends - self._app.monotonic()),
+            follow=follow,
+            until=until,
+            unchanged=self._unchanged_ids,
+            is_default_timeout=self._is_default_timeout,
+            check=self._record.check,
+        )
 
     def run(self) -> list[str]:
         """Bring all services; returns their identifiers. Raises DidNotConverge.
@@ -71,7 +76,7 @@ class Rollout:
                 self._await(name, ids[name])
         return [ids[name] for name in self._changes]
 
-    def _await(self, name: str, ident: str) -> None:
+    def _await(self, name: str, service_id: str) -> None:
         """Wait for a service as long as others need it."""
         needs = [
             dependency
@@ -87,16 +92,8 @@ class Rollout:
             return status.started if strictest == DependencyCondition.STARTED else status.converged
 
         try:
-            wait_for_convergence(
-                self._app,
-                [ident],
-                timeout=self.remaining,
-                follow="",  # without this client, the deployment does not go on
-                until=is_satisfied,
-                unchanged=self.unchanged,
-                is_default_timeout=self._is_default_timeout,
-                check=self._record.check,
-            )
+            # No command to follow it with: the deployment does not continue without this client.
+            self.wait([service_id], follow="", until=is_satisfied)
         except DidNotConverge as error:
             waiting = sorted(
                 other
@@ -140,29 +137,26 @@ class Rollout:
                 app.note(f"service {name}  created")
                 return str(created["ID"])
             change = change._replace(existing=existing)
-        path = f"/services/{quote_segment(change.existing['ID'])}"
-        for attempt in range(ATTEMPTS):
-            desired = change.changed
-            if desired is None:
-                renewed = registry.renew_login(app, change.existing, change.headers)
-                app.note(f"service {name}  unchanged{', login renewed' if renewed else ''}")
-                self.unchanged.add(str(change.existing["ID"]))
-                break
-            query = {
-                "version": str(change.existing["Version"]["Index"]),
-                "registryAuthFrom": "spec",
-                **self._record.query,
-            }
-            try:
-                answer = app.client.post(f"{path}/update", desired, query, change.headers)
-            except RemoteError as error:
-                if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
-                    raise
-                change = change._replace(existing=app.client.get(path))
-            else:
-                print_warnings(app, answer)
-                if "JobStatus" not in change.existing:
-                    self._record.updated.append(name)
-                app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")
-                break
-        return str(change.existing["ID"])
+        service_id, unused = str(change.existing["ID"]), [change.existing]
+
+        def update() -> None:
+            service = unused.pop() if unused else get_service(app, service_id)  # after a conflict
+            self._update(name, change._replace(existing=service))
+
+        retry_on_conflict(update)
+        return service_id
+
+    def _update(self, name: str, change: DesiredService) -> None:
+        app, service = self._app, change.existing
+        if (desired := change.changed) is None:
+            renewed = registry.renew_login(app, service, change.headers)
+            app.note(f"service {name}  unchanged{', login renewed' if renewed else ''}")
+            self._unchanged_ids.add(service["ID"])
+            return
+        version = str(service["Version"]["Index"])
+        query = {"version": version, "registryAuthFrom": "spec", **self._record.query}
+        path = f"/services/{quote_segment(service['ID'])}/update"
+        print_warnings(app, app.client.post(path, desired, query, change.headers))
+        if "JobStatus" not in service:
+            self._record.updated.append(name)
+        app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")

@@ -4,17 +4,14 @@ import copy
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stack import idempotent
-from swarmlet.cli.stack.networks import LABEL
-from swarmlet.client.api import RemoteError, encode_filters, quote_segment
-from swarmlet.model.naming import VERSION_LABEL
+from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
+from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
-
-Json = Any
 
 
 class DesiredFile(NamedTuple):
@@ -99,7 +96,7 @@ def with_file_references(
 
 def list_stack_files(app: App, stack: str) -> list[tuple[FileObjectKind, Json]]:
     """The secrets and configs of a stack."""
-    label = encode_filters(label=[f"{LABEL}={stack}"])
+    label = encode_filters(label=[f"{STACK_LABEL}={stack}"])
     return [(k, obj) for k in (SECRET, CONFIG) for obj in app.client.get(k.path, label) or ()]
 
 

@@ -6,22 +6,22 @@ A worker knows only its own, and so does a machine that is no node.
 import json
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import Column, print_table, render_table
+from swarmlet.cli.common.tasks import ENDED
 from swarmlet.cli.errors import PartialFailure
 from swarmlet.cli.network.doctor import list_check_targets, query_nodes
-from swarmlet.client.api import Client, RemoteError, quote_segment
+from swarmlet.client.api import Client, Json, RemoteError, quote_segment
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
 from swarmlet.model.images import STORE_ADDRESSES
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.sizes import format_bytes
 
-Json = Any
 T = TypeVar("T")
 
 
@@ -178,8 +178,6 @@ def _labels(obj: Json) -> Mapping[str, str]:
 #: Seconds for an engine to measure its disk, or to clear it: it reads all of its volumes.
 WORKING: Final = 600.0
 
-#: States of tasks that have ended: nobody starts their containers again.
-_ENDED: Final = frozenset({"complete", "failed", "shutdown", "rejected", "remove", "orphaned"})
 
 _NODE: Final = Column("NODE", "Node")
 _KINDS: Final = (
@@ -349,13 +347,9 @@ def _ask_store(client: Client, method: str, path: str) -> Json:
         return {}
 
 
-def _is_manager(app: App) -> bool:
-    return bool((app.client.get("/info").get("Swarm") or {}).get("ControlAvailable"))
-
-
 def _images(app: App) -> frozenset[str]:
     """The names of all images that services have, or go back to; engines know them by these."""
-    if not _is_manager(app):
+    if not app.swarm_info().get("ControlAvailable"):
         return frozenset()
     images = set[str]()
     for service in app.client.get("/services") or ():
@@ -375,10 +369,10 @@ def _images(app: App) -> frozenset[str]:
 
 def _live(app: App) -> frozenset[str]:
     """Tasks whose containers may be started again; workers know none, and prune all the same."""
-    if not _is_manager(app):
+    if not app.swarm_info().get("ControlAvailable"):
         return frozenset()
     tasks = app.client.get("/tasks") or ()
-    return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in _ENDED)
+    return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in ENDED)
 
 
 def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 import msgspec
@@ -14,7 +14,8 @@ from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import FORMAT
-from swarmlet.cli.common.table import print_table, render_table
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.table import TableRow, render_table
 from swarmlet.cli.common.tasks import NameCache, fetch_tasks
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.network.doctor import (
@@ -24,10 +25,12 @@ from swarmlet.cli.network.doctor import (
     check_all_networks,
     check_network,
     list_check_targets,
+    print_findings,
     query_nodes,
 )
 from swarmlet.client.api import (
     DaemonUnreachable,
+    Json,
     RemoteError,
     SocketDenied,
     TlsAddress,
@@ -45,8 +48,6 @@ from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.runtime import systemd
 from swarmlet.runtime.clock import wall_clock
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 #: What managers say of the cluster, each the same.
 _CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum", "roles"})
@@ -117,7 +118,13 @@ def doctor(
     if not (cluster or only or mend):
         with suppress(SwarmletError):  # only a manager knows, and a quorum is not waited for
             findings += _protection_findings(_volume_groups(app, ALIVE_WITHIN))
-    _print_findings(app, findings, style=style or app.style, changed=bool(mend))
+    print_findings(app, findings, style, SHOWN, lambda rows: _draw_table(app, rows, findings))
+    results = [finding.result for finding in findings]
+    summary = checks.summarize_results(results)
+    if PROBLEM in results:
+        raise ChecksFailed(summary, advice="the lines above say what to do")
+    end = "" if mend else " Nothing was changed."
+    app.note(f"{count_of(len(findings), 'check')}, {summary}.{end}")
 
 
 def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) -> Sequence[str]:
@@ -132,7 +139,7 @@ def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) 
 
 def check_hosts(app: App) -> Sequence[CheckResult]:
     """All that can be found out from here: on a manager of all nodes, else of this one."""
-    if (app.client.get("/info").get("Swarm") or {}).get("ControlAvailable"):
+    if app.swarm_info().get("ControlAvailable"):
         return _cluster(app, ())
     return [*_check_local(app, (), ()), *check_all_networks(app)]
 
@@ -309,39 +316,15 @@ def _query_node(app: App, node: CheckTarget) -> tuple[Json | None, Json | QueryF
         return facts, QueryFailure(error.message, error.advice)
 
 
-# --- what is printed -----------------------------------------------------------------------------
-
-
-def _print_findings(
-    app: App, findings: Sequence[CheckResult], *, style: str, changed: bool
-) -> None:
-    results = [finding.result for finding in findings]
-    rows = [
-        {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
-    ]
-    if style in {"", "table"}:
-        _table(app, rows)
-    else:
-        print_table(app, COLUMNS, rows, style=style)
-    if PROBLEM in results:
-        raise ChecksFailed(
-            checks.summarize_results(results), advice="the lines above say what to do"
-        )
-    end = "" if changed else " Nothing was changed."
-    number = "1 check" if len(findings) == 1 else f"{len(findings)} checks"
-    app.note(f"{number}, {checks.summarize_results(results)}.{end}")
-
-
-def _table(app: App, rows: Sequence[Mapping[str, str]]) -> None:
-    """A line for each check, and one below it with the way out: those are long."""
-    visible = [row for row in rows if row["Result"] != OK] if len(rows) > SHOWN else rows
-    columns = (_RESULT, *([_WHERE] if len({row["Where"] for row in rows}) > 1 else []), _CHECK)
-    lines = render_table((*columns, _DETAIL), visible, width=None, color=app.uses_color())
-    if visible:
+def _draw_table(app: App, rows: Sequence[TableRow], findings: Sequence[CheckResult]) -> None:
+    """Print a line for each check, and its fix below it: fixes are too long for a column."""
+    where = [_WHERE] if len({finding.where for finding in findings}) > 1 else []
+    lines = render_table(
+        (_RESULT, *where, _CHECK, _DETAIL), rows, width=None, color=app.uses_color()
+    )
+    if rows:
         app.out(lines[0])
-    for line, row in zip(lines[1:], visible, strict=True):
+    for line, row in zip(lines[1:], rows, strict=True):
         app.out(line)
         if row["Fix"]:
             app.out(f"          fix: {one_line(row['Fix'])}")
-    if hidden := len(rows) - len(visible):
-        app.note(f"{hidden} more checks are ok; --format json shows them")

@@ -2,8 +2,7 @@
 
 import datetime as dt
 import json
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -11,9 +10,8 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import template
 from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option, filters_query
 from swarmlet.cli.common.times import to_unix_time
+from swarmlet.client.api import Json
 from swarmlet.runtime.plain_text import one_line
-
-Json = Any
 
 FILTERS: Final = (
     "type", "event", "scope", "label", "node", "service", "secret", "config", "network",
@@ -42,18 +40,11 @@ def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -
             params[name] = to_unix_time(f"--{name}", text)
     style = style or app.style
     compiled = template.FormatTemplate(style) if style not in ("", "table", "json") else None
-    for event in _stream_events(app, params):
+    for event in app.client.stream_json("/events", params):
         if compiled:
             app.out(compiled.render(event))
         else:
             app.out(json.dumps(event) if style == "json" else one_line(format_event(event)))
-
-
-def _stream_events(app: App, query: Mapping[str, str]) -> Iterator[Json]:
-    rest = b""
-    for piece in app.client.stream("/events", query):
-        *complete, rest = (rest + piece).split(b"\n")
-        yield from map(json.loads, filter(None, complete))
 
 
 def format_event(event: Json) -> str:

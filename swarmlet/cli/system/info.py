@@ -1,16 +1,13 @@
 """``info``, ``version`` and ``completion``: what daemon and command line say about themselves."""
 
-from typing import Any
-
 import click
 
 from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
+from swarmlet.client.api import Json
 from swarmlet.errors import SwarmletError
-
-Json = Any
 
 
 @click.command(epilog=example("swarmlet info", "swarmlet info --format json"))

@@ -12,7 +12,7 @@ import subprocess
 import tarfile
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -21,12 +21,7 @@ from swarmlet.cli.common.options import FILE
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.system import doctor
-from swarmlet.cli.task import stats
-
-Json = Any
-
-
-# --- support bundle -----------------------------------------------------------------------------
+from swarmlet.client.api import Json
 
 #: Lines of the daemon's log: a bad night, and a file that can be mailed.
 LOG_LINES: Final = 5000
@@ -143,7 +138,7 @@ class _Collector:
         return json.dumps(self._cleaner.redact_tree(redacted), indent=1)
 
     def _board(self) -> str:
-        board = next(iter(stats.stream_boards(self._app)))
+        board = next(self._app.client.stream_json("/swarmlet/board"))
         events = [
             {**event, "text": self._cleaner.redact_text(event["text"])}
             for event in board.get("events", ())

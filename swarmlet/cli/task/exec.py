@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -13,12 +13,10 @@ from swarmlet.api.core.log_lines import MultiplexedLogDecoder
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup, values
 from swarmlet.cli.common.options import ObjectNameType
-from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.client.api import quote_segment
+from swarmlet.cli.errors import UsageError, parse_option
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.runtime import console
-
-Json = Any
 
 #: What runs when no command is given: the better shell of the two that images have.
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
@@ -72,7 +70,7 @@ def execute(app: App, /, task: str, command: tuple[str, ...], **given: Json) -> 
         "AttachStdout": True,
         "AttachStderr": True,
         "Tty": tty,
-        "Env": _environment(given["env"]),
+        "Env": [parse_option("--env", values.parse_env, text) for text in given["env"]],
         "User": given["user"],
         "WorkingDir": given["workdir"],
         "Privileged": given["privileged"],
@@ -95,13 +93,6 @@ def _streams(interactive: bool, tty: bool | None) -> tuple[bool, bool]:  # noqa:
     if interactive and tty and not sys.stdin.isatty():
         raise UsageError("stdin is not a terminal", advice="leave out -t")
     return interactive, bool(tty)
-
-
-def _environment(texts: tuple[str, ...]) -> list[str]:
-    try:
-        return [values.parse_env(text) for text in texts]
-    except ValueError as exc:
-        raise BadValue(f"--env: {exc}") from exc
 
 
 def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:

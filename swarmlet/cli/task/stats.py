@@ -1,9 +1,8 @@
 """``stats``: what tasks use, on all nodes."""
 
-import json
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 import click
 
@@ -11,10 +10,9 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT, NO_TRUNC, ObjectNameType
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject
+from swarmlet.client.api import Json
 from swarmlet.model.sizes import format_bytes
 from swarmlet.runtime import console
-
-Json = Any
 
 COLUMNS: Final = (
     Column("TASK", "Name", 0),
@@ -45,7 +43,7 @@ _OTHER_LINES: Final = 3
 def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_trunc: bool) -> None:
     """Show the resource usage of tasks: processor, memory, network and disk."""
     usage, stale_reason = StatsTable(), ""
-    for board in stream_boards(app):
+    for board in app.client.stream_json("/swarmlet/board"):
         usage.update(board)
         if board.get("doubt", "") not in {"", stale_reason}:
             app.warn(f"this may be old: {board['doubt']}")
@@ -62,14 +60,6 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
             app.note(f"… and {len(rows) - max_rows} more")
         if no_stream:
             return
-
-
-def stream_boards(app: App) -> Iterator[Json]:
-    """The lines of the board, as they come."""
-    rest = b""
-    for piece in app.client.stream("/swarmlet/board"):
-        *complete, rest = (rest + piece).split(b"\n")
-        yield from map(json.loads, filter(None, complete))
 
 
 class StatsTable:
