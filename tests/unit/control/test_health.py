@@ -24,7 +24,7 @@ def world():
 
 
 def health_of(world: World) -> ServiceHealth:
-    return result_of(health.evaluate_health(world.store, world.status()))
+    return result_of(health.evaluate_health(world.store, world.found()))
 
 
 def causes(world: World) -> list[SlotProblemCause]:
@@ -68,7 +68,7 @@ def test_an_update_that_times_out_quotes_the_failing_health_check(world):
     world.run()
     fail_check(world, world.wanted()[0].id, "health check failed: no")
     world.finish()
-    assert world.status().update_status.message.endswith("in time: health check failed: no")
+    assert world.found().update_status.message.endswith("in time: health check failed: no")
 
 
 def test_a_paused_update_names_its_failure_though_the_old_task_runs(world):

@@ -61,7 +61,7 @@ def images(world: World, service_id: str = "web") -> list[str]:
 
 
 def status(world: World) -> UpdateStatus:
-    update_status = world.update_status().update_status
+    update_status = world.found().update_status
     assert update_status is not None
     return update_status
 
@@ -552,8 +552,8 @@ def test_failure_action_rollback_restores_the_previous_spec(world):
     assert status(world).message.startswith(
         "update rolled back due to failure or early termination of task "
     )
-    assert world.update_status().spec.task_template.container.image == OLD
-    assert world.update_status().previous_spec is None
+    assert world.found().spec.task_template.container.image == OLD
+    assert world.found().previous_spec is None
     end = world.finish()
     assert (end.state, end.message) == (UpdateState.ROLLBACK_COMPLETED, "rollback completed")
     [change] = world.store.history("web")
@@ -634,7 +634,7 @@ def test_an_update_without_a_previous_spec_pauses_instead_of_rolling_back(world)
     deployed(world, update=config)
     world.update(a_service(image=BROKEN, update=config))
     world.finish()
-    assert world.update_status().previous_spec is None
+    assert world.found().previous_spec is None
     world.service(a_service(image=BROKEN, update=config), updating=True)  # no previous spec
     assert world.finish().state is UpdateState.PAUSED
 
@@ -649,7 +649,7 @@ def test_a_rollback_skips_a_label_change_made_during_the_update(world):
     world.update(a_service(image=NEW, update=config, labels={"a": "b"}))
     world.fates[NEW] = TaskState.FAILED
     assert world.finish().state is UpdateState.ROLLBACK_COMPLETED
-    assert world.update_status().spec.task_template.container.image != NEW
+    assert world.found().spec.task_template.container.image != NEW
 
 
 def test_updating_to_the_old_spec_keeps_the_tasks_that_were_not_replaced(world):
@@ -698,7 +698,7 @@ def test_a_change_that_affects_no_container_restarts_no_task(world, change):
     deployed(world)
     before = world.wanted()
     world.update(a_service(**change))
-    assert world.update_status().update_status is None
+    assert world.found().update_status is None
     world.run()
     assert world.wanted() == before
 
@@ -765,7 +765,7 @@ def test_secrets_and_configs_in_another_order_restart_nothing(world):
     deployed(world, secrets=("a", "b"), configs=("c", "d"))
     before = world.wanted()
     world.update(a_service(secrets=("b", "a"), configs=("d", "c")))
-    assert world.update_status().update_status is None
+    assert world.found().update_status is None
     world.run()
     assert world.wanted() == before
 
@@ -774,7 +774,7 @@ def test_the_tag_that_the_stock_client_adds_to_an_image_restarts_nothing(world):
     deployed(world, image="app")
     before = world.wanted()
     world.update(a_service(image="app:latest"))
-    assert world.update_status().update_status is None
+    assert world.found().update_status is None
     world.run()
     assert world.wanted() == before
 
@@ -804,7 +804,7 @@ def test_empty_objects_that_a_client_adds_to_a_spec_restart_no_task(world):
     container = replace(task_spec.container, privileges=Privileges(), dns_config=DnsConfig())
     task_spec = replace(task_spec, container_spec=container, resources=ResourceRequirements())
     world.update(replace(service, spec=replace(service.spec, task_template=task_spec)))
-    assert world.update_status().update_status is None
+    assert world.found().update_status is None
     world.run()
     assert world.wanted() == before
 
@@ -1039,8 +1039,8 @@ def test_a_restart_delay_ends_when_the_clock_is_set_back(world):
 def test_a_new_slot_index_is_built_by_appending(world, monkeypatch):
     deployed(world, 20)
     monkeypatch.setattr("swarmlet.control.slot_index.insort", lambda *_: pytest.fail("inserted"))
-    index = SlotIndex(world.store, world.update_status())
-    assert [index.refresh(world.store, world.update_status(), world.now, 8) for _ in range(3)] == [
+    index = SlotIndex(world.store, world.found())
+    assert [index.refresh(world.store, world.found(), world.now, 8) for _ in range(3)] == [
         8,
         8,
         4,
