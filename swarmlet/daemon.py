@@ -30,6 +30,7 @@ from swarmlet.api.tcp_server import RemoteApi
 from swarmlet.config import DEFAULT_FILE, LOG_FORMATS, LOG_LEVELS, DaemonConfig, LoadedConfig, load
 from swarmlet.engine.client import Engine
 from swarmlet.errors import SwarmletError, Unavailable, first_error, first_of
+from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.node import addresses, transport
 from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
@@ -192,7 +193,7 @@ async def run(config: DaemonConfig) -> None:
         async with trio.open_nursery() as nursery:
             node = LocalNode(config, engine=engine, now=clock.wall_clock, rng=clock.system_rng())
             await nursery.start(node.run)
-            api = Api(node, engine.http, limits=limits)
+            api = Api(node, engine.http, FEATURE_ROUTES, limits=limits)
             await nursery.start(api.http.serve, listener)
             retry = Backoff(rng=clock.system_rng())
             nursery.start_soon(api_socket.remount_api_socket, engine, path, retry)

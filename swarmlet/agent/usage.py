@@ -401,12 +401,6 @@ class UsageCollector:
             if not self._watchers:
                 self._requested = trio.Event()
 
-    async def stream_usage(self, stream: trio.abc.SendStream) -> None:
-        """Say what is new, a JSON line each, until the stream breaks."""
-        with self.subscribe() as next_usage:
-            while True:
-                await stream.send_all(msgspec.json.encode(await next_usage()) + b"\n")
-
 
 def _threaded_reader(kernel: KernelCounters) -> CounterReader:
     async def read(

@@ -1,34 +1,30 @@
 """What the HTTP API needs of the daemon behind it. The daemon implements it; tests fake it."""
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, Protocol
+from contextlib import AbstractContextManager
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from swarmlet.engine.core.networks import Endpoint
+from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.replica import EventLog
-from swarmlet.manager.volume_client import VolumeClient
-from swarmlet.model.board import RaftStatus, UsageSample
-from swarmlet.model.diagnostics import NodeCheck
-from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
+from swarmlet.model.board import RaftStatus
+from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE
-from swarmlet.model.objects import AttachedContainer
-from swarmlet.model.scaling_report import ScalingReport
-from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role, ServiceSpec
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
 from swarmlet.obs.metrics import MetricSample
+from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
 
-if TYPE_CHECKING:
-    from swarmlet.images.service import ImageService
-
 Json = dict[str, Any]
+Part = TypeVar("Part")
 
 
 class LocalState(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,36 +110,45 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     availability: Availability = Availability.ACTIVE
 
 
-class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What this node's kernel shall forward by: for people, and for programs.
+class Lifecycle(Protocol):
+    """How this machine enters and leaves a cluster."""
 
-    ``failure`` is why the kernel does not hold it yet, or "".
-    """
-
-    node_id: str
-    text: str
-    plan: Json
-    failure: str = ""
-
-
-class ClusterUsage(Protocol):
-    """What nodes, services and tasks use, while somebody watches."""
-
-    async def wait_ready(self) -> None:
-        """Wait until all nodes that answer have said something; a second at most."""
+    async def init(self, request: InitRequest) -> str:
+        """Form a new cluster of this node; returns its node identifier."""
         ...
 
-    def history(self) -> Sequence[UsageSample]:
-        """What nodes and services used in the last minutes, by time."""
+    async def restore(self, request: RestoreRequest) -> RestoreResult:
+        """Form a cluster of this node from a backup."""
         ...
 
-    def current(self, timestamp: Instant) -> UsageSample:
-        """What is used, by all nodes that answer."""
+    async def join(self, request: JoinRequest) -> None:
+        """Join a cluster."""
+        ...
+
+    async def leave(self, *, force: bool) -> None:
+        """Leave the cluster."""
+        ...
+
+    async def unlock(self, unlock_key: str) -> None:
+        """Open a manager that is locked. Refuses a key that does not fit, in its own time."""
         ...
 
 
 class Backend(Protocol):
     """The daemon, as its API sees it. Every method may raise SwarmletError."""
+
+    @property
+    def lifecycle(self) -> Lifecycle:
+        """Init, join, leave and their kin."""
+        ...
+
+    def part(self, kind: type[Part]) -> Part:
+        """This node's part of a feature, by its class. Raises Unavailable outside a cluster."""
+        ...
+
+    def nodes(self) -> NodeCalls:
+        """Calls to other nodes. Raises Unavailable outside a cluster."""
+        ...
 
     def local_state(self) -> LocalState:
         """This node's part in a cluster."""
@@ -187,12 +192,8 @@ class Backend(Protocol):
         """
         ...
 
-    def usage(self) -> AbstractContextManager[ClusterUsage]:
-        """Inside, nodes are asked what they and their tasks use. Raises Unavailable."""
-        ...
-
-    async def scaling_report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
-        """The autoscaler's figures of a service, or a dry run of ``trial``. Raises Unavailable."""
+    async def service_notes(self, service: Service) -> Sequence[tuple[str, str]]:
+        """Topics and lines that features add to ``service why`` beyond the replicated state."""
         ...
 
     def raft_status(self) -> RaftStatus:
@@ -215,24 +216,8 @@ class Backend(Protocol):
         """What swarmlet does at this node's engine for itself."""
         ...
 
-    async def image_service(self) -> "ImageService":
-        """This node's part of the image store, which is started if need be. Raises Unavailable."""
-        ...
-
-    def running_image_service(self) -> "ImageService | None":
-        """The same, only if it runs."""
-        ...
-
     def live_tasks(self) -> Collection[str]:
         """Identifiers of this node's tasks that have not ended."""
-        ...
-
-    def volume_client(self) -> VolumeClient:
-        """The way to the volumes of all nodes. Raises NotASwarmManager."""
-        ...
-
-    def protected_volumes(self) -> Collection[str]:
-        """The volumes of this node that only ``swarmlet volume rm`` removes."""
         ...
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
@@ -252,26 +237,6 @@ class Backend(Protocol):
 
     def manager_health(self) -> dict[str, ManagerHealth]:
         """Managers by node identifier."""
-        ...
-
-    async def init(self, request: InitRequest) -> str:
-        """Form a new cluster of this node; returns its node identifier."""
-        ...
-
-    async def restore(self, request: RestoreRequest) -> RestoreResult:
-        """Form a cluster of this node from a backup."""
-        ...
-
-    async def join(self, request: JoinRequest) -> None:
-        """Join a cluster."""
-        ...
-
-    async def leave(self, *, force: bool) -> None:
-        """Leave the cluster."""
-        ...
-
-    async def unlock(self, unlock_key: str) -> None:
-        """Open a manager that is locked. Refuses a key that does not fit, in its own time."""
         ...
 
     async def rotate_tokens(self, *, worker: bool, manager: bool) -> None:
@@ -297,56 +262,17 @@ class Backend(Protocol):
         """Forget a node; refuses one that is up, or a manager, as the Engine API does."""
         ...
 
-    async def find_overlay(self, reference: str) -> NetworkRecord | None:
-        """The network of the cluster that has this name or identifier, by what managers know.
-
-        Raises Unavailable when none answers.
-        """
+    def attachments(self) -> AttachmentManager:
+        """Connects this node's plain containers to overlay networks. Raises Unavailable."""
         ...
 
     def publishing_services(self) -> Sequence[ServiceRecord]:
         """The services whose published ports lead from this host's addresses to their tasks."""
         ...
 
-    def attaching(
-        self, container: AttachedContainer, nameservers: tuple[str, ...] = ()
-    ) -> AbstractAsyncContextManager[list[Endpoint]]:
-        """Get a container of this node places in networks, in the order that it asks for them.
-
-        Inside, the engine is asked to put it there; an EngineError from inside gives the places
-        back. ``nameservers`` are asked for what is not the cluster's; () are the host's.
-        """
-        ...
-
-    def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
-        """The identifier in the cluster of a container of this node's engine."""
-        ...
-
-    async def detach(self, ident: str, network_id: str) -> None:
-        """Note that a container of this node has left a network; one that was not in it is fine."""
-        ...
-
-    async def network_plan(self) -> NetworkPlan:
-        """This node's forwarding plan; on every node, and without a leader."""
-        ...
-
-    async def check_network(self, node_id: str, *, fix: bool) -> NodeCheck:
-        """Have a node look at its networks, and with ``fix`` repair them; "" is this node.
-
-        Only managers can ask others. Raises Unavailable when the node does not answer.
-        """
-        ...
-
     async def listeners(self) -> Mapping[str, Collection[Listener]]:
         """Which programs listen on the hosts of nodes, by identifier: of all that say so in time.
 
         Nodes of an older release do not.
-        """
-        ...
-
-    async def connections(self, node_id: str, tasks: Sequence[str]) -> dict[str, int]:
-        """How many TCP connections tasks of a node have, by their identifiers.
-
-        Raises Unavailable when the node does not answer.
         """
         ...

@@ -2,7 +2,7 @@
 
 import platform
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 from urllib.parse import unquote, unquote_to_bytes
@@ -33,10 +33,11 @@ from swarmlet.api.handler import (
 from swarmlet.api.http.exchange import ClientGone, Exchange, ResponseTruncated
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
 from swarmlet.api.http.proxy import EngineProxy
-from swarmlet.api.routes import containers, images
+from swarmlet.api.routes import containers
 from swarmlet.api.routes.remote_containers import ContainerRouter, ProxyTarget, is_inspection
 from swarmlet.api.routes.system import MetricsExporter
-from swarmlet.api.routes.table import Route, find_route, is_swarm_path
+from swarmlet.api.routes.table import ROUTES
+from swarmlet.api.routing import Route, Router, is_swarm_path
 from swarmlet.engine.connection import RawHeaders
 from swarmlet.engine.core import versions
 from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
@@ -51,13 +52,19 @@ _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]+")
 
 
 class Api:
-    """Answers exchanges: the handler of :class:`swarmlet.api.http.http1.HttpServer`."""
+    """Answers the requests of an HTTP server. The ``routes`` of features go before the core's."""
 
     def __init__(
-        self, backend: Backend, engine: EngineHttpClient, *, limits: HttpLimits | None = None
+        self,
+        backend: Backend,
+        engine: EngineHttpClient,
+        routes: Iterable[Route] = (),
+        *,
+        limits: HttpLimits | None = None,
     ) -> None:
         self._backend = backend
         self._engine = engine
+        self._router = Router((*routes, *ROUTES))
         system = platform.system().lower().encode()
         api_version = format_version(NEWEST).encode()
         self._proxy = EngineProxy(patches={b"api-version": api_version})
@@ -96,7 +103,7 @@ class Api:
                 await self._forward_to_node(exchange, node_target, version, query)
                 return
             segments = _segments(path)
-        matched = find_route(exchange.request.method, segments)
+        matched = self._router.find(exchange.request.method, segments)
         if matched is None and not is_swarm_path(segments):
             location = self._remote_containers.resolve(segments) or ProxyTarget("", path.decode())
             if exchange.request.method == "GET" and is_inspection(segments):
@@ -105,7 +112,6 @@ class Api:
             elif location.node_id:
                 await self._forward_to_node(exchange, location, version, query)
             else:
-                await images.add_store_login(self._backend, exchange.request, segments, query)
                 await self._forward(exchange, version, location.path.encode(), query)
             return
         if matched is None:
@@ -115,8 +121,8 @@ class Api:
         started_at = trio.current_time()
         answer = await route.handler(call)
         self.metrics.observe_request(route.resource, trio.current_time() - started_at)
-        if answer is None:  # the engine's after all; its body was read to find that out
-            await self._forward(exchange, version, path, query, await call.raw_body())
+        if answer is None:
+            await self._forward(exchange, version, path, query, exchange.buffered_body)
         elif answer.status != 101:  # else the handler has served the connection
             await self._respond(exchange, self._with_status_headers(route, call, answer))
 

@@ -8,7 +8,7 @@ managers. Each connection carries one request; after it, bytes are relayed in bo
 """
 
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
@@ -69,9 +69,6 @@ _PATH: Final = re.compile(f"/(containers|exec)/({ENGINE_ID.pattern})/([a-z]+)")
 #: What turns its connection into a raw stream.
 _RAW: Final = re.compile(r"/(?:attach|start)$")
 
-#: Before an answer of the node's own, which has no length and ends with its direction.
-_HEAD: Final = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n"
-
 _VERSIONED: Final = re.compile(r"/v(\d{1,3}\.\d{1,5})(/.*)", re.DOTALL)
 
 
@@ -91,28 +88,18 @@ class EngineInspector(Protocol):
         ...
 
 
-#: Says something until the stream breaks, or until there is no more.
-StreamHandler = Callable[[trio.abc.SendStream], Awaitable[None]]
-
-
 class RemoteEngineProxy:
-    """Serves managers, one connection after the other has been let in.
-
-    ``local_routes`` is what the node answers to a GET of a path, instead of its engine; ``api``
-    leads to its own API.
-    """
+    """Serves the connections of managers. ``api`` connects to this node's own API."""
 
     def __init__(
         self,
         engine: EngineInspector,
         gate: EngineHttpClient,
-        local_routes: Mapping[str, StreamHandler] | None = None,
         *,
         api: Connector | None = None,
     ) -> None:
         self._engine = engine
         self._gate = gate
-        self._local_routes = local_routes or {}
         self._api = api
 
     async def serve(self, stream: trio.abc.HalfCloseableStream) -> None:
@@ -124,9 +111,6 @@ class RemoteEngineProxy:
             if not target.startswith("/") or target.startswith("//") or "#" in target:
                 raise InvalidInput("invalid path")
             path = urlsplit(target).path
-            if method == "GET" and path in self._local_routes:
-                await _serve_local(stream, self._local_routes[path])
-                return
             if self._api is not None and (method, path) in OF_NODES:
                 engine = await self._api()
             else:
@@ -208,13 +192,6 @@ def _split(target: str) -> tuple[tuple[int, int] | None, str]:
     """The API version that a target names, and the rest of it."""
     match = _VERSIONED.fullmatch(target)
     return (parse_version(match[1]), match[2]) if match else (None, target)
-
-
-async def _serve_local(stream: trio.abc.HalfCloseableStream, handler: StreamHandler) -> None:
-    """Answer for the node."""
-    await stream.send_all(_HEAD)
-    await handler(stream)
-    await stream.send_eof()
 
 
 async def _refuse(stream: trio.abc.SendStream, exc: SwarmletError) -> None:

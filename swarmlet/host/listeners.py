@@ -11,9 +11,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import msgspec
-import trio
-
 from swarmlet.model.listeners import Listener
 
 #: Socket states in /proc/net: listening for TCP, unconnected for UDP.
@@ -41,11 +38,6 @@ class ListeningSocket(NamedTuple):
     port: int
     inode: str
     ipv6: bool = False
-
-
-async def send_listeners(stream: trio.abc.SendStream) -> None:
-    """Send the list of this host's listening ports on a stream, as JSON."""
-    await stream.send_all(msgspec.json.encode(await trio.to_thread.run_sync(list_listeners)))
 
 
 def list_listeners() -> tuple[Listener, ...]:

@@ -21,11 +21,10 @@ from swarmlet.control.liveness import (
     LivenessTimeouts,
     has_newer_certificate,
 )
-from swarmlet.control.stacks.supervisor import DeploymentSupervisor
+from swarmlet.control.placer import Placer
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
-from swarmlet.manager.autoscaler import Autoscaler
 from swarmlet.manager.dispatcher import ANSWER, Dispatcher
-from swarmlet.manager.job_logs import JobLogCollector, LogReader
+from swarmlet.manager.leader_task import LeaderContext, LeaderTask, LeaderTaskFactory
 from swarmlet.manager.loops import (
     NODES_PER_STEP,
     SERVICES_PER_STEP,
@@ -33,15 +32,12 @@ from swarmlet.manager.loops import (
     LoopSpec,
     ReconcileLoop,
     debounce_time,
+    feed_changes,
 )
 from swarmlet.manager.membership import MembershipServer, NodeProbe
-from swarmlet.manager.placement import PlacementRunner
 from swarmlet.manager.proposer import Committer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor
-from swarmlet.manager.releases import ReleaseMonitor
 from swarmlet.manager.replica import Replica
-from swarmlet.manager.volume_client import VolumeClient
-from swarmlet.manager.volumes import VolumeController
 from swarmlet.model import defaults, encryption, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
@@ -86,8 +82,7 @@ class Leader:
         members: MembershipServer,
         reach: ReachabilityMonitor,
         *,
-        read_log: LogReader,
-        volume_client: VolumeClient,
+        feature_tasks: LeaderTaskFactory,
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -107,21 +102,6 @@ class Leader:
         self._probe_limit = trio.CapacityLimiter(PARALLEL_PROBES)
         self._probe_rate = RateLimiter(rate=PROBE_RATE, burst=PARALLEL_PROBES)
         self._probe_numbers = itertools.count(1)
-        self._job_logs = JobLogCollector(replica, proposer, read_log)
-        self._releases = ReleaseMonitor(replica, proposer)
-        self._placement = PlacementRunner(replica, proposer, lambda: ids.new_id(rng))
-        self._volumes = VolumeController(
-            replica,
-            proposer,
-            volume_client,
-            now=now,
-            new_id=lambda: ids.new_id(rng),
-            format_of=self._format_of,
-        )
-        self.loops = [
-            ReconcileLoop(rule, replica=replica, proposer=proposer, now=now)
-            for rule in self._rules()
-        ]
         self.dispatcher = Dispatcher(
             replica,
             self._committer,
@@ -131,9 +111,21 @@ class Leader:
             liveness=self,
             lineage=members.lineage,
         )
-        self.autoscaler = Autoscaler(
-            replica, self._committer, self.dispatcher.usage, self.dispatcher.traffic, now=now
+        context = LeaderContext(
+            replica=replica,
+            proposer=proposer,
+            committer=self._committer,
+            now=now,
+            new_id=lambda: ids.new_id(rng),
+            usage=self.dispatcher.usage,
+            traffic=self.dispatcher.traffic,
+            format_of=self._format_of,
         )
+        loops = [
+            ReconcileLoop(spec, replica=replica, proposer=proposer, now=now)
+            for spec in (*_core_loops(context), _ca_rotation(rng))
+        ]
+        self.tasks: Sequence[LeaderTask] = (*loops, *feature_tasks(context))
 
     def _format_of(self, node_id: str) -> int:
         session = self.dispatcher.sessions.get(node_id)
@@ -157,47 +149,14 @@ class Leader:
             if previous:
                 nursery.start_soon(self._shorten_grace, previous)
             nursery.start_soon(self._committer.run)
-            nursery.start_soon(self._job_logs.run)
-            nursery.start_soon(self._volumes.run)
             nursery.start_soon(self.dispatcher.run)
-            nursery.start_soon(self.autoscaler.run)
-            nursery.start_soon(self._placement.record_usage, self.dispatcher.usage)
             nursery.start_soon(self._members.roles.reconcile)
             nursery.start_soon(self._members.expire_joins)
-            nursery.start_soon(self._releases.run, self.dispatcher.traffic.of_task)
             nursery.start_soon(self._detect_failures)
             nursery.start_soon(self._raise_format)
-            for loop in self.loops:
-                nursery.start_soon(loop.run)
-
-    def _rules(self) -> list[LoopSpec]:
-        services = orchestrator.Orchestrator(lambda: ids.new_id(self._rng), STEP_ITEMS)
-
-        def note(view: StoreView, change: ChangeSet) -> set[str]:
-            self._job_logs.notify(change.services)
-            self._releases.update(view, change)
-            self._volumes.observe(view, change)
-            return services.update(view, change)
-
-        def orchestrate(view: StoreView, service_ids: set[str], now: Instant) -> Decision:
-            return services.decide(view, service_ids, now, self._now.steady_since)
-
-        def enforce(view: StoreView, node_ids: set[str], now: Instant) -> Decision:
-            return enforcer.decide(view, node_ids, now, self._now.steady_since)
-
-        deployments = DeploymentSupervisor(lambda: ids.new_id(self._rng))
-
-        def supervise(view: StoreView, stacks: set[str], now: Instant) -> Decision:
-            return deployments.decide(view, stacks, now, self._now.steady_since)
-
-        return [
-            LoopSpec("orchestrator", note, orchestrate, batch=SERVICES_PER_STEP),
-            LoopSpec("enforcer", dirty.dirty_nodes, enforce, batch=NODES_PER_STEP),
-            LoopSpec("reaper", dirty.dirty_slots, reaper.decide),
-            LoopSpec("deployments", deployments.dirty, supervise, batch=1),
-            _succession(self._rng),
-            self._placement.rule,
-        ]
+            nursery.start_soon(feed_changes, self._replica, self.tasks)
+            for task in self.tasks:
+                nursery.start_soon(task.run)
 
     async def _raise_format(self) -> None:
         """Have the cluster write the newest format as soon as all managers read it."""
@@ -358,7 +317,26 @@ class Leader:
             await self.dispatcher.request_probe(other, number, node_id)
 
 
-def _succession(rng: Rng) -> LoopSpec:
+def _core_loops(leader: LeaderContext) -> list[LoopSpec]:
+    """The loops that give services their tasks, and tasks their nodes."""
+    services = orchestrator.Orchestrator(leader.new_id, STEP_ITEMS)
+    placer = Placer(leader.new_id, STEP_ITEMS)
+
+    def orchestrate(view: StoreView, service_ids: set[str], now: Instant) -> Decision:
+        return services.decide(view, service_ids, now, leader.now.steady_since)
+
+    def enforce(view: StoreView, node_ids: set[str], now: Instant) -> Decision:
+        return enforcer.decide(view, node_ids, now, leader.now.steady_since)
+
+    return [
+        LoopSpec("orchestrator", services.update, orchestrate, batch=SERVICES_PER_STEP),
+        LoopSpec("enforcer", dirty.dirty_nodes, enforce, batch=NODES_PER_STEP),
+        LoopSpec("reaper", dirty.dirty_slots, reaper.decide),
+        LoopSpec("scheduler", placer.update, placer.decide, on_refusal=placer.retry),
+    ]
+
+
+def _ca_rotation(rng: Rng) -> LoopSpec:
     """Takes a rotation of the CA further: one command a step, so that it is done or not done."""
 
     def note(_view: StoreView, change: ChangeSet) -> set[str]:

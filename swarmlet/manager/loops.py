@@ -18,9 +18,13 @@ from msgspec.structs import replace
 from swarmlet.control.decision import Decision, DirtyKey, WakeupTimers
 from swarmlet.control.dirty import take_batch
 from swarmlet.errors import NoQuorum, SwarmletError
+from swarmlet.manager.leader_task import LeaderTask
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.model.objects import Task
+from swarmlet.obs import metrics
+from swarmlet.obs.metrics import MetricSample
+from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Instant, WallClock
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.commands import AnnotateTasks, AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
@@ -76,8 +80,49 @@ class LoopSpec(NamedTuple):
     on_refusal: Callable[[], None] = lambda: None
 
 
-class ReconcileLoop:
-    """One reconcile loop. It counts what it decides, what was refused of that, and its seconds."""
+class ChangeReader:
+    """Cuts the changes of a watch into parts that are quick to handle."""
+
+    def __init__(self, watch: Watch) -> None:
+        self._watch = watch
+        self._backlog = ChangeSet()
+        self._unseen: list[Task] = []  # of a pass over the whole state
+
+    @property
+    def has_more(self) -> bool:
+        """Whether parts are left of the changes that were taken from the watch."""
+        return bool(self._backlog or self._unseen)
+
+    def next_part(self, view: StoreView) -> ChangeSet:
+        """The next part. After a reset of the watch, the parts cover the whole state."""
+        change, reset = self._watch.take()
+        self._backlog.merge(change)
+        if reset:
+            self._backlog.merge(full_change_set(view))
+            self._unseen = list(view.tasks())
+        self._backlog.tasks.update((task.id, task) for task in self._unseen[-PART_ITEMS:])
+        del self._unseen[-PART_ITEMS:]
+        return take_batch(view, self._backlog, PART_ITEMS)
+
+
+async def feed_changes(replica: Replica, tasks: Sequence[LeaderTask]) -> None:
+    """Show each change of the state to the leader's tasks, until cancelled."""
+
+    def step() -> None:
+        change = changes.next_part(replica.view)
+        for task in tasks:
+            task.observe(replica.view, change)
+
+    with replica.watch() as watch:
+        changes = ChangeReader(watch)
+        while True:
+            if not changes.has_more:
+                await watch.wait()
+            await run_step(step)
+
+
+class ReconcileLoop(LeaderTask):
+    """One reconcile loop. It counts its decisions, those that were refused, and its seconds."""
 
     def __init__(
         self,
@@ -99,7 +144,7 @@ class ReconcileLoop:
         """Reconcile until cancelled."""
         dirty: set[DirtyKey] = set()
         alarms = WakeupTimers()
-        pause = CONFLICT_PAUSE
+        retry = Backoff(CONFLICT_PAUSE, MAX_CONFLICT_PAUSE)
         with self._replica.watch() as watch:
             while True:
                 with trio.move_on_after(self._until(alarms.wake_at)):
@@ -109,7 +154,7 @@ class ReconcileLoop:
                 if await self._propose(decision.commands):
                     alarms.schedule(decided_ids, decision)
                     dirty |= decision.deferred
-                    pause = CONFLICT_PAUSE
+                    retry.reset()
                     if dirty:
                         watch.wake()
                     else:
@@ -120,10 +165,15 @@ class ReconcileLoop:
                     self._rule.on_refusal()
                     self.refusals += 1
                     await trio.sleep(CONFLICT_PAUSE)
-                    with trio.move_on_after(pause - CONFLICT_PAUSE):
+                    with trio.move_on_after(retry.delay() - CONFLICT_PAUSE):
                         await watch.wait()
                     watch.wake()
-                    pause = min(2 * pause, MAX_CONFLICT_PAUSE)
+
+    def metrics(self) -> Iterator[MetricSample]:
+        """The loop's counters."""
+        yield MetricSample(metrics.LOOP_DECISIONS, self.decisions, (self.name,))
+        yield MetricSample(metrics.LOOP_REFUSALS, self.refusals, (self.name,))
+        yield MetricSample(metrics.LOOP_SECONDS, self.seconds, (self.name,))
 
     async def _debounce(self) -> None:
         if pause := debounce_time(self._replica.view):
@@ -133,21 +183,13 @@ class ReconcileLoop:
         self, watch: Watch, dirty: set[DirtyKey], alarms: WakeupTimers
     ) -> tuple[set[DirtyKey], Decision]:
         """Catch up with all changes, then take a batch out of ``dirty`` and decide on it."""
-        backlog, rule = ChangeSet(), self._rule
-        unseen: list[Task] = []  # of a first pass
+        changes, rule = ChangeReader(watch), self._rule
 
         def step() -> tuple[set[DirtyKey], Decision] | None:
             view, now, started_at = self._replica.view, self._now(), trio.current_time()
-            change, reset = watch.take()
-            backlog.merge(change)
-            if reset:
-                backlog.merge(full_change_set(view))
-                unseen[:] = view.tasks()
-            backlog.tasks.update((task.id, task) for task in unseen[-PART_ITEMS:])
-            del unseen[-PART_ITEMS:]
-            dirty.update(rule.dirty(view, take_batch(view, backlog, PART_ITEMS)))
+            dirty.update(rule.dirty(view, changes.next_part(view)))
             result = None
-            if not backlog and not unseen:
+            if not changes.has_more:
                 dirty.update(alarms.due(now, rule.batch))
                 batch = {dirty.pop() for _ in range(min(rule.batch, len(dirty)))}
                 result = batch, rule.decide(view, batch, now)

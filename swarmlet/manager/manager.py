@@ -1,6 +1,6 @@
 """The manager part of a node: replica, Raft member and, while it leads, the leader's loops."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Final, Protocol
 
@@ -15,19 +15,17 @@ from swarmlet.manager.attachments import AttachmentHandler
 from swarmlet.manager.consistency import ConsistencyChecker
 from swarmlet.manager.core.assignments import manager_peers
 from swarmlet.manager.dispatcher import DEFAULT_PORT
-from swarmlet.manager.job_logs import LogReader
 from swarmlet.manager.leader import Leader
+from swarmlet.manager.leader_task import LeaderTaskFactory
 from swarmlet.manager.lineage import PositionReader
 from swarmlet.manager.membership import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import ManagerConnectionPool, ManagerDialer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor, ReadinessProbe
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.split_cluster import SplitClusterDetector, SplitClusterSource
-from swarmlet.manager.volume_client import NodeDialer, VolumeClient
 from swarmlet.model import defaults
 from swarmlet.model.objects import Node, NodeState
-from swarmlet.model.scaling_report import ScalingReport
-from swarmlet.model.specs import Role, ServiceSpec
+from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
     MAX_OPEN_CALLS,
     AddressesRequest,
@@ -43,7 +41,6 @@ from swarmlet.rpc.calls import (
     RpcRequest,
     RpcResponse,
     ScalingRequest,
-    ScalingResponse,
     TransferLeadershipRequest,
     serve_calls,
 )
@@ -103,8 +100,8 @@ class Manager:
         probe: NodeProbe,
         probe_health: ReadinessProbe,
         has_link: Callable[[], bool],
-        read_log: LogReader,
-        node_dialer: NodeDialer,
+        feature_tasks: LeaderTaskFactory,
+        answer_node_call: Callable[[RpcRequest, RemoteNode], Awaitable[RpcResponse]],
         read_position: PositionReader,
         is_named_manager: Callable[[str], bool],
         now: WallClock,
@@ -125,16 +122,14 @@ class Manager:
         self.reachability = ReachabilityMonitor(
             node_id, replica, member, probe_health=probe_health, has_link=has_link
         )
-        self._read_log = read_log
-        self.volume_client = VolumeClient(self.addresses, node_dialer)
+        self._feature_tasks = feature_tasks
+        self._answer_node_call = answer_node_call
         self._now = now
         self._rng = rng
         #: Whether the member has been a voter since it was started.
         self.joined = False
         #: Whether the leader has said that this state is not that of the others.
         self.differs = False
-        #: Called when this manager begins to lead.
-        self.on_leadership: Callable[[], None] = lambda: None
         #: Whether Raft messages are taken. An empty member must first be sure that it is no voter.
         self.takes_part = True
         #: Set once the only manager has asked its nodes whether they know a later state.
@@ -195,22 +190,6 @@ class Manager:
                 assert isinstance(answer, AddressesResponse)
                 return list(answer.peers)
         return self._node_addresses()
-
-    async def scaling_report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
-        """The autoscaler's figures of a service, or a dry run of ``trial``. Raises Unavailable."""
-        if self._leader is not None:
-            return await self._leader.autoscaler.report(service_id, trial)
-        leader = self.member.leadership.leader
-        if leader is None:
-            raise self.proposer.no_quorum_error()
-        try:
-            answer = await self._links.call(
-                leader, ScalingRequest(service_id=service_id, trial=trial)
-            )
-        except CallRefused as exc:
-            raise Unavailable(exc.message, advice=exc.advice) from exc
-        assert isinstance(answer, ScalingResponse)
-        return answer.report
 
     def _node_addresses(self) -> list[Peer]:
         nodes = sorted(self.replica.view.nodes(), key=lambda n: n.id)
@@ -311,8 +290,7 @@ class Manager:
             self.proposer,
             self.members,
             self.reachability,
-            read_log=self._read_log,
-            volume_client=self.volume_client,
+            feature_tasks=self._feature_tasks,
             now=self._now,
             rng=self._rng,
         )
@@ -326,7 +304,6 @@ class Manager:
                 return
             self._leader = leader
             self.members.roles.formats = leader.dispatcher.supported_formats
-            self.on_leadership()
             agreement = ConsistencyChecker(
                 self.node_id,
                 self.replica,
@@ -420,12 +397,7 @@ class Manager:
             self.members.require_manager(caller)
             return AddressesResponse(peers=tuple(self._node_addresses()))
         if isinstance(request, ScalingRequest):
-            self.members.require_manager(caller)
-            if self._leader is None:
-                raise NotLeader(self.member.leadership.leader)
-            return ScalingResponse(
-                report=await self.scaling_report(request.service_id, request.trial)
-            )
+            return await self._answer_node_call(request, caller)
         if isinstance(request, DigestRequest):
             self.members.require_manager(caller)
             return DigestResponse(digest=await self._digest(request.index))

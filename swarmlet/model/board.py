@@ -231,9 +231,6 @@ class Board(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 # --- usage reports ------------------------------------------------------------------------------
 # The usage that a node streams to subscribed managers, as JSON lines.
 
-#: The path at which a node serves its usage to managers.
-USAGE_PATH: Final = "/swarmlet/usage"
-
 #: Maximum bytes of a line: ten minutes of a thousand services are a few megabytes.
 USAGE_BYTES: Final = 1 << 24
 

@@ -13,9 +13,6 @@ import msgspec
 
 from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6, EVERYWHERE, PublishAddresses
 
-#: The path at which a node serves a JSON list of :class:`Listener`.
-LISTENERS_PATH: Final = "/swarmlet/listeners"
-
 #: The port of ssh. With socket activation, a program other than sshd listens on it.
 _SSH_PORT: Final = 22
 _SSH_SERVERS: Final = frozenset({"sshd", "dropbear"})

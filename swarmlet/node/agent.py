@@ -15,14 +15,13 @@ from swarmlet.agent.networks.peer_health import PeerMonitor
 from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.agent.session import AgentSession
-from swarmlet.agent.tasks.executor import ImagePuller
+from swarmlet.agent.tasks.executor import ImagePuller, OpenImages, TaskImages
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskStorage
-from swarmlet.agent.tasks.verification import VerificationRunner
 from swarmlet.agent.tasks.worker import Worker
 from swarmlet.agent.usage import UsageCollector
 from swarmlet.agent.volumes.ledger import VolumeLedger
-from swarmlet.agent.volumes.server import VolumeServer
+from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.engine.client import Engine
 from swarmlet.errors import (
     REFUSALS,
@@ -40,7 +39,6 @@ from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.relay.supervisor import RelaySupervisor
 from swarmlet.node import addresses
 from swarmlet.node.certificate import CertificateRenewer
-from swarmlet.node.images import NodeImages
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import (
@@ -107,7 +105,7 @@ class Agent:
         self._identities = identities
         self._port = port
         self._engine = engine
-        self._files = files
+        self.payloads = files
         self._apply_settings = apply_settings
         self._description: NodeDescription | None = None
         #: Set once the leader has welcomed this node.
@@ -141,25 +139,10 @@ class Agent:
         )
         self.networking.key_problem = lambda: self._keys.problem
         self.volume_ledger = VolumeLedger(state.volumes)
-        self.images = NodeImages(
-            state.images,
-            notes,
-            port,
-            engine=engine,
-            is_peer=lambda node_id: node_id in self.networking.tables.peers,
-            leader_addr=lambda: self.session.manager,
-            rng=rng,
-        )
-        puller = ImagePuller(engine, self.images.service)
-        self._volumes = VolumeServer(
-            engine,
-            self.volume_ledger,
-            port.dial_bulk,
-            is_manager=notes.is_manager,
-            pull=puller.fetch,
-            try_service=VerificationRunner(engine, puller, files).run,
-        )
-        port.bulk_handlers.update(self._volumes.handlers)
+        self.pauser = ContainerPauser(engine, self.volume_ledger)
+        self.open_images: OpenImages = _no_image_store
+        self.puller = ImagePuller(engine, self._open_images)
+        self._started = trio.Event()
         self._worker = Worker(
             engine,
             TaskStorage(state.tasks),
@@ -169,9 +152,9 @@ class Agent:
             clock=now,
             rng=rng,
             protected_volumes=self.volume_ledger.protected,
-            pauser=self._volumes.pauser,
+            pauser=self.pauser,
             awaits_leader=lambda: self.session.awaits_leader or identities.awaits_leader,
-            images=self.images.service,
+            images=self._open_images,
             engine_back=self.session.refresh_description,  # it may be another version
         )
         port.is_ready = lambda: self._worker.engine_downtime() < ENGINE_GRACE
@@ -201,18 +184,24 @@ class Agent:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Do what was assigned here, until cancelled. The session is run by who holds this."""
         async with trio.open_nursery() as nursery:
-            await self._volumes.pauser.recover()
+            await self.pauser.recover()
             await nursery.start(self._keys.run)  # first: a plan without keys removes the tunnels
             await nursery.start(self.networking.run)
-            await nursery.start(self.images.run)
             await nursery.start(self._worker.run)
             nursery.start_soon(self._notes.last_leader.run)
-            nursery.start_soon(self._volumes.remove_leftovers)
             nursery.start_soon(self.attachments.run)
             nursery.start_soon(self._peer_monitor.run)
             nursery.start_soon(self._traffic.run)
             nursery.start_soon(self.usage_collector.run)
+            self._started.set()
             task_status.started()
+
+    async def wait_started(self) -> None:
+        """Wait until paused containers are resumed and the tasks' worker runs."""
+        await self._started.wait()
+
+    async def _open_images(self) -> TaskImages:
+        return await self.open_images()
 
     async def tear_down(self, *, notify_managers: bool = True) -> None:
         """Stop and remove every container of this node's tasks, then their networks.
@@ -226,7 +215,7 @@ class Agent:
             await self._worker.wait_idle()
         if scope.cancelled_caught:
             log.warning("containers-left-behind", after_seconds=STOP_TIMEOUT)
-        await self._files.clear()
+        await self.payloads.clear()
         await self.attachments.detach_all(notify_managers=notify_managers)
         await self.networking.leave()
         self._keys.discard_keys()
@@ -393,6 +382,10 @@ class Agent:
         """The leader said where managers are, and which role and certificate shall be here."""
         self.welcomed.set()
         self._apply_settings(settings)
+
+
+async def _no_image_store() -> TaskImages:
+    raise Unavailable("this node has no image store")
 
 
 def _data_path(host: str) -> str:

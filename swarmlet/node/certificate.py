@@ -22,6 +22,7 @@ from swarmlet.model.objects import Cluster, Credentials
 from swarmlet.model.specs import Role
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
+from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import (
     AddressesRequest,
     AddressesResponse,
@@ -247,7 +248,9 @@ class CertificateRenewer:
 
         async def ask(node: Peer) -> None:
             with suppress(SwarmletError):
-                check = await self._port.request_check(node.id, node.addr, CheckRequest(quick=True))
+                check = (
+                    await self._port.nodes.call(node, legacy.CHECK, CheckRequest(quick=True))
+                ).check
                 if check.ended:
                     clocks.append(check.ended)
 

@@ -258,7 +258,8 @@ class MembershipOperations:
                     refuse_manager(list(manager_health(manager).values()))
                 await membership.agent.require_dispensable()
             if not self._membership_state.error:
-                await membership.agent.images.hand_over(force=force)
+                for part in membership.features.parts:
+                    await part.before_leave(force=force)
             await leave_cluster(membership, notify_managers=not self._membership_state.error)
             await self._membership_state.end()
             log.info("left-cluster")

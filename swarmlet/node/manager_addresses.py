@@ -15,6 +15,7 @@ from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
+from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import AnnounceAddressRequest, CheckRequest
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import next_tick
@@ -137,7 +138,7 @@ class ManagerAddresses:
 
         async def ask(other: Peer) -> None:
             with suppress(SwarmletError):
-                check = await self._port.request_check(other.id, other.addr, request)
+                check = (await self._port.nodes.call(other, legacy.CHECK, request)).check
                 results.extend(probe.control is Connectivity.WELL for probe in check.peers)
             if any(results):
                 nursery.cancel_scope.cancel()
@@ -193,6 +194,6 @@ class ManagerAddresses:
         request = AnnounceAddressRequest(
             addr=self._own_addr, position=self._notes.last_leader.position
         )
-        answer = await self._port.announce_address(node, request)
+        answer = await self._port.nodes.call(node, legacy.ANNOUNCE, request)
         self._discovered_addrs.update((peer.id, peer.addr) for peer in answer.managers)
         return answer.position

@@ -19,7 +19,7 @@ from swarmlet.errors import (
     SwarmletError,
     first_of,
 )
-from swarmlet.manager.job_logs import LogReader
+from swarmlet.manager.leader_task import LeaderTaskFactory
 from swarmlet.manager.lineage import LaterStateKnown
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.replica import Replica
@@ -32,6 +32,7 @@ from swarmlet.node.certificate import CHECK, CertificateRenewer
 from swarmlet.node.manager_addresses import ManagerAddresses
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
+from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import JoinRaftRequest, LeaveRaftRequest, RemoveMemberRequest, RpcRequest
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import Rng, WallClock
@@ -70,20 +71,18 @@ class RoleManager:
         identities: CertificateRenewer,
         port: NodeTransport,
         *,
-        read_log: LogReader,
+        feature_tasks: LeaderTaskFactory,
         now: WallClock,
         rng: Rng,
     ) -> None:
         self.manager: Manager | None = None
-        #: Called when the manager begins to lead.
-        self.on_leadership: Callable[[], None] = lambda: None
         #: Set once a manager part has ended.
         self.manager_gone = trio.Event()
         self._state = state
         self._notes = notes
         self._identities = identities
         self._port = port
-        self._read_log = read_log
+        self._feature_tasks = feature_tasks
         self._now = now
         self._rng = rng
         self._role_changed = trio.Event()
@@ -276,14 +275,13 @@ class RoleManager:
             probe=self._port.probe,
             probe_health=self._finds_fit,
             has_link=lambda: addresses.has_link(self._notes.file.advertise_addr),
-            read_log=self._read_log,
-            node_dialer=self._port,
+            feature_tasks=self._feature_tasks,
+            answer_node_call=partial(legacy.answer_call, self._port.nodes),
             read_position=self.addresses.exchange_positions,
             is_named_manager=self._notes.is_manager,
             now=self._now,
             rng=self._rng,
         )
-        manager.on_leadership = self.on_leadership
         manager.members.own_dates = self._identities.own_dates
         self._port.manager = manager
         self._lock = AutolockManager(

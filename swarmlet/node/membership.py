@@ -4,6 +4,8 @@ It owns the node's port, identity and agent, and the manager role (:mod:`.manage
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import structlog
@@ -12,25 +14,31 @@ import trio
 from swarmlet.agent.host_subnets import own_addresses
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.agent.tasks.secrets import PayloadStore
-from swarmlet.api.routes.logs import read_log_tail
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
-from swarmlet.errors import AFTER_ROLLBACK, DiskFailed, IdentityInUse
-from swarmlet.model.objects import Task
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.engine.remote_proxy import RemoteEngineProxy
+from swarmlet.errors import AFTER_ROLLBACK, DiskFailed, IdentityInUse, SwarmletError
+from swarmlet.features.all import FEATURES
+from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.host.listener_survey import ListenerSurvey
+from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.node import addresses, join
 from swarmlet.node.advertise import AddressAdvertiser
 from swarmlet.node.agent import Agent
 from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
-from swarmlet.node.network_probe import NetworkChecker
-from swarmlet.node.peer_calls import NodeCalls
 from swarmlet.node.reachability import ReachabilityProbe
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
+from swarmlet.rpc import legacy
+from swarmlet.rpc.calls import AnnounceAddressRequest, AnnounceAddressResponse
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer, SessionSettings
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.polling import coarse_deadline
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security.identity import Identity
 from swarmlet.state.commands import AnyCommand
 
@@ -57,7 +65,7 @@ _CANNOT_REJOIN: Final = (
 
 
 class Membership:
-    """This node as a member of its cluster."""
+    """This node as a member of its cluster, and its :class:`~swarmlet.rpc.nodes.NodeDirectory`."""
 
     def __init__(  # noqa: PLR0913 - whoever stands for this machine wires it once
         self,
@@ -72,14 +80,18 @@ class Membership:
     ) -> None:
         #: Why this node cannot come back to its cluster, though its tasks run on; or "".
         self.problem = ""
-        self._rebind_requested = trio.Event()
+        self._rebind_requested = Wakeup()
         self._notes = notes = NodeFileStore(
             state, identity.node_id, addresses.parse_manager_addrs(config.managers)
         )
         saved_addrs = (peer.addr for peer in notes.file.managers if peer.id == identity.node_id)
         #: Where others find this node, whatever address it gets from now on.
         self._former_addrs = {notes.file.advertise_addr, *saved_addrs}
-        self._port = port = NodeTransport(state.identity, identity.cluster_id)
+        self._port = port = NodeTransport(
+            state.identity, identity.cluster_id, identity.node_id, self
+        )
+        self.nodes = port.nodes
+        self._engine = engine
         self._update_self_route()
         self._identities = CertificateRenewer(
             identity,
@@ -105,18 +117,30 @@ class Membership:
             notes, setting=config.advertise_addr, changed=self._address_changed
         )
         self.role_manager = RoleManager(
-            state, notes, self._identities, port, read_log=self._read_log, now=now, rng=rng
+            state, notes, self._identities, port, feature_tasks=self._leader_tasks, now=now, rng=rng
         )
-        self.role_manager.on_leadership = self.agent.images.on_leadership
         self.reachability = ReachabilityProbe(notes, port, self.agent.networking)
-        self.node_calls = NodeCalls(
-            notes,
-            port,
-            self.role_manager,
+        self.listener_survey = ListenerSurvey(self.nodes)
+        api = unix_connector(engine.api) if engine.api else None
+        proxy = RemoteEngineProxy(engine, engine.http, api=api)
+        self.nodes.handle_stream(legacy.ENGINE, lambda _, _caller, stream: proxy.serve(stream))
+        self.nodes.handle(legacy.ANNOUNCE, self._take_announcement)
+        parts: list[NodePart] = []
+        self.features = FeatureContext(
+            nodes=self.nodes,
             engine=engine,
+            engine_of=self.engine_of,
             agent=self.agent,
-            checker=NetworkChecker(self.agent.networking, port, now=now, rng=rng),
+            manager=lambda: self.role_manager.manager,
+            directory=state.root,
+            now=now,
+            rng=rng,
+            parts=parts,
         )
+        parts += (feature.node(self.features) for feature in FEATURES if feature.node)
+
+    def _leader_tasks(self, leader: LeaderContext) -> list[LeaderTask]:
+        return [feature.leader(leader, self.features) for feature in FEATURES if feature.leader]
 
     @property
     def identity(self) -> Identity:
@@ -154,13 +178,14 @@ class Membership:
                     shutdown_nursery.start_soon(self.agent.session.report_clone)
                     shutdown_nursery.start_soon(self.agent.abandon)
                 raise NodeRemoved(self.problem)
+            for part in self.features.parts:
+                nursery.start_soon(part.run)
             await nursery.start(self.role_manager.run, founding)
             await nursery.start(self.agent.run)
             nursery.start_soon(self._until_removed, self.agent.session.run)
             nursery.start_soon(self._until_removed, self._check_removed)
             nursery.start_soon(self._until_removed, self._identities.run)
             nursery.start_soon(self.advertiser.run)
-            nursery.start_soon(self.node_calls.usage_monitor.run)
             task_status.started()
 
     def describe_problem(self) -> str:
@@ -181,8 +206,42 @@ class Membership:
         is_lost = self.agent.session.disconnected_for() >= NO_LEADER_AFTER
         return tuple(self._notes.manager_addrs()) if is_lost else ()
 
-    async def _read_log(self, task: Task) -> str:
-        return await read_log_tail(await self.node_calls.engine_of(task.node_id), task)
+    def managers(self) -> Sequence[Peer]:
+        """The current managers, the leader first."""
+        return sorted(self.file.managers, key=lambda peer: peer.addr != self.agent.session.manager)
+
+    def is_member(self, node_id: str) -> bool:
+        """Whether a node belongs to the cluster now."""
+        if manager := self.role_manager.manager:
+            return manager.replica.view.node(node_id) is not None
+        return node_id in self.agent.networking.tables.peers
+
+    async def live_nodes(self) -> Sequence[Peer]:
+        """The nodes that are not down, this one included. Empty on a worker."""
+        manager = self.role_manager.manager
+        return await manager.addresses() if manager else []
+
+    async def engine_of(self, node_id: str) -> EngineHttpClient:
+        """An HTTP client for a node's engine. Raises Unavailable if the node is down."""
+        if node_id == self.nodes.node_id:
+            return self._engine.http
+        node = await self.nodes.locate(node_id)
+        return EngineHttpClient(partial(self.nodes.open, node, legacy.ENGINE, None))
+
+    async def _take_announcement(
+        self, request: AnnounceAddressRequest, node_id: str
+    ) -> AnnounceAddressResponse:
+        """A manager says where it is, and each side shows the other its last leader's position."""
+        others: tuple[Peer, ...] = ()
+        generation = request.position.generation if request.position else 0
+        # After a rollback, or a forced cluster, this node may know only the managers of before.
+        is_outdated = self.role_manager.halted or generation > self._notes.last_leader.generation
+        if is_outdated or self._notes.is_manager(node_id):
+            others = self.agent.session.record_manager_address(Peer(node_id, request.addr))
+        if (manager := self.role_manager.manager) and manager.member.leadership.is_leader:
+            with suppress(SwarmletError):
+                await manager.members.lineage.require_descent(node_id, request.position)
+        return AnnounceAddressResponse(managers=others, position=self._notes.last_leader.position)
 
     async def _serve_port(self, listeners: list[trio.SocketListener]) -> None:
         """Serve this node's port, at another address once the one that it listened at is gone."""
@@ -272,8 +331,7 @@ class Membership:
     def _address_changed(self) -> None:
         """Other nodes shall use another address. The managers are told by :attr:`role_manager`."""
         self._update_self_route()
-        self._rebind_requested.set()
-        self._rebind_requested = trio.Event()
+        self._rebind_requested.notify()
         self.agent.session.set_managers(self.file.managers)
         self.agent.session.reregister()
 
@@ -294,4 +352,4 @@ class Membership:
             except DiskFailed as exc:
                 # Old addresses are a nuisance after the next boot; running tasks matter more.
                 log.warning("managers-not-saved", reason=exc.message)
-            self.node_calls.disconnect_former_managers()
+            self.nodes.disconnect_former_managers()

@@ -19,6 +19,7 @@ from swarmlet.node import addresses
 from swarmlet.node.join_checks import data_path_failure
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
+from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import CheckRequest, ProbeBackRequest, ProbeBackResponse
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.polling import poll_until
@@ -146,7 +147,7 @@ class ReachabilityProbe:
             for peer in await self._port.manager.addresses() if self._port.manager else ():
                 if peer.id != own.id and await self._port.probe(peer.id, peer.addr):
                     question = CheckRequest(peers=(own,), quick=True)
-                    check = await self._port.request_check(peer.id, peer.addr, question)
+                    check = (await self._port.nodes.call(peer, legacy.CHECK, question)).check
                     reached = any(found.control is Connectivity.WELL for found in check.peers)
                     return ReachFacts(tried_at=own.addr, reached=reached)
         return ReachFacts()

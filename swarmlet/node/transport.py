@@ -1,42 +1,32 @@
 """The node's port, both ways: it routes incoming connections and dials outgoing ones."""
 
 import ssl
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import trio
 
-from swarmlet.errors import EngineUnavailable, InvalidInput, NotAllowed, SwarmletError, Unavailable
+from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.host.core.checks import listen_failure
 from swarmlet.manager.manager import Manager
-from swarmlet.model.diagnostics import NodeCheck
-from swarmlet.model.specs import Role
-from swarmlet.rpc import bulk
+from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import (
-    AnnounceAddressRequest,
-    AnnounceAddressResponse,
     CallRefused,
-    CheckRequest,
-    CheckResponse,
-    ConnectionsRequest,
-    ConnectionsResponse,
     RpcRequest,
     RpcResponse,
     call_once,
-    serve_calls,
 )
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
-from swarmlet.rpc.core.frames import FrameDecoder, RemoteProtocolError, encode_frame
+from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import ConnectionHandler, RemoteNode, dial, serve
+from swarmlet.rpc.nodes import NodeCalls, NodeDirectory
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.ca import MANAGER_NAME
 from swarmlet.security.identity import IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, client_context, server_context
-
-# --- transport ----------------------------------------------------------------------------------
 
 #: What a daemon says to a probe: that it could run tasks, or that its engine does not answer.
 FIT: Final = b"!"
@@ -44,10 +34,6 @@ UNFIT: Final = b"?"
 
 #: Seconds that another node may take to answer a probe.
 PROBE_TIMEOUT: Final = 1.0
-
-#: Seconds for a node to look at its networks and at its way to all others: milliseconds when all is
-#: well, and a second for each 32 nodes that do not answer.
-CHECK_TIMEOUT: Final = 90.0
 
 #: Seconds for one call to one manager, consensus included.
 CALL_TIMEOUT: Final = 35.0
@@ -71,7 +57,11 @@ async def bind(host: str, port: int, *, option: str = "--listen-addr") -> list[t
 class NodeTransport:
     """TLS contexts, inbound handlers and outbound dials of one node."""
 
-    def __init__(self, files: IdentityFiles, cluster_id: str) -> None:
+    def __init__(
+        self, files: IdentityFiles, cluster_id: str, node_id: str, directory: NodeDirectory
+    ) -> None:
+        #: Calls and streams between this node and others.
+        self.nodes = NodeCalls(node_id, directory, self._dial_node)
         self._files = files
         self._cluster_id = cluster_id
         self._server: ssl.SSLContext | None = None
@@ -83,20 +73,10 @@ class NodeTransport:
         #: Where this daemon listens, by the address that others are told. Behind address
         #: translation, or before the address is set up, a machine does not reach itself by that.
         self.own: dict[str, str] = {}
-        #: Who answers managers that ask how this node is.
-        self.network_checker: Callable[[RpcRequest, RemoteNode], Awaitable[RpcResponse]] | None = (
-            None
-        )
         #: Whether this node could run tasks.
         self.is_ready: Callable[[], bool] = lambda: True
         #: Why there is no way to a node (identifier), or "".
         self.obstacle: Callable[[str], str] = lambda _: ""
-        #: Handlers of bulk streams, by purpose.
-        self.bulk_handlers: dict[str, bulk.BulkHandler] = {}
-        #: Who lets managers ask this node's engine.
-        self.engine_proxy: (
-            Callable[[trio.abc.HalfCloseableStream, RemoteNode], Awaitable[None]] | None
-        ) = None
 
     @property
     def manager(self) -> Manager | None:
@@ -129,8 +109,8 @@ class NodeTransport:
             AlpnProtocol.MANAGER: self._on_manager,
             AlpnProtocol.RAFT: self._on_raft,
             AlpnProtocol.PROBE: self._on_probe,
-            AlpnProtocol.ENGINE: self._on_engine,
-            AlpnProtocol.BULK: self._on_bulk,
+            AlpnProtocol.ENGINE: partial(legacy.serve_engine, self.nodes),
+            AlpnProtocol.BULK: self.nodes.serve,
         }
         guarded_handlers = {
             protocol: partial(self._admit, handler) for protocol, handler in handlers.items()
@@ -185,34 +165,13 @@ class NodeTransport:
                 self._manager_scopes.discard(scope)
 
     async def _on_probe(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        """Say one byte: the daemon lives, and how. Any node of the cluster may ask.
-
-        A manager may go on and ask how this node's networks are.
-        """
+        """Send one byte: the daemon lives, and whether it could run tasks. Any node may probe."""
         if not caller.node_id:
             raise NotAllowed("a probe needs a certificate")
         self._probed_by.add(caller.node_id)
         with stream_errors(caller.host):
             await stream.send_all(FIT if self.is_ready() else UNFIT)
-        if caller.role is not Role.MANAGER or self.network_checker is None:
-            return
-        checker = self.network_checker
-        with trio.move_on_after(CHECK_TIMEOUT):
-            await serve_calls(
-                stream, lambda request: checker(request, caller), peer=caller.node_id, calls=1
-            )
-
-    async def _on_engine(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        if caller.role is not Role.MANAGER or self.engine_proxy is None:
-            raise NotAllowed("only managers may ask a node's engine")
-        with stream_errors(caller.host):
-            await self.engine_proxy(FramedDuplexStream(stream), caller)
-
-    async def _on_bulk(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        if not caller.node_id:
-            raise NotAllowed("a bulk stream needs a certificate")
-        assert isinstance(stream, TlsStream)
-        await bulk.accept(stream, caller, self.bulk_handlers)
+        await legacy.serve_after_probe(self.nodes, stream, caller)
 
     # Outbound.
 
@@ -248,20 +207,10 @@ class NodeTransport:
         except ConnectionLost as exc:
             raise OSError(exc.message) from exc
 
-    async def dial_engine(self, node_id: str, addr: str) -> trio.abc.HalfCloseableStream:
-        """Connect to another node's engine. Raises EngineUnavailable."""
-        try:
-            return FramedDuplexStream(await self._dial(addr, AlpnProtocol.ENGINE, node_id))
-        except ConnectionLost as exc:
-            raise EngineUnavailable(
-                f"node {node_id} does not answer: {exc.message}", advice=exc.advice
-            ) from exc
-
-    async def dial_bulk(self, node_id: str, addr: str, purpose: str) -> TlsStream:
-        """Open a bulk stream to a node (:mod:`swarmlet.rpc.bulk`). Raises ConnectionLost."""
-        stream = await self._dial(self.own.get(addr, addr), AlpnProtocol.BULK, node_id)
-        await bulk.request(stream, purpose, peer=addr)
-        return stream
+    async def _dial_node(self, node: Peer, protocol: AlpnProtocol) -> TlsStream:
+        is_self = node.id == self.nodes.node_id
+        addr = self.own.get(node.addr, node.addr) if is_self else node.addr
+        return await self._dial(addr, protocol, node.id)
 
     async def probe(self, node_id: str, addr: str) -> bool:
         """Whether the daemon of a node answers at an address."""
@@ -290,49 +239,6 @@ class NodeTransport:
         self._probed_by.discard(node_id)
         return await self.probe(node_id, addr) and node_id not in self._probed_by
 
-    async def request_check(self, node_id: str, addr: str, request: CheckRequest) -> NodeCheck:
-        """Have another node look at its networks. Raises Unavailable, or what it refused with."""
-        answer = await self._call_node(node_id, addr, request)
-        assert isinstance(answer, CheckResponse)
-        return answer.check
-
-    async def request_connections(
-        self, node_id: str, addr: str, request: ConnectionsRequest
-    ) -> dict[str, int]:
-        """Ask another node how many connections its tasks have.
-
-        Raises as ``request_check`` does.
-        """
-        answer = await self._call_node(node_id, addr, request)
-        assert isinstance(answer, ConnectionsResponse)
-        return answer.tasks
-
-    async def announce_address(
-        self, node: Peer, request: AnnounceAddressRequest
-    ) -> AnnounceAddressResponse:
-        """Tell a node where this manager is; it says where others are. Raises SwarmletError."""
-        answer = await self._call_node(node.id, node.addr, request)
-        assert isinstance(answer, AnnounceAddressResponse)
-        return answer
-
-    async def _call_node(self, node_id: str, addr: str, request: RpcRequest) -> RpcResponse:
-        with trio.move_on_after(CHECK_TIMEOUT):
-            stream = await self._dial(addr, AlpnProtocol.PROBE, node_id)
-            try:
-                with stream_errors(addr):
-                    alive = bool(await stream.receive_some(1))
-                answer = await call_once(stream, request, peer=addr)
-            except (ConnectionLost, RemoteProtocolError) as exc:
-                raise Unavailable(
-                    f"{addr} does not answer checks: {exc.message}",
-                    advice="run the same version of swarmlet on all nodes",
-                ) from exc
-            finally:
-                await trio.aclose_forcefully(stream)
-            assert alive
-            return answer
-        raise ConnectionLost(f"{addr} did not answer")
-
     async def call_any(
         self,
         addrs: Sequence[str],
@@ -359,66 +265,3 @@ class NodeTransport:
             except trio.TooSlowError:
                 refusal = ConnectionLost(f"{addr} did not answer")
         raise refusal
-
-
-# --- half-close ---------------------------------------------------------------------------------
-# A connection of which each side can end its own direction, on one that cannot (TLS).
-#
-# Bytes travel in frames (:mod:`swarmlet.rpc.core.frames`); an empty one is the end of a direction.
-
-#: Bytes in one frame at most, and taken from the stream below at once.
-CHUNK: Final = 65_536
-
-
-class FramedDuplexStream(trio.abc.HalfCloseableStream):
-    """A stream in frames on another one, whose directions end one by one.
-
-    What the other side may not say is a ``trio.BrokenResourceError``.
-    """
-
-    def __init__(self, stream: trio.abc.Stream) -> None:
-        self._stream = stream
-        self._decoder = FrameDecoder(limit=CHUNK)
-        self._received = bytearray()
-        self._eof = False
-
-    async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """See trio.abc.ReceiveStream; b"" when the other side has ended its direction."""
-        while not (self._received or self._eof):
-            data = await self._stream.receive_some(CHUNK)
-            if not data:
-                raise trio.BrokenResourceError("the connection ended before the stream on it")
-            self._feed(data)
-        await trio.lowlevel.checkpoint()
-        size = len(self._received) if max_bytes is None else max_bytes
-        chunk = bytes(self._received[:size])
-        del self._received[:size]
-        return chunk
-
-    def _feed(self, data: bytes | bytearray) -> None:
-        try:
-            payloads = self._decoder.feed(bytes(data))
-        except RemoteProtocolError as exc:
-            raise trio.BrokenResourceError(exc.message) from exc
-        for payload in payloads:
-            self._eof = self._eof or not payload
-            if not self._eof:
-                self._received += payload
-
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """See trio.abc.SendStream."""
-        buffer = memoryview(data)
-        for start in range(0, len(buffer), CHUNK):
-            await self._stream.send_all(encode_frame(bytes(buffer[start : start + CHUNK])))
-
-    async def wait_send_all_might_not_block(self) -> None:
-        """See trio.abc.SendStream."""
-        await self._stream.wait_send_all_might_not_block()
-
-    async def send_eof(self) -> None:
-        """See trio.abc.HalfCloseableStream."""
-        await self._stream.send_all(encode_frame(b""))
-
-    async def aclose(self) -> None:
-        """See trio.abc.AsyncResource."""
-        await self._stream.aclose()

@@ -1,4 +1,4 @@
-"""Metrics for Prometheus: every name is here, and nothing else knows the library.
+"""Metrics for Prometheus: the core's names, and the only use of the library. Features add names.
 
 Parts of the daemon count for themselves; they are asked when somebody collects. Values of labels
 are names of services, nodes and the like: there are never more of them than of those.
@@ -41,12 +41,6 @@ API_FAILURES: Final = Metric(
     "swarmlet_api_failures_total", "Requests that failed because of an internal error."
 )
 
-IMAGE_STORE: Final = Metric("swarmlet_image_store_bytes", "Size of this node's image store.")
-IMAGE_RECEIVED: Final = Metric("swarmlet_image_received_bytes_total", "Layers from other nodes.")
-IMAGE_SENT: Final = Metric("swarmlet_image_sent_bytes_total", "Layers to other nodes.")
-IMAGES_SHORT: Final = Metric(
-    "swarmlet_images_under_replicated", "Images with too few copies (leader only)."
-)
 
 RAFT_HAS_LEADER: Final = Metric(
     "swarmlet_raft_has_leader", "1 while this manager knows the leader."
@@ -79,44 +73,12 @@ SESSIONS: Final = Metric(
     "swarmlet_dispatcher_sessions", "Nodes that have a session with the leader."
 )
 
-SCALE_MIN: Final = Metric(
-    "swarmlet_autoscaler_min_replicas", "Fewest replicas (leader only).", ("service",)
-)
-SCALE_MAX: Final = Metric(
-    "swarmlet_autoscaler_max_replicas", "Most replicas (leader only).", ("service",)
-)
-SCALE_LOAD: Final = Metric(
-    "swarmlet_autoscaler_load_ratio",
-    "Load per task, divided by its target (leader only).",
-    ("service", "metric"),
-)
-SCALE_PROBLEM: Final = Metric(
-    "swarmlet_autoscaler_problem",
-    "1 while figures are missing or the maximum is too low (leader only).",
-    ("service",),
-)
 
 NODES: Final = Metric("swarmlet_nodes", "Nodes by state (leader only).", ("state",))
 TASKS: Final = Metric("swarmlet_tasks", "Tasks by state (leader only).", ("state",))
-TASKS_MOVING: Final = Metric(
-    "swarmlet_tasks_moving", "Tasks that a drain or a rebalance has yet to move (leader only)."
-)
-TASKS_PREEMPTING: Final = Metric(
-    "swarmlet_tasks_preempting", "Tasks that wait for preempted tasks to stop (leader only)."
-)
 SERVICE_WANTED: Final = Metric(
     "swarmlet_service_tasks_wanted",
     "Tasks that should run, without those of jobs (leader only).",
-    ("service",),
-)
-RELEASE_SHARE: Final = Metric(
-    "swarmlet_release_share",
-    "Share of new connections for the new version of a release, 0 to 1 (leader only).",
-    ("service",),
-)
-RELEASE_ROLLED_BACK: Final = Metric(
-    "swarmlet_release_rolled_back",
-    "1 from the rollback of a release until the next change of its service (leader only).",
     ("service",),
 )
 SERVICE_RUNNING: Final = Metric(
@@ -125,43 +87,6 @@ SERVICE_RUNNING: Final = Metric(
     ("service",),
 )
 
-JOB_RUNS: Final = Metric(
-    "swarmlet_job_runs_total", "Runs of a scheduled job (leader only).", ("service", "state")
-)
-JOB_LAST_SUCCESS: Final = Metric(
-    "swarmlet_job_last_success_timestamp_seconds",
-    "When the last successful run of a scheduled job ended; 0 for never (leader only).",
-    ("service",),
-)
-
-VOLUME_COPY_TIME: Final = Metric(
-    "swarmlet_volume_copy_timestamp_seconds",
-    "Time of the data in a copy (leader only).",
-    ("volume", "node"),
-)
-VOLUME_BACKUP_TIME: Final = Metric(
-    "swarmlet_volume_backup_timestamp_seconds",
-    "Time of the last good backup (leader only).",
-    ("volume",),
-)
-VOLUME_VERIFIED_TIME: Final = Metric(
-    "swarmlet_volume_verified_timestamp_seconds",
-    "When the service last started on a restored backup (leader only).",
-    ("volume",),
-)
-VOLUME_AT_RISK: Final = Metric(
-    "swarmlet_volume_at_risk_seconds",
-    "Time of writes that the newest copy or backup lacks; +Inf without one (leader only).",
-    ("volume", "protection"),
-)
-VOLUME_PROBLEMS: Final = Metric(
-    "swarmlet_volume_problems",
-    "Things that keep a volume from being protected as its settings ask (leader only).",
-    ("volume",),
-)
-VOLUME_FAILURES: Final = Metric(
-    "swarmlet_volume_failures", "Failures in a row (leader only).", ("volume", "operation")
-)
 
 NETWORK_REPAIRS: Final = Metric(
     "swarmlet_network_repairs_total",

@@ -1,63 +1,28 @@
 """Bulk byte streams between two nodes. Threads move the bytes, so the event loop stays free.
 
-A connection begins on the event loop: the caller names a purpose, and the other node accepts it
-with one byte. Then each side hands its socket to :func:`run_blocking` or :func:`relay`.
+A stream begins on the event loop (:mod:`.nodes`). Then each side hands its socket to
+:func:`run_blocking` or :func:`relay`.
 """
 
 import math
 import select
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
 import trio
 
-from swarmlet.errors import NotSupported
-from swarmlet.rpc.channel import ConnectionLost, stream_errors
-from swarmlet.rpc.listener import HANDSHAKE_TIMEOUT, RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
 
 T = TypeVar("T")
 
-#: A handler must check the caller's rights: the certificate of a removed node is still valid.
-BulkHandler = Callable[[TlsStream, RemoteNode], Awaitable[None]]
-
 #: Milliseconds for which the other side may take no byte. It may be waiting for its disk.
 STALL_TIMEOUT: Final = 60_000
 
-_ACCEPTED: Final = b"!"
-_PURPOSE_BYTES: Final = 64
 _CHUNK: Final = 256 * 1024
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-
-
-async def request(stream: TlsStream, purpose: str, *, peer: str) -> None:
-    """Name the purpose of a new connection, which is closed on failure. Raises ConnectionLost."""
-    answer = b""
-    try:
-        with stream_errors(peer), trio.fail_after(HANDSHAKE_TIMEOUT):
-            await stream.send_all(purpose.encode())  # one TLS record, so it arrives whole
-            answer = await stream.receive_some(1)
-    finally:
-        if answer != _ACCEPTED:
-            await trio.aclose_forcefully(stream)
-    if answer != _ACCEPTED:
-        raise ConnectionLost(f"{peer} refused a stream for {purpose}")
-
-
-async def accept(
-    stream: TlsStream, caller: RemoteNode, handlers: Mapping[str, BulkHandler]
-) -> None:
-    """Run the handler of the caller's purpose. Raises ConnectionLost or NotSupported."""
-    with stream_errors(caller.host):
-        with trio.fail_after(HANDSHAKE_TIMEOUT):
-            purpose = (await stream.receive_some(_PURPOSE_BYTES)).decode(errors="replace")
-            if purpose not in handlers:
-                raise NotSupported(f"this node has no streams for {purpose!r}")
-            await stream.send_all(_ACCEPTED)
-        await handlers[purpose](stream, caller)
 
 
 def detach(stream: TlsStream) -> ssl.SSLSocket:

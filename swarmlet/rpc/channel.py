@@ -144,12 +144,12 @@ class Channel(Generic[_In]):
         self._skipped = SkippedMessages(peer)
         self._salvage = salvage
 
-    async def send(self, *messages: msgspec.Struct) -> None:
+    async def send(self, *messages: object) -> None:
         """Send messages, in one write. Raises ConnectionLost."""
         await self.reply(*messages)
         await trio.lowlevel.cancel_shielded_checkpoint()
 
-    async def reply(self, *messages: msgspec.Struct) -> None:
+    async def reply(self, *messages: object) -> None:
         """As :meth:`send`, for a task that waits next: it yields only if the kernel is behind.
 
         Every heartbeat comes here. A timeout, a lock and a turn of the loop would together take

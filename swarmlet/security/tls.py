@@ -28,7 +28,7 @@ class AlpnProtocol(enum.StrEnum):
     RAFT = "swarmlet-raft/1"  # managers only
     PROBE = "swarmlet-probe/1"  # any node: reachability checks
     ENGINE = "swarmlet-engine/1"  # managers only: HTTP to the node's engine about its tasks
-    BULK = "swarmlet-bulk/1"  # any node: large amounts of bytes, for a purpose that it names
+    BULK = "swarmlet-bulk/1"  # any node: a call or a stream of rpc/nodes.py
 
 
 class NodeContext(ssl.SSLContext):

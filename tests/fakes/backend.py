@@ -7,14 +7,12 @@ from collections.abc import (
     Iterable,
     Iterator,
     Mapping,
-    Sequence,
 )
 from contextlib import asynccontextmanager, contextmanager
 from functools import cache
 from pathlib import Path
 from random import Random
 from typing import Any
-from unittest import mock
 
 import trio
 from msgspec.structs import replace
@@ -24,7 +22,6 @@ from swarmlet.api.backend import (
     JoinRequest,
     LocalState,
     ManagerHealth,
-    NetworkPlan,
     RestoreRequest,
     RestoreResult,
 )
@@ -43,10 +40,11 @@ from swarmlet.errors import (
     SwarmLocked,
     Unavailable,
 )
+from swarmlet.features.dashboard.node import UsageMonitor
+from swarmlet.features.diagnostics.node import NetworkChecker
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import EventLog, Watch
-from swarmlet.manager.volume_client import VolumeClient
 from swarmlet.model.board import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
@@ -70,9 +68,11 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.scaling_report import ScalingReport
-from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role, ServiceSpec
+from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
 from swarmlet.node.lifecycle import refuse_manager
 from swarmlet.obs.metrics import MetricSample
+from swarmlet.rpc.calls import ConnectionsResponse, ScalingResponse
+from swarmlet.rpc.legacy import CONNECTIONS, SCALING
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import ca
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
@@ -99,6 +99,8 @@ from swarmlet.state.commands import (
 from swarmlet.state.lookup import find_network
 from swarmlet.state.store import ChangeSet, Store
 
+from tests.fakes.nodes import NodeNetwork
+
 START = Instant(1_763_814_522_422_455_520)
 
 
@@ -110,6 +112,14 @@ class FakeUsage:
         self.samples: list[UsageSample] = []
         self.present = UsageSample(at=START)
 
+    @contextmanager
+    def subscribe(self) -> Iterator["FakeUsage"]:
+        self.watchers += 1
+        try:
+            yield self
+        finally:
+            self.watchers -= 1
+
     async def wait_ready(self) -> None:
         await trio.lowlevel.checkpoint()
 
@@ -118,6 +128,43 @@ class FakeUsage:
 
     def current(self, timestamp: Instant) -> UsageSample:
         return replace(self.present, at=timestamp)
+
+
+class FakeChecker:
+    """Answers each network check with ``result``, and records the checks."""
+
+    def __init__(self) -> None:
+        self.result = NodeCheck(mtu=1450)
+        self.checks: list[tuple[str, bool]] = []
+
+    async def plan(self):
+        return "node 1\n", {"links": {}}, ""
+
+    async def check(self, node_id: str, *, fix: bool) -> NodeCheck:
+        self.checks.append((node_id, fix))
+        return self.result
+
+
+class FakeNodeCalls:
+    """Answers calls by ``replies``: a function of the request for each method, for all nodes."""
+
+    def __init__(self, backend: "FakeBackend") -> None:
+        self._backend = backend
+        self.directory = NodeNetwork(None)
+        self.replies = {
+            CONNECTIONS: lambda request: ConnectionsResponse(tasks=dict.fromkeys(request.tasks, 3)),
+            SCALING: lambda request: ScalingResponse(
+                report=ScalingReport(notes=(f"{request.service_id}: {request.trial.labels}",))
+            ),
+        }
+
+    async def call(self, node, method, request):
+        if (node_id := getattr(node, "id", node)) in self._backend.silent:
+            raise Unavailable(f"node {node_id} is down")
+        return self.replies[method](request)
+
+    async def call_manager(self, method, request):
+        return self.replies[method](request)
 
 
 @cache
@@ -153,8 +200,12 @@ class FakeBackend:
         self.rotated: list[tuple[bool, bool]] = []
         #: The manager that was last asked to lead.
         self.led_by = ""
-        self.check = NodeCheck(mtu=1450)
-        self.checked: list[tuple[str, bool]] = []
+        self.lifecycle = self
+        self.node_calls = FakeNodeCalls(self)
+        self.checker = FakeChecker()
+        #: The node parts of features, by their classes.
+        self.parts = {UsageMonitor: self.used, NetworkChecker: self.checker}
+        self.live_notes: list[tuple[str, str]] = []
         #: What containers ask for names that are not the cluster's, by identifier.
         self.nameservers: dict[str, tuple[str, ...]] = {}
         #: Who listens on the hosts of nodes, and how often somebody asked for that.
@@ -248,6 +299,17 @@ class FakeBackend:
 
     # --- Backend ---
 
+    def part(self, kind):
+        self.nodes()
+        if kind not in self.parts:
+            raise Unavailable(f"this node has no {kind.__name__}")
+        return self.parts[kind]
+
+    def nodes(self):
+        if self._local.state == "inactive":
+            raise Unavailable(messages.NOT_IN_SWARM)
+        return self.node_calls
+
     def local_state(self) -> LocalState:
         return self._local
 
@@ -296,17 +358,8 @@ class FakeBackend:
         finally:
             self._watches.discard(watch)
 
-    @contextmanager
-    def usage(self) -> Iterator["FakeUsage"]:
-        self.used.watchers += 1
-        try:
-            yield self.used
-        finally:
-            self.used.watchers -= 1
-
-    async def scaling_report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
-        """The autoscaler's figures of a service, or a dry run of ``trial``. Raises Unavailable."""
-        return ScalingReport(notes=(f"{service_id}: {trial and trial.labels}",))
+    async def service_notes(self, service: Service) -> list[tuple[str, str]]:
+        return self.live_notes
 
     def raft_status(self) -> RaftStatus:
         self.view()
@@ -321,21 +374,9 @@ class FakeBackend:
     def own_events(self) -> OwnEventFilter:
         return self.done
 
-    async def image_service(self):
-        raise Unavailable("this node has no image store")
-
-    def running_image_service(self):
-        return None
-
     def live_tasks(self) -> set[str]:
         own = self.store.tasks_on_node(self._local.node_id)
         return {task.id for task in own if not task.status.state.ended}
-
-    def volume_client(self) -> VolumeClient:
-        return VolumeClient(mock.AsyncMock(return_value=[]), mock.Mock())
-
-    def protected_volumes(self) -> set[str]:
-        return set()
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         if node_id in self.silent or self.engine_socket is None:
@@ -429,7 +470,10 @@ class FakeBackend:
         roles.check_removal(node, force=force)
         await self.propose(DeleteNode(id=node_id, expect=node.version))
 
-    async def find_overlay(self, reference: str) -> NetworkRecord | None:
+    def attachments(self):
+        return self
+
+    async def find_network(self, reference: str) -> NetworkRecord | None:
         found = find_network(self.store, reference)
         return forwarding.network_record(found) if found else None
 
@@ -454,36 +498,22 @@ class FakeBackend:
             ]
         except EngineError:
             for attachment in container.attachments:
-                await self.detach(container.id, attachment.network_id)
+                await self.on_disconnect(container.id, attachment.network_id)
             raise
 
     def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
         return labels.get(ATTACHED_LABEL) or container_id[:25]
 
-    async def detach(self, ident: str, network_id: str) -> None:
+    async def on_disconnect(self, ident: str, network_id: str) -> None:
         node_id = self._local.node_id
         self.apply(DetachContainers(node_id=node_id, ids=(ident,), network_id=network_id))
-
-    async def network_plan(self) -> NetworkPlan:
-        if self._local.state == "inactive":
-            raise Unavailable(messages.NOT_IN_SWARM)
-        return NetworkPlan(node_id=self._local.node_id, text="node 1\n", plan={"links": {}})
 
     async def host_facts(self) -> HostFacts:
         return HostFacts(hostname="mgr-1", kernel="6.1")
 
-    async def check_network(self, node_id: str, *, fix: bool) -> NodeCheck:
-        self.checked.append((node_id, fix))
-        return self.check
-
     async def listeners(self) -> dict[str, tuple[Listener, ...]]:
         self.asked_for_listeners += 1
         return self.listening
-
-    async def connections(self, node_id: str, tasks: Sequence[str]) -> dict[str, int]:
-        if node_id in self.silent:
-            raise Unavailable(f"node {node_id} is down")
-        return dict.fromkeys(tasks, 3)
 
     # --- a cluster that does at once what it is asked ---
 

@@ -11,11 +11,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, node_requests, operations, planner
 from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.messages import VolumeOutdated
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Mount
 from swarmlet.model.volumes import BackupRecord, VolumeOperation, task_volumes
-from swarmlet.rpc.volumes import VolumeOutdated
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
 

@@ -111,8 +111,8 @@ def labels(loaded: dict[str, ModuleType], literals: set[str]) -> Iterator[str]:
     yield from (f"{name} of a service" for name in declared)
 
 
-def metric_names() -> Iterator[str]:
-    for metric in vars(metrics).values():
+def metric_names(loaded: dict[str, ModuleType]) -> Iterator[str]:
+    for metric in [value for module in loaded.values() for value in vars(module).values()]:
         if isinstance(metric, metrics.Metric):
             yield metric.name
             yield from (f"{metric.name}{{{label}}}" for label in metric.labels)
@@ -164,7 +164,7 @@ def describe(pages: Path) -> dict[str, list[str]]:
         "stack-file keys": stack_keys(schema, schema, ""),
         "labels": labels(loaded, literals),
         "settings": [*DaemonConfig.__struct_fields__, *filter(VARIABLE.fullmatch, literals)],
-        "metrics": metric_names(),
+        "metrics": metric_names(loaded),
         "Python names": python_names(pages, loaded),
     }
     return {"package": [str(PACKAGE)]} | {part: sorted({*names}) for part, names in parts.items()}

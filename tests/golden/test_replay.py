@@ -17,6 +17,7 @@ import trio
 from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
+from swarmlet.features.all import FEATURE_ROUTES
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit, fake_engine
@@ -189,7 +190,9 @@ async def replay(folder: Path) -> dict[str, list[str]]:
         script_engine(engine)
         client = Replay(
             Api(
-                FakeBackend(active=False, works=True), EngineHttpClient(unix_connector(engine.path))
+                FakeBackend(active=False, works=True),
+                EngineHttpClient(unix_connector(engine.path)),
+                FEATURE_ROUTES,
             )
         )
         for name in sorted(path.stem for path in TRACES.glob("*.jsonl")):

@@ -36,6 +36,7 @@ from swarmlet.rpc.core.messages import (
     Assignments,
     ForwardingUpdate,
     Payloads,
+    Peer,
     SessionSettings,
     StatusReport,
     UsageRequest,
@@ -82,6 +83,19 @@ class ObservedReporter(StatusReporter):
         super().acknowledge(seq)
 
 
+class _NoOtherNodes:
+    """A hollow node serves no calls of other nodes."""
+
+    def managers(self) -> list[Peer]:
+        return []
+
+    def is_member(self, node_id: str) -> bool:
+        return False
+
+    async def live_nodes(self) -> list[Peer]:
+        return []
+
+
 class HollowNode:
     """A :class:`~swarmlet.agent.session.SessionHandler` without an engine and without a kernel."""
 
@@ -95,7 +109,7 @@ class HollowNode:
         self._rng = random.Random(addr)
         identity, files = admission.identity, IdentityFiles(folder)
         files.save(identity)
-        self._port = NodeTransport(files, identity.cluster_id)
+        self._port = NodeTransport(files, identity.cluster_id, identity.node_id, _NoOtherNodes())
         self._renewer = CertificateRenewer(
             identity,
             files,

@@ -195,7 +195,7 @@ class Exchange:
         self._connection = connection
         self._send_seconds = send_seconds
         self._silence_seconds = silence_seconds
-        self._buffered_body: bytes | None = None
+        self.buffered_body: bytes | None = None
 
     @property
     def connection(self) -> trio.abc.HalfCloseableStream:
@@ -216,8 +216,8 @@ class Exchange:
 
     async def read_body(self, *, limit: int, seconds: float) -> bytes:
         """Read the whole body, and cache it. Raises RequestTooLarge or RequestTooSlow."""
-        if self._buffered_body is not None:
-            return self._buffered_body
+        if self.buffered_body is not None:
+            return self.buffered_body
         body = bytearray()
         with trio.move_on_after(seconds):
             while self._connection.http.their_state is h11.SEND_BODY:
@@ -228,8 +228,8 @@ class Exchange:
                 if len(body) > limit:
                     raise RequestTooLarge(f"the request's body is longer than {limit} bytes")
                 await trio.lowlevel.checkpoint()  # many chunks may be buffered
-            self._buffered_body = bytes(body)
-            return self._buffered_body
+            self.buffered_body = bytes(body)
+            return self.buffered_body
         raise RequestTooSlow(f"the request's body did not arrive within {seconds:g} s")
 
     async def respond(self, status: int, headers: RawHeaders, body: bytes = b"") -> None:

@@ -151,7 +151,9 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
     )
     names = {name: overlays[name].name if name in overlays else name for name in network_names}
     records = {record.id: record for record in overlays.values()}
-    async with call.backend.attaching(container, attachments.requested_dns(body)) as endpoints:
+    async with call.backend.attachments().attaching(
+        container, attachments.requested_dns(body)
+    ) as endpoints:
         allocated = dict(zip([records[i].name for i in requested], endpoints, strict=True))
         create_body, extra_endpoints = attachments.create_body(
             body, ident=container.id, names=names, endpoints=allocated
@@ -242,14 +244,16 @@ async def connect_container(call: ApiCall) -> ApiResponse | None:
     attachment = attachments.parse_endpoint_config(record.name, config)
     hostname = str(details["Config"].get("Hostname") or "")
     container = AttachedContainer(
-        id=call.backend.resolve_container_id(labels, details["Id"]),
+        id=call.backend.attachments().resolve_container_id(labels, details["Id"]),
         node_id=call.backend.local_state().node_id,
         name=name,
         container_id=details["Id"],
         hostname="" if details["Id"].startswith(hostname) else hostname,
         attachments=(Attachment(record.id, attachment.address, attachment.aliases),),
     )
-    async with call.backend.attaching(container, attachments.nameservers(labels)) as [endpoint]:
+    async with call.backend.attachments().attaching(container, attachments.nameservers(labels)) as [
+        endpoint
+    ]:
         changed = {
             "Container": details["Id"],
             "EndpointConfig": attachments.with_address(config, endpoint.address),
@@ -283,7 +287,9 @@ async def disconnect_container(call: ApiCall) -> ApiResponse | None:
     network = quote(record.name, safe="")
     changed = attachments.replace_fields(body, Container=details["Id"])
     await call.request_engine("POST", f"/networks/{network}/disconnect", changed)
-    await call.backend.detach(call.backend.resolve_container_id(labels, details["Id"]), record.id)
+    await call.backend.attachments().on_disconnect(
+        call.backend.attachments().resolve_container_id(labels, details["Id"]), record.id
+    )
     return ApiResponse()
 
 
@@ -315,7 +321,7 @@ async def _overlay(call: ApiCall, reference: str) -> NetworkRecord | None:
     if call.backend.local_state().state == "inactive" or await _is_of_engine(call, reference):
         return None
     # On a worker, which may not have heard of it yet. A copy may be of one that is gone.
-    return await call.backend.find_overlay(reference)
+    return await call.backend.attachments().find_network(reference)
 
 
 async def _is_of_engine(call: ApiCall, reference: str) -> bool:

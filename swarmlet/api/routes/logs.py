@@ -19,9 +19,7 @@ from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import LogLine
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.tasks import named_task
-from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError
-from swarmlet.model.job_runs import LOG_BYTES, LOG_LINES
 from swarmlet.model.objects import Task
 from swarmlet.runtime.clock import Seconds
 from swarmlet.runtime.pacing import run_steps
@@ -233,7 +231,7 @@ class _TaskLog:
         gate = await self._call.backend.engine_of(self._task.node_id)
         async with (
             gate.stream(self._target()) as pieces,
-            aclosing(_lines(pieces, tty=self._tty)) as lines,
+            aclosing(read_lines(pieces, tty=self._tty)) as lines,
         ):
             resumed_after = self._last
             async for line in lines:
@@ -266,19 +264,7 @@ class _TaskLog:
         return f"/containers/{container.container_id}/logs?{urlencode(query)}"
 
 
-async def read_log_tail(engine: EngineHttpClient, task: Task) -> str:
-    """The end of a task's log, for the history of a job. Raises as :meth:`_TaskLog.read` does."""
-    target, tail = f"/containers/{task.container_id}/logs?stdout=1&stderr=1&tail={LOG_LINES}", b""
-    async with (
-        engine.stream(target) as pieces,
-        aclosing(_lines(pieces, tty=task.spec.container.tty)) as lines,
-    ):
-        async for line in lines:
-            tail = (tail + line.text)[-LOG_BYTES:]
-    return tail.decode(errors="ignore")
-
-
-async def _lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[LogLine, None]:
+async def read_lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[LogLine, None]:
     """Cut a log into lines."""
     splitter = log_lines.TtyLogDecoder() if tty else log_lines.MultiplexedLogDecoder()
     async for piece in pieces:

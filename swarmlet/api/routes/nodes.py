@@ -7,7 +7,6 @@ import msgspec
 from swarmlet.api import streaming
 from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view, require_unedited
-from swarmlet.api.routes.images import hand_over_images
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.manager.proposer import retry_on_conflict
@@ -115,6 +114,5 @@ async def transfer_leadership(call: ApiCall) -> ApiResponse:
 async def remove_node(call: ApiCall) -> ApiResponse:
     """``DELETE /nodes/{id}``."""
     node = find_node(await fresh_view(call), call.params["id"])
-    warnings = await hand_over_images(call, node) if call.flag("force") else []
     await retry_on_conflict(lambda: call.backend.remove_node(node.id, force=call.flag("force")))
-    return ApiResponse({"Warnings": warnings} if warnings else None)
+    return ApiResponse()

@@ -1,12 +1,16 @@
 """The image of a service: whether nodes can run it, where its digest is from, and its login."""
 
+from typing import Final
+from urllib.parse import quote
+
+import trio
 from msgspec.structs import replace
 
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routes.images import ask_registry
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.control import images, logins
 from swarmlet.control.platforms import check_platform
-from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
+from swarmlet.engine.core.dialect import EngineRequest
+from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError, Unavailable
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.deployments import DEPLOYMENTS_FORMAT
@@ -15,6 +19,19 @@ from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import PutService
 from swarmlet.state.lookup import find_service
+
+#: Seconds for a registry to resolve a tag that is in the cache too. Clients wait five.
+REGISTRY_PATIENCE: Final = 4.5
+
+
+async def ask_registry(call: ApiCall, image: str) -> Json:
+    """What its registry says of an image, asked with the caller's login. Raises SwarmletError."""
+    auth = call.exchange.request.header(b"x-registry-auth")
+    path = f"/distribution/{quote(image, safe='/:@')}/json"
+    with trio.move_on_after(REGISTRY_PATIENCE):
+        headers = {"X-Registry-Auth": auth} if auth else None
+        return await call.engine.call(EngineRequest("GET", path, headers=headers))
+    raise Unavailable(f"no answer within {REGISTRY_PATIENCE:g} s")
 
 
 async def check_image(

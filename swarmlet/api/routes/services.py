@@ -1,13 +1,11 @@
 """``/services``."""
 
 from collections.abc import Iterator
-from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 from weakref import WeakKeyDictionary
 
 import msgspec
-import trio
 from msgspec.structs import replace
 
 from swarmlet.api import streaming
@@ -32,14 +30,13 @@ from swarmlet.control.updater import (
     with_previous_spec,
 )
 from swarmlet.control.volumes.notes import service_risks, volume_warnings
-from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence, Unavailable
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence
 from swarmlet.manager.proposer import retry_on_conflict
-from swarmlet.model import constraints, host_access, label_places, service_labels
+from swarmlet.model import constraints, host_access
 from swarmlet.model.ids import generate_name
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.objects import Author, Service
 from swarmlet.model.publish_addresses import ADDRESS, IPV6_FORMAT
-from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
     FieldProblem,
@@ -55,10 +52,6 @@ from swarmlet.state.store import StoreView
 
 #: Tries of an update: another one may make progress at that moment.
 _TRIES: Final = 3
-
-#: Seconds for the leader to tell the autoscaler's figures, and to make a dry run.
-_FIGURES_TIMEOUT: Final = 1.0
-_DRY_RUN_TIMEOUT: Final = 20.0
 
 #: The word of the Engine API for the spec before the present one.
 _PREVIOUS: Final = "previous"
@@ -120,29 +113,7 @@ async def inspect_service(call: ApiCall) -> ApiResponse:
 async def _live_notes(call: ApiCall, service: Service) -> tuple[tuple[str, str], ...]:
     """The notes that do not follow from the state alone."""
     risks = list(service_risks(call.backend.view(), service, call.backend.now()))
-    return (*(("volume", line) for line in risks), *await _scaling_figures(call, service))
-
-
-async def _scaling_figures(call: ApiCall, service: Service) -> tuple[tuple[str, str], ...]:
-    """Only the leader has the present figures. An explanation must also work without it."""
-    if scaling_policy(service.spec) is not None:
-        with trio.move_on_after(_FIGURES_TIMEOUT), suppress(Unavailable):
-            report = await call.backend.scaling_report(service.id, None)
-            return tuple(("scaling", note) for note in report.notes)
-    return ()
-
-
-async def autoscale_dry_run(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/{id}/autoscale/dry-run``: the body is the spec to try."""
-    service = find_service(await fresh_view(call), call.params["id"])
-    trial = await call.body(ServiceSpec)
-    raise_problems(await call.step(spec_problems, trial))
-    ignored = (*service_labels.warnings(trial), *label_places.service_warnings(trial))
-    warnings = [f"{name}: {reason}" for name, reason in ignored]
-    with trio.move_on_after(_DRY_RUN_TIMEOUT):
-        report = await call.backend.scaling_report(service.id, trial)
-        return ApiResponse(msgspec.to_builtins(replace(report, notes=(*warnings, *report.notes))))
-    raise Unavailable("the leader did not finish the dry run in time", advice="try again")
+    return (*(("volume", line) for line in risks), *await call.backend.service_notes(service))
 
 
 async def create_service(call: ApiCall) -> ApiResponse:

@@ -102,7 +102,7 @@ async def init_swarm(call: ApiCall) -> ApiResponse:
         data_port=body.data_path_port or DEFAULT_DATA_PORT,
         spec=_spec_with_autolock(body),
     )
-    return ApiResponse(await call.backend.init(request))
+    return ApiResponse(await call.backend.lifecycle.init(request))
 
 
 async def join_swarm(call: ApiCall) -> ApiResponse:
@@ -122,13 +122,13 @@ async def join_swarm(call: ApiCall) -> ApiResponse:
         data_addr=body.data_path_addr,
         availability=_availability(body.availability),
     )
-    await call.backend.join(request)
+    await call.backend.lifecycle.join(request)
     return ApiResponse()
 
 
 async def leave_swarm(call: ApiCall) -> ApiResponse:
     """``POST /swarm/leave``."""
-    await call.backend.leave(force=call.flag("force"))
+    await call.backend.lifecycle.leave(force=call.flag("force"))
     return ApiResponse()
 
 
@@ -182,7 +182,7 @@ class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
 
 async def unlock_swarm(call: ApiCall) -> ApiResponse:
     """``POST /swarm/unlock``."""
-    await call.backend.unlock((await call.body(UnlockBody)).unlock_key)
+    await call.backend.lifecycle.unlock((await call.body(UnlockBody)).unlock_key)
     return ApiResponse()
 
 
@@ -237,5 +237,5 @@ async def restore_backup(call: ApiCall) -> ApiResponse:
         data_addr=body.data_path_addr,
         force=body.force,
     )
-    done = await call.backend.restore(request)
+    done = await call.backend.lifecycle.restore(request)
     return ApiResponse({"NodeID": done.node_id, "Former": done.former})

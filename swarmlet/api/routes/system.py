@@ -307,3 +307,8 @@ def _server_metrics(stats: HttpStatistics) -> Iterator[MetricSample]:
     yield MetricSample(metrics.API_REQUESTS, stats.requests)
     yield MetricSample(metrics.API_REFUSED, stats.refused)
     yield MetricSample(metrics.API_FAILURES, stats.broken_handlers + stats.broken_connections)
+
+
+async def get_host_facts(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/host``: the facts that ``swarmlet doctor`` judges; also outside a cluster."""
+    return ApiResponse(msgspec.to_builtins(await call.backend.host_facts()))

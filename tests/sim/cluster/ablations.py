@@ -5,7 +5,6 @@ from msgspec.structs import replace
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.tasks import executor
 from swarmlet.agent.tasks.store import TaskHandles
-from swarmlet.agent.volumes import backups, restic, storage
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import (
     autoscaler,
@@ -21,6 +20,7 @@ from swarmlet.control.job_runs import RunReconciler
 from swarmlet.control.release_analysis import ReleaseAnalysis
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import grouping, planner, protection
+from swarmlet.features.volumes.node import backups, restic, storage
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
 from swarmlet.node.certificate import CertificateRenewer

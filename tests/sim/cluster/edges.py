@@ -18,21 +18,13 @@ from swarmlet.agent.networks import controller, peer_health
 from swarmlet.agent.tasks import monitor, secrets, worker
 from swarmlet.consensus import disk, transport
 from swarmlet.consensus.driver import SyncObjConsensus
+from swarmlet.features.diagnostics import node as network_probe
 from swarmlet.host import listeners, probe
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager import membership as manager_membership
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.net.kernel.wireguard import WireGuard
-from swarmlet.node import (
-    addresses,
-    agent,
-    join_checks,
-    lifecycle,
-    manager_role,
-    membership,
-    network_probe,
-    node,
-)
+from swarmlet.node import addresses, agent, join_checks, lifecycle, manager_role, membership, node
 from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors

@@ -14,6 +14,7 @@ from swarmlet.config import DaemonConfig
 from swarmlet.daemon import STOP_TIMEOUT, start_delay
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import DiskFailed, EngineError, EngineUnavailable, first_of
+from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.model.specs import Role
 from swarmlet.node.node import LocalNode
 from swarmlet.runtime.clock import Instant
@@ -82,7 +83,7 @@ class Process:
         engine = machine.engine.client(self)
         self.node = LocalNode(config, engine=engine, now=machine.wall_clock, rng=rng)
         await self.nursery.start(self.node.run)
-        self.api = Api(self.node, engine.http)
+        self.api = Api(self.node, engine.http, FEATURE_ROUTES)
 
 
 class Machine:

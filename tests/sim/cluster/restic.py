@@ -5,7 +5,7 @@ from itertools import count
 from pathlib import Path
 
 import trio
-from swarmlet.agent.volumes.files import ProgramFailed
+from swarmlet.features.volumes.node.files import ProgramFailed
 
 from tests.sim.cluster.engine import WRITES, read_writes
 

@@ -7,8 +7,9 @@ from itertools import count
 from pathlib import Path
 
 import trio
-from swarmlet.agent.volumes import clones, files, pause, still, transfer
+from swarmlet.agent.volumes import pause
 from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.node import clones, files, still, transfer
 
 from tests.sim.cluster.edges import here, returning
 from tests.sim.cluster.engine import WRITES

@@ -2,6 +2,7 @@ import pytest
 from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
+from swarmlet.features.all import FEATURE_ROUTES
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import fake_engine
@@ -20,4 +21,4 @@ def backend():
 
 @pytest.fixture
 def api(engine, backend):
-    return Api(backend, EngineHttpClient(unix_connector(engine.path)))
+    return Api(backend, EngineHttpClient(unix_connector(engine.path)), FEATURE_ROUTES)

@@ -13,6 +13,7 @@ from swarmlet.engine.core import attachments
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Service
 from swarmlet.model.specs import ClusterSpec, ServiceSpec
@@ -124,7 +125,7 @@ FILES = JSON | st.fixed_dictionaries(
 async def test_any_json_is_a_sound_secret_or_a_refusal(value):
     for kind in ("secrets", "configs"):
         backend = FakeBackend()
-        api = Api(backend, EngineHttpClient(unix_connector(Path("/nonexistent"))))
+        api = Api(backend, EngineHttpClient(unix_connector(Path("/nonexistent"))), FEATURE_ROUTES)
         reply = await ask(api, "POST", f"/{kind}/create", value)
         assert reply.status in {201, 400}
         assert (reply.status == 400) is ((await ask(api, "GET", f"/{kind}")).json == [])

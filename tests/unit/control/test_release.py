@@ -1,6 +1,7 @@
 """Canary releases: traffic shares, analysis, promotion, and changes during a release."""
 
 import re
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ from swarmlet.api.core.service_status import health_to_json
 from swarmlet.control import forwarding, release
 from swarmlet.control.health import evaluate_health
 from swarmlet.errors import FailedPrecondition
+from swarmlet.features.releases.leader import ReleaseMonitor
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
@@ -24,13 +26,13 @@ from swarmlet.model.specs import (
 )
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.net.plan.balancing import WeightedBackend, split_traffic, sticky_slots
-from swarmlet.node.node import cluster_metrics
 from swarmlet.state.commands import DeleteSecret, PutService
 from swarmlet.state.store import ChangeSet
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.screen.details import detail_lines
 from swarmlet.tui.core.table import ListScope
 
+from tests.fakes.nodes import leader_context
 from tests.fakes.releasing import NEW, OLD, Releasing
 from tests.fakes.scaling import scale_labels
 from tests.fakes.world import a_job, a_node, a_secret, a_service, result_of
@@ -306,8 +308,8 @@ def test_the_dashboard_and_the_metrics_follow_a_release():
         (row,) = filter(None, BoardTables().apply_change(world.store, change, {}).rows["services"])
         cluster = ClusterModel(services={"web": msgspec.json.decode(row, type=ServiceRow)})
         lines = detail_lines(ListScope("service", "web"), cluster, 200)
-        samples = filter(None, cluster_metrics(world.store, world.now))
-        values = {metric.name: value for metric, value, _ in samples if "release" in metric.name}
+        samples = ReleaseMonitor(leader_context(replica=Mock(view=world.store)), None).metrics()
+        values = {metric.name: value for metric, value, _ in samples}
         return values, [line[1].text for line in lines if line[0].text.strip() == "release"]
 
     assert shown() == ({}, [])

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.control.volumes import operations, protection, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.manager.volumes import volume_metrics
+from swarmlet.features.volumes.metrics import volume_metrics
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, RestartPolicy, UpdateConfig
 from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTORED_LABEL, NodeVolume

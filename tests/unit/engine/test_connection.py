@@ -3,7 +3,7 @@
 import pytest
 import trio
 from swarmlet.engine.connection import splice
-from swarmlet.node.transport import FramedDuplexStream
+from swarmlet.rpc.half_close import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 

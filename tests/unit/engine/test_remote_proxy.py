@@ -10,7 +10,7 @@ from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.remote_proxy import HEAD_BYTES, RemoteEngineProxy
 from swarmlet.errors import EngineError, NotFound
-from swarmlet.node.transport import FramedDuplexStream
+from swarmlet.rpc.half_close import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 from tests.fakes.engine import Visit, fake_engine
@@ -27,11 +27,6 @@ async def logs(visit: Visit) -> None:
     await visit.answer(200, b"what it said")
 
 
-async def own(stream: trio.abc.SendStream) -> None:
-    await stream.send_all(b"what the node ")
-    await stream.send_all(b"knows")
-
-
 @pytest.fixture
 async def engine(tmp_path):
     async with fake_engine(tmp_path / "engine.sock") as running:
@@ -45,9 +40,7 @@ async def engine(tmp_path):
 def gate(engine, nursery):
     """The engine, for a manager: through the door, over a connection of the other kind."""
     client = Engine(engine.path)
-    door = RemoteEngineProxy(
-        client, EngineHttpClient(unix_connector(engine.path)), {"/swarmlet/own": own}
-    )
+    door = RemoteEngineProxy(client, EngineHttpClient(unix_connector(engine.path)))
 
     async def connect() -> trio.abc.HalfCloseableStream:
         near, far = memory_stream_pair()
@@ -65,14 +58,6 @@ async def test_the_log_of_a_task_is_passed_on(gate, engine):
     target = f"/v1.41/containers/{OURS}/logs?stdout=1"
     assert await ask(gate, target) == b"what it said"
     assert engine.visits[-1].target == target
-
-
-async def test_what_the_node_knows_its_engine_is_not_asked(gate, engine):
-    async with gate.stream("/swarmlet/own") as pieces:
-        assert b"".join([piece async for piece in pieces]) == b"what the node knows"
-    with pytest.raises(EngineError, match="managers may not ask this"):
-        await ask(gate, "/swarmlet/own", "POST")
-    assert engine.visits == []
 
 
 async def test_volumes_of_stacks_can_be_removed_and_no_others(gate, engine):

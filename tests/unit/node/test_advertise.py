@@ -17,7 +17,7 @@ from swarmlet.node.advertise import LOOK_EVERY, STABLE_CHECKS, AddressAdvertiser
 from swarmlet.node.agent import Agent
 from swarmlet.node.manager_addresses import ManagerAddresses
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
-from swarmlet.rpc.calls import AnnounceAddressResponse
+from swarmlet.rpc.calls import AnnounceAddressResponse, CheckResponse
 from swarmlet.rpc.core.messages import Peer
 
 from tests.unit.manager.rig import Rig
@@ -88,7 +88,7 @@ async def test_a_manager_seeks_nodes_that_are_lost_after_a_quiet_time(
         times.append(trio.current_time())
         return AnnounceAddressResponse(managers=())
 
-    port.announce_address.side_effect = announce
+    port.nodes.call.side_effect = announce
     manager = mock.Mock(lost_nodes=lost.copy, members=mock.AsyncMock())
     nursery.start_soon(ManagerAddresses(mock.Mock(), port).find_nodes, manager)
     await trio.sleep(60.5)
@@ -179,7 +179,7 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
     state.save_node(replace(FILE, advertise_addr="10.0.0.13:2377"))
     passage = Connectivity.WELL if reached else Connectivity.NONE
     check = NodeCheck(peers=(PeerCheck(id="m1", control=passage),))
-    port = mock.Mock(request_check=mock.AsyncMock(return_value=check))
+    port = mock.Mock(nodes=mock.Mock(call=mock.AsyncMock(return_value=CheckResponse(check=check))))
     manager_addresses = ManagerAddresses(NodeFileStore(state, "m1"), port)
     with trio.move_on_after(5):
         await manager_addresses.announce(manager)

@@ -24,6 +24,7 @@ from swarmlet.rpc.calls import (
     AddressesRequest,
     AddressesResponse,
     CallRefused,
+    CheckResponse,
     ErrorResponse,
     RenewRequest,
     RenewResponse,
@@ -161,12 +162,12 @@ def _day(number: int) -> Instant:
 def _manager(port: mock.Mock, others: list[int | None], cluster: Cluster = CLUSTER) -> mock.Mock:
     """A manager beside nodes whose clocks show these days; one with None does not answer."""
 
-    async def request_check(node_id: str, _addr: str, _request: object) -> NodeCheck:
-        if (day := others[int(node_id)]) is None:
+    async def call(node: Peer, _method: object, _request: object) -> CheckResponse:
+        if (day := others[int(node.id)]) is None:
             await trio.sleep_forever()
-        return NodeCheck(ended=_day(day))
+        return CheckResponse(check=NodeCheck(ended=_day(day)))
 
-    port.request_check = request_check
+    port.nodes.call = call
     peers = [Peer("n1", "here"), *(Peer(str(i), "there") for i in range(len(others)))]
     manager = mock.Mock(addresses=mock.AsyncMock(return_value=peers), proposer=mock.AsyncMock())
     nodes = [mock.Mock(id=peer.id) for peer in peers]

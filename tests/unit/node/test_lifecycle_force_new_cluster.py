@@ -37,7 +37,7 @@ async def force(membership: mock.Mock, request: InitRequest) -> None:
     config, engine = DaemonConfig(state_dir="unused"), mock.Mock()
     node = LocalNode(config, engine=engine, now=wall_clock, rng=Random(1))
     node._membership_state.membership = membership
-    await node.init(replace(request, force_new_cluster=True))
+    await node.lifecycle.init(replace(request, force_new_cluster=True))
 
 
 @pytest.mark.parametrize(

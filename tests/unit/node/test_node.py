@@ -140,10 +140,10 @@ async def test_an_init_or_join_that_fails_leaves_nothing(tmp_path, part, step, m
         monkeypatch.setattr(node._enrolment, "_require_host_ready", nothing)
         monkeypatch.setattr(getattr(node, part), step, full)
         for enter in (
-            lambda: node.init(INIT),
-            lambda: node.join(JOIN),
-            lambda: node.restore(saved()),
-            lambda: node.init(INIT),
+            lambda: node.lifecycle.init(INIT),
+            lambda: node.lifecycle.join(JOIN),
+            lambda: node.lifecycle.restore(saved()),
+            lambda: node.lifecycle.init(INIT),
         ):
             with pytest.raises(DiskFailed):
                 await enter()
@@ -159,7 +159,7 @@ async def test_a_restored_cluster_needs_the_port_that_its_networks_had(tmp_path,
         node = node_in(tmp_path)
         await nursery.start(node.run)
         with pytest.raises(DiskFailed):
-            await node.restore(saved())
+            await node.lifecycle.restore(saved())
         nursery.cancel_scope.cancel()
     assert look.await_args is not None
     assert look.await_args.kwargs == {"data_port": DEFAULT_DATA_PORT}
@@ -214,7 +214,7 @@ async def test_a_machine_with_an_address_that_a_node_may_have_is_refused(tmp_pat
     """Its packets would go astray, whichever of the two they are for."""
     monkeypatch.setattr(probe, "addresses_in_vtep_range", lambda: ("100.64.0.7",))
     node = node_in(tmp_path)
-    for enter in (lambda: node.init(INIT), lambda: node.join(JOIN)):
+    for enter in (lambda: node.lifecycle.init(INIT), lambda: node.lifecycle.join(JOIN)):
         with pytest.raises(FailedPrecondition, match=r"has the address 100\.64\.0\.7") as caught:
             await enter()
         assert "outside of 100.64.0.0/18" in caught.value.advice
@@ -242,7 +242,7 @@ async def test_a_machine_that_cannot_be_a_node_is_told_all_that_it_lacks(
 
     monkeypatch.setattr(probe, "gather_essential_facts", found)
     node = node_in(tmp_path)
-    for enter in (lambda: node.init(INIT), lambda: node.join(JOIN)):
+    for enter in (lambda: node.lifecycle.init(INIT), lambda: node.lifecycle.join(JOIN)):
         with pytest.raises(error, match=said):
             await enter()
     assert names_in(tmp_path) == []
@@ -258,7 +258,7 @@ async def test_a_locked_manager_starts_and_lets_nobody_guess_fast(tmp_path, auto
 
     async def guess() -> None:
         with pytest.raises(WrongUnlockKey):
-            await node.unlock(UNLOCK_KEY[:-4] + "AAAA")
+            await node.lifecycle.unlock(UNLOCK_KEY[:-4] + "AAAA")
 
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
@@ -271,9 +271,9 @@ async def test_a_locked_manager_starts_and_lets_nobody_guess_fast(tmp_path, auto
         with pytest.raises(SwarmLocked):
             await node.barrier()
         with pytest.raises(SwarmLocked):
-            await node.leave(force=False)
+            await node.lifecycle.leave(force=False)
         with pytest.raises(AlreadyInSwarm):
-            await node.init(INIT)
+            await node.lifecycle.init(INIT)
         nursery.cancel_scope.cancel()
 
 

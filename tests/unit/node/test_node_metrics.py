@@ -10,7 +10,7 @@ from swarmlet.model.specs import (
     ServiceMode,
     ServiceSpec,
 )
-from swarmlet.node import node
+from swarmlet.node import metrics as node
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.state.commands import PutService
@@ -20,7 +20,7 @@ from tests.fakes.world import World, a_node
 
 
 async def test_a_node_in_no_cluster_says_so():
-    found = await node.node_metrics(None, 0)
+    found = await node.node_metrics(None)
     assert MetricSample(metrics.MEMBER, 0) in found
 
 
@@ -40,7 +40,7 @@ def test_the_leader_tells_what_is_missing():
     backend.end(backend.start(web, 2), TaskState.FAILED)
     found = {
         (metric, *labels): value
-        for metric, value, labels in filter(None, node.cluster_metrics(backend.store, 0))
+        for metric, value, labels in filter(None, node.cluster_metrics(backend.store))
     }
     assert found == {
         (metrics.NODES, "ready"): 1,
@@ -48,8 +48,6 @@ def test_the_leader_tells_what_is_missing():
         (metrics.TASKS, "failed"): 1,
         (metrics.SERVICE_WANTED, "web"): 3,
         (metrics.SERVICE_RUNNING, "web"): 1,
-        (metrics.TASKS_MOVING,): 0,
-        (metrics.TASKS_PREEMPTING,): 0,
     }
 
 

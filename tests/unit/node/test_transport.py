@@ -11,6 +11,7 @@ from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
 from swarmlet.node import transport
 from swarmlet.node.transport import NodeTransport
+from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import CheckRequest, CheckResponse, RpcRequest, RpcResponse, call_once
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.listener import RemoteNode
@@ -18,6 +19,8 @@ from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
+
+from tests.fakes.nodes import NodeNetwork
 
 PEER = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.2")
 
@@ -38,7 +41,11 @@ class Part:
 
 async def test_calls_to_a_manager_part_end_with_it(tmp_path):
     """Demoted and promoted again, the node has a new one: other managers must not ask the old."""
-    port, old, new = NodeTransport(IdentityFiles(tmp_path), "c1"), Part(), Part()
+    port, old, new = (
+        NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2")),
+        Part(),
+        Part(),
+    )
     ours, _ = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:
         port.manager = old
@@ -65,7 +72,7 @@ async def test_a_node_reaches_itself_whatever_address_it_advertises(tmp_path, mo
         raise ConnectionLost("nobody")
 
     monkeypatch.setattr(transport, "dial", dial)
-    port = NodeTransport(IdentityFiles(tmp_path), "c1")
+    port = NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2"))
     monkeypatch.setattr(port, "_client_context", lambda _: None)
     port.own["203.0.113.7:2377"] = "127.0.0.1:2377"
     for addr in ("203.0.113.7:2377", "10.0.0.2:2377"):
@@ -78,15 +85,18 @@ async def test_a_node_reaches_itself_whatever_address_it_advertises(tmp_path, mo
 
 async def test_a_manager_answers_checks_too(tmp_path):
     """Whatever becomes of its manager part."""
-    port, asked = NodeTransport(IdentityFiles(tmp_path), "c1"), list[str]()
+    port, asked = (
+        NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2")),
+        list[str](),
+    )
 
-    async def answer(request: RpcRequest, who: RemoteNode) -> RpcResponse:
-        asked.append(who.node_id)
+    async def answer(request: RpcRequest, caller: str) -> RpcResponse:
+        asked.append(caller)
         await trio.lowlevel.checkpoint()
         assert isinstance(request, CheckRequest)
         return CheckResponse(check=NodeCheck())
 
-    port.network_checker = answer
+    port.nodes.handle(legacy.CHECK, answer)
     for part in (Part(), None):
         port.manager = part
         ours, theirs = trio.testing.memory_stream_pair()
@@ -100,7 +110,10 @@ async def test_a_manager_answers_checks_too(tmp_path):
 
 async def test_nodes_of_a_cluster_with_the_same_ca_are_not_served(tmp_path):
     """One of the two was made of a backup of the other, and both may be alive."""
-    port, served = NodeTransport(IdentityFiles(tmp_path), "c1"), list[str]()
+    port, served = (
+        NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2")),
+        list[str](),
+    )
 
     async def serve(_stream: trio.abc.Stream, who: RemoteNode) -> None:
         await trio.lowlevel.checkpoint()
@@ -127,7 +140,7 @@ def _node(folder: Path, name: str, *, begins: int, root: RootCa = ROOT) -> NodeT
     cert = ca.issue(root, ca.signing_request(key), subject, now=at, lifetime=Nanos(90 * DAY))
     files = IdentityFiles(folder / name)
     files.save(Identity(name, Role.MANAGER, "c1", key.decode(), cert, root.cert))
-    return NodeTransport(files, "c1")
+    return NodeTransport(files, "c1", name, NodeNetwork(None))
 
 
 @pytest.mark.parametrize(

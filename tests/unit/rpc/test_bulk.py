@@ -9,7 +9,6 @@ import pytest
 import trio
 import trustme
 from swarmlet.rpc import bulk
-from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.listener import serve
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.tls import AlpnProtocol
@@ -36,7 +35,7 @@ async def stream(nursery):
     for context in (server, client):
         context.set_alpn_protocols([AlpnProtocol.BULK])
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    handlers = {AlpnProtocol.BULK: lambda s, caller: bulk.accept(s, caller, {"cat": cat})}
+    handlers = {AlpnProtocol.BULK: cat}
     nursery.start_soon(serve, listener, lambda: server, handlers)
     raw = await trio.open_tcp_stream(*listener.socket.getsockname())
     async with TlsStream(raw, client, server_name="node") as stream:
@@ -46,18 +45,12 @@ async def stream(nursery):
 
 async def test_a_relay_carries_both_directions_at_once_and_to_their_end(stream):
     data = Random(1).randbytes(3_000_000)
-    await bulk.request(stream, "cat", peer="node")
     near, far = socket.socketpair()
     with near, trio.socket.from_stdlib_socket(far) as own:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(bulk.relay, stream, near)
             nursery.start_soon(trio.SocketStream(own).send_all, data)
             assert b"".join([piece async for piece in trio.SocketStream(own)]) == data
-
-
-async def test_an_unknown_purpose_is_refused(stream):
-    with pytest.raises(ConnectionLost, match="refused a stream for dog"):
-        await bulk.request(stream, "dog", peer="node")
 
 
 async def test_cancellation_wakes_a_thread_that_waits_for_bytes():

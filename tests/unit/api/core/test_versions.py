@@ -8,6 +8,7 @@ import pytest
 from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
+from swarmlet.features.all import FEATURE_ROUTES
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import VERSION, FakeEngine, Visit
@@ -20,7 +21,7 @@ class VersionedApi:
     """The API in front of a fake engine of one version, which gives one answer to all requests."""
 
     def __init__(self, engine: FakeEngine, backend: FakeBackend, version: str) -> None:
-        self.api = Api(backend, EngineHttpClient(unix_connector(engine.path)))
+        self.api = Api(backend, EngineHttpClient(unix_connector(engine.path)), FEATURE_ROUTES)
         self.version = version
         self.answer: Json = {}
         self.bodies: list[Json] = []

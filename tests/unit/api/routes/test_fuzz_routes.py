@@ -14,7 +14,9 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.api.routes.table import ROUTES, Route
+from swarmlet.api.routes.table import ROUTES as CORE_ROUTES
+from swarmlet.api.routing import Route
+from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.specs import ConfigSpec, SecretSpec
 from swarmlet.runtime.clock import wall_clock
@@ -356,7 +358,7 @@ class Asked(NamedTuple):
 
 
 #: The board has no end but its reader's (tests/unit/api/routes/test_board.py).
-ENDING = [route for route in ROUTES if route.pattern != ("swarmlet", "board")]
+ENDING = [route for route in CORE_ROUTES + FEATURE_ROUTES if route.pattern != ("swarmlet", "board")]
 
 #: Those that take a body come more often.
 CALLS = st.builds(

@@ -11,6 +11,7 @@ from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
+from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import DeleteSecret
 
@@ -69,7 +70,9 @@ class Cluster(FakeBackend):
 @pytest.fixture
 async def cluster(tmp_path, nursery):
     cluster = Cluster(tmp_path)
-    api = Api(cluster, EngineHttpClient(unix_connector(tmp_path / "no-engine.sock")))
+    api = Api(
+        cluster, EngineHttpClient(unix_connector(tmp_path / "no-engine.sock")), FEATURE_ROUTES
+    )
     with listening(tmp_path / "api.sock") as listener:
         nursery.start_soon(api.http.serve, listener)
         first = await cluster.deploy()
@@ -208,7 +211,7 @@ async def test_a_rollback_without_a_version_to_go_to_changes_nothing(
 
 
 async def test_managers_of_an_older_release_refuse_only_an_atomic_deployment(cluster, monkeypatch):
-    monkeypatch.setattr("swarmlet.api.routes.stacks.DEPLOYMENTS_FORMAT", 99)
+    monkeypatch.setattr("swarmlet.features.stacks.routes.DEPLOYMENTS_FORMAT", 99)
     refused = await cluster.deploy("--atomic", worker="app:2")
     assert "--no-atomic" in error_of(refused)
     assert cluster.world.images()["shop_worker"] == "app:1"

@@ -1,0 +1,82 @@
+"""Finds the handler of a request in a table of routes."""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
+
+import msgspec
+
+from swarmlet.api.handler import ApiCall, ApiResponse
+
+#: A handler that returns None leaves the request to the local engine.
+RouteHandler = Callable[[ApiCall], Awaitable[ApiResponse | None]]
+
+#: Resources that managers read from their replicas.
+_REPLICATED: Final = frozenset(
+    {"swarm", "nodes", "services", "tasks", "networks", "secrets", "configs", "info", "backup"}
+)
+
+#: First segments that never go to the engine: it is in no swarm, so its answers would mislead.
+_CLUSTER_SEGMENTS: Final = frozenset(
+    {"_ping", "swarm", "swarmlet", "nodes", "services", "tasks", "secrets", "configs"}
+)
+
+
+class Route(msgspec.Struct, frozen=True):
+    """A method, the segments of a path, and their handler."""
+
+    method: str
+    pattern: tuple[str, ...]
+    handler: RouteHandler
+
+    @property
+    def resource(self) -> str:
+        """The kind of object that the route is about, such as ``services``."""
+        return self.pattern[self.pattern[0] == "swarmlet"]
+
+    @property
+    def from_replica(self) -> bool:
+        """Whether the answer is only as current as this manager's replica."""
+        return self.method == "GET" and self.resource in _REPLICATED
+
+
+def routes(*rows: tuple[str, str, RouteHandler]) -> tuple[Route, ...]:
+    """Build routes from methods, paths and handlers. ``{x}`` matches one segment of any text."""
+    return tuple(Route(method, tuple(path.split("/")[1:]), run) for method, path, run in rows)
+
+
+class Router:
+    """Looks routes up. Of several that match, the first one wins."""
+
+    def __init__(self, table: Iterable[Route]) -> None:
+        self._by_first_segment = defaultdict[tuple[str, ...], list[Route]](list)
+        for route in table:
+            self._by_first_segment[route.pattern[:1]].append(route)
+
+    def find(self, method: str, segments: tuple[str, ...]) -> tuple[Route, dict[str, str]] | None:
+        """The route of a request and the values of its ``{x}``. HEAD matches routes for GET."""
+        if segments[:1] == ("distribution",) or segments[:1] + segments[-1:] == ("images", "push"):
+            segments = (segments[0], "/".join(segments[1:-1]), segments[-1])  # names have slashes
+        for route in self._by_first_segment.get(segments[:1], ()):
+            if route.method == method or (method == "HEAD" and route.method == "GET"):
+                params = _match(route.pattern, segments)
+                if params is not None:
+                    return route, params
+        return None
+
+
+def _match(pattern: tuple[str, ...], segments: tuple[str, ...]) -> dict[str, str] | None:
+    if len(pattern) != len(segments):
+        return None
+    params: dict[str, str] = {}
+    for expected, segment in zip(pattern, segments, strict=True):
+        if expected.startswith("{"):
+            params[expected[1:-1]] = segment
+        elif expected != segment:
+            return None
+    return params
+
+
+def is_swarm_path(segments: tuple[str, ...]) -> bool:
+    """Whether a path is never the engine's."""
+    return segments[:1] != () and segments[0] in _CLUSTER_SEGMENTS

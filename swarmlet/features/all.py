@@ -1,0 +1,27 @@
+"""The list of all features."""
+
+from typing import Final
+
+from swarmlet.features.autoscaling.feature import AUTOSCALING
+from swarmlet.features.dashboard.feature import DASHBOARD
+from swarmlet.features.diagnostics.feature import DIAGNOSTICS
+from swarmlet.features.images.feature import IMAGES
+from swarmlet.features.placement.feature import PLACEMENT
+from swarmlet.features.releases.feature import RELEASES
+from swarmlet.features.schedules.feature import SCHEDULES
+from swarmlet.features.stacks.feature import STACKS
+from swarmlet.features.volumes.feature import VOLUMES
+
+FEATURES: Final = (
+    AUTOSCALING,
+    DASHBOARD,
+    DIAGNOSTICS,
+    IMAGES,
+    PLACEMENT,
+    RELEASES,
+    SCHEDULES,
+    STACKS,
+    VOLUMES,
+)
+
+FEATURE_ROUTES: Final = tuple(route for feature in FEATURES for route in feature.routes)

@@ -1,0 +1,1 @@
+"""Services that scale with their load, and sleep without clients."""

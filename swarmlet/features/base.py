@@ -1,0 +1,108 @@
+"""What a feature consists of, and what it gets from its node. See docs/checklists/feature.md."""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple, Protocol, TypeVar
+
+from swarmlet.agent.networks.controller import NetworkManager
+from swarmlet.agent.tasks.executor import ImagePuller, OpenImages
+from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.agent.usage import UsageCollector
+from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.api.routing import Route
+from swarmlet.engine.client import Engine
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.errors import Unavailable
+from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.manager.manager import Manager
+from swarmlet.model.objects import Service
+from swarmlet.obs.metrics import MetricSample
+from swarmlet.rpc.nodes import NodeCalls
+from swarmlet.runtime.clock import Rng, WallClock
+
+T = TypeVar("T")
+
+
+class NodePart:
+    """A feature's work on every node, for as long as the node is in its cluster.
+
+    Its constructor registers its handlers with ``context.nodes``. It must do no I/O.
+    """
+
+    async def run(self) -> None:
+        """Work until cancelled. An exception ends the daemon."""
+
+    async def metrics(self) -> Iterable[MetricSample]:
+        """This node's figures."""
+        return ()
+
+    async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:
+        """Topics and lines for ``service why`` that do not follow from the replicated state."""
+        return ()
+
+    async def before_leave(self, *, force: bool) -> None:
+        """Hand over what only this node has. Raise FailedPrecondition to refuse the leave."""
+
+
+class AgentParts(Protocol):
+    """The parts of this node's agent that features use."""
+
+    networking: NetworkManager
+    usage_collector: UsageCollector
+    payloads: PayloadStore
+    puller: ImagePuller
+    pauser: ContainerPauser
+    volume_ledger: VolumeLedger
+    #: Opens the cluster's image store for pulls. The feature that has the store sets it.
+    open_images: OpenImages
+
+    @property
+    def listen_port(self) -> int:
+        """The port at which this daemon listens for other nodes."""
+        ...
+
+    async def probe(self, node_id: str, addr: str) -> bool:
+        """Whether the daemon of a node answers at an address."""
+        ...
+
+    async def wait_started(self) -> None:
+        """Wait until paused containers are resumed and the tasks' worker runs."""
+        ...
+
+
+class FeatureContext(NamedTuple):
+    """What a feature gets from its node."""
+
+    nodes: NodeCalls
+    engine: Engine
+    #: An HTTP client for the engine of a node, by its ID. Raises Unavailable.
+    engine_of: Callable[[str], Awaitable[EngineHttpClient]]
+    agent: AgentParts
+    #: This node's manager, while it is one.
+    manager: Callable[[], Manager | None]
+    #: The daemon's state directory.
+    directory: Path
+    now: WallClock
+    rng: Rng
+    #: The node parts of all features.
+    parts: Sequence[NodePart]
+
+    def part(self, kind: type[T]) -> T:
+        """This node's part of a feature, by its class."""
+        return next(part for part in self.parts if isinstance(part, kind))
+
+    def leader_task(self, kind: type[T]) -> T:
+        """A feature's leader task, by its class. Raises Unavailable unless this node leads."""
+        manager = self.manager()
+        if manager is None or manager.leader is None:
+            raise Unavailable("no manager leads")
+        return next(task for task in manager.leader.tasks if isinstance(task, kind))
+
+
+class Feature(NamedTuple):
+    """The parts of one feature, each optional. :mod:`swarmlet.features.all` lists the features."""
+
+    routes: Sequence[Route] = ()
+    node: Callable[[FeatureContext], NodePart] | None = None
+    leader: Callable[[LeaderContext, FeatureContext], LeaderTask] | None = None

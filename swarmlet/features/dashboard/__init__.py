@@ -1,0 +1,1 @@
+"""What the dashboard shows: the board, and the resource usage of all nodes."""

@@ -1,0 +1,1 @@
+"""Checks of a node's networks, for ``network doctor``."""

@@ -1,0 +1,325 @@
+"""The leader's work for images: it commits them, has them copied, caches and collects them.
+
+It keeps nothing that the next leader needs: transfers resume from the files on disk.
+"""
+
+import math
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.control import image_holders
+from swarmlet.control import images as decisions
+from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError
+from swarmlet.features.images import messages
+from swarmlet.features.images.catalog import ImageCatalog
+from swarmlet.features.images.messages import ImageProgress, ImageReply
+from swarmlet.model.constraints import normalize_architecture
+from swarmlet.model.images import DIGEST, MAX_BLOBS, TAG, ImageReference, is_repository
+from swarmlet.model.objects import StoredImage
+from swarmlet.rpc.calls import EmptyResponse
+from swarmlet.runtime.wakeup import Wakeup
+from swarmlet.state.commands import ChangeImages, ImageChange, PutImage
+from swarmlet.state.volumes import destinations
+
+log = structlog.get_logger()
+
+#: Copies an image from the registry at a URL, for these architectures.
+Mirror = Callable[[str, ImageReference, Collection[str]], Awaitable[None]]
+
+#: Copies that are made at once, and seconds until what failed is tried again.
+PARALLEL_COPIES: Final = 4
+RETRY_AFTER: Final = 30.0
+
+#: Seconds for which a request waits before it is answered with "pending".
+LONG_POLL: Final = 5.0
+
+#: Seconds after its last request for which a node counts as leaving, and gets no images.
+LEAVE_WITHIN: Final = 120.0
+
+#: Seconds between two passes of the garbage collector, at most.
+COLLECT_EVERY: Final = 3600
+
+#: Seconds for which changes of the state gather.
+DEBOUNCE: Final = 0.5
+
+
+class ImageLeader:
+    """Runs for one leadership, once the cluster has images."""
+
+    def __init__(self, catalog: ImageCatalog, mirror: Mirror) -> None:
+        self._catalog = catalog
+        self._propose = catalog.manager.proposer.propose
+        self._mirror = mirror
+        self._due, self._progress = Wakeup(), Wakeup()
+        #: By image: the node that copies it.
+        self._copying: dict[str, tuple[str, trio.CancelScope]] = {}
+        self._mirroring: set[str] = set()
+        self._mirror_queue: list[tuple[str, ImageReference]] = []
+        #: Recent failures by image, then by node; the node "" is the registry.
+        self._failures: dict[str, dict[str, str]] = {}
+        #: By image: holders that are to confirm that they still have its files.
+        self._unconfirmed: dict[str, set[str]] = {}
+        #: Nodes that hand their images over, and those that leave, by the time of the last request.
+        self._handing_over: dict[str, float] = {}
+        self._leaving: dict[str, float] = {}
+
+    async def run(self, changed: Wakeup) -> None:
+        """Work until cancelled. ``changed`` is set when nodes or the cluster's settings change."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._reconcile)
+            while True:
+                await changed.take()
+                self._due.set()
+                await trio.sleep(DEBOUNCE)
+
+    # --- requests -------------------------------------------------------------------------------
+
+    async def handle(self, request: messages.LeaderRequest, node_id: str) -> ImageReply:
+        """Answer a node."""
+        match request:
+            case messages.AwaitCopies():
+                return await self._poll(lambda: self._copy_progress(request.image_id))
+            case messages.AwaitCached():
+                return await self._poll(lambda: self._cache_progress(request.task_id, node_id))
+            case messages.AwaitHandOver():
+                return await self._hand_over(request, node_id)
+            case messages.CommitImage():
+                self._catalog.require_pusher(node_id)
+                _validate(request.image)
+                await self._propose(PutImage(image=replace(request.image, holders=(node_id,))))
+                log.info("image-stored", image=request.image.id, tags=request.image.tags)
+                self._doubt_holders(request.image.id, besides=node_id)
+            case messages.CommitCopy():
+                if self._copying.get(request.image_id, ("",))[0] != node_id:
+                    raise NotAllowed("this leader did not ask for the copy")
+                change = ImageChange(id=request.image_id, add_holders=(node_id,))
+                await self._propose(ChangeImages(changes=(change,)))
+        self._due.set()
+        return EmptyResponse()
+
+    async def _poll(self, progress: Callable[[], ImageProgress]) -> ImageProgress:
+        with trio.move_on_after(LONG_POLL):
+            while progress().pending:
+                await self._progress.wait()
+        return progress()
+
+    def _copy_progress(self, image_id: str) -> ImageProgress:
+        view = self._catalog.view
+        if (image := view.images.get(image_id)) is None:
+            return ImageProgress(problem="the image was removed meanwhile")
+        if self._next_holder(image):
+            return ImageProgress(pending=True)
+        copies, wanted = len(decisions.live_holders(view, image)), decisions.wanted_copies(view)
+        reason = next(iter(self._failures.get(image_id, {}).values()), "no other node is ready")
+        problem = f"the image has {copies} of {wanted} copies: {reason}"
+        return ImageProgress(problem=problem if copies < wanted else "")
+
+    def _cache_progress(self, task_id: str, node_id: str) -> ImageProgress:
+        view = self._catalog.view
+        task = view.task(task_id)
+        name = task.spec.container.image if task and node_id in destinations(view, task) else ""
+        if not name or (source := decisions.image_source(view, name)) is None:
+            return ImageProgress(problem="the task has no image that is cached")
+        image = view.images.get(source.id)
+        if not source.cached or (image and decisions.live_holders(view, image)):
+            return ImageProgress()
+        if problem := self._failures.get(source.id, {}).get(""):
+            return ImageProgress(problem=problem)
+        if source.id not in self._mirroring:
+            self._mirroring.add(source.id)
+            self._mirror_queue.append((source.id, ImageReference.parse(name)))
+            self._due.set()
+        return ImageProgress(pending=True)
+
+    # --- nodes that go --------------------------------------------------------------------------
+
+    async def _hand_over(self, request: messages.AwaitHandOver, caller: str) -> ImageProgress:
+        node_id, now = request.node_id, trio.current_time()
+        if caller != node_id and not self._catalog.is_manager(caller):
+            raise NotAllowed(f"node {caller} is not a manager")
+        if self._handing_over.get(node_id, -math.inf) + LEAVE_WITHIN < now:
+            for image in self._held_by(node_id):
+                self._doubt_holders(image.id, besides=node_id)
+        self._handing_over[node_id] = now
+        if request.leaves:
+            self._leaving[node_id] = now
+        self._due.set()
+        progress = await self._poll(lambda: self._hand_over_progress(node_id))
+        if not progress.pending:
+            self._handing_over.pop(node_id, None)
+        if request.leaves and not progress.pending:
+            if progress.problem and not request.force:
+                self._leaving.pop(node_id, None)
+            elif changes := tuple(
+                ImageChange(id=image.id, remove_holders=(node_id,))
+                for image in self._held_by(node_id)
+            ):
+                await self._propose(ChangeImages(changes=changes))
+        return progress
+
+    def _held_by(self, node_id: str) -> list[StoredImage]:
+        return [image for image in self._catalog.view.images.ordered() if node_id in image.holders]
+
+    def _leavers(self) -> set[str]:
+        since = trio.current_time() - LEAVE_WITHIN
+        self._leaving = {node: at for node, at in self._leaving.items() if at > since}
+        return set(self._leaving)
+
+    def _hand_over_progress(self, node_id: str) -> ImageProgress:
+        view, leavers = self._catalog.view, self._leavers()
+        held = [image for image in self._held_by(node_id) if not image.cached]
+        for image in held:
+            is_safe = image_holders.has_staying_holder(view, image, leavers | {node_id})
+            if self._unconfirmed_holder(image) or (not is_safe and self._next_holder(image)):
+                return ImageProgress(pending=True)
+        failed = {image.id: self._failures.get(image.id, {}).keys() for image in held}
+        if not (lost := image_holders.last_copies(view, node_id, leavers, failed)):
+            return ImageProgress()
+        reason = next(iter(self._failures.get(lost[0].id, {}).values()), "no other node is ready")
+        if node_id in view.down_nodes():
+            reason = "the node is down"
+        loss = image_holders.describe_loss(view, node_id, lost)
+        return ImageProgress(problem=f"{loss}, and no copy can be made: {reason}")
+
+    # --- copies ---------------------------------------------------------------------------------
+
+    def _doubt_holders(self, image_id: str, *, besides: str) -> None:
+        """The catalog does not know of lost files. A holder that is told to copy gets them back."""
+        image = self._catalog.view.images.get(image_id)
+        if image and (others := set(image.holders) - {besides}):
+            self._unconfirmed.setdefault(image_id, set()).update(others)
+
+    def _unconfirmed_holder(self, image: StoredImage) -> str | None:
+        doubted = self._unconfirmed.get(image.id, ())
+        return next(
+            (n for n in decisions.live_holders(self._catalog.view, image) if n in doubted), None
+        )
+
+    async def _reconcile(self) -> None:
+        collected_at = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._due.clear()
+                keep = decisions.settings(self._catalog.view).keep
+                period = max(1, min(keep // 4, COLLECT_EVERY))
+                try:
+                    if changes := await run_steps(self._start_work(nursery)):
+                        await self._propose(ChangeImages(changes=tuple(changes)))
+                    if trio.current_time() >= collected_at + period:
+                        collected_at = trio.current_time()
+                        await self._collect(period, keep)
+                except SwarmletError as exc:
+                    log.info("images-not-reconciled", reason=exc.message)
+                    collected_at = trio.current_time()
+                self._progress.notify()
+                with trio.move_on_at(collected_at + period):
+                    await self._due.wait()
+
+    def _start_work(self, nursery: trio.Nursery) -> Iterator[ImageChange | None]:
+        """Start the transfers that are due, the latest push first; yields holders to forget."""
+        view = self._catalog.view
+        while self._mirror_queue:
+            nursery.start_soon(self._cache, *self._mirror_queue.pop())
+        for node_id, scope in self._copying.values():
+            if node_id in view.down_nodes():
+                scope.cancel()
+        for listed in sorted(view.images.ordered(), key=lambda image: -image.updated_at):
+            yield None
+            if (image := view.images.get(listed.id)) is None:
+                continue
+            has_slot = image.id not in self._copying and len(self._copying) < PARALLEL_COPIES
+            if has_slot and (target := self._next_holder(image)):
+                self._copying[image.id] = target, trio.CancelScope()
+                nursery.start_soon(self._copy, image.id)
+            elif self._unconfirmed_holder(image):
+                continue
+            elif surplus := image_holders.surplus_holders(view, image, self._leavers()):
+                yield ImageChange(id=image.id, expect=image.version, remove_holders=surplus)
+
+    def _next_holder(self, image: StoredImage) -> str | None:
+        return self._unconfirmed_holder(image) or image_holders.next_holder(
+            self._catalog.view, image, self._failures.get(image.id, ()), self._leavers()
+        )
+
+    async def _copy(self, image_id: str) -> None:
+        node_id, scope = self._copying[image_id]
+        problem = f"node {node_id} is down"
+        is_check = node_id in self._unconfirmed.get(image_id, ())
+        try:
+            with scope:
+                await self._catalog.nodes.call(
+                    node_id, messages.HOLDER, messages.CopyImage(image_id)
+                )
+                problem = ""
+        except SwarmletError as exc:
+            problem = exc.message
+        if is_check:
+            await self._settle_doubt(image_id, node_id, has_failed=bool(problem))
+        del self._copying[image_id]
+        await self._finish(image_id, node_id, problem)
+
+    async def _settle_doubt(self, image_id: str, node_id: str, *, has_failed: bool) -> None:
+        """A holder that cannot confirm its copy is none, unless it is down or the last one."""
+        view, doubted = self._catalog.view, self._unconfirmed[image_id]
+        image = view.images.get(image_id)
+        live = decisions.live_holders(view, image) if image else []
+        if has_failed and node_id in live and len(live) > 1:
+            change = ImageChange(id=image_id, remove_holders=(node_id,))
+            with suppress(SwarmletError):
+                await self._propose(ChangeImages(changes=(change,)))
+        doubted.discard(node_id)
+        if not doubted:
+            del self._unconfirmed[image_id]
+
+    async def _cache(self, image_id: str, reference: ImageReference) -> None:
+        view, problem = self._catalog.view, "its registry is not cached any more"
+        platforms = (node.description.platform for node in view.nodes() if node.description)
+        architectures = {normalize_architecture(platform.architecture) for platform in platforms}
+        try:
+            if url := decisions.settings(view).cache.get(reference.registry):
+                await self._mirror(url, reference, architectures)
+                problem = ""
+        except SwarmletError as exc:
+            problem = exc.message
+        self._mirroring.remove(image_id)
+        await self._finish(image_id, "", problem)
+
+    async def _finish(self, image_id: str, node_id: str, problem: str) -> None:
+        """A transfer has ended. One that failed is not repeated for a while."""
+        self._due.set()
+        if not problem:
+            return
+        log.warning("image-not-copied", image=image_id, node=node_id, reason=problem)
+        failures = self._failures.setdefault(image_id, {})
+        failures[node_id] = problem
+        await trio.sleep(RETRY_AFTER)
+        failures.pop(node_id, None)  # a holder may have failed a second check meanwhile
+        if not failures and self._failures.get(image_id) is failures:
+            del self._failures[image_id]
+        self._due.set()
+
+    async def _collect(self, elapsed: int, keep: int) -> None:
+        index, used = await self._catalog.used()
+        changes, expired = decisions.age_images(
+            self._catalog.view.images.ordered(), dict(used), elapsed=elapsed, keep=keep
+        )
+        if changes:
+            await self._propose(ChangeImages(changes=tuple(changes)))
+        await self._catalog.delete(expired, index)
+
+
+def _validate(image: StoredImage) -> None:
+    """Digests become file names on other nodes. Raises InvalidInput."""
+    if not (
+        is_repository(image.repository)
+        and image.digest in image.blobs
+        and len(image.blobs) <= MAX_BLOBS
+        and all(map(DIGEST.fullmatch, image.blobs))
+        and all(map(TAG.fullmatch, image.tags))
+    ):
+        raise InvalidInput("the record of the image is malformed")

@@ -1,0 +1,189 @@
+"""Starts this node's part of the image store when it is first needed."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+import structlog
+import trio
+
+from swarmlet.control.images import count_short_of_copies
+from swarmlet.errors import FailedPrecondition, SwarmletError, Unavailable
+from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.images import messages
+from swarmlet.features.images.messages import CatalogRequest, ImageReply
+from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.obs.metrics import Metric, MetricSample
+from swarmlet.rpc.calls import EmptyResponse
+from swarmlet.rpc.listener import RemoteNode
+from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime.wakeup import Wakeup
+from swarmlet.state.store import ChangeSet, StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.features.images.leader import ImageLeader
+    from swarmlet.features.images.service import ImageService
+
+log = structlog.get_logger()
+
+#: Seconds for which a node that leaves waits for copies of its images, and for a last answer.
+HAND_OVER_WITHIN: Final = 60.0
+_ANSWER_WITHIN: Final = 10.0
+
+
+IMAGE_STORE: Final = Metric("swarmlet_image_store_bytes", "Size of this node's image store.")
+IMAGE_RECEIVED: Final = Metric("swarmlet_image_received_bytes_total", "Layers from other nodes.")
+IMAGE_SENT: Final = Metric("swarmlet_image_sent_bytes_total", "Layers to other nodes.")
+IMAGES_SHORT: Final = Metric(
+    "swarmlet_images_under_replicated", "Images with too few copies (leader only)."
+)
+
+
+class NodeImages(NodePart):
+    """Loads and starts the store on demand. ``running`` is the store, once it runs."""
+
+    def __init__(self, context: FeatureContext) -> None:
+        self.running: ImageService | None = None
+        self._context = context
+        self._root = context.directory / "images"
+        self._starting = trio.Lock()
+        self._nursery: trio.Nursery | None = None
+        context.agent.open_images = self.service
+        context.nodes.handle(messages.CATALOG, self._answer_catalog)
+        context.nodes.handle(messages.VERIFY, self._maintain_blobs)
+        context.nodes.handle(messages.HOLDER, self._maintain_blobs)
+        context.nodes.handle_stream(messages.BLOB, self._send_blob)
+
+    async def run(self) -> None:
+        """Hold the store's tasks until cancelled. A node that has used the store starts it now."""
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                if self._root.exists():
+                    with _logged_failure():
+                        await self.service()
+                await trio.sleep_forever()
+        finally:
+            self._nursery = self.running = None
+
+    async def metrics(self) -> list[MetricSample]:
+        """The size and the traffic of this node's store."""
+        if (store := self.running) is None:
+            return []
+        return [
+            MetricSample(IMAGE_STORE, await store.disk_usage()),
+            MetricSample(IMAGE_RECEIVED, store.transfers.received),
+            MetricSample(IMAGE_SENT, store.transfers.sent),
+        ]
+
+    async def before_leave(self, *, force: bool) -> None:
+        """Before this node leaves and deletes its store, have other nodes hold its images.
+
+        Raises FailedPrecondition for a last copy, unless ``force``. Without managers it may leave.
+        """
+        manager, node_id = self._context.manager(), self._context.nodes.node_id
+        if not self._root.exists() or (manager and len(manager.replica.view.manager_addrs()) < 2):
+            return  # the cluster ends with its last manager
+        problem = "no manager answers"
+        with trio.move_on_after(HAND_OVER_WITHIN + _ANSWER_WITHIN):
+            try:
+                service = await self.service()
+                problem = await service.hand_over(node_id, HAND_OVER_WITHIN, force=force)
+            except SwarmletError as exc:
+                problem = exc.message
+            else:
+                if problem and not force:
+                    raise FailedPrecondition(
+                        problem,
+                        advice=f"repeat the command when swarmlet node drain --wait {node_id} "
+                        "has succeeded on a manager; --force deletes the images",
+                    )
+        if problem:
+            log.warning("images-not-handed-over", reason=problem)
+
+    async def service(self) -> "ImageService":
+        """The store. Raises SwarmletError if it cannot start."""
+        async with self._starting:
+            if self.running is None:
+                with trio.CancelScope(shield=True):  # a store that was made has the port
+                    self.running = await self._start()
+            assert self.running is not None
+            return self.running
+
+    async def _start(self) -> "ImageService":
+        if (nursery := self._nursery) is None:
+            raise Unavailable("this node is not an active member of a cluster")
+
+        def load() -> "ImageService":
+            from swarmlet.features.images.service import ImageService  # noqa: PLC0415 - many never need it
+
+            return ImageService(self._root, self._context, nursery)
+
+        service = await trio.to_thread.run_sync(load)
+        await nursery.start(service.run)
+        return service
+
+    async def _answer_catalog(self, request: CatalogRequest, caller: str) -> ImageReply:
+        if isinstance(request, messages.LeaderRequest):
+            leader = await self._context.leader_task(ImageLeaderTask).leader()
+            return await leader.handle(request, caller)
+        return await (await self.service()).catalog().handle(request, caller)
+
+    async def _maintain_blobs(
+        self, request: messages.VerifyBlob | messages.HolderRequest, _caller: str
+    ) -> ImageReply:
+        await (await self.service()).maintain_blobs(request)
+        return EmptyResponse()
+
+    async def _send_blob(
+        self, request: messages.GetBlob, caller: RemoteNode, stream: TlsStream
+    ) -> None:
+        await (await self.service()).send_blob(request, caller, stream)
+
+
+class ImageLeaderTask(LeaderTask):
+    """Runs the leader's part of the store, from the cluster's first image or push on."""
+
+    def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
+        self._replica = leader.replica
+        self._images = node.part(NodeImages)
+        self._leader: ImageLeader | None = None
+        self._started = trio.Event()
+        self._changed = Wakeup()
+
+    def metrics(self) -> Iterator[MetricSample]:
+        """How many images have too few copies."""
+        if (view := self._replica.view).images:
+            yield MetricSample(IMAGES_SHORT, count_short_of_copies(view))
+
+    def observe(self, view: StoreView, change: ChangeSet) -> None:
+        """Take note of changed nodes and settings."""
+        if change.nodes or change.cluster:
+            self._changed.set()
+
+    async def leader(self) -> "ImageLeader":
+        """The leader's part, started if need be. Raises SwarmletError."""
+        service = await self._images.service()
+        self._leader = self._leader or service.new_leader()
+        self._started.set()
+        return self._leader
+
+    async def run(self) -> None:
+        """Keep the cluster's images copied, until cancelled."""
+        if self._replica.view.images:
+            with _logged_failure():
+                await self.leader()
+        await self._started.wait()
+        assert self._leader is not None
+        try:
+            await self._leader.run(self._changed)
+        except Exception:
+            log.exception("image-store-failed")  # a bug here must not stop the manager
+
+
+@contextmanager
+def _logged_failure() -> Iterator[None]:
+    try:
+        yield
+    except SwarmletError as exc:
+        log.warning("image-store-unavailable", reason=exc.message, advice=exc.advice)

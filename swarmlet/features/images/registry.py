@@ -1,0 +1,408 @@
+"""The store's HTTP API: the OCI distribution specification, with one thread for each connection.
+
+One addition lets any client resume an upload: a blob's digest is the name of an upload that always
+exists. Its status waits for other writers, and is 201 if the blob is here by then.
+"""
+
+import hmac
+import re
+import secrets
+import socket
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler
+from typing import Final
+from urllib.parse import parse_qsl, unquote, urlencode
+
+import msgspec
+
+from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable
+from swarmlet.features.images import messages
+from swarmlet.features.images.blobs import CHUNK, BlobWriter, DigestMismatch
+from swarmlet.features.images.store import ImageStore
+from swarmlet.model import manifests
+from swarmlet.model.images import (
+    DIGEST,
+    MAX_MANIFEST_BYTES,
+    MAX_NAME,
+    OCI_INDEX,
+    TAG,
+    is_repository,
+)
+from swarmlet.model.manifests import Descriptor, Manifest
+from swarmlet.model.objects import StoredImage
+
+#: Seconds that a client may be silent, and for which the body of a refused request is discarded.
+SILENCE: Final = 60.0
+LINGER: Final = 2.0
+
+#: A node that does not hold a layer of so many bytes removes it once its engine has read it.
+#: The file then seldom reaches the disk, and its memory serves the next layer.
+EVICT_FROM: Final = 16 << 20
+
+_PATH: Final = re.compile(r"/v2/(.+)/(blobs/uploads|blobs|manifests|tags|referrers)/([^/]*)")
+_UPLOAD: Final = re.compile(r"[0-9a-f]{32}")
+_NUMBER: Final = re.compile(r"[0-9]{1,19}")
+_RANGE: Final = re.compile(r"(?:bytes[= ])?([0-9]{0,19})-([0-9]{0,19})")
+_CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,16})(?:;.*)?\r\n")
+_TLS_HANDSHAKE: Final = b"\x16"
+
+#: The specification's codes for our errors. Engines do not retry what is DENIED.
+_CODES: Final = {
+    "digest-invalid": "DIGEST_INVALID",
+    "manifest-invalid": "MANIFEST_INVALID",
+    "manifest-blob-unknown": "MANIFEST_BLOB_UNKNOWN",
+    "invalid": "UNSUPPORTED",
+}
+_UNKNOWN: Final = {
+    "blobs": "BLOB_UNKNOWN",
+    "blobs/uploads": "BLOB_UPLOAD_UNKNOWN",
+    "manifests": "MANIFEST_UNKNOWN",
+}
+
+
+class _Refusal(Exception):
+    """An error that only the specification has."""
+
+    def __init__(self, status: int, code: str, message: str) -> None:
+        self.status, self.code, self.message = status, code, message
+
+
+def serve_registry(
+    store: ImageStore, authorization: str, on_login: Callable[[], None], sock: socket.socket
+) -> None:
+    """Serve one connection. Each request needs this ``Authorization`` header, unless it is ""."""
+    with suppress(OSError):
+        sock.settimeout(SILENCE)
+        if sock.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE:  # engines try HTTPS first
+            sock.recv(CHUNK)
+            sock.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
+        else:
+            _RegistryHandler(store, authorization, on_login, sock)
+
+
+class _RegistryHandler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def __init__(
+        self,
+        store: ImageStore,
+        authorization: str,
+        on_login: Callable[[], None],
+        sock: socket.socket,
+    ) -> None:
+        self._store, self._blobs = store, store.blobs
+        self._authorization = authorization.encode()
+        self._on_login = on_login
+        self._may_push = self._has_body = self._has_replied = False
+        self._repository = self._kind = ""
+        self._query: dict[str, str] = {}
+        super().__init__(sock, ("", 0), None)  # type: ignore[arg-type]  # the server is not used
+
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base's name
+        """Clients are told what went wrong."""
+
+    def _handle(self) -> None:
+        self._has_replied = False
+        self._has_body = (
+            "Transfer-Encoding" in self.headers or self.headers.get("Content-Length", "0") != "0"
+        )
+        try:
+            self._authenticate()
+            self._route()
+        except _Refusal as exc:
+            self._refuse(exc.status, exc.code, exc.message)
+        except NotFound as exc:
+            self._refuse(404, _UNKNOWN.get(self._kind, "NAME_UNKNOWN"), exc.message)
+        except SwarmletError as exc:
+            code = _CODES.get(exc.code, "DENIED" if exc.http_status < 500 else "UNAVAILABLE")
+            self._refuse(exc.http_status, code, "; ".join(filter(None, (exc.message, exc.advice))))
+        except OSError as exc:
+            self._refuse(500, "UNKNOWN", str(exc))
+        if self._has_body:  # a close with unread bytes would destroy the reply
+            deadline = self._blobs.clock() + LINGER
+            self.connection.settimeout(LINGER)
+            while self.connection.recv(CHUNK) and self._blobs.clock() < deadline:
+                pass
+
+    do_GET = do_HEAD = do_POST = do_PATCH = do_PUT = do_DELETE = _handle  # noqa: N815
+
+    def _authenticate(self) -> None:
+        given = self.headers.get("Authorization", "").encode()
+        if self._authorization and not hmac.compare_digest(given, self._authorization):
+            raise _Refusal(401, "UNAUTHORIZED", "a login is needed: sudo swarmlet image login")
+        self._on_login()
+
+    def _route(self) -> None:
+        path, _, query = self.path.partition("?")
+        method = "GET" if self.command == "HEAD" else self.command
+        if path in {"/v2", "/v2/"}:
+            self._reply_json({})
+            return
+        if (match := _PATH.fullmatch(unquote(path))) is None:
+            raise _Refusal(404, "UNSUPPORTED", "no such route")
+        self._repository, self._kind, reference = match.groups()
+        self._query = dict(parse_qsl(query))
+        if not is_repository(self._repository):
+            message = f"a name has up to {MAX_NAME} of a-z and 0-9, with . _ - / between them"
+            raise _Refusal(400, "NAME_INVALID", message)
+        handler = {
+            "GET blobs": self._get_blob,
+            "POST blobs/uploads": self._start_upload,
+            "GET blobs/uploads": self._upload,
+            "PATCH blobs/uploads": self._upload,
+            "PUT blobs/uploads": self._upload,
+            "DELETE blobs/uploads": self._cancel_upload,
+            "GET manifests": self._get_manifest,
+            "PUT manifests": self._put_manifest,
+            "DELETE manifests": self._delete_manifest,
+            "GET tags": self._list_tags,
+            "GET referrers": self._list_referrers,
+        }.get(f"{method} {self._kind}")
+        if handler is None:
+            raise _Refusal(405, "UNSUPPORTED", f"{self._kind} do not support {method}")
+        if (method != "GET" or self._kind == "blobs/uploads") and not self._may_push:
+            self._store.ask(messages.CheckPush())
+            self._may_push = True
+        handler(reference)
+
+    # --- blobs ----------------------------------------------------------------------------------
+
+    def _get_blob(self, digest: str) -> None:
+        headers = {
+            "Docker-Content-Digest": _digest(digest),
+            "Content-Type": "application/octet-stream",
+            "Accept-Ranges": "bytes",
+        }
+        if self.command == "HEAD":
+            self._reply(200, headers, length=self._lease_blob(digest))
+            return
+        size = self._store.fetch(digest, whole=False)
+        span = _requested_span(self.headers.get("Range", ""), size)
+        if span is None:
+            self._reply(200, headers, length=size)
+        else:
+            headers["Content-Range"] = f"bytes {span.start}-{span.stop - 1}/{size}"
+            self._reply(206, headers, length=len(span))
+        sum(self._store.transfers.send(self.connection, digest, span or range(size)))
+        if span is None and size >= EVICT_FROM:
+            self._blobs.evict(digest)
+
+    def _lease_blob(self, digest: str) -> int:
+        """A client that hears of a blob will not upload it: fetch it and keep it."""
+        with self._blobs.lease(self._repository, digest):
+            try:
+                return self._store.fetch(digest, whole=False, sync=True)
+            except SwarmletError as exc:
+                raise NotFound(exc.message) from exc
+
+    def _start_upload(self, _reference: str) -> None:
+        if DIGEST.fullmatch(mount := self._query.get("mount", "")):
+            with suppress(NotFound):
+                self._lease_blob(mount)
+                self._created("blobs", mount)
+                return
+        self._blobs.require_space(0)
+        name = secrets.token_hex(16)
+        (self._blobs.ingest / name).touch()
+        self._upload(name)
+
+    def _require_upload(self, name: str) -> None:
+        if not (_UPLOAD.fullmatch(name) and (self._blobs.ingest / name).exists()):
+            raise NotFound("no such upload")
+
+    def _upload(self, name: str) -> None:
+        """Report on an upload, add to it, or end it."""
+        is_last = self.command == "PUT" or (self.command == "POST" and "digest" in self._query)
+        digest = _digest(self._query.get("digest", "")) if is_last else ""
+        if not (is_shared := bool(DIGEST.fullmatch(name))):
+            self._require_upload(name)
+        elif digest not in {"", name}:
+            raise DigestMismatch(f"this is the upload of {name}")
+        with (
+            self._blobs.lease(self._repository, name, digest),
+            self._blobs.writer(name, sync=True) as writer,
+        ):
+            if writer is not None:
+                self._append(writer, may_overlap=is_shared)
+                if is_last:
+                    writer.verify(digest)
+        if writer is None or is_last:
+            sum(map(len, self._body() if self._has_body else ()))  # another client was faster
+            self._created("blobs", digest or name)
+            return
+        headers = {
+            "Location": f"/v2/{self._repository}/blobs/uploads/{name}",
+            "Range": f"0-{max(writer.size - 1, 0)}",
+            "Docker-Upload-UUID": name,
+        }
+        self._reply(202 if self.command in {"POST", "PATCH"} else 204, headers)
+
+    def _append(self, writer: BlobWriter, *, may_overlap: bool) -> None:
+        position = writer.size
+        if given := self.headers.get("Content-Range"):
+            match = _RANGE.fullmatch(given)
+            position = int(match[1]) if match and match[1] else -1
+            if not (0 if may_overlap else writer.size) <= position <= writer.size:
+                raise _Refusal(416, "BLOB_UPLOAD_INVALID", f"the upload has {writer.size} bytes")
+        self._blobs.require_space(position + self._content_length() - writer.size, writer.size)
+        for piece in self._body():
+            writer.write(piece[writer.size - position :])
+            position += len(piece)
+
+    def _cancel_upload(self, name: str) -> None:
+        self._require_upload(name)
+        (self._blobs.ingest / name).unlink(missing_ok=True)
+        self._reply(204, {})
+
+    # --- manifests ------------------------------------------------------------------------------
+
+    def _get_manifest(self, reference: str) -> None:
+        is_digest = ":" in reference and _digest(reference)
+        if not (is_digest or TAG.fullmatch(reference)):
+            raise NotFound("no such tag")
+        image = self._store.locate(self._repository, reference).image
+        digest = reference if is_digest else image.digest
+        try:
+            data = self._store.read(digest)
+            media_type = manifests.parse_manifest(data).content_type
+        except (manifests.ManifestInvalid, Unavailable) as exc:
+            raise NotFound(exc.message) from exc  # so that a client pushes it again
+        self._reply(200, {"Content-Type": media_type, "Docker-Content-Digest": digest}, data)
+
+    def _put_manifest(self, reference: str) -> None:
+        data = bytearray()
+        pieces = self._body()
+        while max(len(data), self._content_length()) <= MAX_MANIFEST_BYTES and self._has_body:
+            data += next(pieces, b"")
+        if self._has_body:
+            message = f"a manifest has at most {MAX_MANIFEST_BYTES >> 20} MiB"
+            raise _Refusal(413, "MANIFEST_INVALID", message)
+        tag = reference if TAG.fullmatch(reference) else ""
+        if not tag and reference != manifests.digest_of(bytes(data)):
+            raise DigestMismatch(f"{reference[:80]!r} is no tag, and not the manifest's digest")
+        image = self._store.put_manifest(self._repository, tag, bytes(data))
+        headers = {"OCI-Subject": image.subject} if image.subject else {}
+        if problem := self._store.await_copies(image.id):
+            headers["Warning"] = '299 - "{}"'.format(re.sub(r"[^ !#-~]", " ", problem))
+        self._created("manifests", image.digest, headers)
+
+    def _delete_manifest(self, reference: str) -> None:
+        self._store.ask(messages.RemoveImage(self._repository, reference))
+        self._reply(202, {})
+
+    def _images(self) -> tuple[StoredImage, ...]:
+        return self._store.query(messages.ListImages(self._repository), messages.ImageList).images
+
+    def _list_tags(self, reference: str) -> None:
+        if reference != "list" or not (images := self._images()):
+            raise NotFound(f"the store has no repository {self._repository}")
+        last = self._query.get("last", "")
+        tags = sorted(tag for image in images for tag in image.tags if tag > last)
+        page = tags[: _number(self._query.get("n", str(len(tags))))]
+        headers = {}
+        if 0 < len(page) < len(tags):
+            query = urlencode({"n": len(page), "last": page[-1]})
+            headers["Link"] = f'</v2/{self._repository}/tags/list?{query}>; rel="next"'
+        self._reply_json({"name": self._repository, "tags": page}, headers)
+
+    def _list_referrers(self, subject: str) -> None:
+        _digest(subject)
+        referrers = [self._describe(image) for image in self._images() if image.subject == subject]
+        headers = {"Content-Type": OCI_INDEX}
+        if wanted := self._query.get("artifactType"):
+            referrers = [entry for entry in referrers if entry.artifact_type == wanted]
+            headers["OCI-Filters-Applied"] = "artifactType"
+        self._reply_json(Manifest(2, OCI_INDEX, manifests=tuple(referrers)), headers)
+
+    def _describe(self, image: StoredImage) -> Descriptor:
+        manifest = manifests.parse_manifest(self._store.read(image.digest))
+        config_type = manifest.config.media_type if manifest.config else ""
+        return Descriptor(
+            image.digest,
+            image.blobs[image.digest],
+            image.media_type,
+            artifact_type=manifest.artifact_type or config_type,
+            annotations=manifest.annotations,
+        )
+
+    # --- HTTP -----------------------------------------------------------------------------------
+
+    def _content_length(self) -> int:
+        return _number(self.headers.get("Content-Length", "0"))
+
+    def _body(self) -> Iterator[bytes]:
+        if "Transfer-Encoding" not in self.headers:
+            yield from self._read(self._content_length())
+        else:
+            while match := _CHUNK_SIZE.fullmatch(self.rfile.readline(256)):
+                yield from self._read(size := int(match[1], 16))
+                if self.rfile.read(2) != b"\r\n" or not size:
+                    break
+            if match is None or int(match[1], 16):
+                raise InvalidInput("the chunks of the request's body are malformed")
+        self._has_body = False
+
+    def _read(self, size: int) -> Iterator[bytes]:
+        while size:
+            if not (piece := self.rfile.read(min(size, CHUNK))):
+                raise InvalidInput("the request's body ended early")
+            size -= len(piece)
+            yield piece
+
+    def _reply(
+        self, status: int, headers: Mapping[str, str], body: bytes = b"", *, length: int = 0
+    ) -> None:
+        self._has_replied = True
+        self.send_response_only(status)
+        self.send_header("Docker-Distribution-API-Version", "registry/2.0")
+        self.send_header("Content-Length", str(length or len(body)))
+        if self._has_body or status == 401:
+            self.send_header("Connection", "close")
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
+        if body and self.command != "HEAD":
+            self.wfile.write(body)
+
+    def _reply_json(
+        self, document: object, headers: Mapping[str, str] = {}, status: int = 200
+    ) -> None:
+        body = msgspec.json.encode(document)
+        self._reply(status, {"Content-Type": "application/json", **headers}, body)
+
+    def _created(self, kind: str, digest: str, headers: Mapping[str, str] = {}) -> None:
+        location = f"/v2/{self._repository}/{kind}/{digest}"
+        self._reply(201, {"Location": location, "Docker-Content-Digest": digest, **headers})
+
+    def _refuse(self, status: int, code: str, message: str) -> None:
+        if self._has_replied:  # the client must see that the body is cut
+            self.close_connection = True
+            return
+        headers = {"WWW-Authenticate": 'Basic realm="swarmlet"'} if status == 401 else {}
+        self._reply_json({"errors": [{"code": code, "message": message}]}, headers, status)
+
+
+def _digest(text: str) -> str:
+    if not DIGEST.fullmatch(text):
+        raise DigestMismatch(f"{text[:80]!r} is no SHA-256 digest")
+    return text
+
+
+def _number(text: str) -> int:
+    if not _NUMBER.fullmatch(text):
+        raise InvalidInput(f"{text[:80]!r} is no number")
+    return int(text)
+
+
+def _requested_span(header: str, size: int) -> range | None:
+    """The bytes that a ``Range`` header asks for; None for all."""
+    match = _RANGE.fullmatch(header)
+    if match is None or not any(match.groups()):
+        return None
+    first, last = match.groups()
+    start = int(first) if first else max(size - int(last), 0)
+    span = range(start, min(int(last) + 1, size) if first and last else size)
+    if not span:
+        raise _Refusal(416, "SIZE_INVALID", f"the blob has {size} bytes")
+    return span

@@ -1,0 +1,268 @@
+"""The cluster's image store: its own routes, and the engine's routes that may be about it."""
+
+import socket
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swarmlet.api import streaming
+from swarmlet.api.core import json_stream
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.routes import nodes
+from swarmlet.api.routes.service_images import ask_registry
+from swarmlet.api.routing import routes
+from swarmlet.control import image_holders
+from swarmlet.control import images as decisions
+from swarmlet.engine.connection import splice
+from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
+from swarmlet.features.images.node import NodeImages
+from swarmlet.model.images import STORE_ADDRESSES, STORE_USER, ImageReference
+from swarmlet.model.objects import Node, StoredImage
+from swarmlet.model.specs import Role
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.lookup import find_node
+from swarmlet.state.store import StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.features.images.service import ImageService
+
+#: Seconds for which the forced removal of a node waits for its images. Clients wait sixty.
+REMOVAL_PATIENCE: Final = 45.0
+
+#: Seconds of silence after which a prune takes an unfinished push.
+ABANDONED_AFTER: Final = 60.0
+
+
+async def _store(call: ApiCall) -> "ImageService":
+    return await call.backend.part(NodeImages).service()
+
+
+def _running_store(call: ApiCall) -> "ImageService | None":
+    with suppress(Unavailable):
+        return call.backend.part(NodeImages).running
+    return None
+
+
+# --- the engine's routes ------------------------------------------------------------------------
+
+
+async def inspect_distribution(call: ApiCall) -> ApiResponse | None:
+    """``GET /distribution/{name}/json``, by which clients pin a tag.
+
+    An image that was pushed counts before a registry. The cache answers for a tag only if its
+    registry fails and the client asks with ``cached``: other clients could not tell the two apart.
+    """
+    name = call.params["name"]
+    try:
+        image = (await fresh_view(call)).images.resolve(name)
+    except Unavailable:
+        return None
+    if image is None or decisions.image_source(call.backend.view(), _pinned(name, image)) is None:
+        return None
+    source = {"Source": "store"}
+    if image.cached and "@" not in name:
+        if not call.flag("cached"):
+            return None
+        try:
+            return ApiResponse(await ask_registry(call, name))
+        except SwarmletError as exc:
+            source = {"Source": "cache", "RegistryError": exc.message}
+    size = image.blobs[image.digest]
+    return ApiResponse(
+        {
+            "Descriptor": {"mediaType": image.media_type, "digest": image.digest, "size": size},
+            "Platforms": [{"architecture": p.architecture, "os": p.os} for p in image.platforms],
+            **source,
+        }
+    )
+
+
+def _pinned(name: str, image: StoredImage) -> str:
+    return f"{name.partition('@')[0]}@{image.digest}"
+
+
+async def add_store_login(call: ApiCall) -> None:
+    """Add the login to an engine's push or pull if the image is in this node's store."""
+    image = call.params.get("name") or call.query.get("fromImage", "")
+    address, request = image.partition("/")[0], call.exchange.request
+    if address not in STORE_ADDRESSES or call.backend.local_state().state != "active":
+        return
+    service = await _store(call)
+    if service.address.partition(":")[2] == address.partition(":")[2]:  # else it is not ours
+        header = b"x-registry-auth"
+        others = [pair for pair in request.headers if pair[0] != header]
+        request.headers = [*others, (header, service.registry_auth.encode())]
+
+
+# --- this node's store --------------------------------------------------------------------------
+
+
+async def get_login(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/images/login``: starts this node's store, and says how to get in."""
+    service = await _store(call)
+    return ApiResponse(
+        {
+            "Address": service.address,
+            "Username": STORE_USER,
+            "Password": service.password,
+            "EngineSocket": str(service.engine.socket_path),
+        }
+    )
+
+
+async def connect(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/images/connect``: after the upgrade, the connection leads to the store."""
+    service = await _store(call)
+    if not call.exchange.request.upgrade:
+        raise InvalidInput("this route needs the headers Connection: Upgrade and Upgrade: tcp")
+    await call.raw_body()
+    client = await call.exchange.hijack(101, [(b"Connection", b"Upgrade"), (b"Upgrade", b"tcp")])
+    if isinstance(plain := call.exchange.connection, trio.SocketStream):
+        await service.serve_client(socket.socket(fileno=plain.socket.dup().detach()))
+        return ApiResponse(status=101)
+    near, far = socket.socketpair()
+    with trio.socket.from_stdlib_socket(near) as own:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(service.serve_client, far)
+            await splice(client, trio.SocketStream(own))
+            nursery.cancel_scope.cancel()
+    return ApiResponse(status=101)
+
+
+async def get_usage(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/images/usage``: the bytes of this node's store."""
+    service = _running_store(call)
+    return ApiResponse({"Size": await service.disk_usage() if service else 0})
+
+
+async def sweep(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/images/sweep``: frees what this node need not hold."""
+    if (service := _running_store(call)) is None:
+        return ApiResponse({"SpaceReclaimed": 0})
+    before = await service.disk_usage()
+    await service.sweep(lease_life=ABANDONED_AFTER)
+    return ApiResponse({"SpaceReclaimed": max(before - await service.disk_usage(), 0)})
+
+
+# --- the catalog --------------------------------------------------------------------------------
+
+
+async def list_images(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/images``: without the manifests that are only parts of an index."""
+    view = await fresh_view(call)
+    users: dict[str, set[str]] = {}
+    for image_id, service in await run_steps(decisions.image_users(view)):
+        users.setdefault(image_id, set()).add(service)
+    images = view.images.ordered()
+    parts = decisions.index_parts(images) - users.keys()
+    listed = [image for image in images if image.tags or image.id not in parts]
+    uses = Counter(digest for image in listed for digest in image.blobs)
+    entries = (
+        _image_to_json(view, image)
+        | {
+            "Services": sorted(users.get(image.id, ())),
+            "UniqueSize": sum(size for digest, size in image.blobs.items() if uses[digest] == 1),
+        }
+        for image in listed
+    )
+    return await streaming.respond_json(call, json_stream.json_array(entries))
+
+
+def _image_to_json(view: StoreView, image: StoredImage) -> Json:
+    live = decisions.live_holders(view, image)
+    return {
+        "Repository": image.repository,
+        "Digest": image.digest,
+        "Tags": image.tags,
+        "Size": sum(image.blobs.values()),
+        "Platforms": [f"{platform.os}/{platform.architecture}" for platform in image.platforms],
+        "PushedAt": rfc3339(image.updated_at),
+        "Cached": image.cached,
+        "WantedCopies": decisions.wanted_copies(view),
+        "Nodes": [
+            {"ID": node.id, "Hostname": node.hostname, "Up": node.id in live}
+            for node in map(view.node, image.holders)
+            if node
+        ],
+    }
+
+
+async def remove_image(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/images/{name}``. If only the tag goes, ``KeptFor`` names the services."""
+    await fresh_view(call)
+    reference = ImageReference.parse(call.params["name"])
+    catalog = (await _store(call)).catalog()
+    users = await catalog.remove(reference.repository, reference.digest or reference.tag)
+    return ApiResponse({"KeptFor": users}) if users else ApiResponse(status=204)
+
+
+async def prune_images(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/images/prune``: unused images without a tag; with ``all``, any unused."""
+    deleted: list[str] = []
+    if call.backend.view().images:
+        catalog = (await _store(call)).catalog()
+        deleted = await catalog.prune(tagged=call.checked_flag("all"))
+    return ApiResponse({"ImagesDeleted": deleted})
+
+
+# --- nodes that go ------------------------------------------------------------------------------
+
+
+async def await_hand_over(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/image-copies``: waits briefly for a drained node's last copies.
+
+    ``Pending``: ask again. ``Problem``: which it keeps. ``Failed``: other nodes could take them.
+    """
+    view = await fresh_view(call)
+    node = find_node(view, call.params["id"])
+    pending, problem = False, ""
+    if any(node.id in image.holders for image in view.images.ordered()):
+        try:
+            progress = await (await _store(call)).await_hand_over(node.id)
+            pending, problem = progress.pending, progress.problem
+        except Unavailable as exc:  # as from a leader of an older release
+            if lost := image_holders.last_copies(view := call.backend.view(), node.id):
+                problem = f"{image_holders.describe_loss(view, node.id, lost)}: {exc.message}"
+    failed = bool(problem) and any(other.schedulable for other in call.backend.view().nodes())
+    return ApiResponse({"Pending": pending, "Problem": problem, "Failed": failed})
+
+
+async def remove_node(call: ApiCall) -> ApiResponse:
+    """``DELETE /nodes/{id}``: as the core's route, but a forced removal first saves images."""
+    warnings: list[str] = []
+    if call.flag("force"):
+        warnings = await _hand_over(call, find_node(await fresh_view(call), call.params["id"]))
+    await nodes.remove_node(call)
+    return ApiResponse({"Warnings": warnings} if warnings else None)
+
+
+async def _hand_over(call: ApiCall, node: Node) -> list[str]:
+    """Copy the images that a worker still serves to other nodes. Returns warnings."""
+    view = call.backend.view()
+    if node.role is Role.MANAGER or not any(node.id in i.holders for i in view.images.ordered()):
+        return []
+    if node.id not in view.down_nodes():
+        with suppress(SwarmletError):
+            await (await _store(call)).hand_over(node.id, REMOVAL_PATIENCE)
+    lost = image_holders.last_copies(call.backend.view(), node.id)
+    loss = image_holders.describe_loss(call.backend.view(), node.id, lost)
+    return [f"{loss}; push again before a task needs another node"] if lost else []
+
+
+ROUTES: Final = routes(
+    ("GET", "/distribution/{name}/json", inspect_distribution),
+    ("GET", "/swarmlet/nodes/{id}/image-copies", await_hand_over),
+    ("GET", "/swarmlet/images", list_images),
+    ("GET", "/swarmlet/images/usage", get_usage),
+    ("POST", "/swarmlet/images/login", get_login),
+    ("POST", "/swarmlet/images/connect", connect),
+    ("POST", "/swarmlet/images/prune", prune_images),
+    ("POST", "/swarmlet/images/sweep", sweep),
+    ("DELETE", "/swarmlet/images/{name}", remove_image),
+    ("POST", "/images/create", add_store_login),
+    ("POST", "/images/{name}/push", add_store_login),
+    ("DELETE", "/nodes/{id}", remove_node),
+)

@@ -1,0 +1,332 @@
+"""Connects the store's threads with the daemon: its listener, other nodes, and the engine."""
+
+import base64
+import math
+import secrets
+import socket
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+import structlog
+import trio
+
+from swarmlet.errors import (
+    DiskFailed,
+    EngineError,
+    FailedPrecondition,
+    NotFound,
+    SwarmletError,
+    Unavailable,
+)
+from swarmlet.features.base import FeatureContext
+from swarmlet.features.images import messages
+from swarmlet.features.images.blobs import BlobStore
+from swarmlet.features.images.catalog import ImageCatalog
+from swarmlet.features.images.leader import ImageLeader
+from swarmlet.features.images.messages import CatalogRequest, ImageReply
+from swarmlet.features.images.registry import serve_registry
+from swarmlet.features.images.store import ImageStore
+from swarmlet.features.images.transfer import REPLY_WITHIN, BlobTransfers
+from swarmlet.features.images.upstream import UpstreamImage
+from swarmlet.model.images import DIGEST, STORE_HOST, STORE_PORTS, STORE_USER, ImageReference
+from swarmlet.model.objects import ImageSource
+from swarmlet.rpc import bulk
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.listener import RemoteNode
+from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import durable
+from swarmlet.runtime.wakeup import Wakeup
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+#: Format of the store's directory.
+FORMAT: Final = 1
+
+#: Connections of local clients at once, those of them without a login, and seconds to show one.
+MAX_CONNECTIONS: Final = 256
+MAX_ANONYMOUS: Final = 128
+LOGIN_WITHIN: Final = 10.0
+
+#: Seconds for which a request to the managers is repeated, as during an election.
+ASK_FOR: Final = 10.0
+
+#: Seconds from the start to the first sweep, and between two sweeps.
+FIRST_SWEEP: Final = 30.0
+SWEEP_EVERY: Final = 600.0
+
+#: Seconds from the loss of a damaged blob to its repair: the pull that found it goes first.
+REPAIR_DELAY: Final = 2.0
+
+#: Seconds for which an idle blob stays on a node that is no holder, and an unfinished push stays.
+CACHE_LIFE: Final = 600.0
+LEASE_LIFE: Final = 3600.0
+
+
+class _StoreFile(msgspec.Struct):
+    """Contents of ``store.json``."""
+
+    format: int
+    password: str
+
+
+class ImageService:
+    """This node's part of the image store. Making one blocks; it raises SwarmletError.
+
+    Its tasks run in ``nursery``.
+    """
+
+    def __init__(self, root: Path, context: FeatureContext, nursery: trio.Nursery) -> None:
+        self.password = _load_password(root / "store.json")
+        self.engine = context.engine
+        self._nodes = context.nodes
+        self._manager = context.manager
+        self._nursery = nursery
+        blobs = BlobStore(root)
+        self.transfers = BlobTransfers(
+            blobs,
+            partial(self._on_loop, self._request_blob),
+            partial(self._on_loop, self._report_damage),
+            port=context.agent.listen_port,
+            rng=context.rng,
+        )
+        self.store = ImageStore(blobs, self.transfers, partial(self._on_loop, self.ask))
+        self._listener = _listen()
+        self.address = f"{STORE_HOST}:{self._listener.getsockname()[1]}"
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._catalog: ImageCatalog | None = None
+        self._connections = trio.CapacityLimiter(MAX_CONNECTIONS)
+        self._anonymous: dict[trio.CancelScope, None] = {}
+        self._damaged = Wakeup()
+        blobs.on_damaged = self._repair_soon
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve local clients and sweep, until cancelled."""
+        self._token = trio.lowlevel.current_trio_token()
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._listener))
+        try:
+            self._nursery.start_soon(_supervise, self._maintain)
+            task_status.started()
+            await trio.serve_listeners(self._serve_local, [listener])
+        finally:
+            self.transfers.closed.set()
+
+    def _on_loop(self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+        if not self.transfers.closed.is_set():
+            with suppress(trio.RunFinishedError, trio.Cancelled):
+                return trio.from_thread.run(function, *arguments, trio_token=self._token)
+        raise Unavailable("swarmletd is stopping")
+
+    # --- local clients --------------------------------------------------------------------------
+
+    @property
+    def registry_auth(self) -> str:
+        """The ``X-Registry-Auth`` with which an engine gets in."""
+        login = {"username": STORE_USER, "password": self.password, "serveraddress": self.address}
+        return base64.urlsafe_b64encode(msgspec.json.encode(login)).decode()
+
+    async def _serve_local(self, stream: trio.SocketStream) -> None:
+        """Any local user can connect, so a connection without a login is closed soon."""
+        token = trio.lowlevel.current_trio_token()
+        login = base64.b64encode(f"{STORE_USER}:{self.password}".encode()).decode()
+        scope = trio.CancelScope(deadline=trio.current_time() + LOGIN_WITHIN)
+        if len(self._anonymous) >= MAX_ANONYMOUS:
+            oldest = next(iter(self._anonymous))
+            del self._anonymous[oldest]
+            oldest.cancel()
+        self._anonymous[scope] = None
+
+        def admit() -> None:
+            scope.deadline = math.inf
+            self._anonymous.pop(scope, None)
+
+        on_login = partial(token.run_sync_soon, admit)
+        serve = partial(serve_registry, self.store, f"Basic {login}", on_login)
+        with scope:
+            async with self._connections:
+                sock = socket.socket(fileno=stream.socket.detach())
+                bulk.allow_large_writes(sock)
+                await _supervise(partial(bulk.run_blocking, sock, serve))
+        self._anonymous.pop(scope, None)
+
+    async def serve_client(self, sock: socket.socket) -> None:
+        """Serve a client of the API, which needs no further login."""
+        await bulk.run_blocking(sock, partial(serve_registry, self.store, "", lambda: None))
+
+    # --- the engine -----------------------------------------------------------------------------
+
+    async def pull(self, source: ImageSource, task_id: str) -> None:
+        """Have the engine pull an image from this node. Raises SwarmletError."""
+        while source.cached:
+            progress = await self.ask(messages.AwaitCached(task_id))
+            assert isinstance(progress, messages.ImageProgress)
+            if progress.problem:
+                raise Unavailable(progress.problem)
+            if not progress.pending:
+                break
+        name = f"{self.address}/{source.id}"
+        try:
+            await self.engine.pull(name, auth=self.registry_auth, plain_http=True)
+        except (EngineError, NotFound):
+            # Engines hide the store's reasons, and do not retry a blob that was damaged.
+            await _in_thread(partial(self.store.prefetch, source.id))
+            await self.engine.pull(name, auth=self.registry_auth, plain_http=True)
+
+    async def sweep(
+        self, *, cache_life: float = 0, lease_life: float = LEASE_LIFE
+    ) -> messages.HeldBlobs:
+        """Free the space of deleted images, in the store and in the engine."""
+        pulled: list[str] = []
+        with suppress(SwarmletError):  # first, so that the catalog's answer is newer
+            pulled = await self.engine.untagged_digests()
+        held = await _in_thread(
+            partial(self.store.sweep, cache_life=cache_life, lease_life=lease_life)
+        )
+        for name in pulled:
+            address, _, image_id = name.partition("/")
+            if address == self.address and image_id not in held.image_ids:
+                with suppress(SwarmletError):  # a container has it
+                    await self.engine.remove_image(name)
+        return held
+
+    async def disk_usage(self) -> int:
+        """The bytes of this node's blobs."""
+        return await _in_thread(self.store.blobs.disk_usage)
+
+    def _repair_soon(self) -> None:
+        """Any thread may call this."""
+        if self._token is not None:
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(self._damaged.set)
+
+    async def _maintain(self) -> None:
+        pause = FIRST_SWEEP
+        while True:
+            with trio.move_on_after(pause):
+                await self._damaged.wait()
+                await trio.sleep(REPAIR_DELAY)
+            self._damaged.clear()
+            pause = SWEEP_EVERY
+            try:
+                held = await self.sweep(cache_life=CACHE_LIFE)
+                await _in_thread(partial(self.store.repair, held.digests))
+            except SwarmletError as exc:
+                log.info("images-not-swept", reason=exc.message)
+
+    # --- nodes that go --------------------------------------------------------------------------
+
+    async def await_hand_over(
+        self, node_id: str, *, leaves: bool = False, force: bool = False
+    ) -> messages.ImageProgress:
+        """See :class:`.messages.AwaitHandOver`. Raises SwarmletError."""
+        progress = await self.ask(messages.AwaitHandOver(node_id, leaves, force))
+        assert isinstance(progress, messages.ImageProgress)
+        return progress
+
+    async def hand_over(self, node_id: str, seconds: float, *, force: bool = False) -> str:
+        """Have other nodes hold the images of one that leaves; returns what kept them from it.
+
+        Raises SwarmletError if no leader answers.
+        """
+        deadline = trio.current_time() + seconds
+        while (progress := await self.await_hand_over(node_id, leaves=True, force=force)).pending:
+            if trio.current_time() > deadline:
+                return "other nodes are still copying the images of this node"
+        return progress.problem
+
+    # --- asking other nodes ---------------------------------------------------------------------
+
+    async def _request_blob(self, peer: Peer, request: messages.GetBlob) -> socket.socket:
+        return bulk.detach(await self._nodes.open(peer, messages.BLOB, request))
+
+    async def _report_damage(self, peer: Peer, request: messages.VerifyBlob) -> None:
+        with trio.move_on_after(REPLY_WITHIN):
+            await self._nodes.call(peer, messages.VERIFY, request)
+
+    async def ask(self, request: CatalogRequest) -> ImageReply:
+        """Call the first manager that can answer. Raises its refusal, or Unavailable."""
+        try:
+            return await self._nodes.call_manager(messages.CATALOG, request, retry_for=ASK_FOR)
+        except Unavailable as exc:
+            raise Unavailable(f"the image store needs the managers: {exc.message}") from exc
+
+    # --- answering other nodes ------------------------------------------------------------------
+
+    async def send_blob(
+        self, request: messages.GetBlob, caller: RemoteNode, stream: TlsStream
+    ) -> None:
+        """Send a blob to another node, or redirect it."""
+        receiver = Peer(caller.node_id, f"{caller.host}:{request.port}")
+        serve = partial(self.transfers.serve, request, receiver)
+        await bulk.run_blocking(bulk.detach(stream), serve)
+
+    async def maintain_blobs(self, request: messages.VerifyBlob | messages.HolderRequest) -> None:
+        """Verify, copy or sweep blobs at another node's request."""
+        if isinstance(request, messages.CopyImage):
+            await _in_thread(partial(self.store.copy, request.image_id))
+        elif isinstance(request, messages.SweepBlobs):
+            await self.sweep()
+        elif DIGEST.fullmatch(request.digest):
+            await _in_thread(partial(self.store.blobs.remove_if_damaged, request.digest))
+
+    def catalog(self) -> ImageCatalog:
+        """The catalog. Raises Unavailable on a worker."""
+        manager = self._manager()
+        if manager is None or manager.replica.view.cluster is None:
+            raise Unavailable("this node is not a manager")
+        if self._catalog is None or self._catalog.manager is not manager:
+            self._catalog = ImageCatalog(manager, self._nodes)
+        return self._catalog
+
+    def new_leader(self) -> ImageLeader:
+        """Build the leader's part of the store. Raises Unavailable on a worker."""
+        return ImageLeader(self.catalog(), self._mirror)
+
+    async def _mirror(
+        self, url: str, reference: ImageReference, architectures: Collection[str]
+    ) -> None:
+        await _in_thread(partial(UpstreamImage(self.store, url, reference).mirror, architectures))
+
+
+async def _supervise(work: Callable[[], Awaitable[None]]) -> None:
+    try:
+        await work()
+    except Exception:
+        log.exception("image-store-failed")  # a bug here must not stop the node's tasks
+
+
+async def _in_thread(work: Callable[[], T]) -> T:
+    """Not under trio's default limiter, which Raft's disk writes use. Raises DiskFailed."""
+    try:
+        limiter = trio.CapacityLimiter(1)
+        return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
+    except OSError as exc:
+        raise DiskFailed(f"the image store failed: {exc}") from exc
+
+
+def _listen() -> socket.socket:
+    for port in (*STORE_PORTS, 0):
+        try:
+            return socket.create_server((STORE_HOST, port))
+        except OSError as exc:
+            log.warning("image-port-unavailable", port=port, reason=exc.strerror)
+    raise Unavailable(f"the image store cannot listen on {STORE_HOST}")
+
+
+def _load_password(path: Path) -> str:
+    """The password of local clients. A file that is missing or damaged is made anew."""
+    try:
+        stored = msgspec.json.decode(path.read_bytes(), type=_StoreFile)
+    except (OSError, ValueError):
+        stored = _StoreFile(FORMAT, secrets.token_hex(32))
+        durable.save_private_file(path, msgspec.json.encode(stored))
+    if stored.format > FORMAT:
+        raise FailedPrecondition(
+            f"{path} has format {stored.format}, this version reads up to {FORMAT}",
+            advice="upgrade swarmlet on this node",
+        )
+    return stored.password

@@ -1,0 +1,228 @@
+"""The image store as one node sees it: its own blobs, those of other nodes, and the catalog.
+
+All calls block, and any thread may make them.
+"""
+
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import msgspec
+import structlog
+
+from swarmlet.errors import InvalidInput, NotFound, SwarmletError
+from swarmlet.features.images import messages
+from swarmlet.features.images.blobs import BlobStore, DigestMismatch
+from swarmlet.features.images.messages import CatalogRequest, ImageLocation, ImageReply
+from swarmlet.features.images.transfer import BlobTransfers
+from swarmlet.model import manifests
+from swarmlet.model.images import MAX_MANIFEST_BYTES
+from swarmlet.model.manifests import Descriptor, ImagePlatform, Manifest, ManifestInvalid
+from swarmlet.model.objects import StoredImage
+from swarmlet.model.specs import Platform
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+#: Blobs of one image that are fetched at once.
+PARALLEL_BLOBS: Final = 4
+
+#: Seconds for which a location serves the requests of a pull.
+LOCATION_LIFE: Final = 10.0
+
+_PLATFORM_CHARS: Final = 32
+
+
+#: Made here: msgspec can crash if two threads are the first to use a type.
+_PLATFORM_DECODER: Final = msgspec.json.Decoder(ImagePlatform)
+
+
+class BlobMissing(InvalidInput):
+    """A manifest names a blob that the store does not have."""
+
+    code = "manifest-blob-unknown"
+
+
+class ImageStore:
+    """``ask`` makes a request to the managers, and raises their refusal."""
+
+    def __init__(
+        self,
+        blobs: BlobStore,
+        transfers: BlobTransfers,
+        ask: Callable[[CatalogRequest], ImageReply],
+    ) -> None:
+        self.blobs = blobs
+        self.transfers = transfers
+        self.ask = ask
+        self._locations: list[tuple[float, ImageLocation]] = []
+
+    def query(self, request: CatalogRequest, kind: type[T]) -> T:
+        """Ask the managers for a reply of this type."""
+        reply = self.ask(request)
+        assert isinstance(reply, kind)
+        return reply
+
+    # --- reading --------------------------------------------------------------------------------
+
+    def locate(self, repository: str, reference: str) -> ImageLocation:
+        """See :class:`.messages.LocateImage`. Raises NotFound."""
+        location = self.query(messages.LocateImage(repository, reference), ImageLocation)
+        self._locations = [(self.blobs.clock() + LOCATION_LIFE, location), *self._locations[:7]]
+        return location
+
+    def _locate_blob(self, digest: str) -> ImageLocation:
+        for expires_at, location in self._locations:
+            if digest in location.image.blobs and self.blobs.clock() < expires_at:
+                return location
+        return self.locate("", digest)
+
+    def fetch(self, digest: str, *, whole: bool = True, sync: bool = False) -> int:
+        """Return the size of a blob once it is here; without ``whole``, once it begins to arrive.
+
+        Raises NotFound, NoSpace, Unavailable or DigestMismatch.
+        """
+        if (size := self.blobs.size(digest)) is not None:
+            return size
+
+        def attempt() -> int:
+            download = self.transfers.download(digest, self._locate_blob(digest), sync=sync)
+            download.wait_beyond(download.size if whole else 0)
+            return download.size
+
+        with suppress(DigestMismatch):  # the source has dropped its copy since
+            return attempt()
+        return attempt()
+
+    def read(self, digest: str) -> bytes:
+        """The bytes of a manifest or a configuration. Raises as :meth:`fetch`."""
+        for _ in range(2):
+            if self.fetch(digest) > MAX_MANIFEST_BYTES:
+                raise ManifestInvalid(f"{digest} has more than {MAX_MANIFEST_BYTES >> 20} MiB")
+            if (file := self.blobs.open(digest)) is not None:
+                with file:
+                    data = file.read()
+                if manifests.digest_of(data) == digest:
+                    return data
+                self.blobs.remove_if_damaged(digest)
+        raise NotFound(f"{digest} is not in the store")
+
+    def prefetch(self, image_id: str) -> None:
+        """Bring all blobs of an image here, and replace damaged ones. Raises as :meth:`fetch`."""
+        image = self.locate(*image_id.split("@")).image
+        in_parallel(self.blobs.remove_if_damaged, image.blobs)
+        in_parallel(self.fetch, image.blobs)
+
+    # --- writing --------------------------------------------------------------------------------
+
+    def put_manifest(self, repository: str, tag: str, data: bytes) -> StoredImage:
+        """End a push: this node holds the image, and the catalog has it."""
+        manifests.parse_manifest(data)
+        root = Descriptor(manifests.digest_of(data), len(data))
+        with self.blobs.lease(repository, root.digest):
+            self.blobs.put(root.digest, data)
+            try:
+                image = describe_image(repository, root, self.read)
+            except NotFound as exc:
+                raise BlobMissing(exc.message) from exc
+        image = msgspec.structs.replace(image, tags=(tag,) if tag else ())
+        self.hold(image, messages.CommitImage(image))
+        return image
+
+    def await_copies(self, image_id: str) -> str:
+        """Wait until an image has its copies; return why it has not."""
+        request = messages.AwaitCopies(image_id)
+        while (progress := self.query(request, messages.ImageProgress)).pending:
+            pass
+        return progress.problem
+
+    def copy(self, image_id: str) -> None:
+        """Become a holder of an image."""
+        self.hold(self.locate(*image_id.split("@")).image, messages.CommitCopy(image_id))
+
+    def hold(self, image: StoredImage, commit: CatalogRequest) -> None:
+        """Bring all blobs of an image to this disk, then tell the leader."""
+
+        def require(digest: str) -> None:
+            try:
+                size = self.fetch(digest, sync=True)
+            except NotFound as exc:
+                raise BlobMissing(exc.message) from exc
+            if size != image.blobs[digest]:
+                self.blobs.remove_if_damaged(digest)
+                raise ManifestInvalid(f"{digest} has {size} bytes, not {image.blobs[digest]}")
+
+        with self.blobs.lease(image.repository, *image.blobs):
+            in_parallel(require, image.blobs)
+            self.blobs.persist(image.blobs)
+            self.ask(commit)
+        self.blobs.release(image.repository, image.blobs)
+
+    # --- maintenance ----------------------------------------------------------------------------
+
+    def sweep(self, *, cache_life: float, lease_life: float) -> messages.HeldBlobs:
+        """Remove the blobs that this node need not hold, if they are idle for so many seconds."""
+        now = self.blobs.clock()
+        held = self.query(messages.ListHeldBlobs(), messages.HeldBlobs)
+        self.blobs.sweep(held.digests, used_before=now - cache_life, leased_before=now - lease_life)
+        return held
+
+    def repair(self, digests: Iterable[str]) -> None:
+        """Fetch the blobs that this node should hold and has lost."""
+        for digest in self.blobs.not_persisted(digests):
+            try:
+                self.fetch(digest, sync=True)
+                self.blobs.persist([digest])
+            except SwarmletError as exc:
+                log.warning("blob-lost", digest=digest, reason=exc.message, advice=exc.advice)
+
+
+def in_parallel(work: Callable[[str], object], digests: Iterable[str]) -> None:
+    """Do something for each blob. Raises the first error."""
+    with ThreadPoolExecutor(PARALLEL_BLOBS) as pool:
+        list(pool.map(work, digests))
+
+
+def describe_image(
+    repository: str,
+    root: Descriptor,
+    read: Callable[[str], bytes],
+    wanted: Callable[[ImagePlatform], bool] = lambda _: True,
+    read_config: Callable[[str], bytes] | None = None,
+) -> StoredImage:
+    """The catalog's record of a manifest, with the blobs of the ``wanted`` platforms."""
+    top = manifests.parse_manifest(read(root.digest))
+    blobs, queue = {root.digest: root.size}, [top]
+    platforms: list[ImagePlatform] = []
+    for manifest in queue:
+        blobs |= {blob.digest: blob.size for blob in manifest.blobs}
+        for child in manifest.manifests or ():
+            platforms += filter(None, [child.platform])
+            if child.digest not in blobs and _is_wanted(child, manifest, wanted):
+                blobs[child.digest] = child.size
+                queue.append(manifests.parse_manifest(read(child.digest)))
+        manifests.require_few_blobs(max(len(blobs), len(platforms)))
+    if top.config is not None and top.config.size <= MAX_MANIFEST_BYTES:
+        config = (read_config or read)(top.config.digest)
+        with suppress(ValueError, RecursionError):  # that of an artifact may be anything
+            platforms.append(_PLATFORM_DECODER.decode(config))
+    runnable = (
+        Platform(architecture=p.architecture[:_PLATFORM_CHARS], os=p.os[:_PLATFORM_CHARS])
+        for p in platforms
+        if p.os not in {"", "unknown"}
+    )
+    return StoredImage(
+        id=f"{repository}@{root.digest}",
+        blobs=blobs,
+        platforms=tuple(dict.fromkeys(runnable)),
+        media_type=top.content_type,
+        subject=top.subject.digest if top.subject else "",
+    )
+
+
+def _is_wanted(entry: Descriptor, index: Manifest, wanted: Callable[[ImagePlatform], bool]) -> bool:
+    """An attestation goes with its image: newer engines pull both."""
+    if entry.is_attestation:
+        entry = next((e for e in index.manifests or () if e.digest == entry.attested), entry)
+    return entry.platform is None or entry.is_attestation or wanted(entry.platform)

@@ -1,0 +1,1 @@
+"""Placement by measured use, and rebalancing."""

@@ -1,0 +1,106 @@
+"""``/swarmlet/rebalance``: plan, start, follow and cancel the moves of a rebalance."""
+
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from swarmlet.api.backend import Json
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routing import routes
+from swarmlet.control import evictions
+from swarmlet.control.rebalancer import RebalancePlan
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model import placement
+from swarmlet.model.defaults import update_policy
+from swarmlet.model.objects import EvictionState, Task
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.lookup import find_service, node_name
+from swarmlet.state.store import StoreView, task_batches
+
+
+class RebalanceBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """``POST /swarmlet/rebalance``. No services means all of them."""
+
+    services: tuple[str, ...] = ()
+    dry_run: bool = False
+
+
+async def start_rebalance(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/rebalance``: the planned moves; the leader carries them out."""
+    view = await fresh_view(call)
+    body = await call.body(RebalanceBody)
+    if view.format < placement.FORMAT and not body.dry_run:
+        raise FailedPrecondition(placement.NEEDS_UPGRADE, advice="upgrade all managers first")
+    _require_idle(view)
+    named = {find_service(view, name) for name in set(body.services)}
+    plan = RebalancePlan(view, named or view.services())
+    await run_steps(plan.compute())
+    if plan.moves and not body.dry_run:
+        _require_idle(call.backend.view())
+        await call.backend.propose(*plan.commands())
+    moves = sorted(plan.moves, key=lambda move: (move.task.service_name, move.task.slot))
+    return ApiResponse(
+        {
+            "Moves": [_move_to_json(view, task, target) for task, target in moves],
+            "Skipped": plan.skipped,
+            "Partial": plan.is_partial,
+        }
+    )
+
+
+def _require_idle(view: StoreView) -> None:
+    if task := next(evictions.rebalancing_tasks(view), None):
+        raise FailedPrecondition(
+            f"a rebalance is still moving tasks of {task.service_name}",
+            advice="wait for it, or end it with swarmlet rebalance --cancel",
+        )
+
+
+def _move_to_json(view: StoreView, task: Task, target: str) -> Json:
+    service = view.service(task.service_id)
+    start_first = service is not None and update_policy(service.spec.update_config).start_first
+    return {
+        "ID": task.id,
+        "Name": evictions.slot_name(task),
+        "From": node_name(view, task.node_id),
+        "To": node_name(view, target),
+        "Order": "start-first" if start_first else "stop-first",
+    }
+
+
+async def inspect_rebalance(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/rebalance``: by task, the moves that are open and why others failed."""
+    view = await fresh_view(call)
+    open_ = [task.id for task in evictions.rebalancing_tasks(view)]
+    cancelled = await run_steps(map(_cancelled_moves, task_batches(view.tasks())))
+    return ApiResponse({"Open": open_, "Cancelled": dict(chain.from_iterable(cancelled))})
+
+
+def _cancelled_moves(tasks: list[Task]) -> list[tuple[str, str]]:
+    return [
+        (task.id, task.eviction.message)
+        for task in tasks
+        if task.eviction and task.eviction.state is EvictionState.CANCELLED
+    ]
+
+
+async def cancel_rebalance(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/rebalance``: drop the moves that have not started."""
+    notes = [
+        evictions.advance(
+            task, EvictionState.CANCELLED, f"the move of {evictions.slot_name(task)} was cancelled"
+        )
+        for task in evictions.rebalancing_tasks(await fresh_view(call))
+        if not task.is_leaving
+    ]
+    if notes:
+        await call.backend.propose(*evictions.annotation_commands(notes))
+    return ApiResponse({"Cancelled": len(notes)})
+
+
+ROUTES: Final = routes(
+    ("GET", "/swarmlet/rebalance", inspect_rebalance),
+    ("POST", "/swarmlet/rebalance", start_rebalance),
+    ("DELETE", "/swarmlet/rebalance", cancel_rebalance),
+)

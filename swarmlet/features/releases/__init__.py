@@ -1,0 +1,1 @@
+"""Releases in steps, judged by their traffic."""

@@ -1,0 +1,96 @@
+"""Runs the analysis of each release in progress (:mod:`swarmlet.control.release_analysis`)."""
+
+import math
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from swarmlet.control.release_analysis import INTERVAL, ReleaseAnalysis
+from swarmlet.errors import SwarmletError
+from swarmlet.features import prometheus
+from swarmlet.features.base import FeatureContext
+from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model.objects import Service
+from swarmlet.model.prometheus import PROMETHEUS
+from swarmlet.obs.metrics import Metric, MetricSample
+from swarmlet.state.store import ChangeSet, StoreView
+
+#: A service, and the canary version of its release.
+_ReleaseKey = tuple[str, int]
+
+
+RELEASE_SHARE: Final = Metric(
+    "swarmlet_release_share",
+    "Share of new connections for the new version of a release, 0 to 1 (leader only).",
+    ("service",),
+)
+RELEASE_ROLLED_BACK: Final = Metric(
+    "swarmlet_release_rolled_back",
+    "1 from the rollback of a release until the next change of its service (leader only).",
+    ("service",),
+)
+
+
+class ReleaseMonitor(LeaderTask):
+    """Runs one analysis for each release. Without a release it never wakes."""
+
+    def __init__(self, leader: LeaderContext, _node: FeatureContext) -> None:
+        self._replica = leader.replica
+        self._proposer = leader.proposer
+        self._traffic = leader.traffic
+        self._known: set[_ReleaseKey] = set()
+        self._start, self._started = trio.open_memory_channel[_ReleaseKey](math.inf)
+
+    def metrics(self) -> Iterator[MetricSample]:
+        """The share of each release, and the releases that were rolled back."""
+        for service in list(self._replica.view.services()):
+            if service.release:
+                yield MetricSample(RELEASE_SHARE, service.release.share / 100, (service.spec.name,))
+            elif service.update_status and service.update_status.aborted:
+                yield MetricSample(RELEASE_ROLLED_BACK, 1, (service.spec.name,))
+
+    def observe(self, view: StoreView, change: ChangeSet) -> None:
+        """Notice releases that are new to this leader."""
+        for service in map(view.service, change.services):
+            if (key := _key(service)) and key not in self._known:
+                self._known.add(key)
+                self._start.send_nowait(key)
+
+    async def run(self) -> None:
+        """Analyse releases until cancelled."""
+        async with trio.open_nursery() as nursery:
+            async for key in self._started:
+                nursery.start_soon(self._analyse, key, ReleaseAnalysis(self._traffic.of_task))
+
+    def _service(self, key: _ReleaseKey) -> Service | None:
+        service = self._replica.view.service(key[0])
+        return service if _key(service) == key else None
+
+    async def _analyse(self, key: _ReleaseKey, analysis: ReleaseAnalysis) -> None:
+        while service := self._service(key):
+            query = analysis.due_query(self._replica.view, service, trio.current_time())
+            result = await _ask(service, query) if query else None
+            if service := self._service(key):
+                command = analysis.observe(self._replica.view, service, trio.current_time(), result)
+                if command is not None:
+                    with suppress(SwarmletError):  # the next observation decides again
+                        await self._proposer.propose_with_outcomes(command)
+            await trio.sleep(INTERVAL)
+        self._known.remove(key)
+
+
+def _key(service: Service | None) -> _ReleaseKey | None:
+    return (service.id, service.release.canary_version) if service and service.release else None
+
+
+async def _ask(service: Service, query: str) -> float | str:
+    """The result of a query, or why it has none."""
+    server = PROMETHEUS.read(service.spec.labels)
+    if server is None:
+        return f"the label {PROMETHEUS.name} names no server"
+    try:
+        return await prometheus.query(server, query)
+    except SwarmletError as exc:
+        return exc.message

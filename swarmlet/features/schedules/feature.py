@@ -1,0 +1,9 @@
+"""The parts of this feature."""
+
+from typing import Final
+
+from swarmlet.features.base import Feature
+from swarmlet.features.schedules.leader import JobLogCollector
+from swarmlet.features.schedules.routes import ROUTES
+
+SCHEDULES: Final = Feature(routes=ROUTES, leader=JobLogCollector)

@@ -1,0 +1,1 @@
+"""The history of a stack, its rollback, and atomic deployments."""

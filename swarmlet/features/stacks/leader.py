@@ -1,0 +1,20 @@
+"""Drives deployments to their end on the leader, also when their client has gone."""
+
+from swarmlet.control.decision import Decision
+from swarmlet.control.stacks.supervisor import DeploymentSupervisor
+from swarmlet.features.base import FeatureContext
+from swarmlet.manager.leader_task import LeaderContext
+from swarmlet.manager.loops import LoopSpec, ReconcileLoop
+from swarmlet.runtime.clock import Instant
+from swarmlet.state.store import StoreView
+
+
+def deployment_loop(leader: LeaderContext, _node: FeatureContext) -> ReconcileLoop:
+    """The loop that supervises deployments."""
+    supervisor = DeploymentSupervisor(leader.new_id)
+
+    def decide(view: StoreView, stacks: set[str], now: Instant) -> Decision:
+        return supervisor.decide(view, stacks, now, leader.now.steady_since)
+
+    spec = LoopSpec("deployments", supervisor.dirty, decide, batch=1)
+    return ReconcileLoop(spec, replica=leader.replica, proposer=leader.proposer, now=leader.now)

@@ -1,0 +1,311 @@
+"""``/swarmlet/stacks/{name}``: the history of a stack, its open deployment, and rollbacks."""
+
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from swarmlet.api import streaming
+from swarmlet.api.core import shapes
+from swarmlet.api.core.json_stream import json_array
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.routes import port_conflicts, service_history
+from swarmlet.api.routing import routes
+from swarmlet.control.images import check_copies
+from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks.rollback import Action, Step
+from swarmlet.control.stacks.supervisor import begin_rollback
+from swarmlet.control.stacks.verdict import Standing, Verdict, judge, written_failure
+from swarmlet.errors import FailedPrecondition, NotFound, NotSupported
+from swarmlet.manager.proposer import retry_on_conflict
+from swarmlet.model.deployments import (
+    DEPLOYMENTS_FORMAT,
+    Deployment,
+    DeploymentState,
+    ServiceChange,
+    decode_spec,
+)
+from swarmlet.model.mount_changes import changed_volume_warnings
+from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volume_labels import has_local_data, is_managed
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
+from swarmlet.state.deployments import earlier_specs, is_removed, stack_services
+from swarmlet.state.store import StoreView
+
+#: Characters of the reason for a failure that are stored.
+_MESSAGE_CHARS: Final = 500
+
+_UNCHANGED: Final = frozenset({Action.KEEP, Action.SKIP_JOB})
+
+
+class DeploymentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """A new deployment: the names of the services that must run, and nanoseconds for that."""
+
+    services: tuple[str, ...] = ()
+    obsolete: tuple[str, ...] = ()
+    atomic: bool = False
+    timeout: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
+
+
+class ProgressBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What a client knows of its deployment."""
+
+    state: Literal["applying", "converging", "succeeded", "failed"]
+    message: str = ""
+
+
+class RollbackBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """Without a version, a stack returns to the newest earlier one that succeeded."""
+
+    to: int | None = None
+    dry_run: bool = False
+
+
+# --- history ------------------------------------------------------------------------------------
+
+
+async def list_deployments(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/stacks/{name}/deployments``: the newest first, with their changes."""
+    view = await fresh_view(call)
+    return await streaming.respond_json(call, json_array(_entries(view, _history(view, call))))
+
+
+def _history(view: StoreView, call: ApiCall) -> tuple[Deployment, ...]:
+    """Raises NotFound for a stack that has neither services nor a history."""
+    _require_supported(view)
+    stack = call.params["name"]
+    history = view.deployments.get(stack, ())
+    if is_removed(view, stack) or not (history or any(stack_services(view, stack))):
+        raise NotFound(f"there is no stack {stack}", advice="swarmlet stack ls lists the stacks")
+    return history
+
+
+def _require_supported(view: StoreView) -> None:
+    if view.format < DEPLOYMENTS_FORMAT:
+        raise NotSupported(
+            "a manager with an older release of swarmlet cannot store the history of stacks",
+            advice="upgrade swarmlet on all managers; until then, use service history and "
+            "service rollback",
+        )
+
+
+def _entries(view: StoreView, history: Sequence[Deployment]) -> Iterator[Json | None]:
+    for deployment in reversed(history):
+        changes = []
+        for name, change in deployment.changes.items():
+            changes.append(_change_to_json(name, change))
+            yield None
+        yield _to_json(view, deployment) | {"Changes": changes}
+
+
+def _to_json(view: StoreView, deployment: Deployment) -> dict[str, Json]:
+    started, ended = deployment.started_at, deployment.ended_at
+    return {
+        "ID": deployment.id,
+        "Version": deployment.number,
+        "State": deployment.state,
+        "Message": deployment.message,
+        "Author": service_history.author_to_json(deployment.author, view),
+        "StartedAt": shapes.rfc3339(started) if started else None,
+        "EndedAt": shapes.rfc3339(ended) if ended else None,
+        "Atomic": deployment.atomic,
+        "ReturnsTo": deployment.returns_to,
+    }
+
+
+def _change_to_json(name: str, change: ServiceChange) -> Json:
+    before, after = decode_spec(change.before), decode_spec(change.after)
+    action = Action.UPDATE if before and after else Action.CREATE if after else Action.REMOVE
+    return {"Service": name, "Action": action, "Differences": _differences(before, after)}
+
+
+def _differences(before: ServiceSpec | None, after: ServiceSpec | None) -> list[Json]:
+    fields = service_history.spec_differences(before, after) if before and after else ()
+    return list(map(service_history.difference_to_json, fields))
+
+
+async def list_needed_files(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/stacks/{name}/files``: the secrets and configs of earlier versions."""
+    view, ids = await fresh_view(call), set[str]()
+    for spec in await run_steps(earlier_specs(view, call.params["name"])):
+        container = spec.task_template.container
+        ids.update(secret.secret_id for secret in container.secrets)
+        ids.update(config.config_id for config in container.configs)
+    return ApiResponse(sorted(ids))
+
+
+async def forget_deployments(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/stacks/{name}/deployments``."""
+    stack = call.params["name"]
+    if stack in (await fresh_view(call)).deployments:
+        await call.backend.propose(DeleteDeployments(stack=stack))
+    return ApiResponse()
+
+
+# --- one deployment -----------------------------------------------------------------------------
+
+
+async def begin_deployment(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/stacks/{name}/deployments``.
+
+    Each write of a service then names it in the parameter ``deployment``.
+    """
+    _require_supported(await fresh_view(call))
+    body = await call.body(DeploymentBody)
+    deployment = Deployment(
+        id=call.backend.new_id(),
+        author=await service_history.identify_author(call),
+        atomic=body.atomic,
+        timeout=body.timeout,
+        services=body.services,
+        obsolete=body.obsolete,
+    )
+    await call.backend.propose(BeginDeployment(stack=call.params["name"], deployment=deployment))
+    return ApiResponse({"ID": deployment.id}, 201)
+
+
+async def inspect_deployment(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/stacks/{name}/deployments/{id}``: with what it waits for, without changes."""
+    view = await fresh_view(call)
+    deployment = _find(view, call.params["name"], call.params["id"])
+    verdict = (
+        judge(view, call.params["name"], deployment)
+        if deployment.state.is_open
+        else Verdict(Standing.RUNNING)
+    )
+    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.standing is Standing.IN_RELEASE}
+    return ApiResponse(_to_json(view, deployment) | progress)
+
+
+def _find(view: StoreView, stack: str, ident: str) -> Deployment:
+    for deployment in view.deployments.get(stack, ()):
+        if deployment.id == ident:
+            return deployment
+    raise NotFound(f"stack {stack} has no deployment {ident}")
+
+
+async def report_progress(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/stacks/{name}/deployments/{id}``. Only the newest one takes reports."""
+    view, body = await fresh_view(call), await call.body(ProgressBody)
+    stack, ident = call.params["name"], call.params["id"]
+    deployment, state = _find(view, stack, ident), DeploymentState(body.state)
+    # The leader would have found the same failure: the history says it in one way.
+    failure = written_failure(view, deployment) if state is DeploymentState.FAILED else ""
+    message = (failure or body.message)[:_MESSAGE_CHARS]
+    await call.backend.propose(
+        SetDeploymentState(stack=stack, id=ident, state=state, message=message)
+    )
+    return ApiResponse()
+
+
+# --- rollback -----------------------------------------------------------------------------------
+
+
+async def roll_back(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/stacks/{name}/rollback``: the plan, which the leader then carries out.
+
+    ``ID`` is that of the new deployment; "" in a dry run, or if there is nothing to do.
+    """
+    return await retry_on_conflict(lambda: _roll_back(call))
+
+
+async def _roll_back(call: ApiCall) -> ApiResponse:
+    body, stack = await call.body(RollbackBody), call.params["name"]
+    view = await fresh_view(call)
+    history = _history(view, call)
+    target = rollback.default_target(stack, history) if body.to is None else body.to
+    if target or not body.dry_run:
+        rollback.require_version(stack, history, target)
+    steps = rollback.plan(view, stack, history, target, automatic=False)
+    obstacles = list(rollback.obstacles(view, stack, steps, call.backend.now()))
+    response: dict[str, Json] = {
+        "ID": "",
+        "ReturnsTo": target,
+        "Steps": list(map(_step_to_json, steps)),
+        "Obstacles": obstacles,
+        "Warnings": list(_warnings(view, history, target, steps)),
+    }
+    if body.dry_run or all(step.action in _UNCHANGED for step in steps):
+        return ApiResponse(response)
+    _require_possible(view, stack, target, steps, obstacles)
+    for step in steps:
+        if step.spec is not None and step.action is not Action.KEEP:
+            response["Warnings"] += await port_conflicts.check_rollback(
+                call.backend, step.spec, step.service
+            )
+    ident, author = call.backend.new_id(), await service_history.identify_author(call)
+    await call.backend.propose(
+        begin_rollback(stack, history, target, steps, ident=ident, author=author)
+    )
+    return ApiResponse(response | {"ID": ident})
+
+
+def _require_possible(
+    view: StoreView, stack: str, target: int, steps: Sequence[Step], obstacles: Sequence[str]
+) -> None:
+    removed = {step.name for step in steps if step.action is Action.REMOVE}
+    remaining = (s for s in stack_services(view, stack) if s.spec.name not in removed)
+    if not any(step.action is Action.CREATE for step in steps) and not any(remaining):
+        raise FailedPrecondition(
+            f"version {target} of stack {stack} has no services",
+            advice=f"to remove the stack: swarmlet stack rm {stack}",
+        )
+    if obstacles:
+        raise FailedPrecondition(
+            f"stack {stack} cannot return to version {target}, nothing was changed: "
+            + "; ".join(obstacles),
+            advice="solve that and repeat the command, or deploy the stack file of that time",
+        )
+
+
+def _step_to_json(step: Step) -> Json:
+    present = step.service.spec if step.service else None
+    differences = _differences(present, step.spec) if step.action is Action.UPDATE else []
+    return {"Service": step.name, "Action": step.action, "Differences": differences}
+
+
+def _warnings(
+    view: StoreView, history: Sequence[Deployment], target: int, steps: Sequence[Step]
+) -> Iterator[str]:
+    for deployment in history:
+        if deployment.number == target and deployment.state is DeploymentState.FAILED:
+            yield f"version {target} had failed: {deployment.message}"
+    images: dict[str, None] = {}
+    for step in steps:
+        is_pinned = step.spec is not None and "@" in step.spec.template.container.image
+        if step.spec is not None and step.action is Action.KEEP and is_pinned:
+            images[_image_warning(view, step.spec)] = None
+        elif step.spec is not None and step.action in {Action.UPDATE, Action.CREATE}:
+            images[_image_warning(view, step.spec)] = None
+            images |= dict.fromkeys(check_copies(view, step.spec, None))
+            if step.service is not None:
+                yield from changed_volume_warnings(step.service.spec, step.spec)
+            elif has_local_data(step.spec.task_template, step.spec.labels) and not is_managed(
+                step.spec
+            ):
+                yield f"{step.name} has no volume policy: it may start on a node without its data"
+    yield from filter(None, images)
+
+
+def _image_warning(view: StoreView, spec: ServiceSpec) -> str:
+    image = spec.task_template.container.image
+    name = spec.labels.get(IMAGE_LABEL, image)
+    if "@" not in image:
+        return f"{image} was deployed without a digest, so tasks get what this name means now"
+    tagged = view.images.resolve(name)
+    if tagged is not None and not image.endswith(tagged.digest):
+        return f"the tag {name} still names a later image, which the next deployment would use"
+    return ""
+
+
+ROUTES: Final = routes(
+    ("GET", "/swarmlet/stacks/{name}/deployments", list_deployments),
+    ("POST", "/swarmlet/stacks/{name}/deployments", begin_deployment),
+    ("DELETE", "/swarmlet/stacks/{name}/deployments", forget_deployments),
+    ("GET", "/swarmlet/stacks/{name}/deployments/{id}", inspect_deployment),
+    ("POST", "/swarmlet/stacks/{name}/deployments/{id}", report_progress),
+    ("GET", "/swarmlet/stacks/{name}/files", list_needed_files),
+    ("POST", "/swarmlet/stacks/{name}/rollback", roll_back),
+)

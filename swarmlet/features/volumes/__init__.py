@@ -1,0 +1,1 @@
+"""Volumes that move with their tasks, with copies and backups."""

@@ -1,0 +1,83 @@
+"""How a manager asks nodes about their volumes."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+import trio
+
+from swarmlet.engine.core.volumes import parse_volume
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.features.volumes.messages import VOLUME, ManagerRequest, require_success
+from swarmlet.model.volume_requests import FencedRequest, ListVolumes, NodeVolume, VolumeReply
+from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.legacy import ENGINE
+from swarmlet.rpc.nodes import NodeCalls, for_each_node
+
+#: Seconds for a node to measure its volumes, and to list them.
+MEASURE_TIMEOUT: Final = 20.0
+LIST_TIMEOUT: Final = 10.0
+
+
+class VolumeSurvey(NamedTuple):
+    """The volumes of the nodes that answered, and why others that are not down did not."""
+
+    listings: dict[str, Sequence[NodeVolume]]
+    errors: dict[str, str]
+
+
+class VolumeClient:
+    """A manager's calls about volumes."""
+
+    def __init__(self, nodes: NodeCalls) -> None:
+        self._nodes = nodes
+
+    async def addresses(self) -> dict[str, str]:
+        """The addresses of the nodes that are not down, by ID."""
+        return {peer.id: peer.addr for peer in await self._nodes.directory.live_nodes()}
+
+    async def call(
+        self,
+        node_id: str,
+        request: ManagerRequest | FencedRequest,
+        addrs: Mapping[str, str] | None = None,
+    ) -> VolumeReply:
+        """Call a node, without a timeout. ``addrs`` saves a lookup. Raises SwarmletError."""
+        if not (addr := (addrs or await self.addresses()).get(node_id)):
+            raise Unavailable("the node is down")
+        try:
+            return require_success(await self._nodes.call(Peer(node_id, addr), VOLUME, request))
+        except ConnectionLost as exc:
+            raise ConnectionLost(
+                f"the node does not answer, or runs an older release ({exc.message})"
+            ) from exc
+
+    async def survey(self, name: str = "", *, sizes: bool = False) -> VolumeSurvey:
+        """List the volumes of one name, or all, on all nodes."""
+        survey = VolumeSurvey({}, {})
+
+        async def list_on(peer: Peer) -> None:
+            try:
+                survey.listings[peer.id] = await self._list(peer, ListVolumes(name, sizes))
+            except SwarmletError as exc:
+                survey.errors[peer.id] = exc.message
+
+        await for_each_node(await self._nodes.directory.live_nodes(), list_on)
+        return survey
+
+    async def _list(self, peer: Peer, request: ListVolumes) -> Sequence[NodeVolume]:
+        seconds = MEASURE_TIMEOUT if request.sizes else LIST_TIMEOUT
+        with suppress(ConnectionLost), trio.move_on_after(seconds):
+            return (await self.call(peer.id, request, {peer.id: peer.addr})).volumes
+        # The node has too many files to measure, or runs an older release.
+        engine = EngineHttpClient(partial(self._nodes.open, peer, ENGINE, None))
+        answer = await engine.request("GET", "/volumes", seconds=LIST_TIMEOUT)
+        try:
+            volumes = [*map(parse_volume, msgspec.json.decode(answer.body)["Volumes"] or ())]
+        except (ValueError, LookupError, TypeError, AttributeError) as exc:
+            raise Unavailable("its list of volumes cannot be read") from exc
+        return [volume for volume in volumes if request.name in {"", volume.name}]

@@ -1,0 +1,14 @@
+"""The parts of this feature."""
+
+from typing import Final
+
+from swarmlet.features.base import Feature
+from swarmlet.features.volumes.leader import VolumeController
+from swarmlet.features.volumes.node.server import VolumeServer
+from swarmlet.features.volumes.routes import cluster_volumes, engine_volumes, operations
+
+VOLUMES: Final = Feature(
+    routes=cluster_volumes.ROUTES + engine_volumes.ROUTES + operations.ROUTES,
+    node=VolumeServer,
+    leader=VolumeController,
+)

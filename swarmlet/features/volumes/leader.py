@@ -1,0 +1,299 @@
+"""Runs the operations on volumes while this manager leads: a task for each group that has work."""
+
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.control.volumes import grouping, node_requests, operations, planner
+from swarmlet.control.volumes.settings import is_lost, is_ready
+from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.features.base import FeatureContext
+from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, VolumeOutdated
+from swarmlet.features.volumes.metrics import volume_metrics
+from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
+from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model.volume_requests import ListVolumes, TryVolumes, VolumeReply
+from swarmlet.model.volumes import (
+    STAMP_FORMAT,
+    OperationKind,
+    OperationPhase,
+    VolumeCopy,
+    VolumeGroup,
+    VolumeOperation,
+)
+from swarmlet.obs.metrics import MetricSample
+from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.pacing import run_step
+from swarmlet.runtime.wakeup import Wakeup
+from swarmlet.state.commands import AnyCommand
+from swarmlet.state.store import ChangeSet, StoreView
+from swarmlet.state.volumes import tasks_of
+
+log = structlog.get_logger()
+
+#: Seconds after a refused proposal, and after a survey that some node did not answer.
+_CONFLICT_PAUSE: Final = 0.05
+_SURVEY_RETRY: Final = 2.0
+
+#: The longest sleep towards a time of day, since the clock may jump.
+_MAX_SLEEP: Final = 60.0
+
+#: Characters of a node's answer that are stored, and how many of its warnings.
+_MAX_MESSAGE: Final = 1000
+_MAX_WARNINGS: Final = 5
+
+_NEED_IMAGES: Final = frozenset({OperationKind.MOVE, OperationKind.FAILOVER})
+
+
+class _Attempt:
+    """One try of a phase. ``reply`` is set when it has ended."""
+
+    def __init__(self, operation: VolumeOperation) -> None:
+        self.operation = operation
+        self.scope = trio.CancelScope()
+        self.reply: VolumeReply | None = None
+
+
+class VolumeController(LeaderTask):
+    """Commits what :mod:`swarmlet.control.volumes.planner` decides, and asks the nodes."""
+
+    def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
+        self._replica = leader.replica
+        self._proposer = leader.proposer
+        self._client = VolumeClient(node.nodes)
+        self._now = leader.now
+        self._new_id = leader.new_id
+        self._format_of = leader.format_of
+        self._dirty: set[str] = set()
+        self._has_dirty = Wakeup()
+        self._wakeups: dict[str, Wakeup] = {}
+        self._unlocated: set[str] = set()
+        self._lost_since: dict[str, float] = {}
+        #: By group and node of a copy: what the last check was of, and the checks under way.
+        self._checked: dict[str, dict[str, object]] = {}
+        self._checking: set[tuple[str, str]] = set()
+
+    def observe(self, view: StoreView, change: ChangeSet) -> None:
+        """Follow a change of the state."""
+        for node_id in change.nodes if self._lost_since else ():
+            if not is_lost(view, node_id):
+                self._lost_since.pop(node_id, None)
+        if view.format >= 6 and (names := grouping.dirty_volumes(view, change)):
+            self._mark_dirty(names)
+
+    def metrics(self) -> Iterator[MetricSample]:
+        """The age of copies and backups, and what fails."""
+        return volume_metrics(self._replica.view, self._now())
+
+    def _mark_dirty(self, names: Iterable[str]) -> None:
+        self._dirty.update(names)
+        self._has_dirty.set()
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._has_dirty.take()
+                while self._dirty:
+                    self._dispatch(nursery, self._dirty.pop())
+                    await trio.lowlevel.checkpoint()
+
+    def _dispatch(self, nursery: trio.Nursery, name: str) -> None:
+        view = self._replica.view
+        if name in self._wakeups:
+            self._wakeups[name].set()
+        elif self._group(name):
+            self._wakeups[name] = Wakeup()
+            nursery.start_soon(self._reconcile, nursery, name)
+        if view.volumes.get(name) is None and grouping.needs_group(view, name):
+            if not self._unlocated:
+                nursery.start_soon(self._locate)
+            self._unlocated.add(name)
+
+    def _group(self, ident: str) -> VolumeGroup | None:
+        group = self._replica.view.volumes.get(ident)
+        return group if group and group.id == ident else None
+
+    async def _propose(self, *commands: AnyCommand) -> bool:
+        with suppress(SwarmletError):
+            await self._proposer.propose(*commands)
+            return True
+        await trio.sleep(_CONFLICT_PAUSE)
+        return False
+
+    async def _locate(self) -> None:
+        """Give new volumes their groups. One survey serves all that wait."""
+        while self._unlocated:
+            names = list(self._unlocated)
+            survey = await self._client.survey(names[0] if len(names) == 1 else "")
+            if survey.errors:
+                log.warning("volumes-not-listed", nodes=survey.errors)
+                await trio.sleep(_SURVEY_RETRY)
+            for name in names:
+                view = self._replica.view
+                if view.volumes.get(name) or not grouping.needs_group(view, name):
+                    self._unlocated.remove(name)
+                elif not survey.errors:
+                    group = grouping.locate(view, name, survey.listings)
+                    if await self._propose(operations.write(group)):
+                        self._unlocated.remove(name)
+
+    def _plan(self, ident: str, attempts: list[_Attempt]) -> planner.VolumePlan:
+        """As the planner, but ``runnable`` is the one operation that the commands claim."""
+        view, group, now = self._replica.view, self._group(ident), self._now()
+        for attempt in list(attempts):
+            if group is None or attempt.operation not in group.operations:
+                attempt.scope.cancel()
+                attempts.remove(attempt)
+            elif reply := attempt.reply:
+                command = operations.conclude(view, group, attempt.operation, reply, now)
+                return planner.VolumePlan((command,))
+        if group is None:
+            self._checked.pop(ident, None)
+            return planner.VolumePlan()
+        lost_for = 0.0
+        if is_lost(view, group.primary):
+            clock = trio.current_time()
+            lost_for = clock - self._lost_since.setdefault(group.primary, clock)
+        given = planner.PlannerInput(now, int(lost_for * SECOND), self._format_of, self._new_id)
+        plan = planner.plan(view, group, given)
+        begun = [attempt.operation for attempt in attempts]
+        if op := next((op for op in plan.runnable if op not in begun), None):
+            if not operations.is_repeatable(op):
+                return planner.VolumePlan(
+                    (operations.write(operations.without_operation(group, op)),)
+                )
+            op = operations.claim(view, op, now)
+            return planner.VolumePlan(
+                (operations.write(operations.with_operation(group, op)),), (op,)
+            )
+        return plan._replace(runnable=())
+
+    async def _reconcile(self, nursery: trio.Nursery, ident: str) -> None:
+        attempts: list[_Attempt] = []
+        wakeup = self._wakeups[ident]
+        while True:
+            wakeup.clear()
+            plan = await run_step(partial(self._plan, ident, attempts))
+            if plan.commands:
+                if await self._propose(*plan.commands) and plan.runnable:
+                    attempts.append(_Attempt(*plan.runnable))
+                    nursery.start_soon(self._execute, ident, attempts[-1])
+                continue
+            self._start_copy_checks(nursery, ident)
+            if plan.delay is None and not attempts and not wakeup.is_set():
+                del self._wakeups[ident]
+                return
+            seconds = math.inf if plan.delay is None else min(plan.delay / SECOND, _MAX_SLEEP)
+            with trio.move_on_after(seconds):
+                await wakeup.wait()
+
+    async def _execute(self, ident: str, attempt: _Attempt) -> None:
+        with attempt.scope:
+            try:
+                reply = await self._ask_nodes(ident, attempt.operation)
+            except SwarmletError as exc:
+                outdated = isinstance(exc, VolumeOutdated)
+                reply = VolumeReply(error=exc.message[:_MAX_MESSAGE], outdated=outdated)
+                log.warning("volume-operation-failed", volume=ident, reason=reply.error)
+            warnings = tuple(text[:_MAX_MESSAGE] for text in reply.warnings[:_MAX_WARNINGS])
+            attempt.reply = replace(reply, message=reply.message[:_MAX_MESSAGE], warnings=warnings)
+            self._mark_dirty([ident])
+
+    async def _ask_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
+        reply, addrs = VolumeReply(), await self._client.addresses()
+        view, group = self._replica.view, self._group(ident)
+        if group is None or op not in group.operations:
+            return reply  # nobody waits for it any more
+        calls = node_requests.requests(view, group, op, addrs)
+        # No task is stopped, and no data given up, for a node that cannot get the images.
+        if op.phase is OperationPhase.PREPARE and op.kind in _NEED_IMAGES:
+            images = _images_of(view, group, in_use=op.kind is OperationKind.MOVE)
+            await self._client.call(op.target, images, addrs)
+        for node_id, request in calls:
+            message = (
+                _verification(view, group, op, request)
+                if isinstance(request, TryVolumes)
+                else request
+            )
+            reply = await self._client.call(node_id, message, addrs)
+        return reply
+
+    def _start_copy_checks(self, nursery: trio.Nursery, ident: str) -> None:
+        """Ask the node of a copy after each round, update and return. Copies do not wait for it."""
+        view, group = self._replica.view, self._group(ident)
+        if group is None or not group.copies or view.format < STAMP_FORMAT:
+            return
+        request = _images_of(view, group, in_use=False)
+        images = {task.spec.container.image for task in request.tasks}
+        checked = self._checked.setdefault(ident, {})
+        for node_id, copy in {copy.node_id: copy for copy in group.copies}.items():
+            node = view.node(node_id)
+            subject = (copy.snapshot, images, node and node.status.since)
+            is_due = is_ready(view, node_id) and checked.get(node_id) != subject
+            if is_due and (ident, node_id) not in self._checking:
+                checked[node_id] = subject
+                self._checking.add((ident, node_id))
+                nursery.start_soon(self._check_copy, ident, copy, request)
+
+    async def _check_copy(self, ident: str, copy: VolumeCopy, request: PrefetchImages) -> None:
+        """Could the tasks start on a copy? A node that does not answer is asked the next time."""
+        with suppress(SwarmletError):
+            is_there, error = await self._ask_holder(copy, request)
+            while group := self._group(ident):
+                view = self._replica.view
+                command = operations.note_copy(
+                    view, group, copy, is_there=is_there, image_error=error
+                )
+                if command is None or await self._propose(command):
+                    break
+        self._checking.remove((ident, copy.node_id))
+        self._mark_dirty([ident])
+
+    async def _ask_holder(self, copy: VolumeCopy, request: PrefetchImages) -> tuple[bool, str]:
+        """Whether a node has its copy, and why it cannot get the images. Raises SwarmletError."""
+        addrs = await self._client.addresses()
+        listed = (await self._client.call(copy.node_id, ListVolumes(), addrs)).volumes
+        if not {v.name for v in listed if copy.snapshot in v.snapshots}.issuperset(copy.names):
+            return False, copy.image_error
+        if not request.tasks:
+            return True, copy.image_error
+        try:
+            await self._client.call(copy.node_id, request, addrs)
+        except FailedPrecondition as exc:
+            return True, exc.message[:_MAX_MESSAGE]
+        return True, ""
+
+
+def _images_of(view: StoreView, group: VolumeGroup, *, in_use: bool) -> PrefetchImages:
+    """A request for the images of the wanted tasks; with ``in_use``, only of those that run."""
+    wanted = [task for task in tasks_of(view, *group.names) if task.is_active]
+    if in_use:
+        wanted = [task for task in wanted if task.running_at]
+    elif successors := [t for t in wanted if not (t.node_id and is_lost(view, t.node_id))]:
+        wanted = successors
+    tasks = {task.spec.container.image: task for task in wanted}.values()
+    return PrefetchImages(tuple(build_assignment(view, task) for task in tasks))
+
+
+def _verification(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, trial: TryVolumes
+) -> VerifyBackup:
+    """Add what a node needs to start the service. Raises NotFound."""
+    service = view.service(op.backup.service_id) if op.backup else None
+    if service is None:
+        raise NotFound("its service was removed")
+    tasks = [task for task in tasks_of(view, *group.names) if task.service_id == service.id]
+    slot = dict(group.owners).get(service.id) or next((task.number for task in tasks), 1)
+    task = service_assignment(view, service, slot, op.target)
+    # The image store serves a cached image only for a task that it knows.
+    known = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
+    task = replace(task, task_id=next(known, ""))
+    return VerifyBackup(trial, task, all_payloads(view, task.spec))

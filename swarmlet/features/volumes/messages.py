@@ -1,0 +1,64 @@
+"""The node methods for volumes, and the requests that carry parts of tasks."""
+
+from typing import Final, Literal
+
+import msgspec
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.volume_requests import (
+    FencedRequest,
+    TryVolumes,
+    VolumeName,
+    VolumeReply,
+    VolumeRequest,
+)
+from swarmlet.rpc.core.messages import Assignment, Payloads
+from swarmlet.rpc.nodes import Callers, NodeMethod
+
+
+class PrefetchImages(msgspec.Struct, frozen=True, tag=True):
+    """Pull the images of tasks that will follow a volume to this node."""
+
+    tasks: tuple[Assignment, ...]
+
+
+class VerifyBackup(msgspec.Struct, frozen=True, tag=True):
+    """A trial, with the container that it starts."""
+
+    trial: TryVolumes
+    task: Assignment
+    payloads: Payloads
+
+
+class TransferStep(msgspec.Struct, frozen=True):
+    """What a sender asks of the receiver, each on a stream of its own."""
+
+    action: Literal["token", "rsync", "flush", "seal"]
+    name: VolumeName
+    attempt: int
+    size: int = 0
+    labels: dict[str, str] = {}
+
+
+class VolumeOutdated(FailedPrecondition):
+    """A primary's volume is missing, or is not the one that the cluster has stamped."""
+
+
+ManagerRequest = VolumeRequest | PrefetchImages | VerifyBackup
+
+#: A manager's request to a node. Errors are part of the reply, where 0.2.0 expects them.
+VOLUME: Final = NodeMethod[ManagerRequest | FencedRequest, VolumeReply](
+    "volume", ManagerRequest, VolumeReply, sends_errors=False
+)
+
+#: A step of a transfer. The receiver checks that a manager has announced the sender.
+TRANSFER: Final = NodeMethod[TransferStep, VolumeReply](
+    "volume-data", TransferStep, VolumeReply, callers=Callers.ANY_CERTIFICATE
+)
+
+
+def require_success(reply: VolumeReply) -> VolumeReply:
+    """Return a reply, or raise its error as FailedPrecondition."""
+    if reply.error:
+        raise (VolumeOutdated if reply.outdated else FailedPrecondition)(reply.error)
+    return reply

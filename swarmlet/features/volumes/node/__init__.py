@@ -1,0 +1,1 @@
+"""What a node does with its volumes: copy, back up, restore and remove them."""

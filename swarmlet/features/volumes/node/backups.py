@@ -1,0 +1,254 @@
+"""Backs up volumes with restic or tar.
+
+A backup has a folder ``NAME/_data`` for each volume, as the engine has.
+"""
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core.volumes import hidden_data_warnings
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository, RepositoryMissing
+from swarmlet.features.volumes.node.still import StillVolumes
+from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.retention import Retention
+from swarmlet.model.volume_labels import is_archive
+from swarmlet.model.volume_requests import BackUpVolumes, VolumeReply
+from swarmlet.model.volumes import BackupRecord
+from swarmlet.runtime import durable
+from swarmlet.runtime.clock import SECOND, Instant
+
+#: Seconds for the command before a backup.
+COMMAND_TIMEOUT: Final = 3600.0
+
+TAR: Final = ("tar", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+
+#: Without a pause, files vanish under restic. So many passes may find that.
+_LIVE_PASSES: Final = 3
+
+
+class _Saved(NamedTuple):
+    """A snapshot that has all files. Only one with the time of reading can be a parent."""
+
+    id: str
+    read: tuple[int, int] | None = None
+
+
+class VolumeBackups:
+    """The backups of one node. Methods raise SwarmletError or OSError."""
+
+    def __init__(
+        self, engine: Engine, storage: VolumeStorage, pauser: ContainerPauser, still: StillVolumes
+    ) -> None:
+        self._engine = engine
+        self._storage = storage
+        self._pauser = pauser
+        self._still = still
+
+    async def back_up(self, request: BackUpVolumes) -> VolumeReply:
+        """Run the command, if a task runs, and make a backup."""
+        spec = request.backup
+        if request.is_scheduled and spec.pause:
+            await self._still.refuse_futile_pause(request.names, request.max_pause, "backup")
+        write = self._to_archive if is_archive(spec.repository) else self._to_repository
+        reply = await write(request)
+        if spec.command and not request.container:
+            reply = replace(reply, message=f"{reply.message}, without the command: no task runs")
+        hidden: set[str] = set()
+        for container in await self._storage.running_users(request.names):
+            with suppress(NotFound):
+                details = await self._engine.inspect(container["Id"])
+                hidden.update(hidden_data_warnings(details, request.names))
+        return replace(reply, warnings=(*reply.warnings, *sorted(hidden)))
+
+    async def _run_command(self, request: BackUpVolumes) -> None:
+        if not (request.backup.command and request.container):
+            return
+        async with self._pauser.between_pauses():  # the engine cannot enter a frozen container
+            argv = ["sh", "-c", request.backup.command]
+            ident = await self._engine.execute(request.container, argv)
+        status = await self._engine.wait_exit_code(ident, COMMAND_TIMEOUT)
+        if status != 0:
+            end = f"ended with status {status}" if status else "did not end within an hour"
+            raise FailedPrecondition(f"the command before the backup {end}")
+
+    # --- tar --------------------------------------------------------------------------------------
+
+    async def _to_archive(self, request: BackUpVolumes) -> VolumeReply:
+        path = trio.Path(request.backup.repository)
+        if await path.exists():
+            raise FailedPrecondition(f"{path} exists already")
+        await self._run_command(request)
+        partial = path.with_name(path.name + durable.TEMPORARY)
+        await partial.unlink(missing_ok=True)
+        await partial.touch(durable.OWNER_ONLY, exist_ok=False)
+
+        async def write(folders: Collection[Path], allowed: Collection[int] = ()) -> None:
+            argv = (*TAR, "--create", "--sparse", f"--file={partial}")
+            async with files.keeping_reserve(Path(path.parent)):
+                cwd = next(iter(folders)).parents[1]
+                await files.run(*argv, *files.relative_folders(folders), cwd=cwd, allowed=allowed)
+
+        try:
+            if request.backup.pause:
+                clone = await self._still.can_clone(request.names)
+                async with self._still.held(
+                    request.names, request.max_pause, purpose="backup", clone=clone
+                ) as still:
+                    await write(still.folders.values())
+            else:  # tar ends with 1 if files changed, and with 2 if it could not read some
+                await write([await self._storage.folder(name) for name in request.names], [1])
+            await files.run("sync", str(partial))
+            await partial.rename(path)
+            await files.run("sync", str(path.parent))
+        finally:
+            with trio.CancelScope(shield=True):
+                await partial.unlink(missing_ok=True)
+        return VolumeReply(message=f"backed up to {path}")
+
+    # --- restic -----------------------------------------------------------------------------------
+
+    async def _to_repository(self, request: BackUpVolumes) -> VolumeReply:
+        spec, names = request.backup, request.names
+        repository = Repository(spec.repository, request.secret, await self._storage.restic_cache())
+        repository_id = await _open_as_before(repository, request)
+        earlier = [b for b in await repository.backups() if not set(names).isdisjoint(b.names)]
+        await self._run_command(request)
+        saved = await self._save(request, repository, earlier)
+        backups = await repository.confirm(saved.id, names, saved.read)
+        last = request.last
+        if last and spec.is_new and last.repository_id != repository_id:
+            last = None
+        since, warnings = last.since if last else Instant(0), list[str]()
+        if earlier and not (last or request.inherits):
+            since = Instant(earlier[-1].data_at + 1)
+            warnings.append(
+                f"the repository has {len(earlier)} earlier backups of another volume with this "
+                "name; they are kept, and swarmlet volume backups lists them"
+            )
+        retention = spec.retention or Retention(last=spec.keep)
+        doomed = expired(backups, names, retention, since) - {request.verified_id}
+        try:
+            await repository.forget(names, backups, doomed)
+        except FailedPrecondition as exc:  # it needs the repository for itself
+            warnings.append(f"older ones stay until the next backup: {exc.message}")
+        ident = backups[-1].id
+        return VolumeReply(
+            message=f"backed up as {ident[:8]} to {spec.repository}",
+            warnings=tuple(warnings),
+            record=BackupRecord(
+                repository=spec.repository,
+                repository_id=repository_id,
+                backup_id=ident,
+                since=since,
+            ),
+        )
+
+    async def _save(
+        self, request: BackUpVolumes, repository: Repository, earlier: Sequence[Backup]
+    ) -> _Saved:
+        names, seconds = request.names, request.max_pause
+        after = earlier[-1].data_at if earlier else Instant(0)
+        if request.backup.pause and await self._still.can_clone(names):
+            async with self._still.held(names, seconds, purpose="backup", clone=True) as still:
+                clones = still.folders.values()
+                return _Saved(await repository.save("unchecked", clones, parent="", after=after))
+        folders = [await self._storage.folder(name) for name in names]
+        parent = await self._trusted_parent(folders, earlier)
+        began_at = files.file_clock()
+        before = {name: await files.scan(f) for name, f in zip(names, folders, strict=True)}
+        await files.flush(folders[0])
+        if not request.backup.pause:
+            ident = await _save_live(repository, folders, parent, after)
+            return _Saved(ident, (began_at, files.file_clock()))
+        # The first pass runs beside the tasks, so the pause covers only what changed since.
+        parent = await repository.save(
+            "warm-up", folders, parent=parent, after=after, allowed=[INCOMPLETE]
+        )
+        settled = {name: scan.settled for name, scan in before.items()}
+        async with self._still.held(
+            names, seconds, purpose="backup", clone=False, signatures=settled
+        ) as still:
+            for name, folder in still.folders.items():
+                await files.renew_ctimes(folder, still.scans[name].changed)
+                still.scans[name] = await files.scan(folder)
+            ident = await repository.save(
+                "unchecked", folders, parent=parent, after=after, process_group=still.process_group
+            )
+        return _Saved(ident, (began_at, files.file_clock()))
+
+    async def _trusted_parent(self, folders: Sequence[Path], earlier: Sequence[Backup]) -> str:
+        """The backup whose files restic need not read again, if their ctimes are the same.
+
+        A write to a mapped page that is dirty already sets no ctime. So the files that changed
+        while that backup was read get a new one.
+        """
+        parent = earlier[-1] if earlier else None
+        if parent is None or parent.read is None:
+            return ""
+        began_at, ended_at = parent.read
+        changed = {f: await files.changed_between(f, began_at, ended_at) for f in folders}
+        if any(changed.values()):
+            async with self._pauser.between_pauses():  # a copy would take it for a write
+                for folder, paths in changed.items():
+                    await files.renew_ctimes(folder, paths)
+            await trio.sleep(files.SETTLE_TIME / SECOND)  # else they are read in the pause
+        return parent.id
+
+
+async def _open_as_before(repository: Repository, request: BackUpVolumes) -> str:
+    """Make a repository only for the first backup. Returns its identifier."""
+    last = None if request.backup.is_new else request.last
+    advice = (
+        "mount or restore its storage, or begin anew: "
+        f"swarmlet volume backup --new-repository {request.names[0]}"
+    )
+    try:
+        ident = await repository.open(create=last is None)
+    except RepositoryMissing as exc:
+        if last is None:
+            raise
+        raise FailedPrecondition(
+            f"the repository with the earlier backups is not there; {advice} ({exc.message})"
+        ) from exc
+    if last and last.repository_id not in {"", ident}:
+        raise FailedPrecondition(
+            f"another repository has replaced the one with the earlier backups; {advice}"
+        )
+    return ident
+
+
+async def _save_live(
+    repository: Repository, folders: Sequence[Path], parent: str, after: Instant
+) -> str:
+    """Without a pause: only a pass that could read every file that it found counts."""
+    for _ in range(_LIVE_PASSES - 1):
+        try:
+            return await repository.save("unchecked", folders, parent=parent, after=after)
+        except files.ProgramFailed as exc:
+            if exc.status != INCOMPLETE:
+                raise
+    return await repository.save("unchecked", folders, parent=parent, after=after)
+
+
+def expired(
+    backups: Sequence[Backup], names: Collection[str], retention: Retention, since: Instant
+) -> set[str]:
+    """The backups of these volumes that ``retention`` does not keep.
+
+    The newest one of each volume stays, also of one that is no longer saved with them.
+    """
+    own = [b for b in backups if b.data_at >= since and not set(names).isdisjoint(b.names)]
+    kept = set({name: backup.id for backup in backups for name in backup.names}.values())
+    for name in names:
+        series = [backup for backup in own if name in backup.names]
+        kept.update(series[i].id for i in retention.kept([backup.data_at for backup in series]))
+    return {backup.id for backup in own} - kept

@@ -1,0 +1,191 @@
+"""Clones files by reflink, so that little of the work is left for the pause. All of it blocks.
+
+A reflink takes time for each extent, and each write to a file that has a clone makes new ones. A
+database of 2 GiB soon has a hundred thousand, which take seconds. So such a file is cloned in
+advance, piece by piece, while its tasks run. A block that two files share is never written in
+place: during the pause, only those ranges are cloned again whose blocks differ.
+"""
+
+import ctypes
+import fcntl
+import os
+import re
+import stat
+import struct
+from array import array
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from swarmlet.features.volumes.node.files import walk
+
+#: From linux/fs.h and linux/fiemap.h.
+_FICLONE: Final = 0x40049409
+_FICLONERANGE: Final = 0x4020940D
+_FIEMAP: Final = 0xC020660B
+_RANGE: Final = struct.Struct("qQQQ")
+_MAP: Final = struct.Struct("QQIIII")
+_EXTENT: Final = struct.Struct("QQQ16xI12x")
+
+#: The flags "last" and "shared". With any other, the address does not say what an extent holds.
+_PLAIN: Final = 0x1 | 0x2000
+
+#: Extents in one question to the kernel.
+_BATCH: Final = 1024
+
+#: Bytes in one step. Writers to the file wait for a step, so it is kept to milliseconds.
+_STEP: Final = 16 << 20
+
+#: Files with fewer extents are cloned as a whole.
+MANY_EXTENTS: Final = 256
+
+#: Passes in advance. The second catches up with the writes during the first.
+_PASSES: Final = 2
+
+
+def has_reflinks(folder: Path) -> bool:
+    """Whether the file system of a folder can clone a file."""
+    flags = os.O_TMPFILE | os.O_RDWR
+    with suppress(OSError), _opened(folder, flags) as source, _opened(folder, flags) as target:
+        fcntl.ioctl(target, _FICLONE, source)
+        return True
+    return False
+
+
+@contextmanager
+def _opened(path: Path, flags: int) -> Generator[int]:
+    """A task may have put a link or a pipe in the place of a file."""
+    descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, 0o600)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _extents(descriptor: int) -> Iterator[tuple[int, int, int]]:
+    """Start, end and address of each plain extent of a file, in order."""
+    ioctl = ctypes.CDLL(None, use_errno=True).ioctl
+    buffer, start, found = bytearray(_MAP.size + _BATCH * _EXTENT.size), 0, _BATCH
+    while found == _BATCH:
+        _MAP.pack_into(buffer, 0, start, (1 << 62) - start, 0, 0, _BATCH, 0)
+        # It may wait for the file's lock, and fcntl.ioctl would hold Python's with a large buffer.
+        if ioctl(
+            descriptor, ctypes.c_ulong(_FIEMAP), (ctypes.c_char * len(buffer)).from_buffer(buffer)
+        ):
+            raise OSError(ctypes.get_errno(), "the extents of a file cannot be read")
+        found = _MAP.unpack_from(buffer)[3]
+        records = buffer[_MAP.size : _MAP.size + found * _EXTENT.size]
+        for offset, address, length, flags in _EXTENT.iter_unpack(records):
+            start = offset + length
+            if not flags & ~_PLAIN:
+                yield offset, start, address
+
+
+def differences(
+    source: Iterator[tuple[int, int, int]], clone: Iterator[tuple[int, int, int]], size: int
+) -> Iterator[tuple[int, int]]:
+    """Start and end of the ranges below ``size`` in which two files do not share their blocks."""
+    same_until, other = 0, next(clone, None)
+    for start, end, address in source:
+        while other is not None and other[0] < end:
+            if other[1] > start and other[2] - other[0] == address - start:
+                first, last = min(max(start, other[0]), size), min(end, other[1], size)
+                if first > same_until:
+                    yield same_until, first
+                same_until = max(same_until, last)
+            if other[1] > end:
+                break
+            other = next(clone, None)
+    if same_until < size:
+        yield same_until, size
+
+
+class _EarlyClone:
+    """A clone that was made while its file was written. It knows its own extents."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._numbers = array("Q")
+
+    def catch_up(self, source: int, *, is_last: bool) -> None:
+        """Make it equal to the file, if nothing writes to that meanwhile. Raises OSError."""
+        os.fdatasync(source)  # else a write may have no block of its own yet
+        status = os.fstat(source)
+        # The last block may be partial, and can be cloned only as the end of a file.
+        whole = status.st_size - status.st_size % os.fstatvfs(source).f_frsize
+        numbers = iter(self._numbers)
+        ranges = list(
+            differences(_extents(source), zip(numbers, numbers, numbers, strict=True), whole)
+        )
+        self._numbers = array("Q")
+        with _opened(self.path, os.O_WRONLY | os.O_CREAT) as target:
+            os.ftruncate(target, whole)
+            for start, end in ranges:
+                for offset in range(start, end, _STEP):
+                    trio.from_thread.check_cancelled()
+                    length = min(_STEP, end - offset)
+                    fcntl.ioctl(target, _FICLONERANGE, _RANGE.pack(source, offset, length, offset))
+            if not is_last:
+                self._numbers.extend(number for extent in _extents(target) for number in extent)
+            elif status.st_size > whole:
+                fcntl.ioctl(target, _FICLONERANGE, _RANGE.pack(source, whole, 0, whole))
+
+
+class FolderCloner:
+    """Clones the regular files of one folder. Early clones go into the new folder ``scratch``."""
+
+    def __init__(self, source: Path, scratch: Path) -> None:
+        self._source = source
+        self._scratch = scratch
+        self._early: dict[int, _EarlyClone] = {}
+
+    def _files(self) -> Iterator[tuple[str, os.stat_result]]:
+        found = walk(os.fsencode(self._source))
+        return ((os.fsdecode(path), s) for path, s in found if stat.S_ISREG(s.st_mode))
+
+    def prepare(self) -> None:
+        """Clone the fragmented files, while tasks run. What fails now is done in the pause."""
+        if _has_slow_extent_maps(self._source):
+            return
+        self._scratch.mkdir()
+        large = [path for path, status in self._files() if status.st_size > MANY_EXTENTS << 12]
+        for path in large * _PASSES:
+            with suppress(OSError), _opened(self._source / path, os.O_RDONLY) as source:
+                inode = os.fstat(source).st_ino
+                if inode in self._early or _is_fragmented(source):
+                    early = self._early.setdefault(inode, _EarlyClone(self._scratch / str(inode)))
+                    early.catch_up(source, is_last=False)
+
+    def finish(self, target: Path) -> None:
+        """Put the regular files below ``target``, without their attributes. Raises OSError.
+
+        Each name becomes a file of its own. ``cp --attributes-only`` links them again, and before
+        coreutils 9.0 it would empty a file that has several names already.
+        """
+        target.mkdir(parents=True)
+        for relative, status in self._files():
+            path = target / relative
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with _opened(self._source / relative, os.O_RDONLY) as source:
+                if early := self._early.pop(status.st_ino, None):
+                    early.catch_up(source, is_last=True)
+                    early.path.rename(path)
+                else:
+                    with _opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as clone:
+                        fcntl.ioctl(clone, _FICLONE, source)
+
+
+def _has_slow_extent_maps(folder: Path) -> bool:
+    """Before Linux 6.1, btrfs takes longer to list shared extents than to clone them.
+
+    Unlike XFS, it gives its files no number of a real device.
+    """
+    kernel = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+    return kernel < (6, 1) and os.major(folder.stat().st_dev) == 0
+
+
+def _is_fragmented(descriptor: int) -> bool:
+    return any(number >= MANY_EXTENTS for number, _ in enumerate(_extents(descriptor)))

@@ -1,0 +1,286 @@
+"""A repository of restic, from version 0.12 on.
+
+restic saves a snapshot even if it could not read all files. So each one begins as
+``unchecked:NAME`` and gets the tag ``volume:NAME`` when it is known to be whole. A change of tags
+needs the repository for itself; while the lock of a lost node prevents that, a small second
+snapshot with the tag ``confirms:ID`` says the same.
+"""
+
+import datetime as dt
+import os
+import re
+import signal
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import trio
+
+from swarmlet.engine.core.convert import parse_instant
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.node import files
+from swarmlet.model.volume_labels import parse_backup_secret
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import SECOND, Instant
+
+#: The status if some files could not be read.
+INCOMPLETE: Final = 3
+
+#: Seconds without reads or writes after which a store counts as silent: at the first question, and
+#: during work, when restic may also compute for a long time.
+FIRST_SILENCE: Final = 45.0
+SILENCE: Final = 300.0
+
+#: What all versions say if they find no repository. Only 0.17 and later have a status for it, and
+#: they ask again for 15 minutes if a bucket is missing.
+_NO_REPOSITORY: Final = re.compile("unable to open config file|bucket does not exist")
+
+#: Seconds for a cancelled restic to remove its lock.
+_UNLOCK_TIME: Final = 5.0
+
+#: Files from this size on are worth a look for holes.
+_LARGE_FILE: Final = 4 << 20
+
+
+class _Snapshot(msgspec.Struct):
+    id: str
+    time: str
+    tags: list[str] = []
+    #: The identifier before its tags were changed.
+    original: str = ""
+
+    def values(self, kind: str) -> list[str]:
+        """What follows the colon in its tags of one kind."""
+        return [tag.partition(":")[2] for tag in self.tags if tag.startswith(f"{kind}:")]
+
+
+class _Config(msgspec.Struct):
+    id: str
+
+
+class _Summary(msgspec.Struct):
+    snapshot_id: str
+
+
+class _Statistics(msgspec.Struct):
+    total_size: int = 0
+
+
+class _File(msgspec.Struct):
+    """A line of ``restic ls``."""
+
+    path: str = ""
+    size: int = 0
+    uid: int = 0
+    gid: int = 0
+    mode: int = 0
+    mtime: str = ""
+
+
+class Backup(NamedTuple):
+    """A snapshot that is whole. ``read`` is when its files were read, by the node's own clock."""
+
+    id: str
+    data_at: Instant
+    names: tuple[str, ...]
+    read: tuple[int, int] | None
+
+
+def time_options(latest: Instant, now: Instant) -> tuple[str, ...]:
+    """Options of restic that date a backup after the latest one, also if a clock was wrong.
+
+    Their times say which backups are forgotten, and which one is restored.
+    """
+    if latest < now:
+        return ()
+    local = dt.datetime.fromtimestamp(latest // SECOND + 1, dt.UTC).astimezone()
+    return (f"--time={local:%Y-%m-%d %H:%M:%S}",)
+
+
+class Repository:
+    """Methods raise FailedPrecondition with restic's words."""
+
+    def __init__(self, location: str, secret: bytes, cache: Path) -> None:
+        files.require_program("restic")
+        try:
+            credentials = parse_backup_secret(secret, location)
+        except ValueError as exc:
+            raise FailedPrecondition(str(exc)) from None
+        settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
+        self._env = {**os.environ, **credentials, **settings}
+        self._snapshots: list[_Snapshot] = []
+
+    async def _run(self, *argv: str, silence: float = SILENCE, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
+        if options.get("process_group") is None:  # else paused tasks would wait for its end
+            options["deliver_cancel"] = _interrupt
+        return await files.run("restic", *argv, env=self._env, silence=silence, **options)
+
+    # --- the repository -------------------------------------------------------------------------
+
+    async def open(self, *, create: bool) -> str:
+        """Prepare to write, and return the repository's identifier."""
+        try:
+            config = await self._run("cat", "config", "--no-lock", silence=FIRST_SILENCE)
+        except FailedPrecondition as exc:
+            if not _NO_REPOSITORY.search(exc.message):
+                raise
+            if not create:
+                raise RepositoryMissing(exc.message) from exc
+            with trio.CancelScope(shield=True):  # a key without its config ruins the next try
+                await self._run("init", silence=FIRST_SILENCE)
+            return await self.open(create=False)
+        await self._run("unlock")  # only the locks of dead processes
+        return msgspec.json.decode(config, type=_Config).id
+
+    async def backups(self) -> list[Backup]:
+        """The complete backups of all volumes, the oldest first."""
+        output = await self._run("snapshots", "--json", "--no-lock", silence=FIRST_SILENCE)
+        self._snapshots = msgspec.json.decode(output, type=list[_Snapshot] | None) or []
+        confirmed = {ident for s in self._snapshots for ident in s.values("confirms")}
+        found = [
+            Backup(snapshot.id, parse_instant(snapshot.time), tuple(names), _read_times(snapshot))
+            for snapshot in self._snapshots
+            if (names := snapshot.values("unchecked" if snapshot.id in confirmed else "volume"))
+        ]
+        return sorted(found, key=lambda backup: backup.data_at)
+
+    # --- writing --------------------------------------------------------------------------------
+
+    async def save(
+        self,
+        kind: str,
+        folders: Collection[Path],
+        *,
+        parent: str,
+        after: Instant,
+        **options: Any,  # noqa: ANN401 - those of files.run
+    ) -> str:
+        """Make a snapshot that is dated ``after`` a time; returns the start of its identifier.
+
+        Files count as unchanged if their size, inode and ctime are those in ``parent``.
+        """
+        output = await self._run(
+            *("backup", "--json", "--quiet"),
+            f"--parent={parent}" if parent else "--force",
+            *time_options(after, clock.wall_clock()),
+            *(f"--tag={kind}:{folder.parent.name}" for folder in folders),
+            *files.relative_folders(folders),
+            cwd=next(iter(folders)).parents[1],
+            **options,
+        )
+        summary = output.strip().rpartition(b"\n")[2]
+        return msgspec.json.decode(summary, type=_Summary).snapshot_id
+
+    async def confirm(
+        self, ident: str, names: Iterable[str], read: tuple[int, int] | None
+    ) -> list[Backup]:
+        """Make a snapshot count as a backup; returns all backups, this one last."""
+        tags = [
+            *(f"volume:{name}" for name in names),
+            *([f"read:{read[0]}-{read[1]}"] if read else ()),
+        ]
+        with suppress(FailedPrecondition):
+            await self._run("tag", f"--set={','.join(tags)}", ident)
+        for is_last_try in (False, True):  # restic tag ends with 0 even if it changed nothing
+            backups = await self.backups()
+            own = [s.id for s in self._snapshots if (s.original or s.id).startswith(ident)]
+            if made := next((backup for backup in backups if backup.id in own), None):
+                return [*(backup for backup in backups if backup != made), made]
+            if own and not is_last_try:
+                argv = ("backup", "--quiet", "--stdin", "--stdin-filename=confirmation")
+                await self._run(*argv, f"--tag=confirms:{own[0]}", stdin=b"complete\n")
+        raise FailedPrecondition(f"the repository does not list the new snapshot {ident[:8]}")
+
+    async def forget(
+        self, names: Collection[str], backups: Sequence[Backup], expired: Collection[str]
+    ) -> None:
+        """Remove expired backups, and the snapshots of these volumes that never were backups."""
+        kept = {backup.id for backup in backups}.difference(expired)
+        doomed = [
+            snapshot.id
+            for snapshot in self._snapshots
+            if snapshot.id in expired
+            or any(ident not in kept for ident in snapshot.values("confirms"))
+            or (
+                snapshot.id not in kept
+                and not {*snapshot.values("warm-up"), *snapshot.values("unchecked")}.isdisjoint(
+                    names
+                )
+            )
+        ]
+        if doomed:
+            await self._run("forget", *(["--prune"] if expired else []), *doomed)
+
+    # --- reading --------------------------------------------------------------------------------
+
+    async def restore(self, backup: Backup, names: Collection[str], folder: Path) -> list[str]:
+        """Write some volumes of a backup into a folder; returns warnings."""
+        options = [f"--exclude=/{name}" for name in backup.names if name not in names]
+        has_holes = b"--sparse" in await self._run("restore", "--help")
+        too_large = [] if has_holes else await self._too_large(backup, names, folder)
+        options += ["--sparse"] if has_holes else []
+        options += ("--exclude=" + re.sub(r"([\\*?\[])", r"\\\1", file.path) for file in too_large)
+        async with files.keeping_reserve(folder):
+            await self._run(
+                "restore", "--verify", "--no-lock", *options, backup.id, f"--target={folder}"
+            )
+            if not has_holes:
+                await files.dig_holes(folder, _LARGE_FILE)
+            for file in too_large:
+                await self._restore_with_holes(backup, file, folder)
+        left_out = "came back without extended attributes and hard links; restic 0.15 keeps them"
+        return [f"sparse file {file.path} {left_out}" for file in too_large]
+
+    async def _too_large(self, backup: Backup, names: Collection[str], folder: Path) -> list[_File]:
+        """The largest files, without which the rest fits on the disk. They may be mostly holes."""
+        room = await files.free_space(folder) - 2 * files.RESERVE
+        output = await self._run("stats", "--json", "--no-lock", backup.id)
+        if msgspec.json.decode(output, type=_Statistics).total_size <= room:
+            return []
+        lines = (await self._run("ls", "--json", "--no-lock", backup.id)).splitlines()
+        listed = (msgspec.json.decode(line, type=_File) for line in lines)
+        own = [file for file in listed if file.size and file.path.split("/")[1] in names]
+        excess, chosen = sum(file.size for file in own) - room, list[_File]()
+        for file in sorted(own, key=lambda file: file.size, reverse=True):
+            if excess > 0 and file.size >= _LARGE_FILE:
+                chosen.append(file)
+                excess -= file.size
+        return chosen
+
+    async def _restore_with_holes(self, backup: Backup, file: _File, folder: Path) -> None:
+        target = trio.Path(folder, file.path.lstrip("/"))
+        await target.parent.mkdir(parents=True, exist_ok=True)
+        script = (
+            'exec restic dump --no-lock "$1" "$2" > '
+            '>(exec dd of="$3" bs=64K iflag=fullblock conv=sparse,excl status=none)'
+        )
+        argv = ("bash", "--norc", "-c", script, "restic", backup.id, file.path, str(target))
+        await files.run(*argv, env=self._env, silence=SILENCE)
+        if (await target.stat()).st_size != file.size:
+            raise FailedPrecondition(f"{file.path} could not be written in full")
+        await trio.to_thread.run_sync(_set_attributes, Path(target), file)
+
+
+class RepositoryMissing(FailedPrecondition):
+    """There is no repository at a place, or it cannot be reached."""
+
+
+async def _interrupt(process: trio.Process) -> None:
+    """Before 0.17, restic removes its lock only at SIGINT. Other nodes would wait for it."""
+    process.send_signal(signal.SIGINT)
+    await trio.sleep(_UNLOCK_TIME)
+    process.kill()
+
+
+def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:
+    match = re.fullmatch(r"(\d+)-(\d+)", "".join(snapshot.values("read")))
+    return (int(match[1]), int(match[2])) if match else None
+
+
+def _set_attributes(path: Path, file: _File) -> None:
+    os.chown(path, file.uid, file.gid)
+    path.chmod(file.mode & 0o777)
+    changed = parse_instant(file.mtime)
+    os.utime(path, ns=(changed, changed))

@@ -1,0 +1,137 @@
+"""Lists backups, and unpacks one: into snapshots, or into volumes that verify it."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.features.volumes.messages import VerifyBackup
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.backups import TAR
+from swarmlet.features.volumes.node.restic import Repository
+from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.volume_labels import is_archive
+from swarmlet.model.volume_requests import FetchVolumes, ListBackups, ListedBackup, VolumeReply
+from swarmlet.model.volumes import BackupRecord
+from swarmlet.runtime.clock import Instant, format_time
+
+#: Starts the service with other volumes in place of its own; returns what it has passed.
+TryService = Callable[[VerifyBackup, Mapping[str, str]], Awaitable[str]]
+
+
+class _Unpacked(NamedTuple):
+    """A backup whose volumes are in ``NAME/_data`` below a folder."""
+
+    backup: ListedBackup
+    warnings: list[str]
+
+
+class VolumeRestores:
+    """The restores of one node. Methods raise SwarmletError or OSError."""
+
+    def __init__(self, storage: VolumeStorage, try_service: TryService) -> None:
+        self._storage = storage
+        self._try_service = try_service
+
+    async def _repository(self, request: FetchVolumes | ListBackups) -> Repository:
+        cache = await self._storage.restic_cache()
+        return Repository(request.backup.repository, request.secret, cache)
+
+    async def list_backups(self, request: ListBackups) -> VolumeReply:
+        """The complete backups of a volume, the oldest first."""
+        if is_archive(request.backup.repository):
+            found = [await _describe_archive(request.backup.repository)]
+        else:
+            backups = await (await self._repository(request)).backups()
+            found = [ListedBackup(backup.id, backup.data_at, backup.names) for backup in backups]
+        return VolumeReply(backups=tuple(b for b in found if request.name in b.names))
+
+    async def fetch(self, request: FetchVolumes) -> VolumeReply:
+        """Unpack a backup into a snapshot of each of the volumes that it holds."""
+        replaced = request.names if request.installs else ()
+        await self._storage.require_only_tasks(replaced, running=True)
+        async with self._storage.work_folder() as work:
+            backup, warnings = await self._unpack(request, work)
+            folders = await _folders(request, work)
+            # Found out now, before tasks are stopped in vain.
+            await self._storage.require_only_tasks(replaced, running=True)
+            for name, folder in folders.items():
+                await self._storage.adopt_snapshot(name, request.attempt, folder)
+        restored = {folder.parent.name for folder in folders.values()}
+        warnings += (
+            f"volume {name} was saved with it, but stays as it is; to restore that too: "
+            f"swarmlet volume restore {name}"
+            for name in backup.names
+            if name not in restored
+        )
+        return VolumeReply(
+            names=tuple(folders),
+            data_at=backup.data_at,
+            warnings=tuple(warnings),
+            record=BackupRecord(repository=request.backup.repository, backup_id=backup.id),
+        )
+
+    async def verify(self, request: VerifyBackup) -> VolumeReply:
+        """Start the service on a backup that was fetched."""
+        trial = request.trial
+        folders = {name: await self._storage.data(name, trial.snapshot) for name in trial.names}
+        async with self._storage.temporary_volumes(folders, trial.attempt) as volumes:
+            scans = [await files.scan(await self._storage.folder(v)) for v in volumes.values()]
+            if not any(scan.has_files for scan in scans):
+                raise FailedPrecondition("it holds no file")  # a database would begin anew
+            return VolumeReply(message=await self._try_service(request, volumes))
+
+    async def _unpack(self, request: FetchVolumes, work: Path) -> _Unpacked:
+        spec = request.backup
+        sources = [spec.sources.get(name, name) for name in request.names]
+        if not spec.repository:
+            return _Unpacked(await self._copy_volumes(list(spec.sources.values()), work), [])
+        if is_archive(spec.repository):
+            backup = await _describe_archive(spec.repository)
+            async with files.keeping_reserve(work):
+                await files.run(*TAR, "--extract", f"--file={spec.repository}", cwd=work)
+            return _Unpacked(backup, [])
+        repository = await self._repository(request)
+        backups = [backup for backup in await repository.backups() if sources[0] in backup.names]
+        chosen = next((b for b in reversed(backups) if b.id.startswith(spec.backup_id)), None)
+        if chosen is None:
+            known = ", ".join(f"{b.id[:8]} ({format_time(b.data_at)})" for b in backups[-10:])
+            raise NotFound(
+                f"there is no such backup of volume {sources[0]}; the latest are: {known or 'none'}"
+            )
+        warnings = await repository.restore(chosen, sources, work)
+        return _Unpacked(ListedBackup(chosen.id, chosen.data_at, chosen.names), warnings)
+
+    async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
+        """Take volumes of this node for a backup. They stay as they are."""
+        await self._storage.require_unused(names)
+        modified_at = 0
+        for name in names:
+            folder = await self._storage.folder(name)
+            modified_at = max(modified_at, (await files.scan(folder)).modified_at)
+            await trio.Path(work, name).mkdir()
+            async with files.keeping_reserve(work):
+                await files.run("cp", "--archive", "--reflink=auto", folder, work / name / "_data")
+        return ListedBackup("", Instant(min(modified_at, files.file_clock())), tuple(names))
+
+
+async def _describe_archive(path: str) -> ListedBackup:
+    output = await files.run("tar", "--list", f"--file={path}", "--exclude=*/_data/?*")
+    entries = (line.removeprefix("./") for line in output.decode(errors="replace").splitlines())
+    names = tuple(entry.removesuffix("/_data/") for entry in entries if entry.endswith("/_data/"))
+    return ListedBackup("", Instant((await trio.Path(path).stat()).st_mtime_ns), names)
+
+
+async def _folders(request: FetchVolumes, work: Path) -> dict[str, Path]:
+    """The unpacked data of each volume that the backup holds. It must hold the first."""
+    root, found = await trio.Path(work).resolve(), dict[str, Path]()
+    for name in request.names:
+        source = request.backup.sources.get(name, name)
+        path = root / source / "_data"
+        if await path.resolve() == path and await path.is_dir():  # a link would lead out of it
+            found[name] = Path(path)
+        elif not found:
+            raise NotFound(f"the backup does not hold volume {source}")
+    return found

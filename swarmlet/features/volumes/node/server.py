@@ -1,0 +1,247 @@
+"""Serves the requests of managers about volumes, and the transfers of other nodes."""
+
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Collection, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.volumes.messages import (
+    TRANSFER,
+    VOLUME,
+    ManagerRequest,
+    PrefetchImages,
+    TransferStep,
+    VerifyBackup,
+    VolumeOutdated,
+)
+from swarmlet.features.volumes.node.backups import VolumeBackups
+from swarmlet.features.volumes.node.restores import VolumeRestores
+from swarmlet.features.volumes.node.still import StillVolumes
+from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.features.volumes.node.transfer import VolumeReceiver, VolumeSender
+from swarmlet.features.volumes.node.verification import VerificationRunner
+from swarmlet.model import volume_requests as rpc
+from swarmlet.model.volume_requests import VolumeReply
+from swarmlet.rpc.channel import Channel, stream_errors
+from swarmlet.rpc.listener import RemoteNode
+from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import Instant
+
+log = structlog.get_logger(__name__)
+
+#: Transfers, and backups, that a node does at once; a drain may ask for dozens.
+PARALLEL: Final = 4
+
+#: Seconds between two tries to remove leftovers, while the engine is away.
+_SWEEP_RETRY: Final = 10.0
+
+_SUPERSEDED: Final = "a later attempt has taken over"
+
+
+class VolumeServer(NodePart):
+    """This node's part in the operations on volumes."""
+
+    def __init__(self, context: FeatureContext) -> None:
+        self._engine = engine = context.engine
+        self._agent = agent = context.agent
+        self._ledger = agent.volume_ledger
+        #: The volumes of this node that only ``swarmlet volume rm`` removes.
+        self.protected: Collection[str] = self._ledger.protected
+        self._storage = VolumeStorage(engine, self._ledger)
+        self._receiver = VolumeReceiver(self._storage)
+        still = StillVolumes(self._storage, agent.pauser)
+        self._sender = VolumeSender(self._storage, still, context.nodes)
+        self._backups = VolumeBackups(engine, self._storage, agent.pauser, still)
+        verifier = VerificationRunner(engine, agent.puller, agent.payloads)
+        self._restores = VolumeRestores(self._storage, verifier.run)
+        self._locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._running: dict[trio.CancelScope, Sequence[str]] = {}
+        self._transfers = trio.CapacityLimiter(PARALLEL)
+        self._backup_slots = trio.CapacityLimiter(PARALLEL)
+        context.nodes.handle(VOLUME, self._answer_manager)
+        context.nodes.handle_stream(TRANSFER, self._serve_sender)
+
+    async def run(self) -> None:
+        """Remove the unfinished work of the last daemon, if this node has worked on volumes."""
+        await self._agent.wait_started()
+        while self._ledger.attempts:
+            with suppress(SwarmletError, OSError):
+                return await self._storage.sweep()
+            await trio.sleep(_SWEEP_RETRY)
+        return None
+
+    async def _answer_manager(
+        self, request: ManagerRequest | rpc.FencedRequest, _caller: str
+    ) -> VolumeReply:
+        try:
+            return await self.handle(request)
+        except (SwarmletError, OSError, msgspec.DecodeError) as exc:
+            return _refusal(exc)
+
+    async def _serve_sender(
+        self, step: TransferStep, caller: RemoteNode, stream: TlsStream
+    ) -> None:
+        """Serve one step of a transfer."""
+        channel: Channel[TransferStep] = Channel(stream, TransferStep, peer=caller.host)
+        try:
+            self._receiver.authorize(step, caller.node_id)
+            async with self._fenced([step.name], step.attempt):
+                self._receiver.authorize(step, caller.node_id)  # it may have waited
+                await channel.send(await self._receiver.handle(step))
+                with stream_errors(caller.host):
+                    if step.action == "rsync" and await stream.receive_some(1):
+                        await self._receiver.serve_rsync(step.name, stream)
+        except (SwarmletError, OSError) as exc:
+            await channel.send(_refusal(exc))
+
+    def _cancel(self, fences: Collection[str]) -> None:
+        for scope, held in self._running.items():
+            if any(fence in fences for fence in held):
+                scope.cancel()
+
+    @asynccontextmanager
+    async def _fenced(self, names: Sequence[str], attempt: int) -> AsyncGenerator[None]:
+        """Inside, nothing else works on these volumes. A later attempt ends this one."""
+        attempts = self._ledger.attempts
+        if any(attempts.get(name, 0) > attempt for name in names):
+            raise FailedPrecondition(_SUPERSEDED)
+        raised = {name for name in names if attempts.get(name, 0) < attempt}
+        attempts.update(dict.fromkeys(names, attempt))
+        self._cancel(raised)
+        with trio.CancelScope() as scope:
+            self._running[scope] = names
+            try:
+                async with AsyncExitStack() as locks:
+                    for name in sorted(set(names)):
+                        await locks.enter_async_context(self._locks[name])
+                    if raised:
+                        await self._ledger.save()
+                    yield
+            finally:
+                del self._running[scope]
+        if scope.cancelled_caught:
+            raise FailedPrecondition(_SUPERSEDED)
+
+    async def handle(self, request: ManagerRequest | rpc.FencedRequest) -> VolumeReply:
+        """Carry out a request. Raises SwarmletError or OSError."""
+        if isinstance(request, rpc.ListVolumes):
+            volumes = await self._storage.describe(request.name, sizes=request.sizes)
+            return VolumeReply(volumes=tuple(volumes))
+        if isinstance(request, rpc.ListBackups):
+            return await self._restores.list_backups(request)
+        if isinstance(request, PrefetchImages):
+            for task in request.tasks:
+                await self._agent.puller.fetch(task)
+            return VolumeReply()
+        fenced = request.trial if isinstance(request, VerifyBackup) else request
+        async with self._fenced(_fences(fenced), fenced.attempt):
+            reply = await self._handle_fenced(request)
+        return reply  # noqa: RET504 - a cancelled body raises, and does not get here
+
+    async def _handle_fenced(self, request: rpc.FencedRequest | VerifyBackup) -> VolumeReply:
+        match request:
+            case VerifyBackup():
+                return await self._restores.verify(request)
+            case rpc.FetchVolumes():
+                return await self._restores.fetch(request)
+            case rpc.ReceiveVolumes():
+                self._ledger.protected.add(rpc.SNAPSHOTS)
+                fences = _background_fences(request.names, "fetch")
+                await self._receiver.expect(
+                    request, [self._ledger.attempts.get(f, 0) for f in fences]
+                )
+                return VolumeReply()
+            case rpc.SendVolumes() | rpc.BackUpVolumes() | rpc.ProtectVolumes():
+                return await self._on_primary(request)
+            case _:
+                return await self._change(request)
+
+    async def _on_primary(
+        self, request: rpc.SendVolumes | rpc.BackUpVolumes | rpc.ProtectVolumes
+    ) -> VolumeReply:
+        """Only the data that the cluster has stamped may replace a copy, or become a backup."""
+        await self._storage.require_stamp(request.names, request.stamp)
+        stamp = await self._storage.stamp(request.names, request.attempt)
+        reply = VolumeReply()
+        if isinstance(request, rpc.BackUpVolumes):
+            async with self._backup_slots:
+                reply = await self._backups.back_up(request)
+        elif isinstance(request, rpc.SendVolumes):
+            self._receiver.forget_incoming(request.names)
+            async with nullcontext() if request.final else self._transfers:
+                await self._sender.send(request)
+        else:
+            self._ledger.protected.update(request.names)
+            await self._ledger.save()
+            if stamp < request.attempt:
+                raise FailedPrecondition("the disk does not take the volume's stamp; is it full?")
+        return replace(reply, stamp=stamp)
+
+    async def _change(self, request: rpc.FencedRequest) -> VolumeReply:
+        """Install, clean up or remove."""
+        self._receiver.forget_incoming(request.names)
+        replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
+        self._cancel(_background_fences(replaced, "backup"))
+        asides, stamp = list[str](), 0
+        if isinstance(request, rpc.InstallVolumes):
+            asides = await self._storage.install(request.names, request.snapshot, request.labels)
+            stamp = await self._storage.stamp(
+                request.names, max(request.attempt, request.stamp + 1)
+            )
+            self._ledger.protected.update(request.names)
+        elif isinstance(request, rpc.CleanVolumes):
+            now = clock.wall_clock()
+            asides = [await self._release(name, request.moved_as, now) for name in request.volumes]
+            for name in request.names:
+                await self._storage.prune(name, request.keep, before=request.attempt)
+        elif isinstance(request, rpc.RemoveVolumes):
+            for name in request.names:
+                await self._remove(name, snapshots_only=request.snapshots_only)
+        await self._ledger.save()
+        if not (asides := list(filter(None, asides))):
+            return VolumeReply(stamp=stamp)
+        log.warning("volume-data-set-aside", volumes=asides)
+        message = f"earlier data was set aside as volume {', '.join(asides)}"
+        return VolumeReply(message=message, stamp=stamp)
+
+    async def _remove(self, name: str, *, snapshots_only: bool) -> None:
+        if not snapshots_only:
+            await self._storage.remove_containers(name)
+            await self._engine.remove_volume(name)
+        await self._storage.prune(name)
+        self._ledger.protected.discard(name)
+
+    async def _release(self, name: str, moved_as: int, now: Instant) -> str:
+        """Remove a volume whose primary is another node. Data that did not move is set aside."""
+        aside = ""
+        if folder := await self._storage.find(name):
+            await self._storage.remove_containers(name)
+            await trio.Path(folder).mkdir(exist_ok=True)  # a crash may have come after the rename
+            if not await self._sender.has_moved(name, moved_as):
+                aside = await self._storage.set_aside(name, now)
+            await self._engine.remove_volume(name)
+        self._ledger.protected.discard(name)
+        return aside
+
+
+def _background_fences(names: Sequence[str], work: str) -> list[str]:
+    return [f"{name}/{work}" for name in names]
+
+
+def _fences(request: rpc.FencedRequest) -> Sequence[str]:
+    """What the attempts of a request are counted by. Background work does not end other work."""
+    work = {rpc.BackUpVolumes: "backup", rpc.FetchVolumes: "fetch"}.get(type(request), "trial")
+    return _background_fences(request.names, work) if request.is_background else request.names
+
+
+def _refusal(exc: Exception) -> VolumeReply:
+    error = exc.message if isinstance(exc, SwarmletError) else str(exc)
+    return VolumeReply(error=error, outdated=isinstance(exc, VolumeOutdated))

@@ -1,0 +1,161 @@
+"""The files of volumes as they are at one instant: clones of them, or themselves during a pause."""
+
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import structlog
+import trio
+
+from swarmlet.agent.volumes.pause import ContainerPauser, PauseExpired
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.clones import FolderCloner, has_reflinks
+from swarmlet.features.volumes.node.files import FileScan
+from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.volume_labels import MAX_PAUSE
+
+log = structlog.get_logger(__name__)
+
+#: A clone takes time for each file. With more and smaller files, sending the changes is quicker.
+FEW_FILES: Final = 5000
+LARGE_FILE: Final = 64 << 10
+
+#: After two pauses in a row have run out, there is none for an hour; that doubles up to a day.
+_FIRST_REST: Final = 3600.0
+_LONGEST_REST: Final = 86_400.0
+
+PAUSE_ADVICE: Final = f"raise {MAX_PAUSE.name}, or keep the engine's volumes on XFS or btrfs"
+
+
+class StillFiles(NamedTuple):
+    """By volume: a folder that does not change, and the scan of the volume at that instant.
+
+    Programs that rely on a pause join ``process_group``. Whoever changes the times of files during
+    a pause must replace ``scans``.
+    """
+
+    folders: dict[str, Path]
+    scans: dict[str, FileScan]
+    process_group: int | None = None
+
+
+class _Overruns(NamedTuple):
+    """Pauses in a row that ran out at one limit, and when the last one did."""
+
+    limit: float
+    number: int
+    last_at: float
+
+    @property
+    def rest(self) -> float:
+        """Seconds until the tasks may be paused again."""
+        wait = min(_FIRST_REST * 2 ** min(self.number - 2, 10), _LONGEST_REST)
+        return self.last_at + wait - trio.current_time() if self.number > 1 else 0
+
+
+class StillVolumes:
+    """Holds the volumes of one node still. Methods raise SwarmletError or OSError."""
+
+    def __init__(self, storage: VolumeStorage, pauser: ContainerPauser) -> None:
+        self._storage = storage
+        self._pauser = pauser
+        self._uncloneable: set[str] = set()
+        self._overruns: dict[tuple[str, str], _Overruns] = {}
+
+    async def can_clone(self, names: Sequence[str]) -> bool:
+        """Whether the pause of these volumes need last only until they are cloned."""
+        folders = [await self._storage.folder(name) for name in names]
+        if not self._uncloneable.isdisjoint(names):
+            return False
+        for folder in folders:
+            if not await trio.to_thread.run_sync(has_reflinks, folder.parent):
+                return False
+        if await files.free_space(folders[0]) < 2 * files.RESERVE:
+            return False  # while a clone exists, each write takes new space
+        scans = [await files.scan(folder) for folder in folders]
+        count, size = sum(len(s.changed) for s in scans), sum(s.changed_size for s in scans)
+        return count <= max(FEW_FILES, size // LARGE_FILE)
+
+    async def refuse_futile_pause(self, names: Sequence[str], seconds: float, purpose: str) -> None:
+        """Raise FailedPrecondition if tasks run whose last pauses for a purpose have run out."""
+        overruns = self._overruns.get((names[0], purpose))
+        if not overruns or overruns.limit != seconds or overruns.rest <= 0:
+            return
+        if await self._storage.running_users(names):
+            raise FailedPrecondition(
+                f"the last {overruns.number} pauses did not end within {seconds:g} s, so the tasks "
+                f"are not paused for a while; {PAUSE_ADVICE}"
+            )
+
+    @asynccontextmanager
+    async def held(
+        self,
+        names: Sequence[str],
+        seconds: float,
+        *,
+        purpose: str,
+        clone: bool,
+        signatures: Mapping[str, Sequence[int]] | None = None,
+    ) -> AsyncGenerator[StillFiles]:
+        """Inside, the folders do not change. Tasks pause for up to ``seconds``; 0: none runs.
+
+        The scans tell the files apart that have none of the ``signatures``.
+        """
+        folders = {name: await self._storage.folder(name) for name in names}
+        async with AsyncExitStack() as stack:
+            work = await stack.enter_async_context(self._storage.work_folder()) if clone else None
+            cloners = await _prepare_clones(folders, work) if work else {}
+            async with self._paused(names, seconds, purpose) if seconds else nullcontext() as group:
+                known = signatures or {}
+                scans = {n: await files.scan(f, known.get(n, ())) for n, f in folders.items()}
+                clones = await self._clone(folders, cloners, work) if work else None
+                if clones is None:
+                    yield StillFiles(folders, scans, group)
+                for name, folder in folders.items():
+                    await files.require_unchanged(folder, scans[name])
+            if work and clones:
+                async with files.keeping_reserve(work):
+                    yield StillFiles(clones, scans)
+
+    @asynccontextmanager
+    async def _paused(
+        self, names: Sequence[str], seconds: float, purpose: str
+    ) -> AsyncGenerator[int | None]:
+        key = (names[0], purpose)
+        try:
+            async with self._pauser.paused(names, seconds) as group:
+                yield group
+        except PauseExpired:
+            last = self._overruns.get(key)
+            number = last.number if last and last.limit == seconds else 0
+            self._overruns[key] = _Overruns(seconds, number + 1, trio.current_time())
+            raise
+        self._overruns.pop(key, None)
+
+    async def _clone(
+        self, folders: dict[str, Path], cloners: dict[str, FolderCloner], work: Path
+    ) -> dict[str, Path] | None:
+        """None if the file system refuses: btrfs does for files without copy-on-write."""
+        clones = {name: work / name / folder.name for name, folder in folders.items()}
+        try:
+            for name, clone in clones.items():
+                await files.in_own_thread(partial(cloners[name].finish, clone))
+                await files.run("cp", "--archive", "--attributes-only", f"{folders[name]}/.", clone)
+        except (OSError, FailedPrecondition) as exc:
+            log.warning("volume-not-cloned", volumes=list(folders), reason=str(exc))
+            self._uncloneable.update(folders)
+            return None
+        return clones
+
+
+async def _prepare_clones(folders: dict[str, Path], work: Path) -> dict[str, FolderCloner]:
+    """Do before the pause what can be done: a clone first writes out what is dirty."""
+    await files.flush(work)
+    cloners = {name: FolderCloner(folder, work / f".{name}") for name, folder in folders.items()}
+    for cloner in cloners.values():
+        await files.in_own_thread(cloner.prepare)
+    await files.flush(work)
+    return cloners

@@ -1,0 +1,339 @@
+"""The engine's volumes, and the snapshots beside them.
+
+``swarmlet-snapshots/NAME/incoming/data`` is being written. A rename to ``NAME/ATTEMPT`` completes
+it, and a rename of ``data`` installs it. Each method can be repeated after a crash at any point.
+"""
+
+import datetime as dt
+import json
+import math
+from collections.abc import AsyncGenerator, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+from msgspec.structs import replace
+
+from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.agent.volumes.stamps import read_stamp, write_stamp, wrong_volume
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.volumes import parse_volume
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.features.volumes.messages import VolumeOutdated
+from swarmlet.features.volumes.node import files
+from swarmlet.model.volume_requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL, NodeVolume
+from swarmlet.runtime import clock, durable
+from swarmlet.runtime.clock import SECOND, Instant
+
+Json = Any
+
+INCOMING: Final = "incoming"
+
+#: Below the folder of snapshots: clones, and backups that are being unpacked.
+_WORK: Final = ".work"
+
+#: Seconds for the engine to remove what a verification has left.
+_REMOVAL_TIMEOUT: Final = 600.0
+
+_STOPPED: Final = frozenset({"created", "exited", "dead", "stopped"})
+_LAST_INSTANT: Final = 2**63 - 1
+
+
+class VolumeStorage:
+    """The volumes and snapshots of one node. Methods raise SwarmletError or OSError."""
+
+    def __init__(self, engine: Engine, ledger: VolumeLedger) -> None:
+        self._ledger = ledger
+        self._engine = engine
+        self._root: Path | None = None
+        self._stamp_lock = trio.Lock()
+        self._sweep_lock = trio.Lock()
+        self._is_swept = False
+        self._work_numbers = count()
+
+    # --- volumes --------------------------------------------------------------------------------
+
+    async def find(self, name: str) -> Path | None:
+        """The folder of a volume, if the engine has that."""
+        try:
+            volume = await self._engine.volume(name)
+        except NotFound:
+            return None
+        if storage := parse_volume(volume).storage:
+            raise FailedPrecondition(f"volume {name} is no plain local volume there ({storage})")
+        return Path(volume["Mountpoint"])
+
+    async def folder(self, name: str) -> Path:
+        """The folder of a volume that must exist."""
+        folder = await self.find(name)
+        if folder is None or not await trio.Path(folder).is_dir():
+            raise NotFound(f"volume {name} is missing on its node")
+        return folder
+
+    async def require_stamp(self, names: Collection[str], stamp: int) -> None:
+        """Raise VolumeOutdated unless the volumes are those that the cluster has stamped."""
+        for name in names:
+            try:
+                found = await read_stamp(await self.folder(name))
+            except NotFound as exc:
+                raise VolumeOutdated(exc.message) if stamp else exc from None
+            if found < stamp:
+                raise VolumeOutdated(wrong_volume(name, found))
+
+    async def stamp(self, names: Collection[str], at_least: int) -> int:
+        """Raise the stamps, if the disk takes that; returns the lowest one that they have now.
+
+        They may be ahead of the log, if they are from an earlier cluster.
+        """
+        folders = [await self.folder(name) for name in names]
+        async with self._stamp_lock:
+            stamp = max(at_least, *[await read_stamp(folder) + 1 for folder in folders])
+            with suppress(OSError):  # a full disk must prevent neither a copy nor a backup
+                for folder in folders:
+                    await write_stamp(folder, stamp)
+        return min([await read_stamp(folder) for folder in folders])
+
+    async def labels(self, name: str) -> dict[str, str]:
+        """The labels of a volume."""
+        return parse_volume(await self._engine.volume(name)).labels
+
+    async def running_users(self, names: Collection[str]) -> list[Json]:
+        """The containers that run on one of the volumes."""
+        return [c for c in await self._engine.volume_users(names) if c["State"] not in _STOPPED]
+
+    async def require_unused(self, names: Collection[str]) -> None:
+        """Raise FailedPrecondition if a container runs on one of the volumes."""
+        if containers := await self.running_users(names):
+            raise _in_use(containers[0])
+
+    async def require_only_tasks(self, names: Collection[str], *, running: bool = False) -> None:
+        """Raise FailedPrecondition if a plain container mounts a volume, or only if one runs."""
+        find = self.running_users if running else self._engine.volume_users
+        for container in await find(names) if names else ():
+            if not convert.task_id_of(container):
+                raise _in_use(container)
+
+    async def remove_containers(self, name: str) -> None:
+        """Remove the containers of ended tasks, which would keep a volume from being removed."""
+        containers = await self._engine.volume_users([name])
+        for container in containers:
+            if container["State"] not in _STOPPED or not convert.task_id_of(container):
+                raise _in_use(container)
+        for container in containers:
+            await self._engine.remove(container["Id"])
+
+    async def set_aside(self, name: str, at: Instant) -> str:
+        """Move the files of a volume into a new one; returns its name, or "" if there are none.
+
+        Volumes that are set aside together get the same time ``at`` in their names.
+        """
+        folder = await self.find(name)
+        if folder is None or not await _entries(folder):
+            return ""
+        now = dt.datetime.fromtimestamp(at // SECOND, dt.UTC)
+        stem = f"{name}-aside-{now:%Y%m%d-%H%M%S}"
+        aside, numbers = stem, count(2)
+        while await self.find(aside):
+            aside = f"{stem}-{next(numbers)}"
+        await self._engine.create_volume(aside, {ASIDE_LABEL: name})
+        self._ledger.protected.add(aside)
+        await self._ledger.save()
+        await _rename(folder, await self.folder(aside))
+        await trio.Path(folder).mkdir()
+        return aside
+
+    async def describe(self, name: str, *, sizes: bool) -> list[NodeVolume]:
+        """The volumes and snapshots of one name, or of all ("")."""
+        found = [(parse_volume(v), Path(v["Mountpoint"])) for v in await self._engine.volumes()]
+        for folder in await _entries(await self.root()):
+            paths = [p for p in await _entries(folder) if await trio.Path(p, "data").is_dir()]
+            if paths and not folder.name.startswith("."):
+                times = await _completion_times(paths)
+                volume = NodeVolume(name=folder.name, is_snapshot=True, snapshots=times)
+                found.append((volume, folder))
+        volumes: list[NodeVolume] = []
+        for volume, folder in found:
+            if name in {"", volume.name} and volume.name != SNAPSHOTS:
+                is_measured = sizes and not volume.storage
+                listed = await _measure(volume, folder) if is_measured else volume
+                if not (volume.is_snapshot or volume.storage):
+                    listed = replace(listed, stamp=await read_stamp(folder))
+                volumes.append(listed)
+        return volumes
+
+    # --- snapshots ------------------------------------------------------------------------------
+
+    async def root(self) -> Path:
+        """The folder of all snapshots. It is on the file system of the volumes, for renames."""
+        if self._root is None:
+            volumes = trio.Path((await self._engine.info())["DockerRootDir"], "volumes")
+            is_apart = await volumes.is_mount() or await volumes.is_symlink()
+            self._root = Path(volumes if is_apart else volumes.parent) / SNAPSHOTS
+        return self._root
+
+    async def data(self, name: str, snapshot: int | str = INCOMING) -> Path:
+        """Where the files of a snapshot are."""
+        return await self.root() / name / str(snapshot) / "data"
+
+    async def restic_cache(self) -> Path:
+        """Where restic keeps the indexes of repositories."""
+        return await self.root() / ".restic-cache"
+
+    async def prune(
+        self, name: str, keep: Collection[int | str] = (), *, before: float = math.inf
+    ) -> None:
+        """Remove the other snapshots of a volume, but none of an attempt from ``before`` on."""
+        folder, kept = await self.root() / name, set(map(str, keep))
+        paths = (path for path in await _entries(folder) if path.name not in kept)
+        await files.remove(*(p for p in paths if not p.name.isdecimal() or int(p.name) < before))
+        with suppress(OSError):
+            await trio.Path(folder).rmdir()
+
+    async def begin(self, name: str, basis: Collection[int] = ()) -> str:
+        """Make the incoming snapshot, of hard links into the newest in ``basis``.
+
+        Returns what its files come from: a snapshot, INCOMING if it was there, or "".
+        """
+        incoming = await self.data(name)
+        if await trio.Path(incoming).exists():
+            return INCOMING
+        await trio.Path(await self.root()).mkdir(mode=0o700, exist_ok=True)
+        await trio.Path(incoming.parent).mkdir(parents=True, exist_ok=True)
+        for snapshot in sorted(basis, reverse=True):
+            if await trio.Path(source := await self.data(name, snapshot)).exists():
+                await files.run("cp", "--archive", "--link", source, incoming)
+                return str(snapshot)
+        await trio.Path(incoming).mkdir()
+        return ""
+
+    async def discard(self, name: str) -> None:
+        """Remove the incoming snapshot."""
+        await files.remove((await self.data(name)).parent)
+
+    async def seal(self, name: str, snapshot: int, labels: Mapping[str, str]) -> None:
+        """Complete the incoming snapshot. It is on the disk when this returns."""
+        await self._seal((await self.data(name)).parent, name, snapshot, labels)
+
+    async def adopt_snapshot(self, name: str, snapshot: int, folder: Path) -> None:
+        """Make a complete snapshot of a folder, which is alone in a part of a work folder."""
+        await trio.Path(folder).rename(folder.with_name("data"))
+        await self._seal(folder.parent, name, snapshot, {})
+
+    async def _seal(
+        self, source: Path, name: str, snapshot: int, labels: Mapping[str, str]
+    ) -> None:
+        await trio.Path(source, "labels.json").write_text(json.dumps(labels))
+        await files.flush(source)
+        target = (await self.data(name, snapshot)).parent
+        await trio.Path(target.parent).mkdir(exist_ok=True)
+        await _rename(source, target)
+
+    async def install(
+        self, names: Collection[str], snapshot: int, labels: Mapping[str, dict[str, str]]
+    ) -> list[str]:
+        """Turn a snapshot into the volumes; returns the names of what was set aside."""
+        await self.require_unused(names)
+        sources = {name: await self.data(name, snapshot) for name in names}
+        for name, source in sources.items():
+            done = trio.Path(source.with_name("installed"))
+            if not await trio.Path(source).exists() and not await done.exists():
+                raise NotFound(f"the snapshot of volume {name} is missing")
+        asides: list[str] = []
+        now = clock.wall_clock()
+        for name, source in sources.items():
+            if await trio.Path(source).exists():
+                asides.append(await self.set_aside(name, now))
+                own = json.loads(await trio.Path(source.with_name("labels.json")).read_text())
+                if await self.find(name) is None:
+                    await self._engine.create_volume(name, own or labels.get(name, {}))
+                await trio.Path(source.with_name("installed")).touch()
+                await _rename(source, Path((await self._engine.volume(name))["Mountpoint"]))
+            await self.folder(name)
+            await self.prune(name, [snapshot])  # the others share files with the volume
+        return list(filter(None, asides))
+
+    # --- what lasts only for one request ----------------------------------------------------------
+
+    async def sweep(self) -> None:
+        """Remove, once, the work folders and verifications that an earlier daemon has left."""
+        async with self._sweep_lock:
+            if not self._is_swept:
+                volumes = map(parse_volume, await self._engine.volumes())
+                await self._remove_temporary([v.name for v in volumes if VERIFY_LABEL in v.labels])
+                await files.remove(*await _entries(await self.root() / _WORK))
+                self._is_swept = True
+
+    @asynccontextmanager
+    async def work_folder(self) -> AsyncGenerator[Path]:
+        """An empty folder on the file system of the volumes."""
+        await self.sweep()
+        await trio.Path(await self.root()).mkdir(mode=0o700, exist_ok=True)
+        folder = await self.root() / _WORK / str(next(self._work_numbers))
+        try:
+            await trio.Path(folder).mkdir(parents=True)
+            yield folder
+        finally:
+            with trio.CancelScope(shield=True):  # it may have filled the disk
+                await files.remove(folder)
+
+    @asynccontextmanager
+    async def temporary_volumes(
+        self, folders: Mapping[str, Path], attempt: int
+    ) -> AsyncGenerator[dict[str, str]]:
+        """Make a volume of each folder; gives their names. Their containers go with them."""
+        names = {name: f"swarmlet-verify-{attempt}-{name}" for name in folders}
+        await self.sweep()
+        try:
+            for name, temporary in names.items():
+                await self._engine.create_volume(temporary, {VERIFY_LABEL: name})
+                await _rename(folders[name], await self.folder(temporary))
+            yield names
+        finally:
+            with trio.move_on_after(_REMOVAL_TIMEOUT, shield=True):
+                await self._remove_temporary(names.values())
+
+    async def _remove_temporary(self, names: Collection[str]) -> None:
+        for name in names:
+            for container in await self._engine.volume_users([name]):
+                await self._engine.remove(container["Id"])
+            await self._engine.remove_volume(name)
+
+
+def _in_use(container: Json) -> FailedPrecondition:
+    return FailedPrecondition(f"container {container['Names'][0].lstrip('/')} uses the volume")
+
+
+async def _entries(folder: Path) -> list[Path]:
+    try:
+        return await trio.to_thread.run_sync(lambda: list(folder.iterdir()))
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+async def _completion_times(snapshots: list[Path]) -> dict[int, Instant]:
+    times: dict[int, Instant] = {}
+    for path in (path for path in snapshots if path.name.isdecimal()):
+        with suppress(FileNotFoundError):
+            status = await trio.Path(path, "labels.json").stat()
+            times[int(path.name)] = Instant(status.st_mtime_ns)
+    return times
+
+
+async def _rename(source: Path, target: Path) -> None:
+    """Rename a folder durably. The kernel refuses a target that holds anything."""
+
+    def rename() -> None:
+        source.rename(target)
+        for folder in (target.parent, target.parent.parent, source.parent):
+            durable.sync_directory(folder)
+
+    await trio.to_thread.run_sync(rename)
+
+
+async def _measure(volume: NodeVolume, folder: Path) -> NodeVolume:
+    scan = await files.scan(folder)
+    modified_at = Instant(min(scan.modified_at, _LAST_INSTANT))
+    return replace(volume, size=scan.changed_size, modified_at=modified_at)

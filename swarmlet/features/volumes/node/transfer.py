@@ -1,0 +1,288 @@
+"""Copies volumes into a snapshot on another node, with rsync over bulk streams.
+
+rsync's own check skips a file whose size and mtime are the same. So the sender lists the files
+that changed (:class:`.files.FileScan`) and forces them. rsync writes each to a new inode, which
+leaves the last complete snapshot as it is.
+"""
+
+import os
+import secrets
+import socket
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.errors import FailedPrecondition, NotAllowed
+from swarmlet.features.volumes.messages import TRANSFER, TransferStep, require_success
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.files import FileScan
+from swarmlet.features.volumes.node.still import PAUSE_ADVICE, StillVolumes
+from swarmlet.features.volumes.node.storage import INCOMING, VolumeStorage
+from swarmlet.model.sizes import format_bytes
+from swarmlet.model.volume_requests import ReceiveVolumes, SendVolumes, VolumeReply
+from swarmlet.rpc import bulk
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.nodes import NodeCalls
+from swarmlet.rpc.tls_stream import TlsStream
+
+#: Passes beside running tasks: at most so many, until one takes less than so many seconds.
+_LIVE_PASSES: Final = 3
+_SHORT_PASS: Final = 2.0
+
+#: Seconds after which a transfer that stands still fails. The target may be rewriting a huge file.
+_SILENCE: Final = 600.0
+
+_RSYNC: Final = (
+    *("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--sparse", "--numeric-ids"),
+    *("--modify-window=-1", "--force", "--partial", "--blocking-io"),
+)
+_LISTED: Final = ("--ignore-times", "--from0", "--files-from=-", "--ignore-missing-args")
+
+#: What rsync ends with if files shrink or vanish under it.
+_FILES_CHANGED: Final = (23, 24)
+
+#: The chroot keeps the sender inside the snapshot.
+_DAEMON_CONFIG: Final = """\
+log file = /dev/null
+reverse lookup = no
+[volume]
+path = %SNAPSHOT%
+read only = no
+write only = yes
+numeric ids = yes
+munge symlinks = no
+use chroot = yes
+uid = 0
+gid = 0
+"""
+
+
+class _Lineage(NamedTuple):
+    """``token`` stays while only ``source`` has written the files, which are in ``snapshot``."""
+
+    source: str
+    snapshot: str
+    token: str
+
+
+class VolumeReceiver:
+    """The target's side. Tokens are not kept on disk: a power cut may undo unflushed writes."""
+
+    def __init__(self, storage: VolumeStorage) -> None:
+        self._storage = storage
+        self._grants: dict[str, tuple[str, int]] = {}
+        self._lineages: dict[str, _Lineage] = {}
+
+    async def expect(self, request: ReceiveVolumes, fetched: Collection[int]) -> None:
+        """Prepare the incoming snapshots, and let the source write them.
+
+        ``fetched`` are the snapshots that a restore may be about to install.
+        """
+        files.require_program("rsync")
+        if request.installs:  # found out now, before tasks are stopped in vain
+            await self._storage.require_unused(request.names)
+        for name in request.names:
+            await self._storage.find(name)
+            old = self._lineages.pop(name, None)
+            await self._storage.prune(name, [INCOMING, *request.keep, *fetched])
+            origin = (request.source, await self._storage.begin(name, request.keep))
+            token = old.token if old and old[:2] == origin else secrets.token_hex(16)
+            self._lineages[name] = _Lineage(request.source, INCOMING, token)
+            self._grants[name] = (request.source, request.attempt)
+
+    def forget_incoming(self, names: Sequence[str]) -> None:
+        """Something else is about to change the incoming snapshots."""
+        for name in names:
+            self._grants.pop(name, None)
+            if name in self._lineages and self._lineages[name].snapshot == INCOMING:
+                del self._lineages[name]
+
+    def authorize(self, step: TransferStep, caller: str) -> None:
+        """Raise NotAllowed unless a manager has announced this transfer."""
+        if self._grants.get(step.name) != (caller, step.attempt):
+            raise NotAllowed(f"the target does not expect volume {step.name}")
+
+    async def handle(self, step: TransferStep) -> VolumeReply:
+        """Do a step, but for rsync itself."""
+        name, lineage = step.name, self._lineages[step.name]
+        folder = await self._storage.data(name)
+        if step.action == "rsync":
+            free = await files.free_space(folder)
+            if step.size + files.RESERVE > free:
+                await self._discard(name)
+                needed = format_bytes(step.size + files.RESERVE)
+                raise FailedPrecondition(
+                    f"its disk has {format_bytes(free)} free and needs {needed}"
+                )
+        elif step.action == "flush":
+            await files.flush(folder)
+        elif step.action == "seal":
+            self.forget_incoming([name])
+            await self._storage.seal(name, step.attempt, step.labels)
+            self._lineages[name] = lineage._replace(snapshot=str(step.attempt))
+        return VolumeReply(token=lineage.token)
+
+    async def serve_rsync(self, name: str, stream: TlsStream) -> None:
+        """Let rsync write the incoming snapshot. It reports its errors to the sender."""
+        folder = await self._storage.data(name)
+        config = folder.with_name("rsyncd.conf")
+        await trio.Path(config).write_text(_DAEMON_CONFIG)
+        argv = ("rsync", "--server", "--daemon", f"--config={config}", ".")
+        env = {**os.environ, "SNAPSHOT": str(folder)}
+        with suppress(FailedPrecondition):
+            await _run_on(stream, lambda fd: files.run(*argv, stdin=fd, stdout=fd, env=env))
+        if await files.free_space(folder) < files.RESERVE // 2:
+            await self._discard(name)
+
+    async def _discard(self, name: str) -> None:
+        self.forget_incoming([name])
+        await self._storage.discard(name)
+
+
+class VolumeSender:
+    """The primary's side."""
+
+    def __init__(self, storage: VolumeStorage, still: StillVolumes, nodes: NodeCalls) -> None:
+        self._storage = storage
+        self._still = still
+        self._nodes = nodes
+        #: By volume and target: the receiver's token, and the signatures of the files that it has.
+        self._sent: dict[str, dict[str, tuple[str, Sequence[int]]]] = {}
+        #: By volume: the last snapshot of a move, and its fingerprint.
+        self._moved: dict[str, tuple[int, int]] = {}
+
+    async def send(self, request: SendVolumes) -> None:
+        """Bring the incoming snapshots of the target up to date."""
+        files.require_program("rsync")
+        await self._still.refuse_futile_pause(request.names, request.max_pause, "copy")
+        for name in request.names:
+            token = (await self._ask(request, TransferStep("token", name, request.attempt))).token
+            sent = self._sent.setdefault(name, {})
+            if request.target not in sent or sent[request.target][0] != token:
+                sent[request.target] = (token, ())
+        await (self._send_final if request.final else self._send_live)(request)
+
+    async def has_moved(self, name: str, snapshot: int) -> bool:
+        """Whether a volume is known to hold nothing but what moved away in a snapshot."""
+        self._sent.pop(name, None)
+        moved_as, fingerprint = self._moved.get(name, (None, 0))
+        if moved_as != snapshot:
+            return False
+        return (await files.scan(await self._storage.folder(name))).fingerprint == fingerprint
+
+    async def _send_live(self, request: SendVolumes) -> None:
+        names, limit = request.names, request.max_pause
+        if not limit:
+            await self._storage.require_only_tasks(names)
+        is_pause_short = bool(limit) and await self._still.can_clone(names)
+        sending = 0.0
+        for _ in range(1 if is_pause_short else _LIVE_PASSES):
+            started_at, sending = trio.current_time(), 0.0
+            for name in names:
+                sending += await self._send_beside_tasks(request, name)
+                await self._ask(request, TransferStep("flush", name, request.attempt))
+            if trio.current_time() - started_at < min(_SHORT_PASS, limit / 2 or _SHORT_PASS):
+                break
+        if limit and not is_pause_short and sending > limit:  # the final pass would take as long
+            raise FailedPrecondition(
+                f"the files that keep changing take more than the {limit:g} s of a pause to send, "
+                f"so the tasks were not paused; {PAUSE_ADVICE}"
+            )
+
+    async def _send_beside_tasks(self, request: SendVolumes, name: str) -> float:
+        """Returns the seconds that the changed files took."""
+        folder = await self._storage.folder(name)
+        token, signatures = self._sent[name][request.target]
+        scan = await files.scan(folder, signatures)
+        # A write to a mapped page that is dirty already sets no ctime. So a signature counts only
+        # after a flush, for which the final pass has no time.
+        if scan.changed:
+            await files.flush(folder)
+        started_at = trio.current_time()
+        await self._send_changes(request, name, folder, scan)
+        self._sent[name][request.target] = (token, scan.unchanged + scan.settled)
+        return trio.current_time() - started_at
+
+    async def _send_final(self, request: SendVolumes) -> None:
+        names, seconds = request.names, request.max_pause
+        if not seconds:
+            await self._storage.require_unused(names)
+        async with self._still.held(
+            names,
+            seconds,
+            purpose="copy",
+            clone=bool(seconds) and await self._still.can_clone(names),
+            signatures={name: self._sent[name][request.target][1] for name in names},
+        ) as still:
+            for name, folder in still.folders.items():
+                await self._send_changes(request, name, folder, still.scans[name])
+                await self._rsync(request, name, folder, 0, "--delete")
+        for name, scan in still.scans.items():
+            labels = await self._storage.labels(name)
+            await self._ask(request, TransferStep("seal", name, request.attempt, labels=labels))
+            self._moved[name] = (request.attempt, scan.fingerprint)
+
+    async def _send_changes(
+        self, request: SendVolumes, name: str, folder: Path, scan: FileScan
+    ) -> None:
+        sent = self._sent[name]
+        sent[request.target] = (sent[request.target][0], scan.unchanged)
+        if listed := b"\0".join(scan.changed):
+            await self._rsync(request, name, folder, scan.changed_size, *_LISTED, listed=listed)
+
+    async def _ask(self, request: SendVolumes, step: TransferStep) -> VolumeReply:
+        async with await self._nodes.open(
+            Peer(request.target, request.addr), TRANSFER, step
+        ) as stream:
+            return require_success(await TRANSFER.read_reply(stream, request.addr))
+
+    async def _rsync(
+        self,
+        request: SendVolumes,
+        name: str,
+        folder: Path,
+        size: int,
+        *options: str,
+        listed: bytes = b"",
+    ) -> None:
+        async def client(fd: int) -> None:
+            shell = f"--rsh=bash --norc -c 'exec 2>&-; cat <&0 >&{fd} & exec cat <&{fd}'"
+            await files.run(
+                *(*_RSYNC, *options, shell, f"{folder}/", "target::volume"),
+                stdin=listed,
+                pass_fds=[fd],
+                silence=_SILENCE,
+                allowed=() if request.final else _FILES_CHANGED,
+            )
+
+        step = TransferStep("rsync", name, request.attempt, size)
+        async with await self._nodes.open(
+            Peer(request.target, request.addr), TRANSFER, step
+        ) as stream:
+            require_success(await TRANSFER.read_reply(stream, request.addr))
+            await stream.send_all(b"!")  # the answer is read, so rsync may speak
+            await _run_on(stream, client)
+
+
+async def _run_on(stream: TlsStream, program: Callable[[int], Awaitable[object]]) -> None:
+    """Run a program with a descriptor that leads to the stream."""
+    ours, theirs = socket.socketpair()
+    failure: Exception | None = None
+
+    async def relay() -> None:
+        with suppress(OSError):  # the program finds its connection closed
+            await bulk.relay(stream, ours)
+
+    with ours, theirs:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(relay)
+            try:
+                await program(theirs.fileno())
+            except (FailedPrecondition, OSError) as exc:
+                failure = exc
+            theirs.shutdown(socket.SHUT_RDWR)
+    if failure:
+        raise failure

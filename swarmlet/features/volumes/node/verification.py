@@ -1,0 +1,138 @@
+"""Starts a service on a restored backup, shut off from production, and checks that it works."""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from swarmlet.agent.tasks.executor import ImagePuller, TemplateContextProvider
+from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.convert import Container, HealthCheck
+from swarmlet.errors import EngineError, FailedPrecondition, NotFound
+from swarmlet.features.volumes.messages import VerifyBackup
+from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
+from swarmlet.model.volume_labels import VERIFY_COMMAND
+from swarmlet.model.volume_requests import VERIFY_LABEL
+from swarmlet.runtime.clock import SECOND
+
+#: In seconds: the least time for a service to start, the pause between tries, the command's
+#: timeout.
+START_TIME: Final = 60.0
+_RETRY: Final = 1.0
+COMMAND_TIMEOUT: Final = 3600.0
+
+
+def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
+    """A container spec that mounts ``volumes`` instead of its own, and can change nothing else.
+
+    It loses its labels, and with them its devices and privileges. Other volumes are empty, and only
+    read-only bind mounts are kept.
+    """
+    mounts: list[Mount] = []
+    for mount in spec.mounts:
+        if mount.type == "volume":
+            source, own = volumes.get(mount.source, ""), mount.volume_options or VolumeOptions()
+            options = VolumeOptions(no_copy=own.no_copy, subpath=own.subpath) if source else None
+            read_only = mount.read_only and bool(source)
+            mounts.append(
+                replace(mount, source=source, volume_options=options, read_only=read_only)
+            )
+        elif mount.type == "tmpfs" or (mount.read_only and not mount.source.endswith(".sock")):
+            mounts.append(mount)
+    return replace(spec, mounts=tuple(mounts), labels={})
+
+
+class VerificationRunner:
+    """Verifies a restored backup by running the service on it, in an isolated container."""
+
+    def __init__(self, engine: Engine, puller: ImagePuller, files: PayloadStore) -> None:
+        self._engine = engine
+        self._puller = puller
+        self._files = files
+        self._templates = TemplateContextProvider(engine)
+
+    async def run(self, request: VerifyBackup, volumes: Mapping[str, str]) -> str:
+        """Start the container, and describe the checks that it passed. Raises SwarmletError.
+
+        The container is removed later, together with the ``volumes``.
+        """
+        await self._puller.fetch(request.task)
+        name = f"swarmlet-verify-{request.trial.attempt}"
+        task = await self._templates.expand(replace(request.task, task_id=name))
+        files = self._files.with_payloads(request.payloads)
+        try:
+            mounted = [
+                (m.source, m.target) for m in await files.prepare(task, self._templates.for_task)
+            ]
+            container = isolated(task.spec.container, volumes)
+            spec = replace(task.spec, container_spec=container, log_driver=None)
+            body = convert.create_body(replace(task, spec=spec), files=mounted)
+            body |= {"Image": await self._puller.engine_name(task), "Labels": {VERIFY_LABEL: name}}
+            body["HostConfig"]["NetworkMode"] = "none"
+            container_id = await self._engine.create(name, body)
+            await self._engine.start(container_id)
+        finally:
+            files.release(name)  # a container that runs keeps its files
+        return await self._check(container_id, request.trial.command)
+
+    async def _check(self, container_id: str, command: str) -> str:
+        check = convert.parse_container(await self._engine.inspect(container_id)).check
+        if check is None and not command:
+            raise FailedPrecondition(
+                f"the service has no health check; give it one, or set {VERIFY_COMMAND.name}"
+            )
+        passed: list[str] = []
+        if check is not None:
+            timeout = check.timeout / SECOND
+            await self._require(
+                container_id, "its health check", check.command, _start_time(check), timeout
+            )
+            passed.append("its health check")
+        if command:  # without a health check, only the command tells when the service is up
+            argv, retry_for = ("sh", "-c", command), 0 if check else START_TIME
+            await self._require(container_id, "the command", argv, retry_for, COMMAND_TIMEOUT)
+            passed.append("the command")
+        return f"the service passed {' and '.join(passed)}"
+
+    async def _require(
+        self,
+        container_id: str,
+        description: str,
+        argv: Sequence[str],
+        retry_for: float,
+        run_limit: float,
+    ) -> None:
+        """Retry a command for ``retry_for`` seconds until it passes. Raises FailedPrecondition."""
+        deadline = trio.current_time() + retry_for
+        while True:
+            status, outcome = None, f"did not end within {run_limit:g} s"
+            try:
+                status = await self._engine.wait_exit_code(
+                    await self._engine.execute(container_id, argv), run_limit
+                )
+            except (EngineError, NotFound) as exc:
+                outcome = f"could not be run: {exc.message}"
+            if status == 0:
+                return
+            _require_running(convert.parse_container(await self._engine.inspect(container_id)))
+            if trio.current_time() >= deadline:
+                raise FailedPrecondition(
+                    f"{description} {f'ended with status {status}' if status else outcome}"
+                )
+            await trio.sleep(_RETRY)
+
+
+def _start_time(check: HealthCheck) -> float:
+    """Seconds until an engine would call the container unhealthy."""
+    return max((check.start_period + check.retries * check.interval) / SECOND, START_TIME)
+
+
+def _require_running(container: Container) -> None:
+    if not container.running:
+        cause = ", out of memory" if container.oom_killed else ""
+        raise FailedPrecondition(
+            f"the service ended on it with status {container.exit_code}{cause}"
+        )

@@ -1,0 +1,329 @@
+"""``/swarmlet/volumes``: the volumes of all nodes, how they are protected, and their removal."""
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.routing import routes
+from swarmlet.control.volumes import notes, protection, settings, user_requests
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, SwarmletError
+from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
+from swarmlet.manager.proposer import retry_on_conflict
+from swarmlet.model import volume_labels as labels
+from swarmlet.model.sizes import quote_input
+from swarmlet.model.volume_requests import ASIDE_LABEL, VERIFY_LABEL, NodeVolume, RemoveVolumes
+from swarmlet.model.volumes import OperationKind, VolumeGroup
+from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.commands import ReplaceVolumeGroups
+from swarmlet.state.lookup import find_node, node_name
+from swarmlet.state.store import StoreView
+
+#: The leader writes a group several times for each operation.
+TRIES: Final = 10
+
+_LIST_ALL: Final = "swarmlet volume ls lists all volumes"
+
+
+def volume_name(call: ApiCall) -> str:
+    """The volume in the path of a request. Raises InvalidInput."""
+    name = call.params["name"]
+    if not re.fullmatch(labels.VOLUME_NAME, name):
+        raise InvalidInput(f"{quote_input(name)} is no name of a volume")
+    return name
+
+
+def no_such_volume(name: str) -> NotFound:
+    """The error for a name that no node knows."""
+    return NotFound(f"no node has a volume {name}", advice=_LIST_ALL)
+
+
+# --- reading ------------------------------------------------------------------------------------
+
+
+async def _survey(call: ApiCall, name: str = "", *, sizes: bool) -> tuple[VolumeSurvey, StoreView]:
+    """What the nodes list. A stamp that has grown meanwhile does not make a listing look bad."""
+    groups = (await fresh_view(call)).volumes.ordered()
+    before = {(name, g.primary): g.stamp for g in groups for name in g.names}
+    survey = await VolumeClient(call.backend.nodes()).survey(name, sizes=sizes)
+    view = call.backend.view()
+    for node_id, listed in survey.listings.items():
+        survey.listings[node_id] = [
+            replace(volume, stamp=group.stamp)
+            if (group := view.volumes.get(volume.name))
+            and volume.stamp >= before.get((volume.name, node_id), 0)
+            else volume
+            for volume in listed
+        ]
+    return survey, view
+
+
+async def list_volumes(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/volumes``: an entry for each volume or copy on each node."""
+    survey, view = await _survey(call, sizes=call.flag("size"))
+    stored = [name for group in view.volumes.ordered() for name in group.names]
+    entries = await run_steps(_entries(view, survey, stored, call.backend.now()))
+    return ApiResponse({"Volumes": entries, "Warnings": _warnings(view, survey)})
+
+
+async def inspect_volume(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/volumes/{name}``."""
+    name = volume_name(call)
+    (survey, view), now = await _survey(call, name, sizes=True), call.backend.now()
+    group, entries = view.volumes.get(name), list(_entries(view, survey, [name], now))
+    if not entries and group is None:
+        raise no_such_volume(name)
+    return ApiResponse(
+        {
+            "Name": name,
+            "Node": node_name(view, group.primary) if group else "",
+            "Group": group.names if group else (),
+            "Status": [*notes.group_lines(view, group), *notes.risk_lines(view, group, now)]
+            if group
+            else [],
+            "Locations": entries,
+            "Warnings": _warnings(view, survey),
+        }
+    )
+
+
+def _warnings(view: StoreView, survey: VolumeSurvey) -> list[str]:
+    reasons = dict.fromkeys(view.down_nodes(), "it is down") | survey.errors
+    return sorted(f"node {node_name(view, n)} was not asked: {why}" for n, why in reasons.items())
+
+
+def _entries(
+    view: StoreView, survey: VolumeSurvey, stored: list[str], now: Instant
+) -> Iterator[Json]:
+    """What nodes list, and what the cluster knows beyond that."""
+    seen: set[tuple[str, str, bool]] = set()
+    for node_id, volumes in survey.listings.items():
+        for volume in volumes:
+            seen.add((volume.name, node_id, volume.is_snapshot))
+            yield _entry(view, node_id, volume, now)
+    for name in stored:
+        group = view.volumes.get(name)
+        if group is None or not group.primary:
+            continue
+        copies = ((copy.node_id, True) for copy in group.copies if name in copy.names)
+        for node_id, is_snapshot in [(group.primary, False), *copies]:
+            if (name, node_id, is_snapshot) not in seen:
+                entry = _entry(view, node_id, NodeVolume(name=name, is_snapshot=is_snapshot), now)
+                status = "not listed by its node" if node_id in survey.listings else "node is away"
+                yield entry | {"Status": status}
+
+
+def _snapshot_role(
+    view: StoreView, group: VolumeGroup | None, node_id: str, volume: NodeVolume
+) -> tuple[str, str, Instant]:
+    copy = next((c for c in group.copies if c.node_id == node_id), None) if group else None
+    if copy:
+        return "copy", "", copy.data_at
+    if volume.snapshots and group and settings.is_lost(view, group.primary):
+        status = f"to use it: {protection.takeover_command(view, group, node_id)}"
+        return "copy", status, volume.snapshots[max(volume.snapshots)]
+    return "partial", "", volume.modified_at
+
+
+def _primary_status(view: StoreView, group: VolumeGroup, volume: NodeVolume) -> str:
+    if volume.stamp < group.stamp:
+        return "not the cluster's data"
+    results = (r for r in group.results if r.failures and r.kind is not OperationKind.FAILOVER)
+    return next(iter([*notes.progress(view, group), *(f"{r.kind} failed" for r in results)]), "")
+
+
+def _volume_role(
+    view: StoreView, group: VolumeGroup | None, node_id: str, volume: NodeVolume
+) -> tuple[str, str]:
+    if volume.storage:
+        return volume.storage, ""
+    if group and group.primary == node_id:
+        return "primary", _primary_status(view, group, volume)
+    if group and node_id in group.candidates:
+        return "local", "on several nodes; choose one with volume move --from"
+    if former := volume.labels.get(ASIDE_LABEL):
+        return "set aside", f"to use it: swarmlet volume restore {former} --from {volume.name}"
+    if group and group.primary:
+        node = node_name(view, node_id)
+        return (
+            "local",
+            f"to use it: swarmlet volume restore {volume.name} --from {volume.name} --node {node}",
+        )
+    return "local", "verifies a backup" if VERIFY_LABEL in volume.labels else ""
+
+
+def _entry(view: StoreView, node_id: str, volume: NodeVolume, now: Instant) -> Json:
+    group = view.volumes.get(volume.name)
+    templated = view.volumes.task_ids(volume.name)
+    services = {
+        task.service_name
+        for task in view.tasks_on_node(node_id)
+        if task.id in templated or any(m.source == volume.name for m in task.spec.container.mounts)
+    }
+    if volume.is_snapshot:
+        role, status, data_at = _snapshot_role(view, group, node_id, volume)
+    else:
+        (role, status), data_at = _volume_role(view, group, node_id, volume), volume.modified_at
+    if group and role in {"primary", "copy"}:
+        services.update(service.spec.name for service in settings.services_of(view, group))
+    is_main = group and not volume.is_snapshot and group.primary in {"", node_id}
+    if group and role == "primary" and volume.stamp < group.stamp:
+        group = replace(group, outdated=True)  # the leader learns it with the next task or copy
+    return {
+        "Name": volume.name,
+        "Node": node_name(view, node_id),
+        "NodeID": node_id,
+        "Role": role,
+        "Driver": volume.driver,
+        "Labels": volume.labels,
+        "Services": sorted(services),
+        "Size": volume.size,
+        "CreatedAt": rfc3339(volume.created_at) if volume.created_at else "",
+        "UpdatedAt": rfc3339(data_at) if data_at else "",
+        "Status": status,
+        "Protection": _protection(view, group, now) if group and is_main else None,
+    }
+
+
+def _protection(view: StoreView, group: VolumeGroup, now: Instant) -> Json:
+    copies = protection.complete_copies(group)
+    times = {
+        "CopiedAt": copies[0].data_at if copies else Instant(0),
+        "BackedUpAt": group.backed_up_at,
+        "VerifiedAt": group.verified_at,
+    }
+    problems = protection.all_problems(view, group, now)
+    return {
+        **{key: rfc3339(time) if time else "" for key, time in times.items()},
+        "AtRisk": protection.writes_at_risk(group, now),
+        "Problems": [{"Message": p.message, "Advice": p.advice} for p in problems],
+    }
+
+
+async def list_protection(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/volume-protection``: an entry for each group. No node is asked."""
+    view, now = await fresh_view(call), call.backend.now()
+    entries = (
+        {
+            "Names": group.names,
+            "Node": node_name(view, group.primary),
+            **_protection(view, group, now),
+        }
+        for group in view.volumes.ordered()
+    )
+    return ApiResponse(await run_steps(entries))
+
+
+async def list_losses(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/volume-losses``: the data that no other node has.
+
+    With ``LastCopyFailed``, the node is drained and says why that data has no copy.
+    """
+    view = await fresh_view(call)
+    return ApiResponse(
+        [
+            {"Message": text, "LastCopyFailed": protection.last_copy_failure(view, group)}
+            for group, text in protection.losses(view, find_node(view, call.params["id"]).id)
+        ]
+    )
+
+
+async def list_moving(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/moving-volumes``: a line for each that a drain has yet to move."""
+    view = await fresh_view(call)
+    return ApiResponse(list(notes.drain_lines(view, find_node(view, call.params["id"]).id)))
+
+
+# --- removal ------------------------------------------------------------------------------------
+
+
+async def remove_volume(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/volumes/{name}``; ``node`` picks one of several of that name."""
+    name, view = volume_name(call), await fresh_view(call)
+    chosen = find_node(view, call.query["node"]).id if call.query.get("node") else ""
+    group = view.volumes.get(name)
+    if group and group.primary and chosen in {"", group.primary}:
+        if chosen and group.copies:
+            raise FailedPrecondition(
+                f"the copies of volume {name} on other nodes would be removed too",
+                advice="leave out --node if you want that; swarmlet volume move keeps the data",
+            )
+        await remove_managed(call, group, name, force=call.flag("force"))
+        return ApiResponse(status=204)
+    survey = await VolumeClient(call.backend.nodes()).survey(name)
+    view = call.backend.view()
+    holders = [n for n, volumes in survey.listings.items() if volumes and chosen in {"", n}]
+    if not holders:
+        message = "; ".join([f"volume {name} was not found", *_warnings(view, survey)])
+        raise NotFound(message, advice=_LIST_ALL)
+    if len(holders) > 1:
+        nodes = ", ".join(sorted(node_name(view, ident) for ident in holders))
+        raise FailedPrecondition(
+            f"several nodes have a volume {name}: {nodes}", advice="choose one with --node"
+        )
+    user_requests.require_unrelated(view, name, holders[0])
+    await _remove_from(call, holders[0], name)
+    if group and holders[0] in group.candidates:  # the leader looks for the volume again
+        await call.backend.propose(ReplaceVolumeGroups(expect={name: group.version}, groups=()))
+    return ApiResponse(status=204)
+
+
+async def remove_managed(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
+    """Remove a volume of a group with its copies. ``force``: despite services and lost nodes."""
+    for _ in range(TRIES - 1):
+        try:
+            return await _remove_group_data(call, group, name, force=force)
+        except FailedPrecondition:
+            # On the nodes, an operation that the leader has begun meanwhile supersedes the removal.
+            current = (await fresh_view(call)).volumes.get(name)
+            if not current or current.version == group.version or current.primary != group.primary:
+                raise
+            group = current
+    return await _remove_group_data(call, group, name, force=force)
+
+
+async def _remove_group_data(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
+    backend, view = call.backend, call.backend.view()
+    user_requests.require_unused(view, name, force=force)
+    others = {copy.node_id for copy in group.copies} | {stale.node_id for stale in group.stale}
+    nodes = [group.primary, *sorted(others - {group.primary})]
+    lost = [node_id for node_id in nodes if settings.is_lost(view, node_id)]
+    if lost and not force:
+        raise FailedPrecondition(
+            f"node {node_name(view, lost[0])} has data of volume {name} and is away",
+            advice="wait for it, or use --force: its data stays there, and tasks start empty",
+        )
+    for node_id in (node_id for node_id in nodes if node_id not in lost):
+        await _remove_from(call, node_id, name, snapshots_only=node_id != group.primary)
+
+    async def forget() -> None:
+        if commands := user_requests.forget(await fresh_view(call), name, backend.new_id):
+            await backend.propose(*commands)
+
+    await retry_on_conflict(forget, tries=TRIES)
+
+
+async def _remove_from(
+    call: ApiCall, node_id: str, name: str, *, snapshots_only: bool = False
+) -> None:
+    client, view = VolumeClient(call.backend.nodes()), call.backend.view()
+    request = RemoveVolumes(names=(name,), attempt=view.index, snapshots_only=snapshots_only)
+    node = node_name(view, node_id)
+    try:
+        await client.call(node_id, request)
+    except SwarmletError as exc:
+        raise FailedPrecondition(f"volume {name} stays on node {node}: {exc.message}") from exc
+
+
+ROUTES: Final = routes(
+    ("GET", "/swarmlet/volumes", list_volumes),
+    ("GET", "/swarmlet/volumes/{name}", inspect_volume),
+    ("DELETE", "/swarmlet/volumes/{name}", remove_volume),
+    ("GET", "/swarmlet/nodes/{id}/moving-volumes", list_moving),
+    ("GET", "/swarmlet/nodes/{id}/volume-losses", list_losses),
+    ("GET", "/swarmlet/volume-protection", list_protection),
+)

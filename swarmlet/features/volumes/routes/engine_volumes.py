@@ -1,0 +1,203 @@
+"""``/volumes`` of the local engine, and the removal of a stack's volumes on all nodes.
+
+Clients speak a newer API than some engines. What an older one does not know it ignores: it would
+make an ordinary volume of a cluster volume, and prune volumes that have names.
+"""
+
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+from urllib.parse import quote, urlencode
+
+import msgspec
+
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routes.pruning import Pruner
+from swarmlet.api.routing import routes
+from swarmlet.errors import FailedPrecondition, NotSupported, SwarmletError, Unavailable
+from swarmlet.features.volumes.node.server import VolumeServer
+from swarmlet.features.volumes.routes.cluster_volumes import remove_managed
+from swarmlet.model.ids import is_service_name
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import Node, NodeState
+from swarmlet.model.volume_requests import ASIDE_LABEL
+from swarmlet.rpc.nodes import for_each_node
+from swarmlet.runtime.clock import Seconds
+
+# --- volumes ------------------------------------------------------------------------------------
+
+#: From this API version on a prune spares volumes that have names, unless all are asked for.
+_SPARES_NAMED: Final = (1, 42)
+
+_FILTERS: Final = frozenset({"label", "label!", "all"})
+
+#: What engines call a volume that nobody named.
+_ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
+
+
+class _CreateVolumeBody(msgspec.Struct, rename="pascal"):
+    cluster_volume_spec: Any = None
+
+
+class _Usage(msgspec.Struct, rename="pascal"):
+    size: int = 0
+    ref_count: int = 0
+
+
+class _Volume(msgspec.Struct, rename="pascal"):
+    name: str
+    labels: dict[str, str] | None = None
+    driver: str = "local"
+    options: dict[str, str] | None = None
+    usage_data: _Usage | None = None
+
+
+class _Disk(msgspec.Struct, rename="pascal"):
+    volumes: list[_Volume] | None = None
+
+
+async def create_volume(call: ApiCall) -> ApiResponse | None:
+    """``POST /volumes/create``."""
+    if (await call.body(_CreateVolumeBody)).cluster_volume_spec is not None:
+        _refuse()
+    return None
+
+
+async def update_volume(call: ApiCall) -> ApiResponse:
+    """``PUT /volumes/{name}``: only cluster volumes can be changed."""
+    del call
+    _refuse()
+
+
+def _refuse() -> NoReturn:
+    raise NotSupported(
+        "cluster volumes (CSI) are not supported by swarmlet",
+        advice="create a volume with a driver on each node, or mount one with the options of its "
+        "driver",
+    )
+
+
+def _protected(call: ApiCall) -> Collection[str]:
+    with suppress(Unavailable):
+        return call.backend.part(VolumeServer).protected
+    return ()
+
+
+async def remove_volume(call: ApiCall) -> ApiResponse | None:
+    """``DELETE /volumes/{name}``: the engine's, unless the cluster relies on the volume."""
+    if (name := call.params["name"]) in _protected(call):
+        raise FailedPrecondition(
+            f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
+        )
+    return None
+
+
+async def prune_volumes(call: ApiCall) -> ApiResponse | None:
+    """``POST /volumes/prune``: the engine's, if that spares what client and cluster expect."""
+    newest = (await call.engine.versions()).newest
+    protected, is_old_client = _protected(call), call.version < _SPARES_NAMED
+    if not protected and (is_old_client or newest >= _SPARES_NAMED):
+        return None
+    pruning = Pruner(call, _FILTERS)
+    include_named = is_old_client or set(pruning.filters.get("all", ())) & {"1", "true"}
+    if not include_named and newest >= _SPARES_NAMED:
+        return None
+    answer = await call.request_engine("GET", "/system/df")
+    disk = msgspec.json.decode(answer.body, type=_Disk)
+    removed = [
+        volume
+        for volume in disk.volumes or ()
+        if (include_named or _ANONYMOUS.fullmatch(volume.name))
+        and volume.name not in protected
+        and ASIDE_LABEL not in (volume.labels or {})
+        and volume.driver == "local"
+        and not volume.options
+        and volume.usage_data is not None
+        and volume.usage_data.ref_count == 0
+        and await pruning.try_remove(f"/volumes/{quote(volume.name, safe='')}", volume.labels)
+    ]
+    reclaimed = sum(max(volume.usage_data.size, 0) for volume in removed if volume.usage_data)
+    return ApiResponse(
+        {"VolumesDeleted": [volume.name for volume in removed], "SpaceReclaimed": reclaimed}
+    )
+
+
+# --- volumes of a stack -------------------------------------------------------------------------
+# ``DELETE /swarmlet/stacks/{name}/volumes``: the data that a stack leaves on all nodes.
+#
+# The Engine API knows the volumes of one engine only. Those of stacks carry their label
+# (``com.docker.stack.namespace``).
+
+#: For an engine to list or to remove: disks are slow, engines that hang are not waited for.
+_WITHIN: Final = Seconds(30.0)
+
+
+class _VolumeName(msgspec.Struct, rename="pascal"):
+    name: str
+
+
+class _Volumes(msgspec.Struct, rename="pascal"):
+    volumes: list[_VolumeName] | None = None
+
+
+class VolumeRemoval(msgspec.Struct, rename="pascal"):
+    """A volume of a node; ``error`` says why it is still there. Without a name: the node's own."""
+
+    node: str
+    name: str
+    error: str = ""
+
+
+async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
+    """Remove them; what is in use, or on a node that does not answer, is told with the reason."""
+    stack = call.params["name"]
+    view = await fresh_view(call)
+    outcomes: list[VolumeRemoval] = []
+
+    async def clear(node: Node) -> None:
+        outcomes.extend(await _remove_on_node(call, node, stack))
+
+    await for_each_node(list(view.nodes()) if is_service_name(stack) else (), clear)
+    return ApiResponse(
+        sorted(
+            msgspec.to_builtins(outcomes), key=lambda outcome: (outcome["Node"], outcome["Name"])
+        )
+    )
+
+
+async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeRemoval]:
+    name = node.description.hostname if node.description else node.id
+    if node.status.state is not NodeState.READY:
+        return [VolumeRemoval(name, "", f"the node is {node.status.state.value}")]
+    query = urlencode({"filters": msgspec.json.encode({"label": [f"{STACK_LABEL}={stack}"]})})
+    try:
+        engine = call.engine
+        if node.id != call.backend.local_state().node_id:
+            engine = await call.backend.engine_of(node.id)
+        answer = await engine.request("GET", f"/volumes?{query}", seconds=_WITHIN)
+    except SwarmletError as exc:
+        return [VolumeRemoval(name, "", exc.message)]
+    outcomes = []
+    for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ():
+        group = call.backend.view().volumes.get(volume.name)
+        try:
+            if group and group.primary == node.id:
+                await remove_managed(call, group, volume.name, force=False)
+            else:
+                path = f"/volumes/{quote(volume.name, safe='')}"
+                await engine.request("DELETE", path, seconds=_WITHIN)
+        except SwarmletError as exc:
+            outcomes.append(VolumeRemoval(name, volume.name, exc.message))
+        else:
+            outcomes.append(VolumeRemoval(name, volume.name))
+    return outcomes
+
+
+ROUTES: Final = routes(
+    ("POST", "/volumes/create", create_volume),
+    ("POST", "/volumes/prune", prune_volumes),
+    ("PUT", "/volumes/{name}", update_volume),
+    ("DELETE", "/volumes/{name}", remove_volume),
+    ("DELETE", "/swarmlet/stacks/{name}/volumes", remove_stack_volumes),
+)

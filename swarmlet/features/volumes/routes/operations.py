@@ -1,0 +1,377 @@
+"""``/swarmlet/volumes/{name}/…``: moves, backups, restores and verifications."""
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routing import routes
+from swarmlet.control.volumes import grouping, notes, operations, settings, user_requests
+from swarmlet.control.volumes.node_requests import secret_of
+from swarmlet.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidInput,
+    NotFound,
+    SwarmletError,
+    Unavailable,
+)
+from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.features.volumes.routes.cluster_volumes import TRIES, no_such_volume, volume_name
+from swarmlet.manager.proposer import retry_on_conflict
+from swarmlet.model import volume_labels as labels
+from swarmlet.model.sizes import quote_input
+from swarmlet.model.volume_requests import ListBackups, ListedBackup
+from swarmlet.model.volumes import (
+    STAMP_FORMAT,
+    BackupSpec,
+    OperationKind,
+    VolumeGroup,
+    VolumeOperation,
+)
+from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.state.lookup import find_node, node_name
+from swarmlet.state.store import StoreView
+
+_MAX_COMMAND: Final = 10_000
+
+#: Seconds for a node to list the backups in a repository, and for that before a restore.
+_LIST_TIMEOUT: Final = 120.0
+_PREVIEW_TIMEOUT: Final = 20.0
+
+
+class _MoveBody(msgspec.Struct, rename="pascal"):
+    node: str = ""
+    source: str = ""
+    force: bool = False
+
+
+class _BackupBody(msgspec.Struct, rename="pascal"):
+    repository: str = ""
+    secret: str = ""
+    command: str | None = None
+    pause: bool | None = None
+    new_repository: bool = False
+    backup: str = ""
+    node: str = ""
+    #: Another name for the volume that is restored.
+    name: str = ""
+
+
+async def inspect_request(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/volumes/{name}/requests/{id}``: ``running``, ``done`` or ``failed``."""
+    view, ident = await fresh_view(call), call.params["id"]
+    group = view.volumes.get(volume_name(call))
+    if group is None:
+        raise no_such_volume(volume_name(call))
+    result = next((r for r in group.results if r.request_id == ident), None)
+    if op := _open_request(group, ident):
+        state, message = "running", notes.operation_line(view, group, op)
+        if result and (op.failed or op not in group.operations):
+            message = f"{result.message}; will try again"
+    elif result:
+        state, message = "failed" if result.failures else "done", result.message
+    else:
+        state, message = "failed", "the request was cancelled or replaced"
+    return ApiResponse({"State": state, "Message": message})
+
+
+def _open_request(group: VolumeGroup, ident: str) -> VolumeOperation | None:
+    return next(
+        (o for o in (*group.operations, group.requested) if o and o.request_id == ident), None
+    )
+
+
+async def _submit(
+    call: ApiCall,
+    name: str,
+    change: Callable[[StoreView, VolumeGroup, str], VolumeGroup],
+    *,
+    creates: bool = False,
+) -> ApiResponse:
+    """Change the group of a volume, which is made if need be. ``ID`` is "" if nothing is to do."""
+    ident, backend = call.backend.new_id(), call.backend
+
+    async def write() -> VolumeGroup:
+        view = await fresh_view(call)
+        if view.format < 6:
+            raise FailedPrecondition(notes.NEEDS_UPGRADE, advice="upgrade the other managers")
+        group = view.volumes.get(name) or await _locate(call, name)
+        if not (group.version or group.primary or group.candidates or group.shared or creates):
+            raise no_such_volume(name)
+        group = change(backend.view(), group, ident)
+        await backend.propose(operations.write(group))
+        return group
+
+    group = await retry_on_conflict(write, tries=TRIES)
+    warnings = [] if group.version else [f"from now on, tasks that mount {group.title} follow it"]
+    return ApiResponse({"ID": ident if _open_request(group, ident) else "", "Warnings": warnings})
+
+
+async def _locate(call: ApiCall, name: str) -> VolumeGroup:
+    survey = await VolumeClient(call.backend.nodes()).survey(name)
+    view = call.backend.view()
+    for node_id, reason in survey.errors.items():
+        raise Unavailable(f"node {node_name(view, node_id)} did not list its volumes: {reason}")
+    return grouping.locate(view, name, survey.listings)
+
+
+def _require_upgraded(view: StoreView, what: str) -> None:
+    if view.format < STAMP_FORMAT:
+        raise FailedPrecondition(
+            f"{what} needs this release of swarmlet on all managers",
+            advice="upgrade the other managers",
+        )
+
+
+async def move_volume(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/volumes/{name}/move``."""
+    body = await call.body(_MoveBody)
+    listings = (await VolumeClient(call.backend.nodes()).survey()).listings if body.source else {}
+
+    def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
+        target = find_node(view, body.node)
+        if not body.source:
+            return user_requests.move(view, group, target, ident)
+        source = find_node(view, body.source).id
+        choice = user_requests.DataChoice(source, listings.get(source, ()), body.force)
+        return user_requests.move_from(view, group, target, choice, ident)
+
+    return await _submit(call, volume_name(call), change)
+
+
+async def back_up_volume(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/volumes/{name}/backup``."""
+    body = await call.body(_BackupBody)
+
+    def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
+        backup = replace(_backup_spec(view, group, body), is_new=body.new_repository)
+        return user_requests.back_up(view, group, backup, ident)
+
+    return await _submit(call, volume_name(call), change)
+
+
+async def verify_backup(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/volumes/{name}/verify``."""
+    body = await call.body(_BackupBody)
+
+    def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
+        _require_upgraded(view, "volume verify")
+        backup = settings.verify_spec(view, group, _backup_spec(view, group, body))
+        if body.command is not None:
+            backup = replace(backup, command=body.command)
+        node_id = body.node and find_node(view, body.node).id
+        return user_requests.verify(group, backup, node_id, ident)
+
+    return await _submit(call, volume_name(call), change)
+
+
+async def cancel_request(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/volumes/{name}/cancel``."""
+    now = call.backend.now()
+    return await _submit(call, volume_name(call), lambda _v, g, _i: user_requests.cancel(g, now))
+
+
+def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> BackupSpec:
+    if not re.fullmatch("([0-9a-f]{8,64})?", body.backup):
+        raise InvalidInput(
+            f"{quote_input(body.backup)} is no identifier of a backup",
+            advice=f"swarmlet volume backups {group.id} lists them",
+        )
+    if len(body.command or "") > _MAX_COMMAND:
+        raise InvalidInput(f"a command has at most {_MAX_COMMAND} characters")
+    try:
+        repository = labels.parse_repository(body.repository) if body.repository else None
+    except ValueError as exc:
+        raise InvalidInput(f"invalid place for backups: {exc}") from exc
+    given = {
+        labels.REPOSITORY.name: repository,
+        labels.SECRET.name: body.secret or None,
+        labels.COMMAND.name: body.command,
+        labels.PAUSE.name: None if body.pause is None else str(body.pause).lower(),
+    }
+    spec = settings.backup_spec(view, group, {k: v for k, v in given.items() if v is not None})
+    return replace(spec, backup_id=body.backup)
+
+
+# --- backups and restores -------------------------------------------------------------------------
+
+
+async def list_backups(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/volumes/{name}/backups``: those that are complete, the oldest first."""
+    name, view = volume_name(call), await fresh_view(call)
+    repository, secret, node = (call.query.get(key, "") for key in ("repository", "secret", "node"))
+    body = _BackupBody(repository=repository, secret=secret, node=node)
+    group = view.volumes.get(name) or VolumeGroup(names=(name,))
+    backup = _backup_spec(view, group, body)
+    found = await _read_backups(call, _reader(call, group, body), name, backup, _LIST_TIMEOUT)
+    entries = [
+        {
+            "ID": listed.id,
+            "CreatedAt": rfc3339(listed.data_at),
+            "Volumes": listed.names,
+            "VerifiedAt": rfc3339(group.verified_at)
+            if listed.id and listed.id == group.verified_id
+            else "",
+        }
+        for listed in found
+    ]
+    return ApiResponse({"Repository": backup.repository, "Backups": entries})
+
+
+def _reader(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
+    """The node that reads a repository: the one that is named, the volume's own, or this one."""
+    view = call.backend.view()
+    if body.node:
+        return find_node(view, body.node).id
+    return (
+        call.backend.local_state().node_id
+        if settings.is_lost(view, group.primary)
+        else group.primary
+    )
+
+
+async def _read_backups(
+    call: ApiCall, node_id: str, name: str, backup: BackupSpec, seconds: float
+) -> Sequence[ListedBackup]:
+    client, view = VolumeClient(call.backend.nodes()), call.backend.view()
+    request, reason = ListBackups(name, backup, secret_of(view, backup)), "there is no answer"
+    with trio.move_on_after(seconds):
+        try:
+            return (await client.call(node_id, request)).backups
+        except ConnectionLost as exc:
+            reason = f"{exc.message}; if it runs an older release, name another with --node"
+        except SwarmletError as exc:
+            reason = exc.message
+    raise FailedPrecondition(
+        f"node {node_name(view, node_id)} cannot read {backup.repository}: {reason}"
+    )
+
+
+async def _saved_with(
+    call: ApiCall, group: VolumeGroup, backup: BackupSpec, body: _BackupBody, seconds: float
+) -> tuple[str, ...]:
+    """The volumes in the backup that is to be restored; none if there is no such backup."""
+    found = await _read_backups(
+        call, _reader(call, group, body), volume_name(call), backup, seconds
+    )
+    chosen = [b.names for b in found if not b.id or b.id.startswith(backup.backup_id)]
+    return tuple(n for n in chosen[-1] if re.fullmatch(labels.VOLUME_NAME, n)) if chosen else ()
+
+
+async def restore_volume(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/volumes/{name}/restore``; with ``Name``, into a new volume."""
+    body, name, view = await call.body(_BackupBody), volume_name(call), await fresh_view(call)
+    known = view.volumes.get(name) or VolumeGroup(names=(name,))
+    node_id = body.node and find_node(view, body.node).id
+    if re.fullmatch(labels.VOLUME_NAME, body.repository) and not body.name:
+        return await _restore_from_volume(call, known, body.repository, node_id)
+    if body.name:
+        return await _restore_beside(call, known, body, node_id)
+    saved: tuple[str, ...] = ()
+    if view.format >= STAMP_FORMAT:
+        with suppress(SwarmletError):  # the restore fails for the same reason, or names the rest
+            backup = _backup_spec(view, known, body)
+            saved = await _saved_with(call, known, backup, body, _PREVIEW_TIMEOUT)
+
+    def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
+        names = (name, *user_requests.restorable_with(view, set(saved) - {name}))
+        backup = _backup_spec(view, group, body)
+        return user_requests.restore(view, group, _restore(node_id, names, backup, ident))
+
+    return await _submit(call, name, change, creates=bool(body.repository))
+
+
+def _restore(node_id: str, names: Sequence[str], backup: BackupSpec, ident: str) -> VolumeOperation:
+    return VolumeOperation(
+        kind=OperationKind.RESTORE,
+        target=node_id,
+        names=tuple(names),
+        request_id=ident,
+        backup=backup,
+    )
+
+
+async def _restore_beside(
+    call: ApiCall, source: VolumeGroup, body: _BackupBody, node_id: str
+) -> ApiResponse:
+    """Other volumes of the backup get the new name before their own."""
+    view, name = call.backend.view(), volume_name(call)
+    _require_upgraded(view, "volume restore --as")
+    backup = _backup_spec(view, source, body)
+    saved = await _saved_with(call, source, backup, body, _LIST_TIMEOUT)
+    if not saved:
+        raise NotFound(
+            f"there is no such backup of volume {name}",
+            advice=f"swarmlet volume backups {name} lists them",
+        )
+    sources = {body.name: name} | {f"{body.name}-{n}": n for n in saved if n != name}
+    for new in sources:
+        if len(new) < 2 or not re.fullmatch(labels.VOLUME_NAME, new):
+            raise InvalidInput(
+                f"{quote_input(new)} is no name of a volume",
+                advice="use 2 to 220 letters, digits, _, . and -, beginning with a letter or digit",
+            )
+        if not operations.is_vacant(
+            call.backend.view().volumes.get(new) or await _locate(call, new)
+        ):
+            raise AlreadyExists(f"volume {new} exists already", advice="choose another name")
+    target, backup = node_id or _reader(call, source, body), replace(backup, sources=sources)
+
+    def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
+        return user_requests.restore(view, group, _restore(target, list(sources), backup, ident))
+
+    return await _submit(call, body.name, change, creates=True)
+
+
+async def _restore_from_volume(
+    call: ApiCall, known: VolumeGroup, source: str, node_id: str
+) -> ApiResponse:
+    """Take the data of another volume, and of those that were set aside or restored with it."""
+    name, survey = volume_name(call), await VolumeClient(call.backend.nodes()).survey()
+    view = call.backend.view()
+    _require_upgraded(view, "a restore from a volume")
+    plain = {
+        ident: {v.name: v for v in listed if not (v.is_snapshot or v.storage)}
+        for ident, listed in survey.listings.items()
+        if node_id in {"", ident}
+    }
+    holders = [
+        ident
+        for ident, volumes in plain.items()
+        if source in volumes and (source != name or ident != known.primary)
+    ]
+    if not holders:
+        raise InvalidInput(
+            f"invalid place for backups: no node has another volume {source}",
+            advice="give an absolute path, an s3: address, or a name from swarmlet volume ls",
+        )
+    if len(holders) > 1:
+        nodes = ", ".join(sorted(node_name(view, ident) for ident in holders))
+        raise FailedPrecondition(
+            f"several nodes have a volume {source}: {nodes}", advice="choose one with --node"
+        )
+    sources = user_requests.sources_for(known, name, source, plain[holders[0]])
+    backup = BackupSpec(repository="", sources=sources)
+
+    def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
+        return user_requests.restore(view, group, _restore(holders[0], [name], backup, ident))
+
+    return await _submit(call, name, change, creates=True)
+
+
+ROUTES: Final = routes(
+    ("POST", "/swarmlet/volumes/{name}/move", move_volume),
+    ("POST", "/swarmlet/volumes/{name}/backup", back_up_volume),
+    ("POST", "/swarmlet/volumes/{name}/restore", restore_volume),
+    ("GET", "/swarmlet/volumes/{name}/backups", list_backups),
+    ("POST", "/swarmlet/volumes/{name}/verify", verify_backup),
+    ("POST", "/swarmlet/volumes/{name}/cancel", cancel_request),
+    ("GET", "/swarmlet/volumes/{name}/requests/{id}", inspect_request),
+)

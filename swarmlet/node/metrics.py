@@ -1,0 +1,95 @@
+"""Reads the metrics of each part of this node, when a collector asks for them."""
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain
+
+from swarmlet import __version__
+from swarmlet.control import health
+from swarmlet.control.schedules import is_scheduled_job
+from swarmlet.manager.manager import Manager
+from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.node.agent import Agent
+from swarmlet.node.membership import Membership
+from swarmlet.obs import metrics
+from swarmlet.obs.metrics import MetricSample
+from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.store import StoreView, task_batches
+
+
+async def node_metrics(membership: Membership | None) -> list[MetricSample]:
+    """All of a node; None: it is in no cluster."""
+    samples = [
+        MetricSample(metrics.BUILD, 1, (__version__,)),
+        MetricSample(metrics.MEMBER, membership is not None),
+    ]
+    if membership is None:
+        return samples
+    samples += await _agent_metrics(membership.agent)
+    for part in membership.features.parts:
+        samples += await part.metrics()
+    if manager := membership.role_manager.manager:
+        samples += _raft_metrics(manager)
+        if leader := manager.leader:
+            samples.append(MetricSample(metrics.SESSIONS, len(leader.dispatcher.sessions)))
+            sources = (cluster_metrics(manager.replica.view), *(t.metrics() for t in leader.tasks))
+            samples += await run_steps(chain(*sources))
+    return samples
+
+
+async def _agent_metrics(agent: Agent) -> list[MetricSample]:
+    network = agent.forwarder.statistics()
+    samples = [
+        MetricSample(metrics.NETWORK_REPAIRS, network.repairs),
+        MetricSample(metrics.NETWORK_FAILURES, network.failures),
+        MetricSample(metrics.NETWORK_FAILING, bool(network.failure)),
+    ]
+    for name, usage in (await agent.usage_collector.totals()).items():
+        labels = (name.rpartition(".")[0], name)
+        samples += [
+            MetricSample(metrics.TASK_CPU, usage.cpu / SECOND, labels),
+            MetricSample(metrics.TASK_MEMORY, usage.memory, labels),
+            MetricSample(metrics.TASK_RECEIVED, usage.received, labels),
+            MetricSample(metrics.TASK_SENT, usage.sent, labels),
+            MetricSample(metrics.TASK_READ, usage.read, labels),
+            MetricSample(metrics.TASK_WRITTEN, usage.written, labels),
+        ]
+    return samples
+
+
+def _raft_metrics(manager: Manager) -> Iterator[MetricSample]:
+    member, view = manager.member, manager.replica.view
+    stats, leadership = member.statistics(), member.leadership
+    yield MetricSample(metrics.RAFT_HAS_LEADER, leadership.leader is not None)
+    yield MetricSample(metrics.RAFT_LEADS, leadership.is_leader)
+    yield MetricSample(metrics.RAFT_TERM, stats.term)
+    yield MetricSample(metrics.RAFT_COMMIT, stats.commit)
+    yield MetricSample(metrics.RAFT_APPLIED, stats.applied)
+    yield MetricSample(metrics.RAFT_LOG, stats.log_bytes)
+    yield MetricSample(metrics.RAFT_SYNCS, stats.syncs)
+    yield MetricSample(metrics.RAFT_SYNC_SECONDS, stats.sync_seconds)
+    for peer in member.members() if leadership.is_leader else ():
+        node = view.node(peer.id)
+        if node is None or node.status.state is not NodeState.DOWN:  # that is another alert
+            yield MetricSample(metrics.RAFT_LAG, peer.lag, (node.hostname if node else peer.id,))
+
+
+def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
+    """Only the leader tells, so that sums over all managers are right. None is a step of work."""
+    nodes = Counter(node.status.state.value for node in view.nodes())
+    tasks = Counter[TaskState]()
+    for batch in task_batches(view.tasks()):
+        tasks.update(task.status.state for task in batch)
+        yield None
+    yield from (MetricSample(metrics.NODES, count, (state,)) for state, count in nodes.items())
+    yield from (
+        MetricSample(metrics.TASKS, count, (state.api_name,)) for state, count in tasks.items()
+    )
+    for service in list(view.services()):
+        if service.spec.is_job or is_scheduled_job(view, service):  # to be done, not to run
+            continue
+        counts = yield from health.count_tasks(view, service)
+        name = (service.spec.name,)
+        yield MetricSample(metrics.SERVICE_WANTED, counts.wanted, name)
+        yield MetricSample(metrics.SERVICE_RUNNING, counts.running, name)

@@ -1,0 +1,341 @@
+"""Calls and streams from one node to another, with one check of the caller.
+
+A :class:`NodeMethod` declares a request, its reply and who may send it. Each call has a connection
+of its own. The caller names the method, the other node accepts it with one byte, and the caller
+sends the request in one frame. A call then gets one frame back, and is cancelled if the caller
+disconnects. A stream is handed to its handler. Older protocols are in :mod:`.legacy`.
+"""
+
+import enum
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, cast
+
+import msgspec
+import structlog
+import trio
+
+from swarmlet.errors import REFUSALS, NotAllowed, NotSupported, SwarmletError, Unavailable
+from swarmlet.model.specs import Role
+from swarmlet.rpc.calls import ErrorResponse
+from swarmlet.rpc.channel import MAX_REASON, UNREADABLE, Channel, ConnectionLost, stream_errors
+from swarmlet.rpc.core.frames import MAX_FRAME
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.listener import HANDSHAKE_TIMEOUT, ConnectionRegistry, RemoteNode
+from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime.pacing import RateLimiter
+from swarmlet.security.tls import AlpnProtocol
+
+log = structlog.get_logger()
+
+Request = TypeVar("Request")
+Reply = TypeVar("Reply")
+Node = TypeVar("Node")
+
+#: Connections opened per second, and in a burst. Each costs a TLS handshake on the event loop that
+#: also carries Raft's heartbeats.
+DIAL_RATE: Final = 200
+DIAL_BURST: Final = 8
+
+#: Nodes that :func:`for_each_node` works on at the same time.
+PARALLEL_CALLS: Final = 32
+
+#: Timeout in seconds for each manager in :meth:`NodeCalls.call_manager`, and its pause per round.
+MANAGER_TIMEOUT: Final = 30.0
+MANAGER_RETRY: Final = 0.5
+
+_ACCEPTED: Final = b"!"
+_NAME_BYTES: Final = 64
+_SAME_VERSION: Final = "run the same version of swarmlet on all nodes"
+
+#: Opens a TLS connection to a node. Raises ConnectionLost.
+Dialer = Callable[[Peer, AlpnProtocol], Awaitable[TlsStream]]
+
+
+class Callers(enum.Enum):
+    """Who may use a method. A certificate stays valid after its node is demoted or removed."""
+
+    MANAGERS = "a manager"
+    MEMBERS = "a member of the cluster"
+    #: For handlers that must also serve nodes which this node does not know yet.
+    MANAGER_CERTIFICATE = "certified as a manager"
+    ANY_CERTIFICATE = "certified"
+
+
+@dataclass(frozen=True)
+class NodeMethod(Generic[Request, Reply]):
+    """Something that a node does for other nodes. ``request`` and ``reply`` are msgspec types.
+
+    Methods may share a ``name`` if their requests have different tags. ``limit`` is the largest
+    request in bytes. Without ``sends_errors``, a failed call only closes its connection.
+    """
+
+    name: str
+    request: Any
+    reply: Any = None
+    callers: Callers = Callers.MANAGERS
+    limit: int = MAX_FRAME
+    sends_errors: bool = True
+
+    async def open(self, dial: Dialer, node: Peer, request: Request) -> Any:  # noqa: ANN401
+        """Connect, send the request and return the stream. Raises ConnectionLost."""
+        stream = await dial(node, AlpnProtocol.BULK)
+        async with closed_on_error(stream):
+            with stream_errors(node.addr), trio.fail_after(HANDSHAKE_TIMEOUT):
+                await stream.send_all(self.name.encode())  # one TLS record, so it arrives whole
+                if await stream.receive_some(1) != _ACCEPTED:
+                    raise ConnectionLost(
+                        f"{node.addr} refused a stream for {self.name}", advice=_SAME_VERSION
+                    )
+            await Channel[object](stream, object, peer=node.addr).send(request)
+        return stream
+
+    async def call(self, dial: Dialer, node: Peer, request: Request) -> Reply:
+        """Send the request and return the reply. Raises the node's refusal, or Unavailable."""
+        async with await self.open(dial, node, request) as stream:
+            return await self.read_reply(stream, node.addr)
+
+    async def read_reply(self, stream: trio.abc.Stream, peer: str) -> Reply:
+        """Read one reply from a stream. Raises the node's refusal, or Unavailable."""
+        frame = await Channel[msgspec.Raw](stream, msgspec.Raw, peer=peer).receive()
+        with suppress(*UNREADABLE):
+            if msgspec.msgpack.decode(frame, type=_Tag).type == ErrorResponse.__struct_config__.tag:
+                error = msgspec.msgpack.decode(frame, type=ErrorResponse)
+                raise refusal(error.code, error.message, error.advice)
+        try:
+            return cast("Reply", msgspec.msgpack.decode(frame, type=self.reply))
+        except UNREADABLE as exc:
+            message = f"the reply of {peer} cannot be read: {str(exc)[:MAX_REASON]}"
+            raise Unavailable(message, advice=_SAME_VERSION) from exc
+
+
+class _Tag(msgspec.Struct):
+    type: str = ""
+
+
+def refusal(code: str, message: str, advice: str) -> SwarmletError:
+    """The exception for another node's error reply."""
+    return REFUSALS.get(code, Unavailable)(message, advice=advice)
+
+
+@asynccontextmanager
+async def closed_on_error(stream: trio.abc.AsyncResource) -> AsyncIterator[None]:
+    """Close the stream if the block raises or is cancelled."""
+    try:
+        yield
+    except BaseException:
+        await trio.aclose_forcefully(stream)
+        raise
+
+
+class NodeDirectory(Protocol):
+    """What this node knows about the other nodes."""
+
+    def managers(self) -> Sequence[Peer]:
+        """The current managers, the leader first."""
+        ...
+
+    def is_member(self, node_id: str) -> bool:
+        """Whether a node belongs to the cluster now."""
+        ...
+
+    async def live_nodes(self) -> Sequence[Peer]:
+        """The nodes that are not down, this one included. Empty on a worker."""
+        ...
+
+
+class _Handler(NamedTuple):
+    method: NodeMethod[Any, Any]
+    function: Callable[..., Awaitable[Any]]
+    is_stream: bool
+
+
+class NodeCalls:
+    """Sends this node's calls, and serves those of other nodes."""
+
+    def __init__(self, node_id: str, directory: NodeDirectory, dial: Dialer) -> None:
+        self.node_id = node_id
+        self.directory = directory
+        self._dial_now = dial
+        self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
+        self._handlers: dict[str, list[_Handler]] = {}
+        self._manager_connections = ConnectionRegistry()
+
+    # --- calling --------------------------------------------------------------------------------
+
+    async def call(
+        self, node: Peer | str, method: NodeMethod[Request, Reply], request: Request
+    ) -> Reply:
+        """Call a node, without a timeout. Only a manager can name another node by its ID alone.
+
+        A call to this node needs no connection. Raises the node's refusal, or Unavailable.
+        """
+        if (node if isinstance(node, str) else node.id) != self.node_id:
+            return await method.call(self._dial, await self.locate(node), request)
+        try:
+            return cast("Reply", await self._function(method)(request, self.node_id))
+        except SwarmletError as exc:
+            raise refusal(exc.code, exc.message, exc.advice) from exc
+        except Exception as exc:  # a bug in a handler must not end the caller's task
+            log.exception("connection-handler-failed")
+            raise Unavailable("internal error; the daemon's log says more") from exc
+
+    async def call_manager(
+        self, method: NodeMethod[Request, Reply], request: Request, *, retry_for: float = 0
+    ) -> Reply:
+        """Call the first manager that does not raise Unavailable: this node, then the leader.
+
+        Repeats that for ``retry_for`` seconds. Raises a manager's refusal, or Unavailable.
+        """
+        deadline, error = trio.current_time() + retry_for, Unavailable("no manager answers")
+        while True:
+            for peer in sorted(self.directory.managers(), key=lambda p: p.id != self.node_id):
+                try:
+                    with trio.move_on_after(MANAGER_TIMEOUT):
+                        return await self.call(peer, method, request)
+                except Unavailable as exc:
+                    error = exc
+            if trio.current_time() >= deadline:
+                raise error
+            await trio.sleep(MANAGER_RETRY)
+
+    async def open(
+        self, node: Peer | str, method: NodeMethod[Request, Any], request: Request
+    ) -> Any:  # noqa: ANN401
+        """Open a stream to a node; the caller closes it. Raises Unavailable."""
+        return await method.open(self._dial, await self.locate(node), request)
+
+    async def locate(self, node: Peer | str) -> Peer:
+        """The address of a node. Raises Unavailable if it is down."""
+        if isinstance(node, Peer):
+            return node
+        for peer in await self.directory.live_nodes():
+            if peer.id == node:
+                return peer
+        raise Unavailable(f"node {node} is down")
+
+    async def _dial(self, node: Peer, protocol: AlpnProtocol) -> TlsStream:
+        await self._dials.wait()
+        return await self._dial_now(node, protocol)
+
+    # --- serving --------------------------------------------------------------------------------
+
+    def handle(
+        self,
+        method: NodeMethod[Request, Reply],
+        handler: Callable[[Request, str], Awaitable[Reply]],
+    ) -> None:
+        """Answer a method's calls. The handler gets the request and the ID of the calling node."""
+        self._handlers.setdefault(method.name, []).append(
+            _Handler(method, handler, is_stream=False)
+        )
+
+    def handle_stream(
+        self,
+        method: NodeMethod[Request, Any],
+        handler: Callable[[Request, RemoteNode, Any], Awaitable[None]],
+    ) -> None:
+        """Serve a method's streams. The handler gets the request, the caller and the stream."""
+        self._handlers.setdefault(method.name, []).append(_Handler(method, handler, is_stream=True))
+
+    def _function(self, method: NodeMethod[Any, Any]) -> Callable[..., Awaitable[Any]]:
+        return next(h.function for h in self._handlers[method.name] if h.method is method)
+
+    def _is_manager(self, node_id: str) -> bool:
+        return any(peer.id == node_id for peer in self.directory.managers())
+
+    def _may_call(self, method: NodeMethod[Any, Any], caller: RemoteNode) -> bool:
+        match method.callers:
+            case Callers.MANAGERS:
+                return caller.role is Role.MANAGER and self._is_manager(caller.node_id)
+            case Callers.MEMBERS:
+                return self.directory.is_member(caller.node_id)
+            case Callers.MANAGER_CERTIFICATE:
+                return caller.role is Role.MANAGER
+            case Callers.ANY_CERTIFICATE:
+                return bool(caller.node_id)
+
+    def require_caller(self, method: NodeMethod[Any, Any], caller: RemoteNode) -> None:
+        """Raise NotAllowed unless the caller may use the method."""
+        if not self._may_call(method, caller):
+            raise NotAllowed(f"node {caller.node_id or caller.host} is not {method.callers.value}")
+
+    def disconnect_former_managers(self) -> None:
+        """End the calls and streams of nodes that are no longer managers."""
+        self._manager_connections.retain(self._is_manager)
+
+    async def dispatch(
+        self,
+        method: NodeMethod[Request, Reply],
+        request: Request,
+        caller: RemoteNode,
+        *stream: object,
+    ) -> Reply:
+        """Check the caller and run the handler. Raises NotAllowed, or the handler's error."""
+        self.require_caller(method, caller)
+        function = self._function(method)
+        needs_manager = method.callers is Callers.MANAGERS
+        with self._manager_connections.admit(caller.node_id) if needs_manager else nullcontext():
+            result = (
+                function(request, caller, *stream) if stream else function(request, caller.node_id)
+            )
+            return cast("Reply", await result)
+        raise NotAllowed(f"node {caller.node_id} is no longer a manager")
+
+    async def serve(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        """Serve one connection. Raises SwarmletError if it must be closed without a reply."""
+        with stream_errors(caller.host):
+            with trio.fail_after(HANDSHAKE_TIMEOUT):
+                name = (await stream.receive_some(_NAME_BYTES)).decode(errors="replace")
+                if (handlers := self._handlers.get(name)) is None:
+                    raise NotSupported(f"this node has no method {name!r}")
+                if not any(self._may_call(handler.method, caller) for handler in handlers):
+                    self.require_caller(handlers[0].method, caller)
+                await stream.send_all(_ACCEPTED)
+                limit = max(handler.method.limit for handler in handlers)
+                channel = Channel[msgspec.Raw](stream, msgspec.Raw, peer=caller.host, limit=limit)
+                handler, request = _decode(await channel.receive(), handlers)
+            if handler.is_stream:
+                await self.dispatch(handler.method, request, caller, stream)
+                return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_cancel_on_disconnect, channel, nursery.cancel_scope)
+            try:
+                reply = await self.dispatch(handler.method, request, caller)
+            except SwarmletError as exc:
+                if not handler.method.sends_errors:
+                    raise
+                reply = ErrorResponse(code=exc.code, message=exc.message, advice=exc.advice)
+            await channel.send(reply)
+            nursery.cancel_scope.cancel()
+
+
+def _decode(frame: msgspec.Raw, handlers: Iterable[_Handler]) -> tuple[_Handler, object]:
+    """Find the handler whose request type fits a frame. Raises NotSupported."""
+    for handler in handlers:
+        with suppress(*UNREADABLE):
+            return handler, msgspec.msgpack.decode(frame, type=handler.method.request)
+    raise NotSupported("this node does not understand the request", advice=_SAME_VERSION)
+
+
+async def _cancel_on_disconnect(channel: Channel[msgspec.Raw], scope: trio.CancelScope) -> None:
+    with suppress(SwarmletError):
+        await channel.receive()
+    scope.cancel()
+
+
+async def for_each_node(nodes: Iterable[Node], work: Callable[[Node], Awaitable[None]]) -> None:
+    """Run ``work`` for each node, :data:`PARALLEL_CALLS` at a time."""
+    slots = trio.Semaphore(PARALLEL_CALLS)
+
+    async def run(node: Node) -> None:
+        try:
+            await work(node)
+        finally:
+            slots.release()
+
+    async with trio.open_nursery() as nursery:
+        for node in nodes:
+            await slots.acquire()
+            nursery.start_soon(run, node)

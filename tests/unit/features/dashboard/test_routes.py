@@ -1,0 +1,318 @@
+"""``/swarmlet/board``: first everything, then what changes."""
+
+import math
+import re
+from collections.abc import Callable
+from typing import Any
+
+import h11
+import msgspec
+import pytest
+import trio
+from msgspec.structs import replace
+from swarmlet.api.core import board as api_board
+from swarmlet.api.http.http1 import HttpLimits
+from swarmlet.features.dashboard import routes as board
+from swarmlet.model.board import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
+from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
+from swarmlet.model.specs import (
+    ContainerSpec,
+    EndpointSpec,
+    Global,
+    PortConfig,
+    Replicated,
+    ReplicatedJob,
+    ResourceRequirements,
+    Resources,
+    Role,
+    ServiceMode,
+    ServiceSpec,
+    TaskSpec,
+)
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state.commands import ChangeTasks, DeleteTasks, PutService, TaskChange
+from swarmlet.state.events import ClusterEvent
+from swarmlet.state.store import Store
+
+from tests.fakes.backend import FakeBackend
+from tests.unit.api.http_client import Client, ask, connected
+from tests.waiting import eventually
+
+DIGEST = "@sha256:" + "a" * 64
+
+
+def service(backend: FakeBackend, name: str = "web", **fields: Any) -> Service:
+    """A service whose tasks run."""
+    template = fields.pop(
+        "template", TaskSpec(container_spec=ContainerSpec(image="web:1" + DIGEST))
+    )
+    known = backend.store.service_by_name(name)
+    spec = ServiceSpec(name=name, task_template=template, **fields)
+    new = replace(known, spec=spec) if known else Service(id=backend.new_id(), spec=spec)
+    backend.apply(PutService(service=new, expect=new.version))
+    backend.work()
+    found = backend.store.service_by_name(name)
+    assert found is not None
+    return found
+
+
+def tasks(backend: FakeBackend, of: Service) -> list[Task]:
+    return sorted(backend.store.tasks_of_service(of.id), key=lambda task: task.created_at)
+
+
+def observe(backend: FakeBackend, task: Task, state: TaskState, err: str = "") -> None:
+    status = TaskStatus(state=state, at=backend.now(), err=err)
+    backend.apply(ChangeTasks(changes=(TaskChange(id=task.id, status=status),)))
+
+
+class Dashboard:
+    """Somebody who follows a board."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    async def line(self) -> Board:
+        """The next line."""
+        text = b""
+        while not text.endswith(b"\n"):
+            event = await self._client.event()
+            assert isinstance(event, h11.Data), event
+            text += bytes(event.data)
+        return msgspec.json.decode(text, type=Board)
+
+    async def until(self, wanted: Callable[[Board], object]) -> Board:
+        """The next line of which something is true."""
+        with trio.fail_after(60):
+            while not wanted(line := await self.line()):
+                pass
+        return line
+
+
+@pytest.fixture
+async def dashboard(api):
+    async with connected(api.http) as client:
+        head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
+        await client.send(head, h11.EndOfMessage())
+        answer = await client.event()
+        assert isinstance(answer, h11.Response)
+        assert answer.status_code == 200
+        yield Dashboard(client)
+
+
+async def test_the_first_line_has_everything(backend, api):
+    limits = ResourceRequirements(limits=Resources(nano_cpus=5, memory_bytes=7))
+    template = TaskSpec(container_spec=ContainerSpec(image="web:1" + DIGEST), resources=limits)
+    ports = (
+        PortConfig(target_port=80, published_port=8080),
+        PortConfig(target_port=1, publish_mode="host"),
+    )
+    web = service(
+        backend,
+        template=template,
+        labels={"com.docker.stack.namespace": "shop"},
+        endpoint_spec=EndpointSpec(ports=ports),
+    )
+    backend.used.samples = [UsageSample(at=Instant(1), services={web.id: ResourceUsage(cpu=3)})]
+    backend.used.present = UsageSample(at=Instant(2), tasks={"t": ResourceUsage(cpu=4)})
+    async with connected(api.http) as client:
+        head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
+        await client.send(head, h11.EndOfMessage())
+        await client.event()
+        first = await Dashboard(client).line()
+    assert first.whole
+    assert first.cluster == "default"
+    assert first.raft is not None
+    assert first.raft.leader == backend.local_state().node_id
+    [node], [row], [task] = first.rows.nodes, first.rows.services, first.rows.tasks
+    assert (node.name, node.role, node.state, node.leader) == ("n1", "manager", "ready", True)
+    assert (node.nano_cpus, node.memory, node.engine) == (2 * SECOND, 8 << 30, "20.10.24")
+    assert (row.name, row.mode, row.wanted, row.image) == ("web", "replicated", 1, "web:1")
+    assert (row.stack, row.version) == ("shop", web.version)
+    assert row.ports == ("*:8080->80/tcp", "*:->1/tcp host")
+    assert (task.service, task.node, task.slot) == (web.id, node.id, 1)
+    assert (task.state, task.desired, task.current) == ("running", "running", True)
+    assert (task.nano_cpus, task.memory, task.image) == (5, 7, "web:1")
+    assert [network.name for network in first.rows.networks] == ["ingress"]
+    assert [sample.services for sample in first.samples] == [{web.id: ResourceUsage(cpu=3)}, {}]
+    assert first.samples[-1].tasks == {"t": ResourceUsage(cpu=4)}
+    assert [event.text for event in first.events] == ["created"] * 3
+
+
+@pytest.mark.parametrize(
+    ("mode", "expected"),
+    [
+        (ServiceMode(replicated=Replicated(replicas=3)), ("replicated", 3)),
+        (ServiceMode(global_=Global()), ("global", 2)),
+        (
+            ServiceMode(replicated_job=ReplicatedJob(max_concurrent=1, total_completions=5)),
+            ("replicated-job", 5),
+        ),
+    ],
+)
+async def test_a_service_wants_as_many_tasks_as_shall_run(
+    backend, dashboard, mode, expected, autojump_clock
+):
+    backend.add_node("n2")
+    service(backend, mode=mode)
+    seen = await dashboard.until(lambda line: line.rows.services)
+    [row] = seen.rows.services
+    assert (row.mode, row.wanted) == expected
+
+
+async def test_only_what_changed_is_told_again(backend, dashboard, autojump_clock):
+    web = service(backend, mode=ServiceMode(replicated=Replicated(replicas=3)))
+    await dashboard.until(lambda line: line.rows.tasks)
+    first = tasks(backend, web)[0]
+    observe(backend, first, TaskState.FAILED, "task: non-zero exit (7)")
+    line = await dashboard.until(lambda line: line.rows.tasks)
+    assert [row.id for row in line.rows.tasks] == [first.id]
+    assert line.rows == BoardRows(tasks=line.rows.tasks, services=line.rows.services)
+    assert [row.health.running for row in line.rows.services] == [2]
+    [event] = line.events
+    assert (event.text, event.bad) == ("failed: non-zero exit (7)", True)
+    assert re.fullmatch(r"web\.1\.\w{7}", event.name)
+    backend.apply(DeleteTasks(ids=(first.id,)))
+    gone = await dashboard.until(lambda line: line.gone.tasks)
+    assert gone.gone.tasks == (first.id,)
+    assert gone.rows.tasks == ()
+
+
+async def test_tasks_of_a_former_version_are_not_current(backend, dashboard, autojump_clock):
+    """Nothing was written of them: their service wants something else."""
+    web = service(backend)
+    await dashboard.until(lambda line: line.rows.tasks)
+    template = TaskSpec(container_spec=ContainerSpec(image="web:2"))
+    spec = replace(web.spec, task_template=template)
+    changed = replace(web, spec=spec, previous_spec=web.spec)
+    backend.apply(PutService(service=changed, expect=web.version))
+    line = await dashboard.until(lambda line: line.rows.services)
+    [row], [task] = line.rows.services, line.rows.tasks
+    assert (row.image, row.before) == ("web:2", "web:1")
+    assert (task.image, task.current) == ("web:1", False)
+    assert [event.text for event in line.events] == ["image web:1 → web:2"]
+
+
+async def test_a_task_that_waits_says_so_once(backend, dashboard, autojump_clock):
+    """The reason changes with each node that comes or goes."""
+    web = service(backend)
+    [task] = tasks(backend, web)
+    await dashboard.until(lambda line: line.rows.tasks)
+    observe(backend, task, TaskState.RUNNING, "no suitable node (1 node)")
+    assert len((await dashboard.until(lambda line: line.rows.tasks)).events) == 1
+    observe(backend, task, TaskState.RUNNING, "no suitable node (2 nodes)")
+    line = await dashboard.until(lambda line: line.rows.tasks)
+    assert line.rows.tasks[0].error == "no suitable node (2 nodes)"
+    assert line.events == ()
+
+
+async def test_a_quiet_cluster_is_heard_all_the_same(backend, api, autojump_clock):
+    """Samples come every two seconds, and a doubt as long as it lasts."""
+    async with connected(api.http) as client:
+        head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
+        await client.send(head, h11.EndOfMessage())
+        await client.event()
+        dashboard = Dashboard(client)
+        assert (await dashboard.line()).doubt == ""
+        began = trio.current_time()
+        backend.quorum = False
+        second = await dashboard.line()
+        assert trio.current_time() - began == pytest.approx(board.TICK, abs=0.5)
+        assert len(second.samples) == 1
+        assert "1 of 2 needed managers" in second.doubt
+        backend.quorum = True
+        backend.behind = "it lags"
+        assert (await dashboard.line()).doubt == "it lags"
+        backend.behind = ""
+        assert (await dashboard.line()).doubt == ""
+
+
+async def test_samples_come_while_much_happens(backend, dashboard, nursery, autojump_clock):
+    async def change() -> None:
+        while True:
+            backend.add_node("n2")
+            await trio.sleep(board.PACE / 4)
+
+    await dashboard.line()
+    nursery.start_soon(change)
+    began = trio.current_time()
+    await dashboard.until(lambda line: line.samples)
+    assert trio.current_time() - began <= board.TICK + 2 * board.PACE
+
+
+async def test_nodes_are_asked_only_while_somebody_watches(backend, api):
+    async with connected(api.http) as client:
+        head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
+        await client.send(head, h11.EndOfMessage())
+        await client.event()
+        await Dashboard(client).line()
+        assert backend.used.watchers == 1
+    assert backend.used.watchers == 0
+
+
+async def test_a_client_that_does_not_read_is_cut_off(backend, api, autojump_clock):
+    """What changes meanwhile must not be kept for it for ever."""
+    near, far = trio.testing.lockstep_stream_pair()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(api.http.serve_stream, far)
+        await near.send_all(b"GET /swarmlet/board HTTP/1.1\r\nHost: x\r\n\r\n")
+        assert b"200" in await near.receive_some(4096)
+        began = trio.current_time()
+        await eventually(lambda: backend.used.watchers, patience=math.inf)
+        await eventually(lambda: not backend.used.watchers, patience=math.inf)
+        assert trio.current_time() - began < HttpLimits().send_seconds + 5
+        nursery.cancel_scope.cancel()
+
+
+async def test_it_ends_with_the_managers_part(backend, dashboard, autojump_clock):
+    await dashboard.line()
+    backend.become(replace(backend.local_state(), role=Role.WORKER))
+    with pytest.raises((AssertionError, h11.RemoteProtocolError)):
+        await dashboard.until(lambda line: False)
+
+
+async def test_workers_have_none(backend, api):
+    backend.become(replace(backend.local_state(), role=Role.WORKER))
+    assert (await ask(api, "GET", "/swarmlet/board")).status == 503
+
+
+@pytest.mark.parametrize(
+    ("kind", "attributes", "text", "bad"),
+    [
+        ("node", {"state.old": "ready", "state.new": "down"}, "down", True),
+        ("node", {"state.old": "down", "state.new": "ready"}, "ready", False),
+        ("node", {"availability.new": "drain"}, "availability drain", False),
+        ("node", {"leader.old": "false", "leader.new": "true"}, "leads", False),
+        ("node", {"role.new": "manager"}, "is a manager", False),
+        ("service", {"replicas.old": "3", "replicas.new": "5"}, "scaled from 3 to 5", False),
+        ("service", {"updatestate.new": "updating"}, "update started", False),
+        ("service", {"updatestate.new": "paused"}, "update paused", True),
+        ("service", {"updatestate.new": "rollback_completed"}, "rollback completed", False),
+        ("network", {}, "changed", False),
+    ],
+)
+def test_events_are_told_in_words(kind, attributes, text, bad):
+    known = {"name": "x", **attributes}
+    event = ClusterEvent(kind=kind, action="update", id="1", attributes=known, at=Instant(5))
+    told = BoardEvent(at=Instant(5), kind=kind, name="x", text=text, bad=bad)
+    assert api_board.describe_event(event, Store()) == told
+
+
+def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(backend):
+    node = backend.add_node("w1")
+    joined = ClusterEvent(
+        kind="node", action="create", id=node.id, attributes={"name": ""}, at=Instant(5)
+    )
+    assert api_board.describe_event(joined, backend.store).name == "w1"
+    assert api_board.describe_event(joined, Store()).name == node.id[:12]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("app:1@sha256:" + "a" * 64, "app:2@sha256:" + "b" * 64, "image app:1 → app:2"),
+        ("app:1@sha256:" + "a" * 64, "app:1@sha256:" + "b" * 64, "image app:1@aaaaaaa → bbbbbbb"),
+        ("app:1@sha256:" + "a" * 64, "app:1", "image app:1@aaaaaaa → no digest"),
+    ],
+)
+def test_an_event_tells_two_images_of_one_name_apart(old, new, expected):
+    assert list(api_board._changes({"image.old": old, "image.new": new})) == [expected]

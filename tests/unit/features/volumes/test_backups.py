@@ -1,0 +1,311 @@
+"""A node's backups and restores, with real files and restic."""
+
+import mmap
+import os
+import shutil
+import socket
+from itertools import count
+from unittest import mock
+
+import pytest
+import trio
+from swarmlet.agent.volumes import stamps
+from swarmlet.engine.core.volumes import hidden_data_warnings
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.messages import VerifyBackup, VolumeOutdated
+from swarmlet.features.volumes.node import backups, files, restic, still, storage
+from swarmlet.model import volume_requests as rpc
+from swarmlet.model.retention import Retention
+from swarmlet.model.volumes import BackupSpec
+
+from tests.unit.features.volumes.test_server import FolderEngine, put, server_of
+
+needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+
+
+class Node:
+    """A node with the volume ``data``, and what the cluster would remember of its backups."""
+
+    def __init__(self, root):
+        self.engine, self.repository = FolderEngine(root / "node"), root / "repository"
+        self.server = server_of(self.engine, try_service=self._try_service)
+        self.file = self.engine.folder() / "file"
+        self.last = None
+        self._attempts = count(1)
+
+    async def _try_service(self, _request, volumes):
+        return (self.engine.folder(volumes["data"]) / "file").read_text()
+
+    def _common(self, names=("data",), secret=b"RESTIC_PASSWORD=x", **spec):
+        backup = BackupSpec(**{"repository": str(self.repository), **spec})
+        return {"names": names, "attempt": next(self._attempts), "backup": backup, "secret": secret}
+
+    async def back_up(self, *, stamp=0, verified_id="", **spec):
+        known = {"last": self.last, "inherits": False, "stamp": stamp, "verified_id": verified_id}
+        request = rpc.BackUpVolumes(container="", max_pause=60, **known, **self._common(**spec))
+        reply = await self.server.handle(request)
+        self.last = reply.record
+        return reply
+
+    async def fetch(self, **spec):
+        """Returns the folder of each volume's snapshot, and the reply."""
+        request = rpc.FetchVolumes(**self._common(**spec))
+        reply = await self.server.handle(request)
+        root = self.engine.root / rpc.SNAPSHOTS
+        return {name: root / name / str(request.attempt) / "data" for name in reply.names}, reply
+
+    async def restored(self):
+        return ((await self.fetch())[0]["data"] / "file").read_text()
+
+    async def listed(self):
+        common = self._common()
+        reply = await self.server.handle(
+            rpc.ListBackups("data", common["backup"], common["secret"])
+        )
+        return [backup.id for backup in reply.backups]
+
+
+@pytest.fixture
+async def node(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "SETTLE_TIME", 20_000_000)
+    monkeypatch.setattr(files, "flush", mock.AsyncMock())  # it would flush the whole machine
+    monkeypatch.setattr(still, "has_reflinks", lambda _: False)
+    node = Node(tmp_path)
+    await node.engine.create_volume("data", {})
+    put(node.file, "one")
+    return node
+
+
+def with_restic(change):
+    """Let ``change`` see the words of each run of restic, and the function that makes the run."""
+    run = restic.Repository._run
+
+    async def changed(repository, *argv, **options):
+        return await change(argv, lambda: run(repository, *argv, **options))
+
+    return mock.patch.object(restic.Repository, "_run", changed)
+
+
+@needs_restic
+@pytest.mark.parametrize("pause", [True, False])
+async def test_a_snapshot_that_restic_saved_with_errors_is_no_backup(node, pause):
+    async def read_error(argv, run):
+        output = await run()
+        if "--tag=unchecked:data" in argv:
+            raise files.ProgramFailed("restic ended with status 3", restic.INCOMPLETE)
+        return output
+
+    good = (await node.back_up(pause=pause)).record.backup_id
+    put(node.file, "damaged")
+    with with_restic(read_error), pytest.raises(FailedPrecondition, match="status 3"):
+        await node.back_up(pause=pause, keep=1)
+    assert (await node.listed(), await node.restored()) == ([good], "one")
+
+
+@needs_restic
+async def test_a_backup_counts_although_the_lock_of_a_lost_node_is_there(node):
+    async def locked(argv, run):
+        if argv[0] in {"tag", "forget"}:
+            raise files.ProgramFailed("repository is already locked", 1)
+        return await run()
+
+    with with_restic(locked):
+        reply = await node.back_up(pause=False)
+    assert (await node.listed(), await node.restored()) == ([reply.record.backup_id], "one")
+    await node.back_up(pause=False, keep=1)
+    assert len(list((node.repository / "snapshots").iterdir())) == 1
+
+
+@needs_restic
+@pytest.mark.parametrize("pause", [True, False])
+async def test_writes_through_a_mapping_reach_the_next_backup(node, pause):
+    with node.file.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+
+        async def dirty_page(argv, run):
+            if f"--tag={'warm-up' if pause else 'unchecked'}:data" in argv:
+                mapped[:] = mapped[:]
+            return await run()
+
+        with with_restic(dirty_page):
+            await node.back_up(pause=pause)
+        mapped[:] = b"two"
+        await node.back_up(pause=pause)
+    assert await node.restored() == "two"
+
+
+@needs_restic
+async def test_a_repository_that_vanished_or_was_replaced_is_an_error(node):
+    await node.back_up(pause=False)
+    first = node.last
+    shutil.rmtree(node.repository)
+    with pytest.raises(FailedPrecondition, match=r"is not there.*--new-repository data"):
+        await node.back_up()
+    assert not node.repository.exists()
+    await node.back_up(pause=False, is_new=True)
+    node.last = first
+    with pytest.raises(FailedPrecondition, match="another repository has replaced"):
+        await node.back_up()
+
+
+@needs_restic
+async def test_the_backups_of_an_earlier_volume_and_the_verified_one_do_not_expire(node):
+    earlier = (await node.back_up(pause=False)).record.backup_id
+    node.last = None
+    reply = await node.back_up(pause=False, keep=1)
+    assert "1 earlier backups of another volume" in reply.warnings[0]
+    verified = reply.record.backup_id
+    latest = (await node.back_up(pause=False, keep=1, verified_id=verified)).record.backup_id
+    assert await node.listed() == [earlier, verified, latest]
+
+
+def test_a_backup_that_is_the_last_one_of_another_volume_does_not_expire():
+    saved = [("a", "logs"), ("a", "logs"), ("a",), ("b",), ("a",)]
+    found = [restic.Backup(str(n), n, names, None) for n, names in enumerate(saved)]
+    assert backups.expired(found, ["a"], Retention(last=1), 0) == {"0", "2"}
+
+
+@needs_restic
+async def test_volumes_come_back_under_other_names_and_those_left_out_are_named(node):
+    await node.engine.create_volume("wal", {})
+    await node.back_up(names=("data", "wal"), pause=False)
+    folders, reply = await node.fetch(names=("x",), sources={"x": "data"})
+    assert (folders["x"] / "file").read_text() == "one"
+    assert "volume wal was saved with it" in reply.warnings[0]
+
+
+@needs_restic
+@pytest.mark.parametrize("free", [1 << 40, 2 * files.RESERVE + (1 << 20)], ids=["room", "no room"])
+async def test_holes_stay_holes(node, free, monkeypatch):
+    name = "odd [name]*"
+    put(sparse := node.file.with_name(name), "head")
+    os.truncate(sparse, 32 << 20)
+    os.utime(sparse, ns=(1, 1))
+    await node.back_up(pause=False)
+    monkeypatch.setattr(files, "free_space", mock.AsyncMock(return_value=free))
+    restored = (await node.fetch())[0]["data"] / name
+    assert restored.read_bytes() == sparse.read_bytes()
+    assert (restored.stat().st_blocks < 4096, restored.stat().st_mtime_ns) == (True, 1)
+
+
+@needs_restic
+async def test_a_store_that_never_answers_is_an_error(node, monkeypatch):
+    monkeypatch.setattr(restic, "FIRST_SILENCE", 0.5)
+    secret = b"RESTIC_PASSWORD=x\nAWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b"
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        store = f"s3:http://127.0.0.1:{silent.getsockname()[1]}/bucket"
+        with pytest.raises(FailedPrecondition, match="restic made no progress"):
+            await node.back_up(repository=store, secret=secret)
+
+
+@pytest.mark.parametrize("fate", ["made anew", "older disk", "removed"])
+async def test_only_the_volume_that_the_cluster_has_stamped_is_backed_up(node, fate, tmp_path):
+    first = (await node.back_up(repository=f"{tmp_path}/1.tar")).stamp
+    shutil.copytree(node.file.parents[1], tmp_path / "older")
+    stamp = (await node.back_up(repository=f"{tmp_path}/2.tar", stamp=first)).stamp
+    await node.engine.remove_volume("data")
+    if fate != "removed":
+        await node.engine.create_volume("data", {})
+    if fate == "older disk":
+        shutil.copytree(tmp_path / "older", node.file.parents[1], dirs_exist_ok=True)
+    with pytest.raises(VolumeOutdated):
+        await node.back_up(repository=f"{tmp_path}/3.tar", stamp=stamp)
+
+
+async def test_a_stamp_from_an_earlier_cluster_with_a_longer_log_still_grows(node, tmp_path):
+    await stamps.write_stamp(node.file.parent, 9000)
+    assert (await node.back_up(repository=f"{tmp_path}/1.tar")).stamp == 9001
+
+
+async def test_a_disk_that_keeps_its_old_stamp_is_a_failure(node, monkeypatch):
+    await stamps.write_stamp(node.file.parent, 5)
+    monkeypatch.setattr(storage, "write_stamp", mock.AsyncMock(side_effect=OSError))
+    with pytest.raises(FailedPrecondition, match="is it full"):
+        await node.server.handle(rpc.ProtectVolumes(names=("data",), attempt=9, stamp=5))
+
+
+async def test_a_restore_is_refused_before_tasks_stop_if_a_plain_container_runs(node, tmp_path):
+    await node.back_up(repository=f"{tmp_path}/1.tar")
+    node.engine.users = [{"Id": "c", "Names": ["/look"], "State": "running", "Mounts": []}]
+    with pytest.raises(FailedPrecondition, match="container look uses the volume"):
+        await node.fetch(repository=f"{tmp_path}/1.tar")
+
+
+@pytest.mark.parametrize("has_files", [True, False])
+async def test_a_verification_gets_volumes_of_its_own_and_leaves_none(node, has_files, tmp_path):
+    if not has_files:
+        node.file.unlink()
+    await node.back_up(repository=f"{tmp_path}/1.tar")
+    put(node.file, "two")
+    folders, _ = await node.fetch(repository=f"{tmp_path}/1.tar")
+    snapshot = int(folders["data"].parent.name)
+    trial = rpc.TryVolumes(names=("data",), attempt=9, snapshot=snapshot, command="")
+    if has_files:
+        assert (await node.server.handle(VerifyBackup(trial, None, None))).message == "one"
+    else:
+        with pytest.raises(FailedPrecondition, match="holds no file"):
+            await node.server.handle(VerifyBackup(trial, None, None))
+    assert (list(node.engine.labels), node.file.read_text()) == (["data"], "two")
+
+
+async def test_a_new_daemon_removes_what_a_verification_and_a_clone_have_left(node, tmp_path):
+    await node.back_up(repository=f"{tmp_path}/1.tar")
+    await node.engine.create_volume("swarmlet-verify-3-data", {rpc.VERIFY_LABEL: "data"})
+    (clone := node.engine.root / rpc.SNAPSHOTS / ".work/0/data").mkdir(parents=True)
+    await server_of(node.engine).run()
+    assert (list(node.engine.labels), clone.exists()) == (["data"], False)
+
+
+async def test_pauses_that_keep_running_out_rest_until_the_limit_changes(node, autojump_clock):
+    storage = mock.AsyncMock(**{"folder.return_value": node.file.parent})
+    pauser = mock.Mock(**{"paused.side_effect": still.PauseExpired("too long")})
+    volumes = still.StillVolumes(storage, pauser)
+    for _ in range(2):
+        await volumes.refuse_futile_pause(["data"], 1, "copy")
+        with pytest.raises(still.PauseExpired):
+            async with volumes.held(["data"], 1, purpose="copy", clone=False):
+                pass
+    with pytest.raises(FailedPrecondition, match="not paused for a while"):
+        await volumes.refuse_futile_pause(["data"], 1, "copy")
+    await volumes.refuse_futile_pause(["data"], 2, "copy")
+    await trio.sleep(3601)
+    await volumes.refuse_futile_pause(["data"], 1, "copy")
+
+
+@pytest.mark.parametrize(
+    ("path", "asked", "is_hidden"),
+    [("/db/data", [], True), ("/db/data", ["/db/data/"], False), ("/db2", [], False)],
+)
+def test_an_anonymous_volume_of_the_image_below_a_managed_one_is_named(path, asked, is_hidden):
+    container = {
+        "Mounts": [{"Name": "data", "Destination": "/db"}, {"Name": "a" * 64, "Destination": path}],
+        "HostConfig": {"Mounts": [{"Target": target} for target in ("/db", *asked)]},
+    }
+    assert any(path in text for text in hidden_data_warnings(container, ["data"])) is is_hidden
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it sets file owners")
+@pytest.mark.parametrize("place", ["repository", "1.tar"])
+async def test_an_empty_volume_comes_back_with_its_owner_and_mode(node, place, tmp_path):
+    """PostgreSQL does not start in a folder that is another user's, or open to all."""
+    node.file.unlink()
+    os.chown(node.file.parent, 999, 998)
+    node.file.parent.chmod(0o700)
+    await node.back_up(repository=f"{tmp_path}/{place}")
+    status = (await node.fetch(repository=f"{tmp_path}/{place}"))[0]["data"].stat()
+    assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (999, 998, 0o700)
+
+
+async def test_a_cancelled_restic_takes_its_lock_along(node, tmp_path):
+    await node.back_up()
+    repository = restic.Repository(str(node.repository), b"RESTIC_PASSWORD=x", tmp_path / "cache")
+    locks, holes = node.repository / "locks", tmp_path / "holes"
+    holes.touch()
+    os.truncate(holes, 16 << 30)
+    with holes.open("rb", buffering=0) as source:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: repository._run("backup", "--stdin", stdin=source))
+            while not source.tell():  # noqa: ASYNC110 - restic shares the offset
+                await trio.sleep(0.01)
+            assert list(locks.iterdir())
+            nursery.cancel_scope.cancel()
+    assert not list(locks.iterdir())

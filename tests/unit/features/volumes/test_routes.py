@@ -1,0 +1,64 @@
+"""The removal of a volume, while the leader works on it."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.routes.cluster_volumes import remove_managed
+from swarmlet.model.volume_requests import VolumeReply
+from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.pacing import RoundGate
+
+from tests.fakes.nodes import NodeNetwork
+from tests.fakes.volumes import with_volumes
+from tests.unit.control.test_volumes import deployed
+
+
+@pytest.fixture
+def world():
+    """A volume with a copy, and no task."""
+    settings = {"volumes_policy": "move", "volumes_copies": "2"}
+    world = deployed(**settings)
+    world.service(with_volumes("web", "data", replicas=0, **settings))
+    world.rest()
+    return world
+
+
+async def remove(world, call_node):
+    directory = NodeNetwork(None, *(node.id for node in world.store.nodes()))
+    nodes = SimpleNamespace(directory=directory, call=call_node)
+    backend = SimpleNamespace(
+        view=lambda: world.store,
+        nodes=lambda: nodes,
+        barrier=AsyncMock(),
+        propose=AsyncMock(side_effect=world.ok),
+        new_id=world.new_id,
+    )
+    await remove_managed(
+        Mock(backend=backend, gate=RoundGate(1)), world.group(), "data", force=True
+    )
+
+
+async def test_a_removal_outlasts_an_operation_that_begins_meanwhile(world):
+    holders = {"n1", world.group().copies[0].node_id}
+
+    async def call_node(node, _method, request):
+        if not world.calls:  # the next copy becomes due
+            world.now += 3600 * SECOND
+            world.plan()
+            world.plan()
+        if request.attempt < world.group().operation.attempt:
+            raise FailedPrecondition("a later attempt has taken over")
+        holders.discard(node.id)
+        return VolumeReply()
+
+    await remove(world, call_node)
+    assert (holders, world.group().primary) == (set(), "")
+
+
+async def test_another_refusal_of_a_node_is_final(world):
+    call_node = AsyncMock(side_effect=FailedPrecondition("in use"))
+    with pytest.raises(FailedPrecondition, match=r"stays on node .*: in use"):
+        await remove(world, call_node)
+    assert (call_node.call_count, world.group().primary) == (1, "n1")
