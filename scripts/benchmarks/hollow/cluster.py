@@ -1,4 +1,4 @@
-"""Three real managers and many hollow nodes, and what a piece of work costs them.
+"""A cluster of three real managers and many hollow nodes, with measurements of its leader.
 
 The network namespaces have no names and no link to the machine. They end with their processes, so
 several clusters can run at once.
@@ -58,7 +58,7 @@ exec "$@"
 
 
 class LeaderUsage(msgspec.Struct):
-    """What a piece of work took. Times are seconds; ``counters`` are those of the nodes."""
+    """The leader's cost of one measured step, in seconds, and the nodes' message ``counters``."""
 
     wall: float = 0.0
     cpu: float = 0.0
@@ -177,7 +177,7 @@ class HollowCluster:
         return float(self._managers[self.leader].call("collect_garbage"))
 
     def counters(self) -> Counter[str]:
-        """What the nodes have counted."""
+        """Return the hollow nodes' totals of messages, sessions and running tasks."""
         return Counter(self._nodes.call("counters", _addr(self.leader)))
 
     def wait_for(self, counter: str, value: int) -> None:
@@ -205,7 +205,7 @@ class HollowCluster:
                 return
 
     def declared(self, state: str) -> list[str]:
-        """The hostname of a node for each time that a leader has given it this state."""
+        """Return a node's hostname for each time that a leader logged it in this state."""
         logs = ((self._folder / f"{name}.log").read_text() for name in MANAGERS)
         lines = (line for log in logs for line in log.split("\n")[:-1] if '"node-state"' in line)
         return [event["hostname"] for event in map(json.loads, lines) if event["state"] == state]

@@ -21,7 +21,7 @@ CallStack = tuple[CodeType, ...]
 
 
 class LoopMonitor(trio.abc.Instrument):
-    """Finds the longest stall: the time for which the loop did not look at its sockets.
+    """Measures the longest stall: a time in which the event loop did not poll its sockets.
 
     Only the daemon's own processor time counts, so other processes do not lengthen a stall. A
     thread that holds the interpreter's lock does.
@@ -59,7 +59,7 @@ class LoopMonitor(trio.abc.Instrument):
         self._token = trio.lowlevel.current_trio_token()
 
     def detach(self) -> None:
-        """Find no stalls this time: the monitor would add to the cost of an idle daemon."""
+        """Stop measuring stalls, since the monitor would add to the cost of an idle daemon."""
         trio.from_thread.run_sync(trio.lowlevel.remove_instrument, self, trio_token=self._token)
 
     def _attach(self) -> None:
@@ -80,7 +80,7 @@ class LoopMonitor(trio.abc.Instrument):
         return time.thread_time() - started
 
     def stop(self) -> dict[str, Any]:
-        """End it: the longest stall in seconds, its stacks, and all stacks."""
+        """End the measurement; returns the longest stall in seconds, its stacks, and all stacks."""
         signal.setitimer(signal.ITIMER_PROF, 0)
         return {
             "stall": self._stall,

@@ -66,7 +66,7 @@ def next_state(state: TaskState, desired: TaskState) -> TaskState | None:
 
 
 class ObservedReporter(StatusReporter):
-    """Hands on each report that the leader has committed, so that nobody has to poll it."""
+    """A status reporter that calls ``on_commit`` for each report that the leader committed."""
 
     def __init__(self, on_commit: Callable[[StatusReport], None]) -> None:
         super().__init__()
@@ -145,7 +145,7 @@ class HollowNode:
         self.session._reporter = ObservedReporter(self._on_commit)  # noqa: SLF001
 
     async def run(self) -> None:
-        """Be a node until cancelled."""
+        """Run the node's listener, session and tasks until cancelled."""
         (listener,) = await self._port.listen(self._addr, self.listen_port)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._port.serve, listener)
@@ -217,7 +217,7 @@ class HollowNode:
         return tuple(task_id for task_id, status in statuses if status.state is TaskState.RUNNING)
 
     def usage(self, request: UsageRequest) -> UsageResponse:
-        """Hollow tasks have no figures."""
+        """Return an empty usage report, since hollow tasks use no resources."""
         return UsageResponse(seq=request.seq)
 
     def on_assignments(self, work: Payloads | Assignments) -> None:
@@ -251,7 +251,7 @@ class HollowNode:
 
 
 class HollowNodes:
-    """What the benchmark calls."""
+    """The benchmark's remote interface to all hollow nodes."""
 
     def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
         self._folder = folder

@@ -17,11 +17,11 @@ _ROOT = Path(__file__).resolve().parents[3]
 
 
 class ChildExited(SwarmletError):
-    """A process of the benchmark ended before its time."""
+    """A child process of the benchmark exited unexpectedly."""
 
 
 class ChildProcess:
-    """A process that calls :func:`serve`."""
+    """A child process whose methods the benchmark calls; it must run :func:`serve`."""
 
     def __init__(self, argv: Sequence[str], log: Path) -> None:
         self.log = log

@@ -1,4 +1,4 @@
-"""What is done to a hollow cluster, and the figures that come of it."""
+"""The benchmark scenarios for a cluster of hollow nodes, and their figures."""
 
 import itertools
 import socket
@@ -23,7 +23,7 @@ SERVICE: Final = "web"
 
 
 class ClusterSize(msgspec.Struct, frozen=True, order=True):
-    """Hollow nodes, and the tasks of all of them."""
+    """The number of hollow nodes, and their total number of tasks."""
 
     nodes: int
     tasks: int
@@ -70,7 +70,7 @@ def start(
 
 
 def idle(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
-    """Nothing happens."""
+    """The cluster is idle."""
     with cluster.measure("idle", stalls=False) as usage:
         time.sleep(IDLE_SECONDS)
     yield _figure("leader's processor", 100 * usage.cpu / usage.wall, "%", at_most(5))
@@ -168,7 +168,7 @@ def failover(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
 
 
 def power_loss(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
-    """The leader's host loses power: agents learn of it by its silence."""
+    """The leader's host loses power, so agents detect it only by a timeout."""
     return _lose_leader(cluster, size, at_most(2), None, power_off=True)
 
 
@@ -245,7 +245,7 @@ def remove(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
 
 
 def services(cluster: HollowCluster, size: ClusterSize, *, networks: int) -> Iterator[Figure]:
-    """Services of five tasks start in so many overlay networks."""
+    """Services of five tasks each start, spread over overlay networks."""
     names = [_network(cluster, number) for number in range(networks)]
     count = max(1, size.tasks // 5)
     cluster.settle()
@@ -278,7 +278,7 @@ def placement(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
 
 
 def pending(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
-    """All nodes change beside tasks that fit nowhere: that should cost nothing more."""
+    """All nodes get labels while unschedulable tasks are pending; that should cost no more."""
 
     def label_nodes(name: str) -> LeaderUsage:
         with cluster.measure(name) as usage:

@@ -1,4 +1,4 @@
-"""Guards of the product, each with what takes it out. The simulation must miss every one."""
+"""Patches that each disable one safety guard. The simulation must detect every one."""
 
 import trio
 from msgspec.structs import replace
@@ -46,7 +46,7 @@ async def _wait_for_divergence(_roles, manager) -> str:
 
 
 def _without_note(update):
-    """Save node.json without ``resetting``, so that a restart forgets an unfinished repair."""
+    """Save node.json without ``resetting``, so that a restart loses an unfinished repair."""
 
     def save(state, node):
         update(state, replace(node, resetting=False) if node.voted else node)

@@ -1,4 +1,4 @@
-"""Replaces what a daemon asks of its machine. All above these edges is the real code."""
+"""Replaces a daemon's threads, clock, disk, network and host calls. The rest is real code."""
 
 import contextvars
 import os
@@ -51,7 +51,7 @@ def returning(value):
 
 
 async def run_in_place(function, *arguments, **_):
-    """Work of a thread takes the disk's time, cannot be cancelled, and then happens at once."""
+    """Replace a thread: wait the disk's latency uncancellably, then call the function."""
     process = PROCESS.get()
     await trio.lowlevel.checkpoint_if_cancelled()
     world = process.machine.world
@@ -84,13 +84,13 @@ _wait_for_poll = polling._Poller.wait
 
 
 async def _poll_as_caller(poller, poll) -> None:
-    """One task checks the conditions of all machines, each as that machine."""
+    """Poll a condition in its caller's context, since one task polls for all machines."""
     poll.condition = partial(contextvars.copy_context().run, poll.condition)
     await _wait_for_poll(poller, poll)
 
 
 def _read_counters(_counters, processes):
-    """A container that computes uses one processor, and the others none."""
+    """Report one processor of use for each ``computes`` container, and none for the others."""
     now, containers = trio.current_time(), here().engine.containers
     busy = {ident for ident, container in containers.items() if container["Image"] == "computes:1"}
     tasks = {
@@ -165,7 +165,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (monitor, "wait_process_exit", returning(False)),
         (usage.KernelCounters, "read", _read_counters),
         (secrets, "is_in_memory", lambda _: True),
-        # What an older release says of itself.
+        # The log format that an older version reports.
         (session, "Hello", lambda **fields: Hello(**fields | {"reads": here().reads})),
         (
             manager_role,
@@ -176,11 +176,11 @@ def _replacements(world) -> list[tuple[object, str, object]]:
 
 
 async def _pass(*_, **__) -> None:
-    """Go on at once."""
+    """Return at once, without a checkpoint."""
 
 
 def _with_parallel_calls(count: int) -> dict:
-    """The default follows the processors of the real machine."""
+    """Fix the worker's number of parallel calls, which defaults by the real processors."""
     return worker.Worker.__init__.__kwdefaults__ | {"parallel": count}
 
 

@@ -42,7 +42,7 @@ class Answer(NamedTuple):
 
 
 class Process:
-    """One life of a daemon. Once it is dead, nothing that its tasks still do has an effect."""
+    """One run of a daemon. Once it is dead, whatever its tasks still do has no effect."""
 
     def __init__(self, machine: "Machine") -> None:
         self.machine = machine
@@ -67,12 +67,12 @@ class Process:
         return self.membership and self.membership.role_manager.manager
 
     def history(self):
-        """The state of its replica, as the checks know it."""
+        """Return this manager's state in the checks' history tree, if it is a manager."""
         manager = self.manager
         return manager and self.machine.world.checks.histories.get(manager.replica)
 
     async def run(self) -> None:
-        """As ``swarmlet daemon`` does, but for its sockets and signals."""
+        """Start the node as ``swarmlet daemon`` does, but without sockets and signals."""
         machine = self.machine
         config = DaemonConfig(
             state_dir=str(machine.disk.root),
@@ -100,11 +100,11 @@ class Machine:
         #: Whether the service manager starts the daemon.
         self.is_enabled = True
         self.clock_error = 0
-        #: The newest format that its release says that it reads.
+        #: The newest log format that its daemon claims to read.
         self.reads = FORMAT
         self.managers_setting = ""
         self._last_node_id = ""
-        #: What happens after so many more steps of the daemon: syncs and log lines.
+        #: A fault to inject after some more steps of the daemon: syncs and log lines.
         self._trap = None
         self._steps_left = 0
         self._changed = trio.Event()
@@ -135,7 +135,7 @@ class Machine:
 
     @property
     def last_node_id(self) -> str:
-        """Its node, also while the daemon does not run."""
+        """The machine's node id, also while its daemon is not running."""
         self._last_node_id = self.node_id or self._last_node_id
         return self._last_node_id
 
@@ -156,7 +156,7 @@ class Machine:
         self.world.checks.on_disk_commit(self, before, after)
 
     async def supervise(self) -> None:
-        """Start the daemon whenever it should run, with the pauses of its unit."""
+        """Start the daemon whenever it should run, with systemd's restart delays."""
         failures = 0
         while True:
             while not (self.has_power and self.is_enabled):
@@ -172,7 +172,7 @@ class Machine:
             await trio.sleep(self.world.rng.uniform(0.3, 1.5) + start_delay(failures))
 
     async def _run(self, process: Process) -> bool:
-        """Run a daemon to its end; return whether that was its own failure."""
+        """Run a daemon until it ends; returns whether it failed by itself."""
         try:
             with process.scope:
                 async with trio.open_nursery() as process.nursery:
@@ -222,7 +222,7 @@ class Machine:
         self._changed.set()
 
     async def stop_daemon(self) -> None:
-        """As ``systemctl stop`` does; :meth:`power_on` starts it again."""
+        """Stop the daemon as ``systemctl stop`` does; :meth:`power_on` starts it again."""
         self.is_enabled = False
         if self.is_up:
             process, stopped = self.process, trio.Event()
@@ -242,16 +242,16 @@ class Machine:
         await self._ended.wait()
 
     async def call(self, method: str, path: str, body: object = None) -> Answer:
-        """Ask this machine's API."""
+        """Send a request to this machine's API."""
         process = self.process
 
         async def connect() -> trio.abc.HalfCloseableStream:
             await trio.sleep(0.0001)
             if not (self.is_up and self.process is process):
                 raise EngineUnavailable("no daemon")
-            ours, theirs = memory_stream_pair()
-            process.start_soon(process.api.http.serve_stream, theirs)
-            return ours
+            client_end, server_end = memory_stream_pair()
+            process.start_soon(process.api.http.serve_stream, server_end)
+            return client_end
 
         data = b"" if body is None else msgspec.json.encode(body)
         answer = Answer(0)

@@ -1,4 +1,4 @@
-"""A repository of restic that all machines reach, with the ways in which it fails."""
+"""A model of a restic repository that all machines share, with its failure modes."""
 
 import json
 from itertools import count
@@ -16,7 +16,7 @@ class Restic:
         #: By identifier: what ``restic snapshots`` lists, with the writes of each volume.
         self.snapshots: dict[str, dict] | None = None
         self.is_silent = self.is_locked = self.has_read_errors = False
-        #: Whether a new repository is expected: at first, and when somebody has asked for one.
+        #: Whether creating a repository is expected: at first, and after a user requested one.
         self.may_be_made = True
         self._id = ""
         self._is_being_made = False
@@ -26,7 +26,7 @@ class Restic:
         self.snapshots = None
 
     def latest(self, volume: str) -> list[int]:
-        """The writes in the last backup, as a person finds it with restic alone."""
+        """Return the writes in a volume's last backup, as a user would find it with restic alone."""
         listed = list((self.snapshots or {}).values())
         tags = {tag for snapshot in listed for tag in snapshot["tags"]}
         backups = [
@@ -71,7 +71,7 @@ class Restic:
         return {"id": self._id}
 
     def _unlock(self, *_) -> None:
-        """The locks of this model are those of other hosts."""
+        """Do nothing: this model's locks belong to other hosts, so they stay."""
 
     def _snapshots(self, *_) -> list[dict]:
         return list(self.snapshots.values())

@@ -18,7 +18,7 @@ from tests.sim.cluster.restic import Restic
 
 
 class Volumes:
-    """What was written, and when; and the programs that work on it."""
+    """Records all writes to simulated volumes, and replaces the programs that copy them."""
 
     def __init__(self, world) -> None:
         self.world = world

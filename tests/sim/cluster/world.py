@@ -30,7 +30,7 @@ from tests.sim.cluster.volumes import Volumes
 #: The true time at which each run begins: 2030-01-01.
 BEGINNING = 1_893_456_000 * SECOND
 
-#: A seed picks some of each. What stands together comes together.
+#: A seed picks some groups of actions and some groups of faults.
 ACTIONS = (
     ("toggle_role", "change_several_roles"),
     ("toggle_role", "demote_and_promote", "shrink_and_grow"),
@@ -55,8 +55,8 @@ FAULTS = (
 )
 TRAPS = ("crash", "power_cut", "full_disk", "isolation")
 
-#: Or it has a theme, with three nodes or more and a quicker pace: actions, faults and traps. The
-#: last but one has a volume, and the last one the services that swarmlet itself decides on.
+#: Or a seed has a theme of actions, faults and traps, with three or more nodes and a quicker pace.
+#: The second to last theme has a volume, and the last has automated services.
 THEMES = (
     (("shrink_and_grow", "demote_and_promote"), ("long_absence",), TRAPS[3:]),
     (("toggle_role", "change_several_roles"), ("power_cut", "older_release"), TRAPS[:3]),
@@ -68,16 +68,16 @@ THEMES = (
     (("drain", "lead"), ("crash", "power_cut", "isolation", "long_absence"), TRAPS[:2]),
 )
 
-#: The first seeds of so many have the themes, in order.
+#: In each cycle of this many seeds, the first ones have the themes, in order.
 CYCLE = 20
 
 #: The seeds of each cycle in which a pipeline deploys a stack.
 WITH_PIPELINE = (8, 9)
 
-#: What needs every node to keep its name: a volume's node must be named by hand afterwards.
+#: Faults that change a node's id, after which a volume's node must be named by hand.
 NOT_WITH_VOLUMES = {"remove", "rollback", "lost_disk"}
 
-#: What the seeds of the test suite must reach, or the checks would pass for nothing.
+#: States that the test suite's seeds must reach, or the checks would pass trivially.
 RARE_STATES = (
     "manager-stopped",
     "log-set-aside",
@@ -170,7 +170,7 @@ class World:
         await trio.sleep(self.rng.expovariate(1 / (mean * self._pace)))
 
     def note(self, machine: Machine | None, event: str, **fields: object) -> None:
-        """Add a line to the story of this run."""
+        """Add a line to this run's log, and count the event."""
         self.counts[event] += 1
         details = " ".join(f"{key}={value}" for key, value in fields.items())
         self.story.append(f"{self.clock.now:8.3f} {machine or '--'} {event} {details}")
@@ -185,7 +185,9 @@ class World:
         if event == "manager-resyncing":
             self.rejoining.add(machine.node_id)
         if event == "manager-stopped" and "has obeyed" in fields["reason"]:
-            self.checks.obeyed.pop(machine, None)  # it has found out that it obeyed its old self
+            self.checks.obeyed.pop(
+                machine, None
+            )  # it has detected that it followed its own old state
         if action := self._awaited_logs.pop((machine, event), None):
             action(machine)
         machine.step()
@@ -222,7 +224,7 @@ class World:
         )
 
     async def call(self, method: str, path: str, body: object = None) -> Answer:
-        """Ask any manager."""
+        """Send an API request to a random manager that has the true state."""
         if managers := [m for m in self._trusted_managers() if m.is_up]:
             return await self.rng.choice(managers).call(method, path, body)
         await trio.sleep(0.1)
@@ -306,7 +308,7 @@ class World:
         return {state: 1 for state in RARE_STATES if self.counts[state]}
 
     def digest(self) -> str:
-        """The same for each run of a seed. Certificates and tokens are random, and left out."""
+        """Hash the run's log. Certificates and tokens are random, so they are left out."""
         lines = (" ".join(line.split()[:3]) for line in self.story)
         return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
 
