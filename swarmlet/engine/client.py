@@ -265,9 +265,9 @@ class Engine:
         request = EngineRequest("POST", f"/exec/{exec_id}/start", body={"Detach": False})
         return self.http.stream_bytes(request)
 
-    async def inspect_exec(self, exec_id: str) -> Json:
+    async def inspect_exec(self, ident: str) -> Json:
         """Inspect a command in a container. Raises NotFound."""
-        return await self.http.call(EngineRequest("GET", f"/exec/{exec_id}/json"))
+        return await self.http.call(EngineRequest("GET", f"/exec/{ident}/json"))
 
     async def exit_code(self, exec_id: str) -> int | None:
         """The exit code of an exec; None while it runs."""
