@@ -1,4 +1,4 @@
-"""What every command is handed: the client, the clock, and how the user wants to read answers."""
+"""The object that every command receives: API client, clock, global options and output."""
 
 import os
 import shutil
@@ -19,22 +19,22 @@ from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
-#: Seconds that a command may take without a word.
-SOON: Final = 1.0
+#: Seconds after which a slow step prints what it is waiting for.
+SLOW_AFTER: Final = 1.0
 
 
 class CapturedOutput(NamedTuple):
-    """Lines that were kept."""
+    """The lines of data and the warnings that a command printed while it was captured."""
 
     data: list[str]
     warnings: list[str]
 
 
 class App:
-    """One run of the command line.
+    """The state of one run of the command line.
 
-    ``path`` is where its daemon is, unless the command line names another one. ``monotonic`` and
-    ``sleep`` are the clock of everything that waits; tests hand in their own.
+    ``path`` is the daemon's address, unless an option names another. All waits use ``monotonic``
+    and ``sleep``, which tests replace.
     """
 
     def __init__(self, path: DaemonAddress | None = None) -> None:
@@ -49,27 +49,27 @@ class App:
         self._client: Client | None = None
         self._stale_warned = False
         self._printed_warnings: set[str] = set()
-        #: What was said of a place in a file: the daemon's warning of it would say it again.
+        #: The warnings already printed for a stack file, so that the daemon's copies are skipped.
         self.explained: set[str] = set()
         self._capture: CapturedOutput | None = None
 
     def configure(
         self, *, flags: contexts.ConnectionFlags, color: str, style: str, quiet: bool
     ) -> None:
-        """Take the global options."""
+        """Store the global options."""
         self.connection_flags = flags
         self.color, self.style, self.quiet = color, style, quiet
 
     @cached_property
     def addresses(self) -> tuple[DaemonAddress, ...]:
-        """Where the daemon is; or several managers, of which one will do."""
+        """The address of the daemon, or of several managers to try in order."""
         if self._path and not (self.connection_flags.host or self.connection_flags.context):
             return (self._path,)
         return contexts.resolve_addresses(self.connection_flags, os.environ)
 
     @property
     def path(self) -> DaemonAddress:
-        """The daemon that answers, as far as is known."""
+        """The address of the daemon that answered last, or that will be tried first."""
         return self.client.path
 
     @property
@@ -80,7 +80,7 @@ class App:
         return self._client
 
     def client_with_timeout(self, *, timeout: float) -> Client:
-        """A client that waits longer, for calls that form or join a cluster."""
+        """Create an API client with its own timeout in seconds."""
         first, *others = self.addresses
         return Client(
             first, others, timeout=timeout, on_stale=self._warn_stale, on_error=self._warn_once
@@ -96,12 +96,12 @@ class App:
         self.client.post("/swarm/update", swarm["Spec"], {"version": version, **query})
 
     def close(self) -> None:
-        """End what is kept for further calls."""
+        """Close the client's idle connections."""
         if self._client is not None:
             self._client.close()
 
     def out(self, text: str) -> None:
-        """Print data: what a pipe wants."""
+        """Print a line of data to stdout."""
         if self._capture is None:
             console.echo(text)
         else:
@@ -117,7 +117,7 @@ class App:
 
     @contextmanager
     def capture_output(self) -> Generator[CapturedOutput]:
-        """Keep data and warnings instead of printing them. A warning that was said counts anew."""
+        """Collect data and warnings instead of printing them, repeated warnings included."""
         quiet, self.quiet = self.quiet, False
         self._stale_warned, self._printed_warnings = False, set()
         self._capture = CapturedOutput([], [])
@@ -128,20 +128,20 @@ class App:
             self.quiet = quiet
 
     def set_quiet(self, quiet: bool) -> None:  # noqa: FBT001 - click's callbacks
-        """Leave out progress and hints, if that is wanted."""
+        """Suppress progress and hints if ``quiet`` is set; never turn them on again."""
         self.quiet = self.quiet or quiet
 
     def note(self, text: str) -> None:
-        """Print chatter: progress, hints."""
+        """Print progress or a hint to stderr, unless ``--quiet`` is set."""
         if not self.quiet:
             console.echo(text, err=True)
 
     @contextmanager
     def note_if_slow(self, text: str) -> Generator[None]:
-        """Say what is waited for, if what is done here takes longer than a second."""
+        """Print ``text`` if the block takes longer than a second."""
         import threading
 
-        timer = threading.Timer(SOON, self.note, (text,))
+        timer = threading.Timer(SLOW_AFTER, self.note, (text,))
         timer.daemon = True
         timer.start()
         try:
@@ -150,7 +150,7 @@ class App:
             timer.cancel()
 
     def warn(self, text: str) -> None:
-        """Print one line that the user should not miss."""
+        """Print a one-line warning to stderr, even with ``--quiet``."""
         line = console.join(self.colorize("warning:", "yellow", err=True), " ", one_line(text))
         if self._capture is None:
             console.echo(line, err=True)
@@ -158,7 +158,7 @@ class App:
             self._capture.warnings.append(line)
 
     def colorize(self, text: str, colour: str, *, err: bool = False) -> str:
-        """Colour text if the stream shows colours; the word says it in any case.
+        """Colour a text if the stream uses colours.
 
         To put the result into a longer text, use :func:`swarmlet.runtime.console.join`.
         """
@@ -177,7 +177,7 @@ class App:
         return shutil.get_terminal_size().columns if self.is_terminal() else None
 
     def confirm(self, question: str, *, assume_yes: bool) -> None:
-        """Ask before something that cannot be undone; on a pipe only ``--yes`` will do."""
+        """Ask for confirmation unless ``assume_yes``. Raises NotConfirmed, also on a pipe."""
         if assume_yes:
             return
         if not isinstance(self.path, Path):  # a context is easily forgotten
@@ -213,12 +213,12 @@ def wants_color(choice: str, *, terminal: bool) -> bool:
 
 
 def example(*lines: str) -> str:
-    """The epilog of a command's help: examples that click prints as they stand."""
+    """Format example command lines as the epilog of a command's help, which click does not wrap."""
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
 
 
 def for_each_name(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
-    """Do something to each name; report failures as they come, then fail if there were any."""
+    """Call ``action`` for each name, print each error, and raise PartialFailure after any."""
     failed: list[SwarmletError] = []
     for name in names:
         try:

@@ -59,7 +59,7 @@ def create(app: App, name: str, host: tuple[str, ...], certs: str, description: 
 
 
 def _certificates(folder: Path) -> dict[str, bytes]:
-    """The files of a client, which must fit together. Raises CertificatesUnreadable."""
+    """Read and validate a client's certificate files. Raises CertificatesUnreadable."""
     TlsAddress("", 0, folder).context()
     return {name: (folder / name).read_bytes() for name in contexts.CERTIFICATES}
 
@@ -76,7 +76,7 @@ def use(app: App, name: str) -> None:
 
 
 def _overridden(app: App) -> contexts.ContextSelection | None:
-    """What counts instead of the context that ``context use`` was given."""
+    """Return the selection by an environment variable, if one overrides ``context use``."""
     choice = contexts.select_context(
         app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
     )

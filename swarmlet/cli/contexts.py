@@ -1,8 +1,8 @@
-"""Contexts: the addresses of clusters by name, and which of them a command is for.
+"""Contexts: named addresses of clusters, and the choice of the one that a command uses.
 
-Each is a folder in ``contexts`` of the user's configuration folder, with ``context.json`` and, for
-``tcp://``, the certificates. It appears whole, by one rename; only its owner may read it. Beside
-them the file ``context`` holds the name that ``context use`` was given.
+Each is a private folder in ``contexts`` of the user's configuration folder, with ``context.json``
+and, for ``tcp://``, the certificates. It is created atomically by a rename. The file ``context``
+holds the name set by ``context use``.
 """
 
 import json
@@ -16,22 +16,20 @@ from typing import Final, NamedTuple
 from swarmlet.cli.errors import BadValue, CliError, NoSuchObject
 from swarmlet.client.dial import DEFAULT_SOCKET, DaemonAddress, SshAddress, TlsAddress
 
-# --- contexts -----------------------------------------------------------------------------------
-
-#: What is in use where no context is: the socket of this machine, or what SWARMLET_HOST says.
+#: The built-in context: this machine's socket, or SWARMLET_HOST.
 DEFAULT: Final = "default"
 
-#: What Docker's clients look for in a directory of certificates.
+#: The file names that Docker's clients expect in a directory of certificates.
 CERTIFICATES: Final = ("ca.pem", "cert.pem", "key.pem")
 
 _NAME: Final = r"[A-Za-z0-9][\w.+-]*"
 _FILE: Final = "context.json"
-#: Before the name of what is not complete yet, or is being removed.
+#: The prefix of the folder of a context that is being created or removed.
 _STAGING_PREFIX: Final = "."
 
 
 class Context(NamedTuple):
-    """A cluster: the hosts that lead to it, the first one first."""
+    """A saved context: a name for a cluster, with its hosts in the order to try them."""
 
     name: str
     hosts: tuple[str, ...]
@@ -40,12 +38,12 @@ class Context(NamedTuple):
 
     @property
     def addresses(self) -> tuple[DaemonAddress, ...]:
-        """Where its managers are."""
+        """The parsed addresses of the context's hosts."""
         return tuple(parse_host(host, self.folder) for host in self.hosts)
 
 
 class ConnectionFlags(NamedTuple):
-    """What a command line says of where to go: ``-H``, ``--certs``, ``--context``."""
+    """The options that select a daemon: ``-H``, ``--certs`` and ``--context``."""
 
     host: str = ""
     certs: str = ""
@@ -53,7 +51,7 @@ class ConnectionFlags(NamedTuple):
 
 
 class ContextSelection(NamedTuple):
-    """Which context is meant or, for the default one, which host; and who says so."""
+    """The selected context, the host for the default context, and the setting that chose them."""
 
     context: str
     host: str
@@ -63,9 +61,9 @@ class ContextSelection(NamedTuple):
 def select_context(
     flags: ConnectionFlags, env: Mapping[str, str], current: str
 ) -> ContextSelection:
-    """The first that says something: flags, the environment, ``context use``. Pure.
+    """Select a context by the flags, else by the environment, else by ``context use``.
 
-    In either of the first two a host comes before a context, as in Docker.
+    Among flags and among variables, a host takes precedence over a context, as in Docker.
     """
     if flags.host and flags.context:
         raise BadValue("-H and --context cannot be used together", advice="leave out one of them")
@@ -84,7 +82,7 @@ def select_context(
 
 
 def find_certs_dir(option: str, env: Mapping[str, str]) -> Path:
-    """The directory that ``--certs``, the environment or Docker's habit names."""
+    """Return the folder of certificates: ``--certs``, else the environment's, else ~/.docker."""
     candidates = (option, *map(env.get, ("SWARMLET_CERT_PATH", "DOCKER_CERT_PATH")))
     return Path(next(filter(None, candidates), "~/.docker")).expanduser()
 
@@ -97,21 +95,21 @@ class ContextStore:
         self._current = folder / "context"
 
     def current(self) -> str:
-        """The name that ``context use`` was given, or "default"."""
+        """Return the name set by ``context use``, or "default"."""
         try:
             return self._current.read_text().strip() or DEFAULT
         except OSError:
             return DEFAULT
 
     def use(self, name: str) -> None:
-        """Have commands without another wish use this context. Raises NoSuchObject."""
+        """Make a context the current one. Raises NoSuchObject."""
         if name != DEFAULT:
             self.get(name)
         with self._write_errors():
             _write(self._current, name.encode())
 
     def names(self) -> list[str]:
-        """The names of all."""
+        """Return the sorted names of all saved contexts."""
         try:
             entries = [path.name for path in self._folder.iterdir()]
         except OSError:
@@ -119,7 +117,7 @@ class ContextStore:
         return sorted(name for name in entries if not name.startswith(_STAGING_PREFIX))
 
     def get(self, name: str) -> Context:
-        """One by its name. Raises NoSuchObject; CliError for one that somebody has broken."""
+        """Read a context by name. Raises NoSuchObject, or CliError if its file is damaged."""
         if name == DEFAULT:
             raise BadValue(
                 f"{DEFAULT} is not a saved context",
@@ -146,7 +144,7 @@ class ContextStore:
     def create(
         self, name: str, urls: Sequence[str], description: str, files: Mapping[str, bytes]
     ) -> None:
-        """Make one. Raises BadValue for a name that will not do, or is taken."""
+        """Save a new context. Raises BadValue if the name is invalid or taken."""
         if not re.fullmatch(_NAME, name) or name == DEFAULT:
             raise BadValue(
                 f"a context cannot be called {name!r}",
@@ -165,7 +163,7 @@ class ContextStore:
             staging.rename(self._folder / name)
 
     def remove(self, name: str) -> None:
-        """Remove one, also one that cannot be read. Raises NoSuchObject."""
+        """Remove a context, even a damaged one. Raises NoSuchObject."""
         if name not in self.names():
             self.get(name)
         with self._write_errors(), self._staging_dir(name) as staging:
@@ -175,7 +173,7 @@ class ContextStore:
 
     @contextmanager
     def _staging_dir(self, name: str) -> Generator[Path]:
-        """Where a context is that is not there yet, or not any more."""
+        """Yield a hidden path for a context being created or removed; delete it afterwards."""
         staging = self._folder / f"{_STAGING_PREFIX}{name}.{os.getpid()}"
         try:
             yield staging
@@ -204,13 +202,13 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def open_context_store(env: Mapping[str, str]) -> ContextStore:
-    """The contexts of who runs this."""
+    """Return the context store in the current user's configuration folder."""
     base = env.get("XDG_CONFIG_HOME") or "~/.config"
     return ContextStore(Path(base).expanduser() / "swarmlet")
 
 
 def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[DaemonAddress, ...]:
-    """Where a command goes: one place, or several managers of which one will do."""
+    """Return the address of the selected daemon, or of several managers to try in order."""
     context_store = open_context_store(env)
     choice = select_context(flags, env, context_store.current())
     if choice.context != DEFAULT:
@@ -221,11 +219,8 @@ def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[D
 
 
 # --- addresses of daemons -----------------------------------------------------------------------
-# Where daemons are, as users write it: ``unix://PATH``, ``tcp://HOST``, ``ssh://USER@HOST``. Pure.
-#
-# Each text stands for a :data:`swarmlet.client.dial.DaemonAddress`, and back.
 
-#: Where Docker's clients look for an API behind TLS.
+#: Docker's default port for the API over TLS.
 TCP_PORT: Final = 2376
 
 _UNIX, _TCP, _SSH = "unix://", "tcp://", "ssh://"
@@ -233,12 +228,12 @@ _UNIX, _TCP, _SSH = "unix://", "tcp://", "ssh://"
 _HOST: Final = r"(?P<host>\[[0-9A-Fa-f:.%]+\]|[\w.-]+)(?::(?P<port>\d{1,5}))?"
 # Not compiled yet: most command lines have no host, and start sooner.
 _TCP_FORM: Final = rf"{_HOST}/*"
-#: The name is ssh's: an alias of its configuration, too.
+#: The host may also be an alias from ssh's configuration.
 _SSH_FORM: Final = rf"(?P<user>[\w.+-]+@)?{_HOST}(?P<path>/.*)?"
 
 
 def parse_host(host: str, certs: Path) -> DaemonAddress:
-    """What a host stands for; ``certs`` are for ``tcp://``. Raises BadValue."""
+    """Parse ``unix://PATH``, ``tcp://HOST`` (with ``certs``) or ``ssh://HOST``. Raises BadValue."""
     if host.startswith(_TCP):
         return _remote(host, certs)
     if host.startswith(_SSH):
@@ -247,12 +242,12 @@ def parse_host(host: str, certs: Path) -> DaemonAddress:
 
 
 def format_host(address: DaemonAddress) -> str:
-    """How a user writes it."""
+    """Format a daemon's address as the URL that ``-H`` takes."""
     return f"{_UNIX}{address}" if isinstance(address, Path) else str(address)
 
 
 def _socket(host: str) -> Path:
-    """The path in ``unix:///path``; a bare path is accepted as well."""
+    """Parse ``unix:///path``, or a bare absolute path."""
     path = host.removeprefix(_UNIX)
     if "://" in path:
         raise BadValue(

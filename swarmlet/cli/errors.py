@@ -1,4 +1,4 @@
-"""Errors that arise in the command line itself, and how any error looks to the user."""
+"""The command line's own errors, and the format in which any error is printed."""
 
 import re
 from collections.abc import Callable
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class CliError(SwarmletError):
-    """Something the command line found wrong by itself. ``why`` is the cause, "" if plain."""
+    """An error that the command line itself detected. ``why`` is its cause, or ""."""
 
     code: ClassVar[str] = "failed"
 
@@ -50,7 +50,7 @@ class NoSuchObject(CliError):
 
 
 class NotConfirmed(CliError):
-    """It is dangerous and nobody confirmed it."""
+    """A dangerous command was not confirmed, or is not allowed here."""
 
     code, exit_status = "not-confirmed", 7
 
@@ -75,7 +75,7 @@ class PartialFailure(CliError):
 
 _GRPC: Final = re.compile(r"^rpc error: code = \w+ desc = ")
 
-#: The way out for errors that carry no advice of their own.
+#: The default advice by error code, for errors that have none of their own.
 _ADVICE: Final = {
     "not-found": "check the name; swarmlet node ls, service ls, stack ls and task ls show what "
     "exists",
@@ -111,10 +111,10 @@ def code_of(error: SwarmletError) -> str:
 
 
 def render_error(error: SwarmletError, *, color: bool) -> str:
-    """An error in lines: what, why, now, fix, code. A line with nothing to say is left out."""
+    """Format an error as the lines error, why, now, fix and code, omitting empty ones."""
     code = code_of(error)
     reason = str(getattr(error, "why", ""))
-    # How a command is typed is no way out for a file that cannot be read.
+    # A usage error with a cause, such as an unreadable file, needs no advice about syntax.
     fix = error.advice or ("" if reason and code == UsageError.code else _ADVICE.get(code, ""))
     head = console.style("error:", "red", bold=True) if color else "error:"
     lines = [f" {one_line(rewrite_docker_message(error.message))}"]
@@ -129,7 +129,7 @@ def render_error(error: SwarmletError, *, color: bool) -> str:
 
 
 def from_click(error: click.ClickException) -> CliError:
-    """Click's complaint about how a command was typed, in our form."""
+    """Convert an exception of click into a CliError with advice."""
     message = error.format_message().rstrip(".")
     message = message[:1].lower() + message[1:]
     if not isinstance(error, click.UsageError):
@@ -151,7 +151,7 @@ def from_click(error: click.ClickException) -> CliError:
 
 
 def rewrite_docker_message(message: str) -> str:
-    """A message of the API, which speaks Docker's words for Docker's clients, in our words."""
+    """Remove the gRPC prefix from an API message, and replace ``docker swarm`` commands in it."""
     message = _GRPC.sub("", message)
     return message.replace("docker swarm ", "swarmlet ")
 

@@ -30,9 +30,7 @@ from swarmlet.cli.stack.commands import require_stack_services
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.runtime.plain_text import one_line
 
-# --- commands -----------------------------------------------------------------------------------
-
-#: Pieces of logs that may wait to be printed.
+#: The maximum number of batches of lines that are queued for printing.
 WAITING: Final = 16
 
 _TAIL: Final = re.compile(r"all|\d{1,9}")
@@ -52,7 +50,7 @@ def _options(function: F) -> F:
         ),
         click.option("-f", "--follow", is_flag=True, help="Keep running and show new lines."),
         click.option("--raw", is_flag=True, help="Do not show the names of tasks."),
-        # Docker's, for what is so here anyway: whole lines, and names of tasks without identifiers.
+        # Docker's flags, accepted and ignored: lines are never cut, and have no task IDs.
         click.option("--no-trunc", "--no-task-ids", is_flag=True, hidden=True, expose_value=False),
     ):
         function = option(function)
@@ -125,7 +123,7 @@ def _show(
 def _read_concurrently(
     readers: Sequence[Callable[[], Iterator[list[TaskLogLine]]]],
 ) -> Iterator[list[TaskLogLine]]:
-    """Several logs at once. Threads, since each waits for its own; they end with the process."""
+    """Yield batches from several logs as they arrive, each read by a daemon thread."""
     batches: queue.Queue[list[TaskLogLine] | Exception | None] = queue.Queue(WAITING)
 
     def run(reader: Callable[[], Iterator[list[TaskLogLine]]]) -> None:
@@ -133,7 +131,7 @@ def _read_concurrently(
             for lines in reader():
                 batches.put(lines)
             batches.put(None)
-        except Exception as exc:  # noqa: BLE001 - it is raised where it can be told
+        except Exception as exc:  # noqa: BLE001 - raised again in the main thread
             batches.put(exc)
 
     for reader in readers:
@@ -150,16 +148,15 @@ def _read_concurrently(
 
 
 # --- output -------------------------------------------------------------------------------------
-# Logs as they are printed: each line with its task's name in front, in colour on a terminal.
 
-#: Colours of tasks, in the order in which they speak up.
+#: The colours of tasks, assigned in the order of their first lines.
 COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", "bright_yellow")
 
 _STDERR: Final = 2
 
 
 class LogPrinter:
-    """Prints lines of many tasks; what was an error there is one here."""
+    """Prints the log lines of many tasks behind their names; their stderr goes to stderr."""
 
     def __init__(self, app: App, *, timestamps: bool, show_names: bool) -> None:
         self._app = app
@@ -170,7 +167,7 @@ class LogPrinter:
         self._incomplete_notice = ""
 
     def show(self, lines: Sequence[TaskLogLine]) -> None:
-        """Print lines."""
+        """Print a batch of log lines, and keep any notice that the log is incomplete."""
         for stream, group in groupby(lines, attrgetter("stream")):
             if stream == SYSTEM_ERROR:
                 self._incomplete_notice = b" ".join(line.text for line in group).decode(
@@ -181,7 +178,7 @@ class LogPrinter:
             self._app.out_lines([self._format_line(line, err=err) for line in group], err=err)
 
     def end(self) -> None:
-        """Say what is missing. Raises PartialFailure."""
+        """Raise PartialFailure if the logs of some tasks could not be read."""
         if self._incomplete_notice:
             reasons = message_codes.missing_log_reasons(self._incomplete_notice)
             raise PartialFailure(
@@ -194,7 +191,7 @@ class LogPrinter:
         return head.encode() + time + line.text
 
     def _head(self, line: TaskLogLine, *, err: bool) -> str:
-        """``web.1@wrk-1 | ``, as wide as the widest so far."""
+        """Return the prefix of a line, such as ``web.1@wrk-1 | ``, padded to the widest so far."""
         if line.task not in self._heads:
             colour = COLOURS[len(self._heads) % len(COLOURS)]
             self._heads[line.task] = (one_line(self._name(line)), colour)

@@ -1,6 +1,6 @@
-"""``swarmlet``: the entry point, its global options, lazy groups, and how every failure ends.
+"""``swarmlet``: the entry point, its global options, lazy groups, and the handling of errors.
 
-Data goes to stdout, everything else to stderr. A failure is four lines and an exit status
+Data goes to stdout, everything else to stderr. A failure prints a few lines and sets an exit status
 (:mod:`swarmlet.cli.errors`), never a traceback; ``--debug`` shows the chain of causes.
 """
 
@@ -44,9 +44,8 @@ if TYPE_CHECKING:  # only completion needs it
 
 
 # --- lazy groups --------------------------------------------------------------------------------
-# Groups that load a command only when it is wanted: the reason why ``service ls`` starts fast.
 
-#: What is shown at the end of each group's help.
+#: The examples at the end of each group's help.
 GROUP_EXAMPLES: Final = {
     "volume": ("swarmlet volume ls", "swarmlet volume move shop_data wrk-2"),
     "swarmlet": (
@@ -75,7 +74,7 @@ GROUP_EXAMPLES: Final = {
 
 
 class LazyGroup(click.Group):
-    """A group made of a piece of the command tree."""
+    """A click group that imports a command only when it runs, which keeps the start fast."""
 
     def __init__(self, *, tree: CommandTree, prefix: str = "", **attrs: Any) -> None:  # noqa: ANN401
         super().__init__(**attrs)
@@ -84,12 +83,12 @@ class LazyGroup(click.Group):
         self._loaded: dict[str, click.Command] = {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Names in the order of the tree."""
+        """Return the names of the commands in the order of the tree."""
         del ctx
         return list(self.tree)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Load a command. Docker's others exist too: they say why not."""
+        """Load a command. An unsupported Docker command gets a stub that explains why."""
         del ctx
         if cmd_name not in self.tree and ALIASES.get(cmd_name) in self.tree and self.prefix:
             cmd_name = ALIASES[cmd_name]
@@ -113,7 +112,7 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command that was typed, or say which ones are near."""
+        """Find the command that was typed. Raises UsageError with similar names."""
         name = args[0]
         if not name.startswith("-") and self.get_command(ctx, name) is None:
             suggestions = get_close_matches(name, self.tree, n=2)
@@ -126,7 +125,7 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
-        """Commands from the tree, without loading them; and the group's own options."""
+        """Complete the group's commands and options, without loading the commands."""
         from click.shell_completion import CompletionItem
 
         completions = [
@@ -145,7 +144,7 @@ class LazyGroup(click.Group):
 
 
 def build_group(name: str, entry: GroupEntry) -> LazyGroup:
-    """The group of a noun."""
+    """Build the click group for a noun such as ``service``."""
     return LazyGroup(
         name=name,
         tree=entry.verbs,
@@ -200,7 +199,7 @@ def _alternative_hint(path: str) -> str:
 
 INTERRUPTED: Final = 130
 
-#: What an output file raises whose disk is full or broken.
+#: The error numbers of a write to a full or failing disk.
 _WRITE_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 
 
@@ -211,7 +210,7 @@ def _root(
     host: str,
     certs: str,
     context_name: str,
-    **options: Any,  # noqa: ANN401 - App knows
+    **options: Any,  # noqa: ANN401 - passed on to App.configure
 ) -> None:
     context = click.get_current_context()
     if show_version:
@@ -229,17 +228,14 @@ def _root(
 
 
 class _Root(LazyGroup):
-    """Everything that can be typed after ``swarmlet``."""
+    """The root group ``swarmlet``."""
 
     def invoke(self, ctx: click.Context) -> object:
-        """Run the command. A reader who has read enough (``| head``) is no failure.
-
-        Click would make it exit status 1.
-        """
+        """Run the command. A closed pipe (``| head``) gives exit status 0, not click's 1."""
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            _forget_stdout()
+            _discard_stdout()
             ctx.exit(0)
 
 
@@ -311,21 +307,21 @@ def main(argv: Sequence[str] | None = None) -> None:
     try:
         sys.stdout.flush()
     except BrokenPipeError:
-        _forget_stdout()
+        _discard_stdout()
     except OSError as error:
         status = _report_write_error(error, args)
     sys.exit(status)
 
 
 def _open_streams() -> None:
-    """Where a shell closed one (``<&-``) Python has None: an empty one is what was meant."""
+    """Open /dev/null for each standard stream that the shell closed (``<&-``)."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123 - until the end
 
 
 def run(args: Sequence[str], *, app: App | None = None) -> int:
-    """Run one command line; returns its exit status, having told the user what went wrong."""
+    """Run one command line, print any error, and return the exit status."""
     debug = "--debug" in args
     try:
         result = cli.main(list(args), prog_name="swarmlet", standalone_mode=False, obj=app)
@@ -349,7 +345,7 @@ def run(args: Sequence[str], *, app: App | None = None) -> int:
 
 def _fail(error: SwarmletError, args: Sequence[str], *, debug: bool) -> int:
     color = wants_color(_color_choice(args), terminal=sys.stderr.isatty())
-    with contextlib.suppress(OSError):  # the exit status says it too
+    with contextlib.suppress(OSError):  # the exit status still reports the failure
         console.echo(render_error(error, color=color), err=True)
         cause = error.__cause__ if debug else None
         while cause is not None:
@@ -359,9 +355,9 @@ def _fail(error: SwarmletError, args: Sequence[str], *, debug: bool) -> int:
 
 
 def _report_write_error(error: OSError, args: Sequence[str]) -> int:
-    """A disk that is full, or broken: the user's, not ours."""
+    """Report a full or failing disk as an ordinary error, not as a crash."""
     if error.filename is None:
-        _forget_stdout()
+        _discard_stdout()
     target = error.filename or "the output"
     cli_error = CliError(
         f"{target} cannot be written: {error.strerror or error}",
@@ -372,7 +368,7 @@ def _report_write_error(error: OSError, args: Sequence[str]) -> int:
 
 
 def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
-    """A defect of ours: its traceback goes to a file that the message names."""
+    """Report an unexpected exception, and write its traceback to a file that the message names."""
     import traceback
 
     text = "".join(traceback.format_exception(error))
@@ -395,7 +391,7 @@ def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
 
 
 def _redact(args: Sequence[str]) -> list[str]:
-    """The command line without join tokens: the log may be passed on."""
+    """Remove join tokens from the arguments, because the crash log may be shared."""
     return ["SWMTKN-…" if "SWMTKN-" in arg else arg for arg in args]
 
 
@@ -408,6 +404,6 @@ def _color_choice(args: Sequence[str]) -> str:
     return "auto"
 
 
-def _forget_stdout() -> None:
-    """After ``| head``: keep the interpreter from failing on its last flush."""
+def _discard_stdout() -> None:
+    """Redirect stdout to /dev/null, so that the interpreter's last flush cannot fail."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

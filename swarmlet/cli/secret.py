@@ -36,37 +36,37 @@ COLUMNS: Final = (
 )
 FILTERS: Final = ("id", "label", "name")
 
-#: Bytes that are too many for either (the API knows the exact limits); a device may have no end.
-TOO_MANY: Final = 2 * 1024 * 1024
+#: A size above the API's limits for both kinds. Reading stops here, since a device may be endless.
+READ_LIMIT: Final = 2 * 1024 * 1024
 
 
 def create_body(name: str, data: bytes, labels: Mapping[str, str], driver: str) -> Json:
-    """What the API makes a secret or a config of."""
+    """Build the request body that creates a secret or a config."""
     body = {"Name": name, "Labels": dict(labels), "Data": base64.b64encode(data).decode()}
     return body | ({"Templating": {"Name": driver}} if driver else {})
 
 
 def read_data(file: str) -> bytes:
-    """What a file holds; stdin is "-". Raises BadValue."""
+    """Read the data of a secret or config from a file, or from stdin for "-". Raises BadValue."""
     try:
         if file == "-":
-            data = sys.stdin.buffer.read(TOO_MANY)
+            data = sys.stdin.buffer.read(READ_LIMIT)
         else:
             with Path(file).open("rb") as stream:
-                data = stream.read(TOO_MANY)
+                data = stream.read(READ_LIMIT)
     except OSError as exc:
         raise BadValue(
             f"cannot read the file {file}",
             why=exc.strerror or str(exc),
             advice="data comes from a file or stdin (-), not from the command line",
         ) from exc
-    if len(data) == TOO_MANY:
+    if len(data) == READ_LIMIT:
         raise BadValue(f"{file} is too large", why="secrets have up to 500 KiB, configs 1000 KiB")
     return data
 
 
 def resolve_references(app: App, spec: Json) -> None:
-    """Give a service's references the identifiers of what they name. Raises NoSuchObject."""
+    """Add IDs to a spec's references to secrets and configs. Raises NoSuchObject."""
     container = spec["TaskTemplate"].get("ContainerSpec") or {}
     for kind in (SECRET, CONFIG):
         for reference in container.get(kind.field) or ():
@@ -76,7 +76,7 @@ def resolve_references(app: App, spec: Json) -> None:
 
 
 def get_file_object(app: App, kind: FileObjectKind, name: str) -> Json:
-    """One that must be there. Raises NoSuchObject."""
+    """Fetch a secret or a config by name or ID. Raises NoSuchObject."""
     stored = app.client.find(f"{kind.path}/{quote_segment(name)}")
     if stored is None:
         raise NoSuchObject(
@@ -178,7 +178,7 @@ def _inspect(kind: FileObjectKind) -> click.Command:
 
 
 def _print_pretty(app: App, obj: Json) -> None:
-    """What is known of one, and the data of a config."""
+    """Print a secret or a config as readable text; only a config has data to show."""
     for line in describe_file_object(obj):
         app.out(line)
     if "Data" in obj["Spec"]:

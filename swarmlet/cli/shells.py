@@ -1,7 +1,7 @@
-"""How bash, zsh and fish ask for completions, and are answered.
+"""The completion scripts for bash, zsh and fish, and the format of the answers to them.
 
-Click knows what is being completed; the scripts are ours, since its own know no words that go on
-(``name=``), and in bash lose what is behind an ``=``.
+Click finds the candidates. Its own scripts are replaced, because they add a space after ``name=``,
+and in bash lose the text after an ``=``.
 """
 
 import os
@@ -22,7 +22,7 @@ from swarmlet.runtime import console
 
 
 class BashCompletion(ShellComplete):
-    """It shows no descriptions, and ends words at ``=`` and ``:``: only the rest is offered."""
+    """Completion for bash, which shows no descriptions and splits words at ``=`` and ``:``."""
 
     name: ClassVar[str] = "bash"
     source_template: ClassVar[str] = """\
@@ -43,7 +43,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 """
 
     def get_completion_args(self) -> tuple[list[str], str]:
-        """The words before the cursor, and the one that it is in."""
+        """Return the complete words before the cursor, and the partial word at the cursor."""
         line = os.environ["COMP_LINE"]
         words = split_arg_string(line)[1:]
         in_word = bool(words) and not line[-1:].isspace()
@@ -51,14 +51,14 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
         return (words[:-1], words[-1]) if in_word else (words, "")
 
     def format_completion(self, item: CompletionItem[Any]) -> str:
-        """Leave out what bash takes for a word of its own."""
+        """Format a candidate without the prefix that bash treats as a separate word."""
         breaks = [c for c in "=:" if c in os.environ.get("COMP_WORDBREAKS", "=:")]
         prefix_length = max(self._partial_word.rfind(c) for c in breaks) + 1 if breaks else 0
         return f"{item.type},{item.value[prefix_length:]}"
 
 
 class ZshCompletion(ZshComplete):
-    """It shows descriptions."""
+    """Completion for zsh, with descriptions."""
 
     source_template: ClassVar[str] = """\
 #compdef %(prog_name)s
@@ -89,13 +89,13 @@ fi
 """
 
     def format_completion(self, item: CompletionItem[str]) -> str:
-        """Three lines, none of them empty; a colon would end the word."""
+        """Format a candidate as three non-empty lines: type, escaped value and description."""
         value = item.value.replace("\\", "\\\\").replace(":", "\\:")
         return f"{item.type}\n{value or '_'}\n{item.help or '_'}"
 
 
 class FishCompletion(FishComplete):
-    """It shows descriptions, and adds no blank behind an ``=`` by itself."""
+    """Completion for fish, with descriptions. Fish itself adds no space after an ``=``."""
 
     source_template: ClassVar[str] = """\
 function %(complete_func)s
@@ -124,12 +124,12 @@ SHELLS: Final[dict[str, type[ShellComplete]]] = {
 
 
 def completion_script(cli: click.Command, shell: str) -> str:
-    """The script that a shell reads when it starts."""
+    """Return the completion script that a shell sources at its start."""
     return SHELLS[shell](cli, {}, "swarmlet", COMPLETING).source().rstrip()
 
 
 def print_completions(cli: click.Command, instruction: str) -> None:
-    """Print what a shell may offer, or nothing: it is no place for errors."""
+    """Print the candidates that a shell requested. Errors are ignored."""
     kind = SHELLS.get(instruction.partition("_")[0])
     with suppress(Exception):
         if kind is not None:

@@ -5,12 +5,12 @@ Each entry is a module and an attribute, and the line that the help shows.
 
 from typing import Final, NamedTuple
 
-#: The variable by which a shell asks what a word may become (:mod:`swarmlet.cli.shells`).
+#: The environment variable by which a shell requests completions (:mod:`swarmlet.cli.shells`).
 COMPLETING: Final = "_SWARMLET_COMPLETE"
 
 
 class CommandEntry(NamedTuple):
-    """Where a command lives and what the help says of it."""
+    """A command's ``module:attribute``, and its line in the help."""
 
     target: str
     help: str
@@ -21,7 +21,7 @@ CommandTree = dict[str, "CommandEntry | GroupEntry"]
 
 
 class GroupEntry(NamedTuple):
-    """A noun with its verbs."""
+    """A command group such as ``service``, with its subcommands."""
 
     help: str
     verbs: CommandTree
@@ -266,7 +266,7 @@ _ENGINE_COMMANDS: Final = (
     "container", "plugin", "manifest", "trust", "buildx",
 )  # fmt: skip
 
-#: What Docker (or the plan) has and swarmlet does not, by command path, and why.
+#: The unsupported commands by path, mostly Docker's, each with the reason or the alternative.
 NOT_SUPPORTED: Final = {
     **{name: _ENGINE.format(name) for name in _ENGINE_COMMANDS},
     "compose": "docker compose runs a file on one machine; "
@@ -289,7 +289,7 @@ NOT_SUPPORTED: Final = {
 }
 
 _WINDOWS: Final = "it is for Windows, and all nodes run Linux"
-_CONDENSED: Final = "managers compact their log automatically, depending on its size"
+_AUTO_COMPACTION: Final = "managers compact their log automatically, depending on its size"
 _CA: Final = "the cluster has its own CA; swarmlet ca --rotate --ca-cert replaces it by yours"
 _ADDRESSES: Final = "the cluster assigns the addresses of tasks; --subnet and --ip-range limit them"
 _CONFIG_ONLY: Final = "networks that only hold settings are not supported yet"
@@ -307,12 +307,12 @@ NO_OPTIONS: Final = {
     "--ipv4": "networks always have IPv4",
     "--ipv6": "IPv6 in overlay networks is not supported yet",
     "--isolation": _WINDOWS,
-    "--max-snapshots": _CONDENSED,
+    "--max-snapshots": _AUTO_COMPACTION,
     "--no-resolve": "log lines always show names; --raw leaves them out",
     "--scope": "the driver decides it: overlay networks span all nodes",
     "--skip-interpolation": "the output shows what would be deployed, with variables filled in",
-    "--snapshot-interval": _CONDENSED,
+    "--snapshot-interval": _AUTO_COMPACTION,
 }
 
-#: Docker's other names of verbs.
+#: Docker's aliases of subcommands.
 ALIASES: Final = {"list": "ls", "remove": "rm", "up": "deploy", "down": "rm"}

@@ -51,7 +51,7 @@ BACKUP_COLUMNS: Final = (
 
 _PROTECTION_TIMES: Final = ("CopiedAt", "BackedUpAt", "VerifiedAt")
 
-#: Seconds for all nodes to answer, and between two looks at an operation.
+#: Timeout in seconds for all nodes to answer, and seconds between two polls of an operation.
 _CALL_TIMEOUT: Final = 180.0
 _POLL: Final = 0.25
 
@@ -102,8 +102,8 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
 
 
 def _problems(volume: Json) -> list[str]:
-    found = (volume.get("Protection") or {}).get("Problems", ())
-    return ["; ".join(filter(None, (p["Message"], p["Advice"]))) for p in found]
+    problems = (volume.get("Protection") or {}).get("Problems", ())
+    return ["; ".join(filter(None, (p["Message"], p["Advice"]))) for p in problems]
 
 
 def _row(volume: Json) -> dict[str, str]:
@@ -124,7 +124,7 @@ def _row(volume: Json) -> dict[str, str]:
 
 
 def _matches(volume: Json, wanted: FilterValues) -> bool:
-    """A part of the name matches, as in Docker."""
+    """Whether a volume passes the filters. A substring of the name matches, as in Docker."""
     nodes = (volume["Node"], volume["NodeID"])
     fields = {"name": volume["Name"], "node": nodes, "service": volume["Services"]}
     return all(any(value in fields[key] for value in values) for key, values in wanted.items())
@@ -201,7 +201,7 @@ def backups(
     app: App, /, volume: str, style: str, *, quiet: bool, no_trunc: bool, **options: str
 ) -> None:
     """List the complete backups of a volume, the latest last."""
-    found = _call(app, "GET", f"{_path(volume)}/backups", **options)["Backups"]
+    entries = _call(app, "GET", f"{_path(volume)}/backups", **options)["Backups"]
     rows = [
         {
             "ID": backup["ID"] if no_trunc else backup["ID"][:8],
@@ -210,7 +210,7 @@ def backups(
             "Volumes": ", ".join(backup["Volumes"]),
             "VerifiedAt": ago.format_age(backup["VerifiedAt"]),
         }
-        for backup in found
+        for backup in entries
     ]
     ids = [row["ID"] for row in rows] if quiet or app.quiet else None
     print_table(app, BACKUP_COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
@@ -278,17 +278,17 @@ def cancel(app: App, volume: str) -> None:
 def _run(
     app: App, volume: str, verb: str, options: Mapping[str, object], timeout: str, *, detach: bool
 ) -> None:
-    """Ask for an operation, and wait for its end."""
+    """Request an operation on a volume, and wait for its end unless ``detach`` is set."""
     limit, start = parse_timeout(timeout), app.monotonic()
     body = {name.title().replace("_", ""): value for name, value in options.items()}
-    ident = _call(app, "POST", f"{_path(volume)}/{verb}", body)["ID"]
+    request_id = _call(app, "POST", f"{_path(volume)}/{verb}", body)["ID"]
     volume = str(options.get("name") or volume)
-    if detach or not ident:
+    if detach or not request_id:
         app.out(volume)
         return
     poller, shown = RetryingPoller(app, app.note), ""
     while limit is None or app.monotonic() - start <= limit:
-        if status := poller.poll(lambda: app.client.get(f"{_path(volume)}/requests/{ident}")):
+        if status := poller.poll(lambda: app.client.get(f"{_path(volume)}/requests/{request_id}")):
             line = one_line(f"{volume}: {status['Message']}")
             if status["State"] == "failed":
                 raise CliError(line)

@@ -36,9 +36,9 @@ T = TypeVar("T")
 #: Seconds for an answer. Writes without a quorum fail within 2 s; joining may take longer.
 TIMEOUT: Final = 60.0
 
-#: Seconds for a connection, while there is another manager that may be tried; ssh takes its time.
-PATIENCE: Final = 4.0
-PATIENCE_SSH: Final = 15.0
+#: Connection timeouts in seconds while another manager remains to be tried; ssh needs longer.
+DIAL_TIMEOUT: Final = 4.0
+SSH_DIAL_TIMEOUT: Final = 15.0
 
 #: Header of an answer that comes from a replica which may be behind; its value says why.
 STALE_HEADER: Final = "Swarmlet-Stale"
@@ -46,17 +46,17 @@ STALE_HEADER: Final = "Swarmlet-Stale"
 #: Set on the same answers while something is wrong with this node's part in the cluster.
 ERROR_HEADER: Final = "Swarmlet-Error"
 
-#: Header of every answer that is not the engine's: which node gave it.
+#: The header with the ID of the answering node, on every response that is not the engine's.
 NODE_HEADER: Final = "Swarmlet-Node"
 
-#: What we call ourselves: it is remembered with what we change.
+#: The User-Agent, which the cluster records in the history of changes.
 _PROGRAM: Final = f"swarmlet/{__version__}"
 
 Json = Any  # what json.loads returns; callers know the shape from the Engine API
 
 
 class RemoteError(SwarmletError):
-    """The daemon's refusal, with the code and the exit status that it was sent with."""
+    """An error response of the daemon, with its HTTP status, error code and exit status."""
 
     def __init__(self, status: int, message: str, *, code: str, advice: str) -> None:
         super().__init__(message, advice=advice)
@@ -79,13 +79,11 @@ _CODE_BY_STATUS: Final = {
 
 
 class Client:
-    """Calls to one daemon. One connection a call: the CLI makes few.
+    """An API client for a daemon. Each call opens a connection, except over ssh.
 
-    ``path`` is where it is. When nobody answers there, the ``others`` are tried, and who answers is
-    the one from then on.
-
-    ``on_stale`` is called with the reason whenever an answer may be behind (no quorum), and
-    ``on_error`` with what is wrong with the daemon's part in the cluster.
+    If the daemon at ``path`` does not answer, the ``others`` are tried, and the first that answers
+    becomes ``path``. ``on_stale`` is called with the reason when a response may be outdated (no
+    quorum), and ``on_error`` with a problem that the node has in its cluster.
     """
 
     def __init__(
@@ -106,14 +104,14 @@ class Client:
         self._idle: list[http.client.HTTPConnection] = []
 
     def close(self) -> None:
-        """End what was kept for further calls."""
+        """Close the idle connections."""
         while self._idle:
             close_connection(self._idle.pop())
 
     def node_id(self) -> str:
-        """This node's identifier, "" outside of a cluster: the last answer said it, or a ping does.
+        """Return the daemon's node ID, "" outside a cluster, from the last response or a ping.
 
-        ``/info`` says it too, but waits for the engine.
+        ``/info`` has it too, but waits for the engine.
         """
         if not self._node_id:
             self._exchange("HEAD", "/_ping", None, {})
@@ -176,9 +174,10 @@ class Client:
         *,
         on_open: Callable[[socket.socket], object] | None = None,
     ) -> Iterator[bytes]:
-        """GET an answer that goes on: its pieces as they come. Raises as :meth:`get`.
+        """GET a streaming response, and yield its chunks as they arrive. Raises as :meth:`get`.
 
-        ``on_open`` is handed the socket: who shuts it down ends the wait for the next piece.
+        ``on_open`` receives the socket, so that another thread can end the stream by shutting it
+        down.
         """
         target = f"{path}?{urlencode(query)}" if query else path
         connection = self._connect_any(dial)
@@ -188,7 +187,7 @@ class Client:
                 connection.request("GET", target)
                 sock = connection.sock
                 response = self._check_response(connection.getresponse())
-                sock.settimeout(None)  # silence may last
+                sock.settimeout(None)  # a stream may be idle for any time
             if on_open is not None:
                 on_open(sock)
             while True:
@@ -209,7 +208,7 @@ class Client:
 
     @contextmanager
     def upgrade(self, path: str, body: Json) -> Generator[DuplexStream]:
-        """POST, and go on without HTTP. Raises as :meth:`post`; what the body does, it raises."""
+        """POST with an HTTP upgrade, and yield the raw stream. Raises as :meth:`post`."""
         headers = {"Content-Type": "application/json", "Connection": "Upgrade", "Upgrade": "tcp"}
         connection, duplex = self._connect_any(dial_duplex)
         try:
@@ -231,11 +230,11 @@ class Client:
         self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, str, bytes]:
         connection = self._idle_connection() or self._connect_any(dial)
-        keep = isinstance(self.path, SshAddress)  # another one costs a third of a second
+        keep = isinstance(self.path, SshAddress)  # a new ssh connection takes 0.3 s
         try:
             with self.connection_errors():
                 connection.sock.settimeout(self.timeout)
-                # Said, it saves the daemon the wait for another request.
+                # This header spares the daemon the wait for another request.
                 close_header = {} if keep else {"Connection": "close"}
                 sent = {"User-Agent": _PROGRAM, **close_header, **headers}
                 connection.request(method, target, body=data, headers=sent)
@@ -254,8 +253,8 @@ class Client:
         return summary
 
     def _idle_connection(self) -> http.client.HTTPConnection | None:
-        """A connection of an earlier call that is still good."""
-        with suppress(IndexError):  # until there is none: threads that ask many nodes share them
+        """Take an idle connection that is still open, if there is one."""
+        with suppress(IndexError):  # the list is empty; several threads may share it
             while True:
                 connection = self._idle.pop()
                 if not select((connection.sock,), (), (), 0)[0]:
@@ -264,11 +263,11 @@ class Client:
         return None
 
     def _connect_any(self, connect: Callable[[DaemonAddress, float], T]) -> T:
-        """Go to the first daemon that answers. Raises the error of the only one, or of all."""
+        """Connect to the first daemon that answers. Raises DaemonUnreachable if none does."""
         failed: dict[DaemonAddress, DaemonUnreachable] = {}
         addresses = dict.fromkeys((self.path, *self.others))
         for address in addresses:
-            dial_timeout = PATIENCE_SSH if isinstance(address, SshAddress) else PATIENCE
+            dial_timeout = SSH_DIAL_TIMEOUT if isinstance(address, SshAddress) else DIAL_TIMEOUT
             last = len(failed) == len(addresses) - 1
             try:
                 connection = connect(

@@ -24,10 +24,10 @@ if TYPE_CHECKING:  # it costs the start-up, and only ssh needs it
 #: Where the daemon listens unless told otherwise.
 DEFAULT_SOCKET: Final = Path("/run/swarmlet/swarmlet.sock")
 
-#: What the other side of ssh runs: it is the daemon's socket for as long as it lasts.
+#: The command that ssh runs on the remote host to relay the daemon's socket.
 REMOTE_COMMAND: Final = "dial-stdio"
 
-#: Seconds, and a number: a machine that is gone is noticed within a minute.
+#: TCP keepalive settings that detect a dead host within a minute.
 _KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 
 
@@ -42,7 +42,7 @@ class TlsAddress(NamedTuple):
         return f"tcp://{_bracket_ipv6(self.host)}:{self.port}"
 
     def context(self) -> ssl.SSLContext:
-        """Shows our certificate, and checks whose the other is. Raises CertificatesUnreadable."""
+        """Build the client's context for mutual TLS. Raises CertificatesUnreadable."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         try:
@@ -67,7 +67,7 @@ class SshAddress(NamedTuple):
         return f"ssh://{user}{at_sign}{_bracket_ipv6(host)}{port}{path}"
 
     def command(self) -> list[str]:
-        """What is run here; the last part is for the shell over there."""
+        """Return the ``ssh`` command line; its last word is parsed by the remote shell."""
         port = ["-p", str(self.port)] if self.port else []
         host_option = (
             "" if self.path == DEFAULT_SOCKET else f"-H {shlex.quote(f'unix://{self.path}')} "
@@ -86,7 +86,6 @@ class SshAddress(NamedTuple):
 
 
 def _bracket_ipv6(host: str) -> str:
-    """An address of IPv6 as it stands before a port."""
     return f"[{host}]" if ":" in host else host
 
 
@@ -94,7 +93,7 @@ DaemonAddress = Path | TlsAddress | SshAddress
 
 
 class CertificatesUnreadable(NotAllowed):
-    """Without its certificate a client is nobody."""
+    """The client's certificate, its key or the CA certificate cannot be loaded."""
 
     code = "no-certificate"
 
@@ -107,7 +106,7 @@ class CertificatesUnreadable(NotAllowed):
 
 
 class DaemonUnreachable(Unavailable):
-    """Nothing answers there. ``why`` is the operating system's reason in plain words."""
+    """No daemon answers at an address. ``why`` is the operating system's reason in plain words."""
 
     code = "daemon-unreachable"
 
@@ -119,7 +118,7 @@ class DaemonUnreachable(Unavailable):
 
 
 class DaemonTimeout(DaemonUnreachable):
-    """The daemon took the call and did not answer in time."""
+    """The daemon did not answer within the timeout."""
 
     def __init__(self, address: DaemonAddress, why: str) -> None:
         super().__init__(address, why)
@@ -134,7 +133,7 @@ _TRUNCATED: Final = "the connection ended in the middle of an answer"
 
 
 class ResponseInterrupted(DaemonUnreachable):
-    """The daemon ended in the middle of an answer, or is no manager any more."""
+    """A response was cut off: the daemon stopped, or is no longer a manager."""
 
     def __init__(self, address: DaemonAddress) -> None:
         super().__init__(address, _TRUNCATED)
@@ -153,7 +152,7 @@ class NoneReachable(DaemonUnreachable):
 
 
 class SocketDenied(NotAllowed):
-    """The socket is there, this user may not open it."""
+    """The daemon's socket exists, but this user may not open it."""
 
     code = "socket-denied"
 
@@ -181,20 +180,20 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 class _SshConnection(http.client.HTTPConnection):
-    """``HTTPConnection`` whose transport is a process of ``ssh``, one end of a pair of sockets.
+    """An ``HTTPConnection`` through an ``ssh`` process, over a socket pair.
 
-    As Docker's: it has no terminal, so that ^C does not end it, and it cannot ask for anything.
+    As in Docker, ssh has no terminal: ^C does not end it, and it cannot prompt.
     """
 
     def __init__(self, address: SshAddress, timeout: float) -> None:
         super().__init__("swarmlet", timeout=timeout)
-        self._place = address
+        self._address = address
         self._ssh: subprocess.Popen[bytes] | None = None
         self._stderr: IO[bytes] | None = None
 
     def connect(self) -> None:
-        """Begin, and see that the daemon answers: that ssh runs means little."""
-        import subprocess  # noqa: PLC0415 - dear, and most calls need none
+        """Start ssh and ping the daemon, because a running ssh does not prove a connection."""
+        import subprocess  # noqa: PLC0415 - slow to import, and only ssh needs it
         import tempfile  # noqa: PLC0415
 
         self.sock, child_end = socket.socketpair()
@@ -203,7 +202,7 @@ class _SshConnection(http.client.HTTPConnection):
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115 - end() closes it
         with child_end:
             self._ssh = subprocess.Popen(  # noqa: S603 - the user's own host, after "--"
-                self._place.command(),
+                self._address.command(),
                 stdin=child_end.fileno(),
                 stdout=child_end.fileno(),
                 stderr=self._stderr,
@@ -213,16 +212,16 @@ class _SshConnection(http.client.HTTPConnection):
             self.request("HEAD", "/_ping")
             self.getresponse().read()
             if self.sock is None:
-                raise ConnectionResetError  # it goes, and takes no more
+                raise ConnectionResetError  # the daemon closed the connection
         except http.client.HTTPException as exc:
-            raise DaemonUnreachable(self._place, self._last_error() or _reason(exc)) from exc
+            raise DaemonUnreachable(self._address, self._last_error() or _reason(exc)) from exc
         except OSError as exc:
             if not (reason := self._last_error()):
                 raise
-            raise DaemonUnreachable(self._place, reason) from exc
+            raise DaemonUnreachable(self._address, reason) from exc
 
     def _last_error(self) -> str:
-        """What ssh said last; of an error of the swarmlet over there, the reason."""
+        """Return ssh's last error line, or the ``why:`` line of an error of the remote swarmlet."""
         if self._stderr is None:
             return ""
         self._stderr.seek(0)
@@ -240,7 +239,7 @@ class _SshConnection(http.client.HTTPConnection):
 
 
 def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
-    """A connection to a daemon. Raises what :func:`connection_errors` raises."""
+    """Connect to a daemon. Raises the errors of :func:`connection_errors`."""
     connection: http.client.HTTPConnection
     with connection_errors(address, timeout):
         match address:
@@ -265,7 +264,7 @@ def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
 def dial_duplex(
     address: DaemonAddress, timeout: float
 ) -> tuple[http.client.HTTPConnection, DuplexStream]:
-    """As :func:`dial`, for a connection that HTTP shall leave: TLS is done by the duplex then."""
+    """Connect like :func:`dial`, for an HTTP upgrade. The DuplexStream then does the TLS."""
     if not isinstance(address, TlsAddress):
         connection = dial(address, timeout)
         duplex = DuplexStream(connection.sock)
@@ -284,7 +283,7 @@ def dial_duplex(
 
 
 def _enable_keepalive(sock: socket.socket) -> None:
-    """Answers may be silent for long; a machine that is gone is noticed all the same."""
+    """Enable TCP keepalive, to detect a dead host while a stream is idle."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _KEEPALIVE_OPTIONS.items():
         if hasattr(socket, name):  # not every system lets us choose
@@ -292,7 +291,7 @@ def _enable_keepalive(sock: socket.socket) -> None:
 
 
 def close_connection(connection: http.client.HTTPConnection) -> None:
-    """End a connection, and what carries it."""
+    """Close a connection, and end its ssh process if it has one."""
     connection.close()
     if isinstance(connection, _SshConnection):
         connection.end()
@@ -300,7 +299,7 @@ def close_connection(connection: http.client.HTTPConnection) -> None:
 
 @contextmanager
 def connection_errors(address: DaemonAddress, timeout: float) -> Generator[None]:
-    """Tell what went wrong on the way to a daemon: as DaemonUnreachable, NoAnswer, SocketDenied."""
+    """Turn socket, TLS and HTTP errors into DaemonUnreachable, its subclasses or SocketDenied."""
     try:
         yield
     except TimeoutError as exc:
@@ -355,20 +354,19 @@ def _connection_hint(address: DaemonAddress) -> str:
                 "version"
             )
         case _:
-            # Another socket is that of a playground, or of a daemon that somebody started.
+            # Any other socket belongs to a playground, or to a daemon that was started by hand.
             start = systemd.start_command() if address == DEFAULT_SOCKET else "start it"
             return f"{start}, or set its socket with -H unix://PATH"
 
 
 def _refusal_reason(address: DaemonAddress) -> str:
-    """Why nobody takes a connection."""
     if isinstance(address, TlsAddress):
         return "no program listens on that port"
     return "no program listens on this socket: the daemon ended without removing it"
 
 
 def _hung_up(address: DaemonAddress) -> str:
-    """Why a daemon ends a connection without an answer."""
+    """Explain why a daemon closed the connection without a response."""
     rejected = "your certificate is not valid for its cluster, or it is not a manager"
     stopped = "it was stopped, or it crashed"
     reason = rejected if isinstance(address, TlsAddress) else stopped

@@ -1,8 +1,7 @@
 """A two-way byte stream after an HTTP upgrade; each direction can be closed separately.
 
-Nothing is read ahead of what is asked for: what follows the head of an answer is still there.
-TLS runs in memory: a socket of :mod:`ssl` can neither be waited for by ``select`` nor end its own
-direction while data comes in.
+Bytes that follow the response headers stay available to the caller. TLS runs in memory, because a
+socket of :mod:`ssl` neither works with ``select`` nor supports a half-close.
 """
 
 import io
@@ -16,7 +15,7 @@ CHUNK: Final = 64 * 1024
 
 
 class DuplexStream:
-    """One end of such a connection. Everything raises OSError when the connection breaks."""
+    """The client's end of an upgraded connection. Methods raise OSError if it breaks."""
 
     def __init__(
         self, sock: socket.socket, context: ssl.SSLContext | None = None, name: str = ""
@@ -42,28 +41,28 @@ class DuplexStream:
                 self._feed_tls()
         self.sendall(b"")
 
-    # -- what comes ------------------------------------------------------------------------------
+    # -- receiving -------------------------------------------------------------------------------
 
     @property
     def at_eof(self) -> bool:
-        """Whether the other end has ended its direction, and all it sent was taken."""
+        """Whether the peer has closed its direction, and all received data has been read."""
         return self._eof and not self._received
 
     def read_buffered(self) -> bytes:
-        """What has been received and not taken yet."""
+        """Return and clear the received data, without waiting."""
         data = bytes(self._received)
         self._received.clear()
         return data
 
     def receive(self) -> None:
-        """Wait for the network. What comes need not be anything to take."""
+        """Wait for bytes from the socket. With TLS, they may not yield any data yet."""
         if self._tls is not None:
             self._feed_tls()
             self._decrypt(self._tls)
             return
         try:
             data = self._socket.recv(CHUNK)
-        except ConnectionResetError:  # a unix socket's end, if not all that we sent was read
+        except ConnectionResetError:  # a unix socket's EOF, if the peer left data unread
             data = b""
         self._received += data
         self._eof = not data
@@ -73,24 +72,24 @@ class DuplexStream:
         if data:
             self._incoming.write(data)
         else:
-            self._incoming.write_eof()  # without a word of goodbye it is an error
+            self._incoming.write_eof()  # an error, unless close_notify came first
 
     def _decrypt(self, tls: ssl.SSLObject) -> None:
         with suppress(ssl.SSLWantReadError):
-            with suppress(ssl.SSLZeroReturnError):  # it said goodbye, and so did we
+            with suppress(ssl.SSLZeroReturnError):  # both sides have sent close_notify
                 while piece := tls.read(CHUNK):
                     self._received += piece
             self._eof = True
 
-    # -- what goes -------------------------------------------------------------------------------
+    # -- sending ---------------------------------------------------------------------------------
 
     @property
     def unsent(self) -> bool:
-        """Whether something that was written waits to be sent."""
+        """Whether written data is still waiting to be sent."""
         return bool(self._unsent)
 
     def write(self, data: bytes) -> None:
-        """Take data that :meth:`send` will send."""
+        """Queue data for :meth:`send`."""
         if self._tls is None:
             self._unsent += data
             return
@@ -99,7 +98,7 @@ class DuplexStream:
         self._unsent += self._outgoing.read()
 
     def send(self) -> bool:
-        """Send what can be sent without waiting. False: the other end takes nothing more."""
+        """Send queued data without blocking. Returns False if the peer has stopped reading."""
         try:
             del self._unsent[: self._socket.send(self._unsent, socket.MSG_DONTWAIT)]
         except BlockingIOError:
@@ -110,42 +109,42 @@ class DuplexStream:
         return True
 
     def send_eof(self) -> None:
-        """Say that nothing more comes from here. To be called when everything is sent."""
-        with suppress(BrokenPipeError, ConnectionResetError):  # nobody is there to be told
+        """Close the sending direction. Call it after all queued data is sent."""
+        with suppress(BrokenPipeError, ConnectionResetError):  # the peer is already gone
             if self._tls is None:
                 self._socket.shutdown(socket.SHUT_WR)
                 return
-            with suppress(ssl.SSLWantReadError):  # the other end goes on
+            with suppress(ssl.SSLWantReadError):  # the peer may keep sending
                 self._tls.unwrap()
             self.sendall(b"")
 
-    # -- what http.client wants of a socket ------------------------------------------------------
+    # -- socket methods for http.client ----------------------------------------------------------
 
     def sendall(self, data: bytes) -> None:
-        """Send, and wait until it is done."""
+        """Send data, and block until all of it is sent."""
         self.write(data)
         self._socket.sendall(self._unsent)
         self._unsent.clear()
 
     def makefile(self, mode: str) -> io.RawIOBase:
-        """Read as from a file."""
+        """Return a file object that reads from the stream."""
         del mode
         return _Reader(self)
 
     def settimeout(self, seconds: float | None) -> None:
-        """How long to wait for the other end; None is for ever."""
+        """Set the socket's timeout in seconds; None disables it."""
         self._socket.settimeout(seconds)
 
     def fileno(self) -> int:
-        """For ``select``."""
+        """Return the socket's file descriptor, for ``select``."""
         return self._socket.fileno()
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the socket."""
         self._socket.close()
 
     def read_into(self, view: memoryview) -> int:
-        """Take as many bytes as fit, waiting for them; fewer only at the end."""
+        """Fill a buffer, blocking as needed, and return the count; it is short only at EOF."""
         while len(self._received) < len(view) and not self._eof:
             self.receive()
         count = min(len(view), len(self._received))
@@ -155,7 +154,7 @@ class DuplexStream:
 
 
 class _Reader(io.RawIOBase):
-    """The head of an answer, and a refusal's body."""
+    """The file from which ``http.client`` reads the response headers, and the body of an error."""
 
     def __init__(self, duplex: DuplexStream) -> None:
         self._duplex = duplex

@@ -19,7 +19,7 @@ from swarmlet.model.templates import (
 
 
 class TemplateContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The values that a task's templates can use. ``slot`` and ``job`` are as in an assignment."""
+    """The facts about a task that templates can use. ``slot`` and ``job`` are its assignment's."""
 
     service_id: str
     service_name: str
@@ -34,7 +34,7 @@ class TemplateContext(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def fields(self) -> dict[str, TemplateValue]:
-        """The values by their names in templates, such as ``.Service.ID``."""
+        """The values by their field names in templates, such as ``.Task.Slot``."""
         return {
             ".Service.ID": self.service_id,
             ".Service.Name": self.service_name,
@@ -50,7 +50,7 @@ class TemplateContext(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def template_problems(path: str, container: ContainerSpec) -> FieldProblems:
-    """A problem for each template in a container spec that cannot be parsed."""
+    """Yield a problem for each template of a container spec that cannot be parsed."""
     for field, text in _texts(container):
         if is_template(text):
             try:
@@ -96,7 +96,7 @@ def expand_spec(container: ContainerSpec, context: TemplateContext) -> Container
 
 
 def expand_text(text: str, scope: TemplateScope) -> str:
-    """A text, filled in if it is a template. Raises BadTemplate."""
+    """Render a text if it is a template, else return it unchanged. Raises BadTemplate."""
     return Template(text).render(scope) if is_template(text) else text
 
 

@@ -1,4 +1,4 @@
-"""``unlock`` and ``unlock-key``: managers whose keys are sealed while they are off (autolock)."""
+"""``unlock`` and ``unlock-key``: for autolock, which encrypts a manager's keys on its disk."""
 
 import sys
 
@@ -10,7 +10,7 @@ from swarmlet.runtime import console
 
 
 def print_unlock_key(app: App) -> str:
-    """Say what the unlock key is for; returns it."""
+    """Print the purpose of the unlock key, and return the key."""
     app.note(
         "After a restart, a manager is locked until you run  sudo swarmlet unlock  with this key."
     )
@@ -46,7 +46,7 @@ def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
 def unlock(app: App) -> None:
     """Unlock this manager after a restart. Asks for the key, or reads it from a pipe."""
     locked = app.swarm_info().get("LocalNodeState") == "locked"
-    key = _prompt_for_key() if locked else ""  # the daemon knows why there is nothing to unlock
+    key = _prompt_for_key() if locked else ""  # else the daemon explains the refusal
     app.client_with_timeout(timeout=60.0).post("/swarm/unlock", {"UnlockKey": key})
     app.note("This manager is unlocked.")
 

@@ -1,4 +1,4 @@
-"""``ca``: the cluster's certificate authority, and its replacement while the cluster works."""
+"""``ca``: shows the cluster's certificate authority, and rotates it without downtime."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -79,7 +79,7 @@ def ca(app: App, /, **given: Json) -> None:
 
 
 def _show(app: App) -> None:
-    """The root alone on the standard output; beside it, whether it is being replaced."""
+    """Print the root certificate to stdout, and the progress of any rotation to stderr."""
     app.out(str(app.client.get("/swarm")["TLSInfo"]["TrustRoot"]).rstrip())
     if line := _rotation_status(app):
         app.note(
@@ -90,7 +90,7 @@ def _show(app: App) -> None:
 def _ca_config(
     *, ca_cert: Path | None = None, ca_key: Path | None = None, cert_expiry: str = ""
 ) -> Json:
-    """What the options change in ``CAConfig``."""
+    """Return the fields of ``CAConfig`` that the options change."""
     if (ca_cert is None) is not (ca_key is None):
         raise UsageError(
             "a CA needs a certificate and its key", advice="add both --ca-cert and --ca-key"
@@ -104,10 +104,7 @@ def _ca_config(
 
 
 def _wait(app: App, limit: float | None) -> bool:
-    """Return once every node has its certificate from the new CA, and trusts no other.
-
-    Tells whether any had to be waited for.
-    """
+    """Wait until all nodes use and trust only the new CA; return whether any was pending."""
     retry, started, before = RetryingPoller(app, app.note), app.monotonic(), ""
     while True:
         line = retry.poll(lambda: _rotation_status(app))
@@ -127,7 +124,7 @@ def _wait(app: App, limit: float | None) -> bool:
 
 
 def _rotation_status(app: App) -> str:
-    """How far a replacement has come; "" while there is none."""
+    """Describe the progress of a CA rotation; "" if there is none."""
     swarm, nodes = app.client.get("/swarm"), app.client.get("/nodes")
     pending = [
         node for node in nodes if (node["Description"].get("TLSInfo") or {}) != swarm["TLSInfo"]

@@ -1,4 +1,4 @@
-"""``client create``, ``ls`` and ``rm``: who may use the API from elsewhere."""
+"""``client create``, ``ls`` and ``rm``: certificates for using the API from other machines."""
 
 import contextlib
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ COLUMNS: Final = (
     Column("STATE", "State"),
 )
 
-#: What Docker's clients look for in DOCKER_CERT_PATH.
+#: The file names that Docker's clients expect in DOCKER_CERT_PATH.
 _KEY, _CERT, _CA = "key.pem", "cert.pem", "ca.pem"
 
 
@@ -68,7 +68,7 @@ def create(app: App, name: str, out: str | None, expiry: str | None) -> None:
 
 @contextlib.contextmanager
 def _new_directory(directory: Path) -> Iterator[None]:
-    """Make the directory; nothing of before is lost, and nothing is left of what fails."""
+    """Create a directory for certificates. Refuses to overwrite any; cleans up after an error."""
     files = [directory / name for name in (_KEY, _CERT, _CA)]
     for file in files:
         if file.exists():

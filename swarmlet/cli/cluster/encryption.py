@@ -10,15 +10,15 @@ from swarmlet.host.core.network_checks import CONTROL, ENCRYPTED, PROBLEM, TUNNE
 from swarmlet.model.encryption import LABEL, Encryption, encryption_of
 from swarmlet.model.paths import name_some
 
-#: Checks of new tunnels, which may need a second handshake.
+#: Attempts to check new tunnels, which may need a second handshake.
 TRIES: Final = 3
 
-#: Seconds for a stage to reach the nodes: the leader may gather changes for so long.
+#: Seconds for a stage to reach the nodes: the leader may batch changes for that long.
 _SPREAD: Final = 2.0
 
 
 def require_support(app: App) -> None:
-    """Refuse a daemon of an older release: it would store the setting, and encrypt nothing."""
+    """Refuse an older daemon, which would store the setting but encrypt nothing."""
     if "Reach" not in (app.client.find("/swarmlet/host") or {}):
         raise FailedPrecondition(
             "this swarmletd is an older release, which cannot encrypt all traffic",
@@ -27,7 +27,7 @@ def require_support(app: App) -> None:
 
 
 def set_encryption(app: App, *, enabled: bool) -> None:
-    """Go to the last stage or the first. Raises ChecksFailed if the tunnels do not work."""
+    """Turn encryption on or off, stage by stage. Raises ChecksFailed if tunnels do not work."""
     if enabled:
         require_support(app)
     first = stage = encryption_of(app.client.get("/swarm")["Spec"].get("Labels") or {})

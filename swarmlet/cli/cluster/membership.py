@@ -21,7 +21,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model import encryption
 from swarmlet.runtime.clock import Instant
 
-#: Joining asks a manager for a certificate and waits until the cluster knows the node.
+#: Timeout in seconds for init, join and leave, which wait until the cluster has the change.
 FORMING: Final = 120.0
 
 LISTEN: Final = click.option(
@@ -181,7 +181,7 @@ def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
 
 
 def _is_local_address(host: str) -> bool:
-    """Whether an interface of this machine has an address; also where nobody can tell."""
+    """Whether an interface of this machine has an address; True if that cannot be checked."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -192,7 +192,7 @@ def _is_local_address(host: str) -> bool:
 
 
 def join_command(token: str, address: str) -> str:
-    """The line to paste on another machine."""
+    """Return the command line that joins another machine to the cluster."""
     return f"swarmlet join --token {token} {address}"
 
 
@@ -224,7 +224,7 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
         app.client_with_timeout(timeout=FORMING).post("/swarm/join", body)
     try:
         swarm_info = app.swarm_info()
-    except SwarmletError:  # it joined; that the daemon is busy now is no failure of that
+    except SwarmletError:  # the join succeeded, even if the daemon is busy now
         swarm_info = {}
     role = "a manager" if swarm_info.get("ControlAvailable") else "a worker"
     app.note(
@@ -237,7 +237,7 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
 
 
 def _report_network(app: App, command: str) -> None:
-    """Tell which address a new node has chosen, and what doctor finds wrong with its network."""
+    """Print which address a new node has chosen, and the network problems that doctor finds."""
     from swarmlet.host.core import checks
     from swarmlet.host.core.facts import HostFacts
     from swarmlet.model.paths import is_public
@@ -245,7 +245,7 @@ def _report_network(app: App, command: str) -> None:
     try:
         facts = msgspec.convert(app.client.get("/swarmlet/host"), HostFacts)
     except (SwarmletError, msgspec.ValidationError):
-        return  # it joined, and the doctor can be asked later
+        return  # the node has joined; the user can run doctor later
     reach = facts.reach
     if reach.behind_nat:
         app.note("It is behind NAT, and takes part through tunnels.")
@@ -261,15 +261,15 @@ def _report_network(app: App, command: str) -> None:
             f"{reach.data_address} is a public address, and packets of networks between nodes are "
             "not encrypted. To encrypt them: swarmlet update --encrypt"
         )
-    case = checks.CheckContext(facts, Instant(0), "")
+    context = checks.CheckContext(facts, Instant(0), "")
     names = ("addresses", "advertised", "peers", "encryption")
-    for verdict in checks.run_checks(case, selected=names if command == "join" else ("peers",)):
+    for verdict in checks.run_checks(context, selected=names if command == "join" else ("peers",)):
         if verdict.result != checks.OK:
             app.warn(f"{verdict.detail}; {verdict.fix}")
 
 
 def _with_port(address: str) -> str:
-    """A manager's address with the port that managers listen on unless told otherwise."""
+    """Append the default port 2377 to a manager's address that has none."""
     if address.startswith("["):
         return address if "]:" in address else f"{address}:2377"
     if address.count(":") > 1:

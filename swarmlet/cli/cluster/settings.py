@@ -102,7 +102,7 @@ update.params += _LABEL_OPTIONS
 
 
 def _take_labels(given: dict[str, Any]) -> dict[str, str]:
-    """Take the options out that are labels of the cluster. An empty value removes its label."""
+    """Pop the options that are cluster labels, and validate them. "" removes a label."""
     labels = {}
     for option, label in _LABEL_OPTIONS.items():
         if label is encryption.LABEL:  # changed in stages, by set_encryption
@@ -123,7 +123,7 @@ def _warn_of_times(app: App, spec: Json) -> None:
 
 
 def initial_cluster_spec(history: int | None, **options: str | None) -> Json:
-    """The settings of a new cluster."""
+    """Build the spec of a new cluster from the options of ``init``."""
     spec: Json = {}
     _set_history_limit(spec, history)
     for key, value in _times(options).items():

@@ -1,4 +1,4 @@
-"""How long ago something was, in Docker's words."""
+"""Formats the age of a timestamp as Docker does."""
 
 import datetime as dt
 import re
@@ -8,7 +8,7 @@ _FORM: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:
 
 
 def parse_timestamp(stamp: str) -> dt.datetime | None:
-    """The time of an API timestamp (nanoseconds are dropped); None for none."""
+    """Parse an API timestamp, to the microsecond; None if it is unset or invalid."""
     match = _FORM.fullmatch(stamp)
     if match is None or stamp.startswith("0001-"):
         return None
@@ -31,7 +31,7 @@ def without_ages(text: str) -> str:
 
 
 def format_elapsed(seconds: int) -> str:
-    """A length of time in Docker's rough words."""
+    """Format a duration roughly, as Docker does: ``about a minute``, ``3 days``."""
     if seconds < 1:
         return "less than a second"
     if seconds < 60:

@@ -20,28 +20,28 @@ from swarmlet.cli.common import ago, services, tasks
 from swarmlet.cli.common.output import count_of
 from swarmlet.model.naming import STACK_LABEL
 
-#: Seconds that the API has.
-PATIENCE: Final = 0.3
+#: Timeout in seconds for fetching the candidates of one kind.
+TIMEOUT: Final = 0.3
 
-#: The type of a word after which no blank comes: it goes on.
+#: The completion type of a word that continues, such as ``name=``: the shell adds no space.
 OPEN: Final = "open"
 
-#: A text, and what is said of it.
+#: A candidate and its description.
 Completion = tuple[str, str]
 
 
 class _QuietApp(App):
-    """Nobody wants to read warnings in the middle of a command line."""
+    """An App that prints no warnings, which would garble the line being completed."""
 
     def warn(self, text: str) -> None:
-        """Say nothing."""
+        """Discard the warning."""
 
 
 def complete_names(
     ctx: click.Context, kinds: Sequence[str], incomplete: str
 ) -> list[CompletionItem]:
-    """Texts that begin so and stand for something of these kinds."""
-    if kinds[0] in ("file", "dir"):  # the shell knows those better
+    """Return the names of objects of these kinds that begin with ``incomplete``."""
+    if kinds[0] in ("file", "dir"):  # the shell completes paths itself
         return [CompletionItem(incomplete, type=kinds[0])]
     app = _app(ctx)
     candidates = [c for kind in kinds for c in _read_with_timeout(partial(_KINDS[kind], app))]
@@ -55,7 +55,7 @@ def complete_names(
 def complete_filters(
     ctx: click.Context, keys: Sequence[str], incomplete: str
 ) -> list[CompletionItem]:
-    """The keys of ``-f``; behind one of them, its values."""
+    """Complete the key of a ``-f KEY=VALUE`` filter or, after the ``=``, its value."""
     key, equals, value = incomplete.partition("=")
     if not equals:
         fit = (filter_key for filter_key in keys if filter_key.startswith(key))
@@ -72,7 +72,7 @@ def complete_filters(
     ]
 
 
-#: Filters whose values are few words.
+#: The filters that have a fixed set of values.
 _WORDS: Final = {
     "role": ("manager", "worker"),
     "membership": ("accepted", "pending"),
@@ -86,17 +86,17 @@ _WORDS: Final = {
 
 
 def _app(ctx: click.Context) -> App:
-    """A command line that goes where the one goes that is being typed."""
+    """Build an App for the host or context that the partial command line names."""
     params = ctx.find_root().params
     flags = (params.get(name) or "" for name in ("host", "certs", "context_name"))
     app = _QuietApp()
     app.configure(flags=contexts.ConnectionFlags(*flags), color="never", style="", quiet=True)
-    app.timeout = PATIENCE
+    app.timeout = TIMEOUT
     return app
 
 
 def _read_with_timeout(read: Callable[[], Iterable[Completion]]) -> list[Completion]:
-    """What is read, if that is done soon. The thread ends with the process."""
+    """Run ``read`` in a daemon thread; return nothing if it fails or times out."""
     candidates: list[Completion] = []
 
     def run() -> None:
@@ -105,7 +105,7 @@ def _read_with_timeout(read: Callable[[], Iterable[Completion]]) -> list[Complet
 
     reader = threading.Thread(target=run, daemon=True)
     reader.start()
-    reader.join(PATIENCE)
+    reader.join(TIMEOUT)
     return [] if reader.is_alive() else candidates
 
 

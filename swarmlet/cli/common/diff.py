@@ -1,4 +1,4 @@
-"""Fields of a service's spec that changed: each with its values, or all in a few words."""
+"""Prints the changed fields of a service spec, with their values or as a one-line summary."""
 
 import json
 from collections.abc import Iterable, Iterator
@@ -10,7 +10,7 @@ from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.runtime.plain_text import one_line
 
-#: Beginnings of paths that say nothing to people.
+#: Prefixes that a summary removes from the paths of fields.
 _OMITTED_PREFIXES: Final = (
     "TaskTemplate.ContainerSpec.",
     "TaskTemplate.",
@@ -18,22 +18,22 @@ _OMITTED_PREFIXES: Final = (
     "Mode.",
 )
 
-#: What is told with its values, and first.
+#: The fields that a summary lists first, with their old and new values.
 _SHOWN_WITH_VALUES: Final = {
     "TaskTemplate.ContainerSpec.Image": "image",
     "Mode.Replicated.Replicas": "replicas",
 }
-#: A number of no meaning: another one, and the tasks are others.
+#: A counter whose only effect is that a change replaces the tasks.
 _FORCED: Final = "TaskTemplate.ForceUpdate"
 
 
 def parse_fields(differences: Iterable[Json]) -> list[FieldDiff]:
-    """The changed fields as the API sends them."""
+    """Decode the changed fields of an API response."""
     return [FieldDiff(field["Path"], field["Before"], field["After"]) for field in differences]
 
 
 def show_fields(app: App, changed: Iterable[FieldDiff]) -> None:
-    """Print each field with what it was and what it is."""
+    """Print each changed field with its old and its new value."""
     for difference in changed:
         app.out(one_line(f"  {difference.path}"))
         for sign, value, colour in (
@@ -46,7 +46,7 @@ def show_fields(app: App, changed: Iterable[FieldDiff]) -> None:
 
 
 def summarize_fields(changed: Iterable[FieldDiff]) -> str:
-    """``image nginx:1.28 → nginx:1.29, replicas 2 → 3, Env``."""
+    """Summarize changes in one line: ``image nginx:1.28 → nginx:1.29, replicas 2 → 3, Env``."""
     by_path = {
         difference.path: difference
         for difference in changed

@@ -1,4 +1,4 @@
-"""Warnings for labels of objects whose routes of the API have no place for a warning."""
+"""Warns of ignored labels for objects whose API responses cannot carry warnings."""
 
 from collections.abc import Collection
 
@@ -7,7 +7,7 @@ from swarmlet.model.labels import Place
 
 
 def warn_of_ignored_labels(app: App, names: Collection[str], noun: str) -> None:
-    """Name the labels of a node, secret or config that are meant for swarmlet."""
+    """Warn of ``swarmlet.*`` labels that have no effect on a node, secret or config."""
     if not names:
         return
     from swarmlet.model import label_places

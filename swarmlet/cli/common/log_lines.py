@@ -1,4 +1,4 @@
-"""Reads the logs of services and tasks from the API, as lines that know their task."""
+"""Reads the logs of services and tasks from the API, as lines with their task and node."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
@@ -13,7 +13,7 @@ from swarmlet.errors import SwarmletError
 
 
 class TaskLogLine(NamedTuple):
-    """A line, and whose it is. ``task`` is "" for one that is no task's: the API's own."""
+    """A log line with its origin. ``task`` is "" for a line that the API itself wrote."""
 
     stream: int
     time: bytes
@@ -23,7 +23,7 @@ class TaskLogLine(NamedTuple):
 
 
 def parse_log_line(line: log_lines.LogLine) -> TaskLogLine:
-    """A line that was asked for with details and timestamps."""
+    """Split the timestamp and the IDs of task and node from a log line."""
     time, _, rest = line.text.partition(b" ")
     details, _, text = rest.partition(b" ")
     attributes = dict(parse_qsl(details.decode(errors="replace"), separator=","))
@@ -34,26 +34,26 @@ def parse_log_line(line: log_lines.LogLine) -> TaskLogLine:
     return TaskLogLine(line.stream, time, task, node, text)
 
 
-#: What the API is asked for, so that each line tells whose it is.
+#: The query for both streams, with the timestamp, task and node of each line.
 EVERYTHING: Final = {"stdout": "1", "stderr": "1", "details": "1", "timestamps": "1"}
 
 
 class LogSource(NamedTuple):
-    """A log of the API, and whether its containers have terminals."""
+    """The API path of a log, and whether its containers have a TTY."""
 
     path: str
     tty: bool
 
 
 def service_log_source(service: Json) -> LogSource:
-    """The log of a service."""
+    """Return the log source of a service."""
     return LogSource(
         f"/services/{quote_segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"])
     )
 
 
 def task_log_source(task: Json) -> LogSource:
-    """The log of a task."""
+    """Return the log source of a task."""
     return LogSource(f"/tasks/{quote_segment(task['ID'])}/logs", _tty(task["Spec"]))
 
 
@@ -62,7 +62,7 @@ def _tty(template: Json) -> bool:
 
 
 def last_lines(app: App, task: str, count: int) -> list[str]:
-    """The last lines of a task, by its identifier; none where they cannot be had."""
+    """Fetch the last log lines of the task with this ID; none if the log is unavailable."""
     query = {**EVERYTHING, "tail": str(count)}
     try:
         source = task_log_source(app.client.get(f"/tasks/{quote_segment(task)}"))
@@ -78,12 +78,12 @@ def last_lines(app: App, task: str, count: int) -> list[str]:
 def stream_lines(
     app: App, source: LogSource, query: Mapping[str, str]
 ) -> Iterator[list[TaskLogLine]]:
-    """A log, in pieces as they come."""
+    """Request a log, and yield batches of lines as they arrive."""
     return read_log_lines(source, app.client.stream(source.path, query))
 
 
 def read_log_lines(source: LogSource, pieces: Iterable[bytes]) -> Iterator[list[TaskLogLine]]:
-    """The lines of a log that was asked for with :data:`EVERYTHING`."""
+    """Decode the chunks of a log that was requested with :data:`EVERYTHING` into lines."""
     splitter = TtyLogDecoder() if source.tty else MultiplexedLogDecoder()
     for piece in pieces:
         yield [parse_log_line(line) for line in splitter.feed(piece)]

@@ -1,4 +1,4 @@
-"""Options that many commands share, what their values stand for, and the filters of lists."""
+"""Options that many commands share, parameter types for completion, and the filters of lists."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, wraps
@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # only completion needs it
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-#: What ``-f`` was given: keys, each with its values.
+#: The parsed ``-f`` options: the values for each filter key.
 FilterValues = Mapping[str, list[str]]
 
 
@@ -29,7 +29,7 @@ class ObjectNameType(click.types.StringParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
-        """What it may become."""
+        """Complete the name from the daemon's objects."""
         from swarmlet.cli.common import completion
 
         del param
@@ -37,7 +37,7 @@ class ObjectNameType(click.types.StringParamType):
 
 
 class OpenChoiceType(click.types.StringParamType):
-    """Texts of which some are known; others are the command's to judge."""
+    """A string parameter that completes some known words, but accepts any value."""
 
     name = "word"
 
@@ -47,7 +47,7 @@ class OpenChoiceType(click.types.StringParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
-        """Those that begin so."""
+        """Return the known words that begin with ``incomplete``."""
         from click.shell_completion import CompletionItem
 
         del ctx, param
@@ -62,7 +62,7 @@ FORMAT: Final = click.option(
     "--format", "style", default="", metavar="FORMAT", type=OpenChoiceType("table", "json"),
     help="Output format: table, json or a template.",
 )  # fmt: skip
-#: What Docker's ``inspect`` has.
+#: The ``--format`` of ``inspect`` commands, which has the short form ``-f`` as in Docker.
 INSPECT_FORMAT: Final = click.option(
     "-f", "--format", "style", default="", metavar="FORMAT", type=OpenChoiceType("json"),
     help="Output format: json (one object on each line) or a template.",
@@ -103,17 +103,17 @@ PROFILE: Final = click.option(
 
 
 def filter_option(*keys: str, flags: Sequence[str] = ("-f", "--filter")) -> Callable[[F], F]:
-    """Give a command ``-f KEY=VALUE``; what it is handed is :data:`FilterValues`."""
+    """Return the option ``-f KEY=VALUE``, which passes :data:`FilterValues` to the command."""
     return click.option(
         *flags, "wanted", multiple=True, metavar="KEY=VALUE",
         callback=lambda _context, _param, values: _parse_filters(values, keys),
-        shell_complete=partial(_filter_offers, keys),
+        shell_complete=partial(_complete_filter, keys),
         help=f"Filter by {', '.join(keys)}.",
     )  # fmt: skip
 
 
 def list_options(*keys: str) -> Callable[[F], F]:
-    """Give a list command what all have: a form, ``-q``, ``--no-trunc``, ``-w``, and filters."""
+    """Add the options of list commands: ``--format``, ``-q``, ``--no-trunc``, ``-w``, ``-f``."""
 
     def decorate(function: F) -> F:
         @wraps(function)
@@ -134,14 +134,14 @@ def list_options(*keys: str) -> Callable[[F], F]:
 
 
 def parse_pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
-    """What an option of ``KEY=VALUE`` was given."""
-    from swarmlet.cli.common.values import parse_pair  # dear, and lists do without
+    """Parse the values of a repeated ``KEY=VALUE`` option. Raises BadValue."""
+    from swarmlet.cli.common.values import parse_pair  # slow to import; lists do not need it
 
     return dict(parse_option(flag, parse_pair, text) for text in texts)
 
 
 def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> FilterValues:
-    """What ``-f key=value`` was given. Raises BadValue: an unknown key lists the known ones."""
+    """Parse ``-f KEY=VALUE`` options. Raises BadValue for an unknown key."""
     criteria: dict[str, list[str]] = {}
     for term in terms:
         key, equals, value = term.partition("=")
@@ -155,7 +155,7 @@ def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> FilterValues
     return criteria
 
 
-def _filter_offers(
+def _complete_filter(
     keys: Sequence[str], ctx: click.Context, _param: click.Parameter, incomplete: str
 ) -> "list[CompletionItem]":
     from swarmlet.cli.common import completion
@@ -164,5 +164,5 @@ def _filter_offers(
 
 
 def filters_query(criteria: FilterValues) -> dict[str, str]:
-    """The ``filters`` parameter of the API; none where nothing is wanted."""
+    """Encode filters as the API's ``filters`` parameter; empty without filters."""
     return encode_filters(**criteria) if criteria else {}

@@ -1,4 +1,4 @@
-"""Output that is no table: objects as JSON or through a template, and files."""
+"""Output other than tables: objects as JSON or through a template, and files."""
 
 import json
 import os
@@ -15,7 +15,7 @@ def count_of(number: int, noun: str) -> str:
 
 
 def print_object(app: App, value: Json, style: str) -> None:
-    """One object as JSON on one line, or through a template."""
+    """Print one object as a line of JSON, or through a template."""
     if style == "json":
         app.out(json.dumps(value))
         return
@@ -25,7 +25,7 @@ def print_object(app: App, value: Json, style: str) -> None:
 
 
 def print_objects(app: App, values: list[Json], style: str) -> None:
-    """What ``inspect`` prints: a JSON array, or one line for each object."""
+    """Print objects for ``inspect``: a JSON array, or with ``--format`` one line for each."""
     if style and style != "table":
         for value in values:
             print_object(app, value, style)
@@ -34,10 +34,7 @@ def print_objects(app: App, values: list[Json], style: str) -> None:
 
 
 def check_writable(file: str) -> Path:
-    """Where a file is to be written: known to be impossible before anything is asked for it.
-
-    Raises BadValue.
-    """
+    """Check that a file can be written, before work is done for it. Raises BadValue."""
     path = Path(file)
     if path.is_dir():
         raise _write_error(path, "it is a directory")
@@ -49,7 +46,7 @@ def check_writable(file: str) -> Path:
 
 
 def write_private_file(path: Path, data: bytes) -> None:
-    """Write it, for its owner only. Raises BadValue."""
+    """Replace a file atomically, readable only by its owner. Raises BadValue."""
     from swarmlet.runtime import durable
 
     try:

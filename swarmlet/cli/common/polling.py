@@ -1,4 +1,4 @@
-"""Polls the daemon: waits until tasks are gone, and tolerates a short outage."""
+"""Polls the daemon until tasks are gone, and retries after a conflict or a short outage."""
 
 from collections.abc import Callable
 from typing import Final, TypeVar
@@ -12,7 +12,7 @@ from swarmlet.client.api import DaemonUnreachable, RemoteError
 T = TypeVar("T")
 
 
-#: Docker's rhythm.
+#: Seconds between two polls, as in Docker's client.
 POLL: Final = 0.2
 
 
@@ -24,9 +24,9 @@ def wait_until_gone(
     late: Callable[[int], DidNotConverge],
     limit: float | None,
 ) -> None:
-    """Ask ``count`` until it is 0.
+    """Poll ``count`` until it returns 0, and print ``describe(count)`` after each change.
 
-    ``describe`` words each change, ``late`` that ``limit`` is over.
+    Raises ``late(count)`` after ``limit`` seconds.
     """
     start, before = app.monotonic(), -1
     while (remaining := count()) > 0:
@@ -58,12 +58,12 @@ def retry_on_conflict(update: Callable[[], T]) -> T:
     return update()
 
 
-#: A lost leader or a restarted daemon is no failure of the service: this long it may be silent.
+#: Seconds for which a wait tolerates an unavailable daemon, such as during an election or restart.
 SILENCE: Final = 30.0
 
 
 class RetryingPoller:
-    """Asks the daemon again and again: a lost leader or a restart is silence, for a while."""
+    """Tolerates an unavailable daemon for up to :data:`SILENCE` seconds while a command polls."""
 
     def __init__(self, app: App, notify: Callable[[str], None]) -> None:
         self._app = app
@@ -71,7 +71,7 @@ class RetryingPoller:
         self._silent_since: float | None = None
 
     def poll(self, read: Callable[[], T]) -> T | None:
-        """What is read; None while nobody answers. Raises what was wrong after too long."""
+        """Return ``read()``, or None during an outage. Raises if the outage is too long."""
         try:
             response = read()
         except (DaemonUnreachable, RemoteError) as error:

@@ -1,4 +1,4 @@
-"""``inspect --pretty``: a service, a secret or a config for people."""
+"""``inspect --pretty``: a service, a secret or a config as readable text."""
 
 from collections.abc import Mapping
 
@@ -10,7 +10,7 @@ from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 
 def describe_service(service: Json) -> list[str]:
-    """What a service is, a line each; what is not set is left out."""
+    """Describe a service with one line for each field that is set."""
     spec = service["Spec"]
     template = spec.get("TaskTemplate") or {}
     container = template.get("ContainerSpec") or {}
@@ -46,7 +46,7 @@ def describe_service(service: Json) -> list[str]:
 
 
 def describe_file_object(obj: Json) -> list[str]:
-    """What a secret or a config is, but for its data."""
+    """Describe a secret or a config, without its data."""
     spec = obj["Spec"]
     values = {
         "ID": obj["ID"],
@@ -66,7 +66,7 @@ def _lines(values: Mapping[str, Json]) -> list[str]:
 
 
 def _files(container: Json, kind: FileObjectKind) -> str:
-    """``key -> site.key``: names, and what the containers call them."""
+    """List the secrets or configs of a container as ``name->file name``."""
     references = container.get(kind.field) or ()
     return ", ".join(
         f"{reference[kind.name]}->{(reference.get('File') or {}).get('Name')}"

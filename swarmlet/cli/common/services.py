@@ -1,4 +1,4 @@
-"""The table of services, and finding services: for ``service`` and for ``stack``."""
+"""Fetches services and prints their table, for ``service`` and ``stack`` commands."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,13 +22,13 @@ FILTERS: Final = ("id", "label", "mode", "name")
 
 
 def fetch_services(app: App, query: Mapping[str, str] | None = None) -> list[Json]:
-    """Services with their counts, sorted by name as people sort (web2 before web10)."""
+    """Fetch services with their task counts, in natural order of names (web2 before web10)."""
     services = app.client.get("/services", {"status": "true", **(query or {})})
     return sorted(services or (), key=lambda s: _natural(str(s["Spec"]["Name"])))
 
 
 def get_service(app: App, name: str) -> Json:
-    """One service by name, identifier or unique beginning of one."""
+    """Fetch one service by name, ID or unique ID prefix."""
     return app.client.get(f"/services/{quote_segment(name)}")
 
 
@@ -58,14 +58,14 @@ def _row(service: Json, *, no_trunc: bool) -> TableRow:
 
 
 def format_image(service: Json, *, with_digest: bool = False) -> str:
-    """What its containers are made of; the digest only if ``with_digest`` is set."""
+    """Return the image of a service, with its digest only if ``with_digest`` is set."""
     template = service["Spec"].get("TaskTemplate") or {}
     name = str((template.get("ContainerSpec") or {}).get("Image", ""))
     return name if with_digest else name.partition("@sha256:")[0]
 
 
 def port_conflicts(app: App) -> Json:
-    """Published ports that programs of hosts have; an older daemon knows of none."""
+    """Fetch the published ports that programs on the hosts also use; none from an old daemon."""
     try:
         return app.client.get("/swarmlet/port-conflicts") or ()
     except RemoteError:
@@ -84,7 +84,7 @@ def format_mode(spec: Json) -> str:
 
 
 def format_replicas(service: Json) -> str:
-    """``2/3``, and the limit a node if there is one; of a job, how much of it is completed."""
+    """Format the REPLICAS column: ``2/3``, with completions, autoscaling or a limit per node."""
     status = service.get("ServiceStatus") or {}
     desired = status.get("DesiredTasks", 0)
     text = f"{status.get('RunningTasks', 0)}/{desired}"
@@ -109,7 +109,7 @@ def _format_autoscaling(labels: Mapping[str, str]) -> str:
 
 
 def limited_addresses(service: Json) -> list[str]:
-    """The addresses that a service keeps its ports to, IPv6 in brackets; none for all."""
+    """Return the addresses that a service publishes on, IPv6 in brackets; empty means all."""
     text = (service["Spec"].get("Labels") or {}).get(ADDRESS.name) or ""
     words = [word.strip(" []") for word in text.split(",") if word]
     return [f"[{word}]" if ":" in word else word for word in words]
@@ -128,17 +128,17 @@ def port_ranges(service: Json) -> Iterator[tuple[str, bool]]:
         endpoint = (service["Spec"].get("EndpointSpec") or {}).get("Ports")
     for run in group_port_ranges(endpoint or ()):
         first, last = run[0], run[-1]
-        # the engine binds it, and knows no such label
-        address = "*" if first.bound else publish_address
+        # The engine binds ports in host mode, and ignores the address label.
+        address = "*" if first.is_host_mode else publish_address
         published = format_port_range(first.published, last.published) if first.published else ""
         targets = format_port_range(first.target, last.target)
-        yield f"{address}:{published}->{targets}/{first.protocol}", first.bound
+        yield f"{address}:{published}->{targets}/{first.protocol}", first.is_host_mode
 
 
 class ServicePort(NamedTuple):
-    """A port of a service, in the order in which they are shown; ``bound`` on tasks' nodes only."""
+    """A published port, with its fields in sort order."""
 
-    bound: bool
+    is_host_mode: bool
     protocol: str
     published: int
     target: int
@@ -154,7 +154,7 @@ def _port(port: Json) -> ServicePort:
 
 
 def group_port_ranges(ports: Sequence[Json]) -> list[list[ServicePort]]:
-    """Runs of ports that lead each to the next target, or all to one."""
+    """Group consecutive published ports whose targets are consecutive too, or all equal."""
     runs: list[list[ServicePort]] = []
     for port in sorted(map(_port, ports)):
         run = runs[-1] if runs else []
@@ -172,5 +172,5 @@ def group_port_ranges(ports: Sequence[Json]) -> list[list[ServicePort]]:
 
 
 def format_port_range(first: int, last: int) -> str:
-    """``8000``, or ``8000-8009``."""
+    """Format a port range as ``8000-8009``, or a single port as ``8000``."""
     return str(first) if first == last else f"{first}-{last}"

@@ -1,4 +1,4 @@
-"""Lists for people and for programs: tables, one JSON object a line, or a template."""
+"""Prints lists as tables, as one JSON object per line, or through a template."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -11,10 +11,10 @@ from swarmlet.runtime.plain_text import one_line
 GAP: Final = 3
 #: The length of an identifier in a list, unless ``--no-trunc`` is given.
 SHORT_ID: Final = 12
-#: A shrunk cell keeps this much, or its title.
-LEAST: Final = 8
+#: The minimum width to which a column shrinks, unless its title is longer.
+MIN_WIDTH: Final = 8
 
-#: Words of state and their colours. The word itself always says it too.
+#: The colour of a cell by its first word. A colour never carries information of its own.
 COLOURS: Final = {
     "running": "green",
     "ready": "green",
@@ -41,7 +41,7 @@ COLOURS: Final = {
 
 
 class Column(NamedTuple):
-    """A column: its title, the field it shows, and how early it shrinks (0: last)."""
+    """A table column. On a narrow terminal, the one with the highest ``shrinks`` is cut first."""
 
     title: str
     field: str
@@ -60,9 +60,9 @@ def print_table(
     ids: Sequence[str] | None = None,
     no_trunc: bool = False,
 ) -> None:
-    """Print rows as the user asked. ``ids`` is what ``-q`` prints, when it was given.
+    """Print rows in the chosen ``--format``; or only ``ids``, which callers pass for ``-q``.
 
-    ``no_trunc`` (``--no-trunc``) cuts nothing, however narrow the terminal is.
+    With ``no_trunc``, no cell is cut, however narrow the terminal is.
     """
     style = style or app.style or "table"
     if ids is not None:
@@ -82,7 +82,7 @@ def print_table(
 def render_table(
     columns: Sequence[Column], rows: Sequence[TableRow], *, width: int | None, color: bool = False
 ) -> list[str]:
-    """The lines of a table no wider than ``width``. Nothing wraps; the name shrinks last."""
+    """Return the lines of a table no wider than ``width``. Cells are cut, never wrapped."""
     cells = [[one_line(row.get(c.field, "")) for c in columns] for row in rows]
     widths = [max([len(c.title), *(len(line[i]) for line in cells)]) for i, c in enumerate(columns)]
     if width is not None:
@@ -98,7 +98,7 @@ def _shrink(columns: Sequence[Column], widths: list[int], width: int) -> None:
         excess = sum(widths) + GAP * (len(widths) - 1) - width
         if excess <= 0:
             return
-        min_width = min(widths[i], max(LEAST, len(columns[i].title)))
+        min_width = min(widths[i], max(MIN_WIDTH, len(columns[i].title)))
         widths[i] = max(min_width, widths[i] - excess)
 
 
@@ -124,7 +124,7 @@ def _colorize(text: str, *, color: bool) -> str:
 def _render_template(
     app: App, columns: Sequence[Column], rows: Sequence[TableRow], style: str
 ) -> None:
-    r"""``{{.Name}}\t{{.Image}}`` a row; with ``table`` before it, aligned and with titles."""
+    """Print each row through a template; the prefix ``table`` adds titles and aligns columns."""
     from swarmlet.cli.common import template
 
     aligned = style.startswith("table ")

@@ -8,20 +8,20 @@ from swarmlet.cli.common import tasks
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
 
-#: States in which a task has a container that runs, the better one last.
+#: The states in which a task has a running container, the preferred one last.
 RUNNING: Final = ("starting", "running")
 
 
 def find_running_task(app: App, reference: str) -> Json | None:
-    """The task that is meant; None for what only an engine can know: a container.
+    """Resolve a reference to a task; None if there is none, so that it may be a container.
 
-    A service stands for one of its tasks. Raises NoSuchObject when it has none that runs.
+    A service name selects one of its running tasks. Raises NoSuchObject if none runs.
     """
     return _find(app, reference, runs=True)
 
 
 def find_latest_task(app: App, reference: str) -> Json:
-    """The task that is meant, also one that has ended. Raises NoSuchObject."""
+    """Resolve a reference to a task, which may have ended. Raises NoSuchObject."""
     task = _find(app, reference, runs=False)
     if task is None:
         raise NoSuchObject(
@@ -51,9 +51,9 @@ def _find(app: App, reference: str, *, runs: bool) -> Json | None:
 def newest_task(
     candidates: Sequence[Json], slot: str, hostnames: Mapping[str, str], *, runs: bool
 ) -> Json | None:
-    """The newest task in a slot, or on a node by name or identifier; "" is anywhere. Pure.
+    """Pick the newest task in ``slot``: a slot number, a node's name or ID, or "" for any.
 
-    One that runs comes first, and is the only one if ``runs``.
+    Running tasks are preferred. With ``runs``, only they are considered.
     """
 
     def rank(task: Json) -> tuple[int, str]:
@@ -69,7 +69,7 @@ def newest_task(
 
 
 def _get(app: App, path: str) -> Json | None:
-    """An object of the cluster; None if there is none, or if this node does not know."""
+    """Fetch an object of the cluster; None if it is missing or this node is not a manager."""
     try:
         return app.client.find(path)
     except RemoteError as error:

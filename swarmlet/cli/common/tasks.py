@@ -22,11 +22,11 @@ COLUMNS: Final = (
 #: Docker cuts errors here, on a pipe too; ``--no-trunc`` shows all.
 ERROR_CELLS: Final = 75
 
-#: Tasks whose logs ``--no-trunc`` looks into, and how many lines of each it shows.
-ASKED: Final = 3
-LINES: Final = 3
+#: The number of tasks or services for which ``--no-trunc`` fetches details, and of log lines.
+MAX_DETAILED: Final = 3
+LOG_LINES: Final = 3
 
-#: States of tasks in their order, and those in which a task will never run again.
+#: The states of a task in order, and the final states.
 ORDER: Final = (
     "new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting",
     "running", "complete", "shutdown", "failed", "rejected", "remove", "orphaned",
@@ -36,7 +36,7 @@ FILTERS: Final = ("id", "name", "node", "service", "desired-state", "label")
 
 
 class NameCache:
-    """Names of services and nodes by identifier, read at most once each; or none (``resolve``)."""
+    """The names of all services and nodes by ID, fetched once; empty without ``resolve``."""
 
     def __init__(self, app: App, *, resolve: bool = True) -> None:
         services, nodes = (
@@ -46,7 +46,7 @@ class NameCache:
         self.nodes = {n["ID"]: _hostname(n) for n in nodes}
 
     def task(self, task: Json) -> str:
-        """``service.slot``, or ``service.node`` for a global service."""
+        """Return a task's name: ``service.slot``, or ``service.node`` for a global service."""
         service_id = str(task.get("ServiceID", ""))
         service = self.services.get(service_id, service_id)
         return f"{service}.{task.get('Slot') or task.get('NodeID', '')}"
@@ -58,7 +58,7 @@ class NameCache:
 
 
 def _list_or_empty(app: App, path: str) -> Sequence[Json]:
-    """Objects that only lend their names: a list without them is better than none."""
+    """Fetch a list, or nothing after an error: tasks can be shown without names."""
     try:
         return list(app.client.get(path) or ())
     except SwarmletError:
@@ -70,14 +70,14 @@ def _hostname(node: Json) -> str:
 
 
 def fetch_tasks(app: App, query: Mapping[str, str]) -> list[Json]:
-    """Tasks that fit a query, sorted as Docker sorts them."""
+    """Fetch the tasks that match a query."""
     return list(app.client.get("/tasks", dict(query) or None) or ())
 
 
 def sort_tasks(tasks: Sequence[Json], names: NameCache) -> list[Json]:
-    """By name (a global service names its tasks by node); in a slot the wanted, then the newest.
+    """Sort tasks by name; within a slot, the one that should run comes first, then the newest.
 
-    A task whose node stood still is older than its stopped successor.
+    The two can differ: a task whose node was frozen is older than its stopped successor.
     """
     newest = sorted(tasks, key=lambda t: str(t.get("CreatedAt", "")), reverse=True)
     return sorted(newest, key=lambda t: (_natural(names.task(t)), t.get("DesiredState") in ENDED))
@@ -89,7 +89,7 @@ def _natural(name: str) -> tuple[str, int]:
 
 
 def task_rows(tasks: Sequence[Json], names: NameCache, *, no_trunc: bool = False) -> list[TableRow]:
-    """Cells of tasks; earlier tasks of the same slot are drawn below it with a branch."""
+    """Build the table rows of tasks; earlier tasks of a slot are indented below the current one."""
     result: list[TableRow] = []
     before = ""
     for task in sort_tasks(tasks, names):
@@ -128,7 +128,7 @@ def container_spec(task: Json) -> Json:
 
 
 def error_of(task: Json) -> str:
-    """What went wrong with a task, in one line; "" if nothing did."""
+    """Return a task's error and failed health check in one line; "" if it has neither."""
     status = task.get("Status") or {}
     error = " ".join(str(status.get("Err", "")).split())
     code = (status.get("ContainerStatus") or {}).get("ExitCode")
@@ -165,14 +165,14 @@ def print_tasks(
 
 
 def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[Json]:
-    """The tasks; the last ones that failed say how their logs end."""
-    from swarmlet.cli.common.log_lines import last_lines  # it costs, and is rarely needed
+    """Append the last log lines to the errors of the latest failed tasks."""
+    from swarmlet.cli.common.log_lines import last_lines  # slow to import, and rarely needed
 
     failed = {names.task(t): t["ID"] for t in reversed(sort_tasks(tasks, names)) if _has_failed(t)}
-    selected = list(failed.values())[:ASKED]
+    selected = list(failed.values())[:MAX_DETAILED]
     annotated: list[Json] = []
     for task in tasks:
-        lines = last_lines(app, task["ID"], LINES) if task["ID"] in selected else []
+        lines = last_lines(app, task["ID"], LOG_LINES) if task["ID"] in selected else []
         if lines:
             message = f"{error_of(task)}: {' / '.join(lines)}"
             task = task | {"Status": task["Status"] | {"Err": message, "FailedCheck": ""}}  # noqa: PLW2901
@@ -181,14 +181,14 @@ def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[J
 
 
 def _with_shortages(app: App, tasks: Sequence[Json]) -> list[Json]:
-    """The tasks; those without a node name the constraint or the resource that no node has."""
+    """Append to the errors of pending tasks the constraint or resource that no node offers."""
     import msgspec
 
     from swarmlet.model.service_health import HealthReport
 
     pending = {t["ServiceID"] for t in tasks if error_of(t) and t["Status"]["State"] == "pending"}
     errors: dict[str, str] = {}
-    for service_id in sorted(pending)[:ASKED]:
+    for service_id in sorted(pending)[:MAX_DETAILED]:
         service = app.client.find(f"/services/{service_id}", {"health": "why"}) or {}
         for reason in msgspec.convert(service.get("Health", {}), HealthReport).reasons:
             if reason.lacking:

@@ -13,17 +13,17 @@ from typing import Final
 from swarmlet.client.api import Client
 from swarmlet.client.duplex import CHUNK, DuplexStream
 
-#: Signals that end us. The terminal is ours no more, so we must get to give it back.
+#: The signals that must exit through ``finally``, so that the terminal is restored.
 _EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
 def raw_mode(fd: int) -> Generator[None]:
-    """Pass every key on, ^C too. The terminal is as it was afterwards, however this ends."""
+    """Put a terminal in raw mode, where ^C is an ordinary key; restore it on any exit."""
     before = termios.tcgetattr(fd)
     handlers = {number: signal.signal(number, _leave) for number in _EXIT_SIGNALS}
     try:
-        tty.setraw(fd, termios.TCSANOW)  # what was typed already is for the command
+        tty.setraw(fd, termios.TCSANOW)  # keep typed-ahead input for the command
         yield
     finally:
         termios.tcsetattr(fd, termios.TCSADRAIN, before)
@@ -38,7 +38,7 @@ def _leave(number: int, frame: object) -> None:
 
 @contextmanager
 def watch_resizes() -> Generator[int]:
-    """A file from which a byte can be read at first, and whenever the terminal changes its size."""
+    """Yield a file descriptor that is readable at once, and after each resize of the terminal."""
     read_end, write_end = os.pipe()
     os.write(write_end, b".")
     before = signal.signal(signal.SIGWINCH, lambda *_: os.write(write_end, b"."))
@@ -56,22 +56,26 @@ def relay(
     deliver: Callable[[bytes], None],
     *,
     source: int | None,
-    bells: Mapping[int, Callable[[], None]],
+    watchers: Mapping[int, Callable[[], None]],
 ) -> None:
-    """Carry bytes both ways until the other end has said all.
+    """Copy ``source`` to the connection, and the connection to ``deliver``, until the remote EOF.
 
-    ``source`` is a file to read from; ``bells`` are files, and what to do when one can be read.
-    Raises DaemonUnreachable when the connection breaks, and what ``deliver`` raises.
+    ``watchers`` maps further file descriptors to the callbacks for when they are readable. Raises
+    DaemonUnreachable if the connection breaks.
     """
     while True:
         deliver(connection.read_buffered())
         if connection.at_eof:
             return
-        readers = [connection, *bells, *(() if source is None or connection.unsent else (source,))]
+        readers = [
+            connection,
+            *watchers,
+            *(() if source is None or connection.unsent else (source,)),
+        ]
         ready, writable, _ = select(readers, [connection] if connection.unsent else (), ())
-        for bell in bells.keys() & set(ready):
-            os.read(bell, CHUNK)
-            bells[bell]()
+        for fd in watchers.keys() & set(ready):
+            os.read(fd, CHUNK)
+            watchers[fd]()
         if source is not None and source in ready:
             data = os.read(source, CHUNK)
             connection.write(data)

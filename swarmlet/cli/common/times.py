@@ -1,4 +1,4 @@
-"""Options that are times: durations, and points such as ``10m`` ago, a date, seconds since 1970."""
+"""Parses time options: durations, and points in time (``10m`` ago, a date, a Unix time)."""
 
 import datetime as dt
 import re
@@ -11,9 +11,9 @@ _SECONDS: Final = re.compile(r"\d{1,11}(?:\.\d{1,9})?")
 
 
 def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
-    """A point in time in seconds, as the API takes it; "" for none.
+    """Convert a point in time to Unix seconds for the API; "" stays "".
 
-    A date without a zone is one of this machine. Raises BadValue.
+    A date without a zone is local time. Raises BadValue.
     """
     if not text:
         return ""
@@ -23,7 +23,7 @@ def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
         ago = dt.timedelta(microseconds=quantities.parse_duration(text) / 1000)
         return f"{((now or dt.datetime.now(dt.UTC)) - ago).timestamp():.6f}"
     except ValueError:
-        pass  # it is no length of time
+        pass  # not a duration; try a date
     try:
         return f"{dt.datetime.fromisoformat(text).timestamp():.6f}"
     except (ValueError, OverflowError, OSError) as exc:
@@ -34,10 +34,10 @@ def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
 
 
 def parse_duration_option(flag: str, text: str) -> int:
-    """The value of an option that is a length of time."""
+    """Parse a duration option to nanoseconds. Raises BadValue."""
     return parse_option(flag, quantities.parse_duration, text)
 
 
 def parse_timeout(timeout: str) -> float | None:
-    """The value of ``--timeout``; None for no limit."""
+    """Parse ``--timeout`` to seconds; None for no limit."""
     return parse_duration_option("--timeout", timeout) / 1e9 if timeout else None

@@ -1,7 +1,7 @@
-"""Readers of single options of services: text in, a piece of the spec out. They raise ValueError.
+"""Parsers that turn the text of a service option into a part of the spec. They raise ValueError.
 
-Ports, mounts, constraints and the like are read by :mod:`swarmlet.stack.values` when a stack file
-holds them; what is here is what only the command line has.
+Forms that stack files have too are parsed in :mod:`swarmlet.stack.values`. The ``*_key`` functions
+return the key by which an update replaces or removes an item.
 """
 
 import csv
@@ -18,24 +18,24 @@ constraint: Final = values.parse_constraint
 capability: Final = values.normalize_capability
 host: Final = values.parse_extra_host
 
-_SEMI: Final = ("readonly", "ro", "volume-nocopy", "bind-nonrecursive", "bind-create-src")
+_MOUNT_SWITCHES: Final = ("readonly", "ro", "volume-nocopy", "bind-nonrecursive", "bind-create-src")
 
 
 class OneOf:
-    """A reader of one of some words."""
+    """A parser that accepts only the given words."""
 
     def __init__(self, *words: str) -> None:
         self.words = words
 
     def __call__(self, text: str) -> str:
-        """The word. Raises ValueError for another one."""
+        """Return the word. Raises ValueError for any other text."""
         if text not in self.words:
             raise ValueError(f"expected one of {', '.join(self.words)}, not {quote_input(text)}")
         return text
 
 
 def parse_integer(text: str) -> int:
-    """A whole number, which may be negative."""
+    """Parse an integer, which may be negative."""
     try:
         return int(text)
     except ValueError as exc:
@@ -43,14 +43,14 @@ def parse_integer(text: str) -> int:
 
 
 def parse_swap(text: str) -> int | None:
-    """A size, -1 for one without a limit, None for what the engine gives on its own."""
+    """Parse a swap limit: a size, -1 for unlimited, or None for the engine's default."""
     if text.strip() in {"", "-1"}:
         return -1 if text.strip() else None
     return quantities.parse_size(text)
 
 
 def parse_command(text: str) -> list[str]:
-    """A command line cut into words as a shell cuts it; empty for none."""
+    """Split a command line into words as a shell does."""
     try:
         return shlex.split(text)
     except ValueError as exc:
@@ -58,12 +58,12 @@ def parse_command(text: str) -> list[str]:
 
 
 def parse_health_command(text: str) -> list[str]:
-    """A check through the shell."""
+    """Turn ``--health-cmd`` into a check that runs in a shell; "" gives none."""
     return ["CMD-SHELL", text] if text else []
 
 
 def parse_env(text: str) -> str:
-    """``KEY=VALUE``; a bare ``KEY`` takes its value from here, as Docker does."""
+    """Parse ``KEY=VALUE``; a bare ``KEY`` takes its value from the environment, as in Docker."""
     import os
 
     key, equals, _ = text.partition("=")
@@ -77,7 +77,7 @@ def parse_env(text: str) -> str:
 
 
 def parse_pair(text: str) -> tuple[str, str]:
-    """``KEY=VALUE`` or a bare key with an empty value."""
+    """Parse ``KEY=VALUE``; a bare key has an empty value."""
     key, _, value = text.partition("=")
     if not key:
         raise ValueError(f"expected KEY=VALUE, not {quote_input(text)}")
@@ -85,22 +85,22 @@ def parse_pair(text: str) -> tuple[str, str]:
 
 
 def env_key(item: str) -> str:
-    """The key of an environment entry."""
+    """Return the variable name of a ``KEY=VALUE`` entry."""
     return item.partition("=")[0]
 
 
 def pair_key(item: tuple[str, str]) -> str:
-    """The key of a pair."""
+    """Return the key of a key-value pair."""
     return item[0]
 
 
 def constraint_key(text: str) -> str:
-    """A constraint without blanks: two of the same meaning are equal."""
+    """Remove the whitespace from a constraint, so that equivalent ones compare equal."""
     return "".join(text.split())
 
 
 def parse_preference(text: str) -> Json:
-    """``spread=node.labels.zone``."""
+    """Parse a placement preference such as ``spread=node.labels.zone``."""
     strategy, _, label = text.partition("=")
     if strategy != "spread" or not label:
         raise ValueError(f"expected spread=node.labels.NAME, not {quote_input(text)}")
@@ -108,17 +108,17 @@ def parse_preference(text: str) -> Json:
 
 
 def preference_key(item: Json) -> str:
-    """What tells two preferences apart."""
+    """Return the label by which a placement preference spreads tasks."""
     return str((item.get("Spread") or {}).get("SpreadDescriptor", ""))
 
 
 def preference_rm(text: str) -> str:
-    """The key that ``--placement-pref-rm`` names."""
+    """Return the label that ``--placement-pref-rm`` names."""
     return text.removeprefix("spread=")
 
 
 def parse_generic_resource(text: str) -> Json:
-    """``gpu=2``: a number of a kind, whichever of a node's."""
+    """Parse the reservation of a generic resource, such as ``gpu=2``."""
     kind, equals, number = text.partition("=")
     if not (kind and equals):
         raise ValueError(f"expected KIND=NUMBER such as gpu=2, not {quote_input(text)}")
@@ -126,7 +126,7 @@ def parse_generic_resource(text: str) -> Json:
 
 
 def generic_kind(item: Json) -> str:
-    """What tells two reservations apart: the kind, and the name where one was asked for."""
+    """Return the key of a reserved generic resource: its kind, or ``kind=name`` if it is named."""
     named_spec = item.get("NamedResourceSpec")
     if named_spec:
         return f"{named_spec.get('Kind')}={named_spec.get('Value')}"
@@ -134,18 +134,18 @@ def generic_kind(item: Json) -> str:
 
 
 def generic_rm(text: str) -> str:
-    """What ``--generic-resource-rm`` names: ``gpu``, also as ``gpu=2``, or ``gpu=UUID1``."""
+    """Return the key for ``--generic-resource-rm``: ``gpu`` for ``gpu=2``, else the text itself."""
     kind, _, value = text.partition("=")
     return kind if value.isdigit() else text
 
 
 def mount_target(item: Json) -> str:
-    """What tells two mounts apart."""
+    """Return the path of a mount in the container, which identifies it."""
     return str(item.get("Target", ""))
 
 
 def _csv_fields(text: str) -> list[tuple[str, str, str]]:
-    """Key, sign and value of each field. As in Docker, a field with commas is in double quotes."""
+    """Split ``a=1,b`` into (key, "=", value). As in Docker, a field with commas is quoted."""
     try:
         fields = next(csv.reader([text], skipinitialspace=True, strict=True))
     except csv.Error as exc:
@@ -157,10 +157,10 @@ def _csv_fields(text: str) -> list[tuple[str, str, str]]:
 
 
 def parse_mount(text: str) -> Json:
-    """``type=volume,source=data,target=/var/lib/data,readonly``."""
+    """Parse a mount such as ``type=volume,source=data,target=/var/lib/data,readonly``."""
     fields = []
     for key, equals, value in _csv_fields(text):
-        if not equals and key not in _SEMI:
+        if not equals and key not in _MOUNT_SWITCHES:
             raise ValueError(
                 f"expected KEY=VALUE pairs, separated by commas, not {quote_input(text)}"
             )
@@ -169,7 +169,7 @@ def parse_mount(text: str) -> Json:
 
 
 def file_reference_parser(kind: references.FileObjectKind) -> Callable[[str], Json]:
-    """A reader of ``site.key`` or ``source=site.key,target=/etc/site.key,uid=0,mode=0400``."""
+    """Return a parser for ``--secret`` or ``--config``: ``NAME`` or ``source=NAME,target=…``."""
 
     def parse(text: str) -> Json:
         if "=" not in text:
@@ -182,12 +182,12 @@ def file_reference_parser(kind: references.FileObjectKind) -> Callable[[str], Js
 
 
 def file_target(item: Json) -> str:
-    """What tells two files apart: there is one at a place."""
+    """Return the file name of a secret or config in the container, which identifies it."""
     return str((item.get("File") or {}).get("Name", ""))
 
 
 def parse_port(text: str) -> list[Json]:
-    """``published=8080,target=80,mode=host`` or Docker's short ``8080:80/tcp``, or ranges."""
+    """Parse ``--publish``: ``published=8080,target=80,mode=host``, ``8080:80/tcp``, or ranges."""
     if "=" not in text:
         return values.parse_short_port(text)
     fields: dict[str, str] = {}
@@ -199,17 +199,17 @@ def parse_port(text: str) -> list[Json]:
 
 
 def port_key(item: Json) -> str:
-    """What tells two published ports apart: one target may be published by several numbers."""
+    """Return the key of a published port. One target may be published on several ports."""
     return f"{item.get('PublishedPort') or 0}:{port_target(item)}"
 
 
 def port_target(item: Json) -> str:
-    """What ``--publish-rm`` names: target and protocol."""
+    """Return a port's ``target/protocol``, which ``--publish-rm`` matches."""
     return f"{item.get('TargetPort')}/{item.get('Protocol') or 'tcp'}"
 
 
 def port_rm(text: str) -> str:
-    """The key that ``--publish-rm`` names: a target port."""
+    """Parse the value of ``--publish-rm`` to ``target/protocol``."""
     if "=" in text:
         return port_target(values.port_from_fields({k: v for k, _, v in _csv_fields(text)}))
     number, _, protocol = text.partition("/")
@@ -217,7 +217,7 @@ def port_rm(text: str) -> str:
 
 
 def parse_network(text: str) -> Json:
-    """``backend`` or ``name=backend,alias=db,alias=postgres``."""
+    """Parse ``--network``: ``backend`` or ``name=backend,alias=db,alias=postgres``."""
     if "=" not in text:
         return {"Target": text.strip()}
     attachment: dict[str, Json] = {}
@@ -234,12 +234,12 @@ def parse_network(text: str) -> Json:
 
 
 def network_target(item: Json) -> str:
-    """What tells two networks apart."""
+    """Return the name or ID of the network of an attachment."""
     return str(item.get("Target", ""))
 
 
 def network_renamed(text: str, names: Callable[[str], str]) -> str:
-    """An option's text with its network under another name."""
+    """Rewrite a ``--network`` value with its network's name mapped through ``names``."""
     attachment = parse_network(text)
     fields = [
         ("name", names(attachment["Target"])),
@@ -249,7 +249,7 @@ def network_renamed(text: str, names: Callable[[str], str]) -> str:
 
 
 def parse_ulimit(text: str) -> Json:
-    """``nofile=1024:2048``."""
+    """Parse a ulimit such as ``nofile=1024:2048``."""
     name, equals, limits = text.partition("=")
     if not equals:
         raise ValueError(f"expected NAME=SOFT[:HARD], not {quote_input(text)}")
@@ -258,5 +258,5 @@ def parse_ulimit(text: str) -> Json:
 
 
 def ulimit_key(item: Json) -> str:
-    """What tells two ulimits apart."""
+    """Return the name of a ulimit, which identifies it."""
     return str(item.get("Name", ""))

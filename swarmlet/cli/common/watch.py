@@ -14,12 +14,12 @@ from swarmlet.client.api import Json
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
-#: Seconds between two looks.
+#: Seconds between two refreshes.
 PERIOD: Final = 1.0
 
 
 def watch(read: Callable[..., object], options: Mapping[str, Json]) -> None:
-    """Run a list command again and again, for ever. ``options`` are its options."""
+    """Run a list command with these options repeatedly, until it is interrupted."""
     app = click.get_current_context().ensure_object(App)
     style = options["style"] or app.style or "table"
     if app.is_terminal() and style.startswith("table") and not (options["quiet"] or app.quiet):
@@ -41,7 +41,7 @@ def _redraw(app: App, read: Callable[[], object]) -> None:
 
 
 class LiveRegion:
-    """Lines on a terminal that are replaced where they stand."""
+    """A block of terminal lines that is redrawn in place."""
 
     def __init__(self) -> None:
         self._lines: Sequence[str] = ()
@@ -49,12 +49,12 @@ class LiveRegion:
         self._height = 0
 
     def render(self, lines: Sequence[str], columns: int, rows: int) -> str:
-        """What makes these lines of the last ones. Nothing wraps; what finds no room is counted."""
+        """Return the output that redraws the block. Lines are cut, and surplus ones counted."""
         if (lines, (columns, rows)) == (self._lines, self._size):
             return ""
         up = f"\x1b[{self._height}F" if self._height else ""
         if self._size not in ((0, 0), (columns, rows)):
-            up = "\x1b[H"  # lines have moved, nobody knows how
+            up = "\x1b[H"  # after a resize, the block's position is unknown
         self._lines, self._size = lines, (columns, rows)
         max_lines = max(1, rows - 2)
         visible = (
@@ -82,10 +82,10 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
                 warnings = output.warnings
                 for warning in warnings or ["the warning does not apply any more"]:
                     console.echo(warning, err=True)
-            current = {_ident(row): row for row in map(json.loads, output.data)}
+            current = {_row_key(row): row for row in map(json.loads, output.data)}
             for row in diff_rows(before, current):
                 if quiet:
-                    app.out(one_line(_ident(row)))
+                    app.out(one_line(_row_key(row)))
                 else:
                     app.out(compiled.render(row) if compiled else json.dumps(row))
             before = current
@@ -93,7 +93,7 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
 
 
 def diff_rows(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[Json]:
-    """Rows that are new, other than before, or gone, each with that as ``Change``. Pure."""
+    """Return the added, changed and removed rows, each with that word in ``Change``."""
     changed_rows = [
         {**row, "Change": "removed"} for key, row in before.items() if key not in current
     ]
@@ -109,7 +109,7 @@ def _without_ages(row: Json) -> Json:
     return {key: ago.without_ages(text) for key, text in row.items()}
 
 
-def _ident(row: Json) -> str:
+def _row_key(row: Json) -> str:
     return str(row.get("ID") or row["Name"])
 
 

@@ -38,9 +38,10 @@ class _ImageConfig(msgspec.Struct):
 
 
 class ImageArchive:
-    """One image. ``blobs`` are places in the file; ``manifests`` has parts before their index.
+    """One image in a tar file. Raises InvalidSpec for any other content.
 
-    ``platforms`` are in the form of a service's spec. Raises InvalidSpec.
+    ``blobs`` has byte ranges of the file by digest. ``manifests`` lists the parts before their
+    index. ``platforms`` has the form of a service spec.
     """
 
     def __init__(self, file: IO[bytes], name: str) -> None:
@@ -61,7 +62,7 @@ class ImageArchive:
             ) from exc
 
     def pieces(self, span: range) -> Iterator[bytes]:
-        """Bytes of the file. Threads may read at the same time."""
+        """Yield a byte range of the file in chunks. Safe to call from several threads."""
         for offset in span[::_CHUNK]:
             yield os.pread(self._file.fileno(), min(_CHUNK, span.stop - offset), offset)
 
@@ -84,7 +85,7 @@ class ImageArchive:
         self._add_saved(images[0])
 
     def _index_entries(self) -> list[Descriptor]:
-        """The images of the layout. Tools also list their parts and their signatures there."""
+        """Return the images in index.json, without their parts and signatures."""
         listed = manifests.parse_manifest(self._document("index.json")).manifests or ()
         entries = list({entry.digest: entry for entry in listed}.values())
         if len(entries) < 2:
@@ -111,7 +112,7 @@ class ImageArchive:
         return manifests.parse_manifest(self._document(path)) if path in self._members else None
 
     def _add_manifest(self, entry: Descriptor) -> Descriptor | None:
-        """None if it is not all here: an engine saves only the platforms that it has."""
+        """Add a manifest and its blobs; None if some are missing (a platform never pulled)."""
         manifest = self._manifest(entry)
         if manifest is None or any(_path(blob) not in self._members for blob in manifest.blobs):
             return None
@@ -129,7 +130,7 @@ class ImageArchive:
         return replace(entry, digest=manifests.digest_of(data), size=len(data))
 
     def _add_parts(self, parts: Sequence[Descriptor]) -> tuple[Descriptor, ...]:
-        """The entries of an index that are here. An attestation is of no use without its image."""
+        """Add the entries of an index that the file has, except attestations of missing images."""
         added = {part.digest: self._add_manifest(part) for part in parts if not part.is_attestation}
         if not any(added.values()):
             return ()
@@ -163,7 +164,7 @@ class ImageArchive:
         manifests.parse_manifest(self.manifests[-1])
 
     def _add_layer(self, path: str, digest: str) -> Descriptor:
-        """``digest`` is that of the uncompressed layer."""
+        """Add a layer. ``digest`` is of the uncompressed data; a compressed layer is hashed."""
         span = self._span(path)
         if compression := _COMPRESSIONS.get(b"".join(self.pieces(span[:2])), ""):
             checksum = hashlib.sha256()

@@ -1,4 +1,4 @@
-"""The user's own engine, through its command line, which knows builders, contexts and logins."""
+"""Runs the user's ``docker`` or ``podman`` command, with its builders, contexts and logins."""
 
 import os
 import shutil
@@ -12,9 +12,9 @@ from swarmlet.cli.errors import CliError
 
 
 class EngineCli:
-    """On a node it talks to the node's engine; on another machine, to the engine there.
+    """The ``docker`` or ``podman`` command, for the engine of the machine that it runs on.
 
-    ``login`` is what the daemon says of its store.
+    ``login`` has the address and credentials of the daemon's image store.
     """
 
     def __init__(self, app: App) -> None:
@@ -37,7 +37,7 @@ class EngineCli:
         return [self.program, *words]
 
     def output(self, *words: str) -> str:
-        """What a command prints, also if it fails. Raises CliError."""
+        """Return a command's stdout, even if it fails. Raises CliError without an engine."""
         return subprocess.run(  # noqa: S603 - no shell reads the words
             self._command(*words),
             input=b"",

@@ -28,12 +28,12 @@ from swarmlet.model.sizes import format_bytes, quote_input
 #: Layers that are uploaded at once.
 PARALLEL_UPLOADS: Final = 4
 
-#: Seconds before each further try of a push that broke off.
+#: The pause in seconds before each retry of an interrupted push.
 RETRY_PAUSES: Final = (1, 2, 4, 8, 15)
 
 
 def parse_target(image: str) -> ImageReference:
-    """The name under which an image is pushed. Raises BadValue."""
+    """Parse the name under which an image is pushed. Raises BadValue."""
     reference = ImageReference.parse(image)
     if reference.digest or not reference.is_valid:
         raise BadValue(
@@ -57,7 +57,7 @@ def _temporary_file() -> IO[bytes]:
 
 @contextmanager
 def saved_image(app: App, engine: EngineCli, image: str) -> Generator[ImageArchive]:
-    """An image of the user's engine."""
+    """Export an image from the user's engine to a temporary file, and yield the archive."""
     has_tag = image.endswith(f":{parse_target(image).tag}")  # else the engine saves all tags
     with _temporary_file() as file:
         with app.note_if_slow(f"reading {image} from the engine"):
@@ -67,7 +67,7 @@ def saved_image(app: App, engine: EngineCli, image: str) -> Generator[ImageArchi
 
 @contextmanager
 def archive_file(path: str) -> Generator[ImageArchive]:
-    """The image in a file, or for ``-`` in stdin. A pipe or a gzip file is copied first."""
+    """Open an image archive, or stdin for ``-``. A pipe or a gzip file is copied first."""
     name = "stdin" if path == "-" else path
     with ExitStack() as files:
         try:
@@ -98,7 +98,7 @@ class _Response(NamedTuple):
 
 
 class ImageUpload:
-    """One push."""
+    """The upload of one image to the cluster's store, under one tag."""
 
     def __init__(self, app: App, reference: ImageReference) -> None:
         self.reference = reference
@@ -107,7 +107,7 @@ class ImageUpload:
         self._stopped = threading.Event()
 
     def run(self, archive: ImageArchive, *, is_rebuild: bool = False) -> str:
-        """Return the image's name with its digest, once it has its copies.
+        """Push the image, wait until it is replicated, and return its name with its digest.
 
         ``is_rebuild``: the tag keeps its digest if only the attestations are new.
         """
@@ -159,7 +159,7 @@ class ImageUpload:
         return manifests.digest_of(data)
 
     def _same_but_attestations(self, stream: DuplexStream, index: bytes) -> bytes | None:
-        """The index that has the tag now, if it runs the same as this one."""
+        """Return the tag's stored index if it differs from ``index`` only in attestations."""
 
         def outline(data: bytes) -> list[str]:
             entries = manifests.parse_manifest(data).manifests or ()

@@ -82,7 +82,7 @@ def create(app: App, /, name: str, **given: Json) -> None:
 
 
 def _ranges(options: Json) -> list[Json]:
-    """One range of addresses for each subnet; what belongs to it is found by its order."""
+    """Build the IPAM configs: the n-th subnet gets the n-th ``--ip-range`` and ``--gateway``."""
     count = max(len(options[key]) for key in ("subnets", "ranges", "gateways"))
     fields = (("Subnet", "subnets"), ("IPRange", "ranges"), ("Gateway", "gateways"))
     configs: list[Json] = [

@@ -29,20 +29,20 @@ COLUMNS: Final = (
     Column("FIX", "Fix"),
 )
 
-#: Seconds for a node to look at itself and at its way to all others.
+#: Timeout in seconds for a node to check itself and its connections to all others.
 NODE_CHECK_TIMEOUT: Final = 120.0
 
-#: Nodes that are asked at the same time: each asks all others, and listens for their questions.
+#: The number of nodes queried concurrently. Each probes all others, and answers their probes.
 AT_ONCE: Final = 32
 
-#: Above this many checks a table shows only those that need a reader.
+#: Above this many checks, the table omits those that passed.
 SHOWN: Final = 100
 
 _CHECK: Final = "/swarmlet/network/check"
 
 
 class ChecksFailed(CliError):
-    """Something was found that should not be; the table names it."""
+    """A check found a problem, which the printed report names."""
 
     code = "failed"
 
@@ -101,12 +101,12 @@ def check_networks(
 ) -> Sequence[CheckResult]:
     """Check the networks of these nodes and the connections between them. Needs a manager."""
     up = [node for node in nodes if node.up]
-    reports, silent = query_nodes(app, up, lambda node: check_network(app, node.id, fix=fix))
-    return network_checks.evaluate_network_checks(nodes, reports, silent, fixed=fix)
+    reports, failures = query_nodes(app, up, lambda node: check_network(app, node.id, fix=fix))
+    return network_checks.evaluate_network_checks(nodes, reports, failures, fixed=fix)
 
 
 def list_check_targets(app: App) -> list[CheckTarget]:
-    """All nodes of the cluster, as a manager lists them."""
+    """Fetch all nodes of the cluster as targets for checks. Needs a manager."""
     return [_node(node) for node in app.client.get("/nodes") or ()]
 
 
@@ -126,12 +126,12 @@ def _node(node: Json) -> CheckTarget:
 
 
 def _peer(peer: Json) -> CheckTarget:
-    """A node that only its peer spoke of."""
+    """Build the target for a node that is known only from a worker's report."""
     return CheckTarget(str(peer["NodeID"]), str(peer["Hostname"] or peer["NodeID"]), asked=False)
 
 
 def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
-    """Have a node look at its networks and at its way to others; "" is the one that is asked."""
+    """Have a node check its networks and its connections to others; "" is the daemon's node."""
     client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT)
     query = {"node": node} if node else None
     return client.post(_CHECK, query=query) if fix else client.get(_CHECK, query)
@@ -144,9 +144,9 @@ def query_nodes(
     *,
     done: str = "checked",
 ) -> tuple[dict[str, T], dict[str, QueryFailure]]:
-    """What each node answers, and why others did not; says how far it is.
+    """Call ``ask`` for all nodes concurrently; return the replies and the failures by node ID.
 
-    By threads that end with the process: ^C waits for no node that is silent.
+    Prints the progress. It uses daemon threads, so that ^C does not wait for an unresponsive node.
     """
     from queue import Empty, SimpleQueue
     from threading import Thread
@@ -159,7 +159,7 @@ def query_nodes(
                 node = todo.get_nowait()
                 try:
                     replies.put((node, ask(node)))
-                except Exception as exc:  # noqa: BLE001 - it is raised where it can be told
+                except Exception as exc:  # noqa: BLE001 - raised again in the main thread
                     replies.put((node, exc))
 
     for node in nodes:
@@ -167,17 +167,17 @@ def query_nodes(
     for _ in nodes[:AT_ONCE]:
         Thread(target=run, daemon=True).start()
     reports: dict[str, T] = {}
-    silent: dict[str, QueryFailure] = {}
+    failures: dict[str, QueryFailure] = {}
     for number in range(1, len(nodes) + 1):
         node, answer = replies.get()
         if isinstance(answer, SwarmletError):
-            silent[node.id] = QueryFailure(answer.message, answer.advice)
+            failures[node.id] = QueryFailure(answer.message, answer.advice)
         elif isinstance(answer, Exception):
             raise answer
         else:
             reports[node.id] = answer
         app.note(one_line(f"{done} {node.name} ({number} of {len(nodes)})"))
-    return reports, silent
+    return reports, failures
 
 
 def print_findings(
@@ -187,7 +187,7 @@ def print_findings(
     limit: int,
     draw: Callable[[list[TableRow]], None],
 ) -> None:
-    """Print results in ``--format``, or ``draw`` a table: above ``limit``, without the passed."""
+    """Print check results in ``--format``, or with ``draw``, omitting passes above ``limit``."""
     rows: list[TableRow] = [{c.field: x for c, x in zip(COLUMNS, f, strict=True)} for f in findings]
     if (style or app.style) not in {"", "table"}:
         print_table(app, COLUMNS, rows, style=style)

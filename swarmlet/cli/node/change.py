@@ -20,7 +20,7 @@ NODES: Final = click.argument("node", nargs=-1, required=True, type=NODE)
 
 
 def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
-    """Read a node, edit its spec, write it back. ``edit`` says whether there is a change."""
+    """Read a node, edit its spec, and write it back if ``edit`` returns True."""
 
     def update() -> bool:
         node = resolve_node(app, name)
@@ -90,7 +90,7 @@ def _role(app: App, names: tuple[str, ...], role: str) -> None:
 
         def edit(spec: Json) -> bool:
             changes.append(_set("Role", role)(spec))
-            return True  # the daemon answers when the role is complete, also that of an earlier try
+            return True  # always send: the daemon then waits for an earlier role change too
 
         edit_node(app, name, edit)
         app.out(f"Node {name} {'is now' if changes[-1] else 'was already'} a {role}.")
@@ -144,7 +144,7 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
 
 
 def volume_losses(app: App, node_id: str) -> list[Json]:
-    """The data that only one node has. An older manager does not say."""
+    """Fetch the volumes whose data only this node has; none from an older manager."""
     return list(app.client.find(f"/swarmlet/nodes/{quote_segment(node_id)}/volume-losses") or ())
 
 
@@ -160,7 +160,7 @@ def _require_last_copies(app: App, name: str) -> None:
 
 
 def _wait_for_image_copies(app: App, name: str, limit: float | None) -> None:
-    """Wait until nodes that are not drained hold the node's images. Older managers do not say."""
+    """Wait until active nodes have copies of the node's images. Older managers do not wait."""
     path = f"/swarmlet/nodes/{quote_segment(resolve_node(app, name)['ID'])}/image-copies"
     start = app.monotonic()
     with app.note_if_slow(f"{name}: copying its images to other nodes"):
@@ -185,7 +185,7 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
     poller, left, last_up = polling.RetryingPoller(app, app.note), 1, app.monotonic()
 
     def require_up() -> None:
-        """A node that is down never reports the end of its tasks."""
+        """Fail if the node stays down: it would never report the end of its tasks."""
         nonlocal last_up
         if resolve_node(app, node_id)["Status"]["State"] != "down":
             last_up = app.monotonic()
@@ -203,7 +203,7 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
         for line in (line for line in moving if line not in shown):
             app.note(one_line(line))
         shown.update(moving)
-        # After its goodbye a node stops its tasks, but cannot report that. Volumes may be left.
+        # A node that has shut down stops its tasks, but cannot report that. Volumes may remain.
         if (
             count
             and not shown

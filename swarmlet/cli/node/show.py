@@ -68,9 +68,9 @@ def _network(node: Json) -> str:
         return ""
     from swarmlet.model.paths import name_some
 
-    found = node["Connectivity"]
-    parts = ["behind NAT"] if found["BehindNAT"] else []
-    if names := [peer["Hostname"] for peer in found["Unreached"]]:
+    connectivity = node["Connectivity"]
+    parts = ["behind NAT"] if connectivity["BehindNAT"] else []
+    if names := [peer["Hostname"] for peer in connectivity["Unreached"]]:
         parts.append(f"cannot reach {name_some(names)}")
     return "; ".join(parts)
 
@@ -97,7 +97,7 @@ def ps(app: App, /, node: tuple[str, ...], wanted: FilterValues, style: str, **h
 
 
 def resolve_node(app: App, name: str) -> Json:
-    """A node by name, identifier or unique beginning of one; ``self`` is the one that answers."""
+    """Fetch a node by name, ID or unique ID prefix; ``self`` is the daemon's own node."""
     if name == "self":
         name = app.client.node_id() or name
     return app.client.get(f"/nodes/{quote_segment(name)}")

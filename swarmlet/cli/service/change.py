@@ -30,7 +30,7 @@ def _wait(
 
 
 def print_warnings(app: App, answer: Json) -> None:
-    """Tell what the daemon warns of when it takes a service."""
+    """Print the warnings in the response to a create or update, unless already printed."""
     for warning in (answer or {}).get("Warnings") or ():
         if without_subject(warning) not in app.explained:
             app.warn(str(warning))
@@ -38,7 +38,6 @@ def print_warnings(app: App, answer: Json) -> None:
 
 @click.pass_context
 def _create(context: click.Context, /, image: str, args: tuple[str, ...], **given: Json) -> None:
-    """Create a service, and wait until it runs."""
     app = context.ensure_object(App)
     app.quiet = app.quiet or given["quiet"]
     timeout = parse_timeout(given["timeout"])
@@ -46,7 +45,7 @@ def _create(context: click.Context, /, image: str, args: tuple[str, ...], **give
     secret.resolve_references(app, spec)
     headers = edit.registry_headers(image, with_auth=given["with_registry_auth"])
     _pin(app, {**given, "image": image}, is_new=True)(spec, "")
-    # Who waits for the service wants to hear now that no node can run its image.
+    # A command that waits should fail at once if no node can run the image.
     query = None if given["detach"] else {"requirePlatform": "1"}
     answer = app.client.post("/services/create", spec, query, headers)
     print_warnings(app, answer)
@@ -73,7 +72,6 @@ create: Final = click.Command(
 
 @click.pass_context
 def _update(context: click.Context, /, service: str, **given: Json) -> None:
-    """Change a service, and wait until the change is through."""
     app = context.ensure_object(App)
     app.quiet = app.quiet or given["quiet"]
     timeout = parse_timeout(given["timeout"])
@@ -106,7 +104,7 @@ update: Final = click.Command(
 
 
 def _renew_login(app: App, name: str) -> None:
-    """It is no update: no job runs again, and an update that is paused stays so."""
+    """Send a new registry login without an update: no job reruns, a paused update stays paused."""
     from swarmlet.cli.service import registry
 
     service = services.get_service(app, name)
@@ -120,12 +118,12 @@ def _renew_login(app: App, name: str) -> None:
 
 
 def _with_network_ids(app: App, options: Json) -> Json:
-    """Options with networks by identifier, as a service's spec has them."""
+    """Replace the network names in the options with IDs, which the stored spec uses."""
     from swarmlet.cli.common import values
 
     def network_id(name: str) -> str:
         network = app.client.find(f"/networks/{quote_segment(name)}", {"scope": "swarm"})
-        # the daemon knows whether a service can join another one, and says why not
+        # Any other name is passed on: the daemon explains why a service cannot join that network.
         return str(network["Id"]) if network else name
 
     rename = partial(values.network_renamed, names=network_id)
@@ -159,20 +157,20 @@ def edit_service(app: App, name: str, options: Json) -> None:
 
 
 def _pin(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, str], None]:
-    """Ask once for a new image; returns what writes the answer into a spec that had another."""
+    """Resolve the digest of a new image once; return a function that writes it into a spec."""
     image = options.get("image")
     if image is None:
         return lambda _spec, _before: None
     from swarmlet.cli.service import registry
 
     headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
-    # Of a pinned image only the platforms are unknown, and they matter before a task stops.
+    # An update resolves a pinned image too: its platforms must be checked before a task stops.
     is_skipped = options.get("no_resolve_image") or (is_new and registry.is_pinned(image))
     answer = registry.resolve_digests(app, {} if is_skipped else {image: headers}).get(image)
     cached = answer.cached if isinstance(answer, registry.UnresolvedImage) else None
 
     def pin(spec: Json, before: str) -> None:
-        """The cache may have an older digest than the service."""
+        """Write the digest, unless it is from the cache, which may be older than the service's."""
         keeps_digest = (
             bool(cached) and registry.is_pinned(before) and registry.same_name(before, image)
         )

@@ -217,7 +217,7 @@ def _rollback_message(health: HealthReport, update: Json) -> str:
 
 
 def _is_rolled_out(service: Json) -> bool:
-    """Whether an update has reached all tasks, and did not ask for more of them."""
+    """Whether an update or rollback has completed, and did not add replicas."""
     before = ((service.get("PreviousSpec") or {}).get("Mode") or {}).get("Replicated") or {}
     current = (service["Spec"].get("Mode") or {}).get("Replicated") or {}
     grown = current.get("Replicas", 1) > before.get("Replicas", 1)

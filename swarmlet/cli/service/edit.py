@@ -1,4 +1,4 @@
-"""Options of ``service create`` and ``update`` applied to a spec (Docker's ``ServiceSpec``)."""
+"""Applies the options of ``service create`` and ``update`` to a ``ServiceSpec`` in JSON."""
 
 import copy
 import os
@@ -35,11 +35,11 @@ _MODES: Final = {
     "global-job": {"GlobalJob": {}},
 }
 
-#: Lists that the stock client sorts.
+#: Lists that Docker's client sorts.
 _SORTED: Final = ("Ulimits", "CapabilityAdd", "CapabilityDrop")
 
-#: What a new section has beside the options, as from the stock client. Without its parallelism, an
-#: update would take all tasks at once.
+#: The defaults of a new update or rollback section, as Docker's client sends them. Without the
+#: parallelism, an update would replace all tasks at once.
 _UPDATE: Final = {"Parallelism": 1, "Monitor": 5 * quantities.NANOS}
 _SECTIONS: Final[dict[tuple[str, ...], Json]] = {
     ("UpdateConfig",): _UPDATE,
@@ -49,7 +49,7 @@ _SECTIONS: Final[dict[tuple[str, ...], Json]] = {
 
 
 def build_spec(image: str, args: Sequence[str], options: FlagValues) -> Json:
-    """The spec of a new service."""
+    """Build the spec of a new service from its options."""
     container: dict[str, Json] = {"Image": image, "Init": False}
     if args:
         container["Args"] = list(args)
@@ -69,10 +69,10 @@ def build_spec(image: str, args: Sequence[str], options: FlagValues) -> Json:
 
 
 def update_spec(before: Json, options: FlagValues) -> Json:
-    """A spec with the options of an update applied."""
+    """Return a copy of a spec with the options of an update applied."""
     spec = copy.deepcopy(before)
     container = _ensure_path(spec, CONTAINER)
-    # other clients name them there: the template's count
+    # Other clients put networks at the top level; those of the task template take precedence.
     if legacy_networks := spec.pop("Networks", None):
         spec["TaskTemplate"].setdefault("Networks", legacy_networks)
     if options.get("image") is not None:
@@ -106,7 +106,7 @@ def _remove_superseded(spec: Json, options: FlagValues) -> None:
 
 
 def removal_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
-    """A warning for each ``-rm`` option that names something which the service does not have."""
+    """Yield a warning for each ``-rm`` option whose value the service does not have."""
     for list_flag in MANY:
         for text in options.get(param_name(f"{list_flag.flag}-rm")) or ():
             items = _ensure_path(copy.deepcopy(spec), list_flag.path)
@@ -173,7 +173,7 @@ def _apply_labels(spec: Json, options: FlagValues) -> None:
 def _set_container_label(spec: Json, label: Label[Any], value: Json) -> None:
     """Set or remove a label of the containers. Repeated options are joined with commas."""
     text = ",".join(value) if isinstance(value, tuple) else "true" if value else ""
-    for path in (("Labels",), (*CONTAINER, "Labels")):  # it may be given on either
+    for path in (("Labels",), (*CONTAINER, "Labels")):  # the label may be on either
         _ensure_path(spec, path).pop(label.name, None)
     if text:
         _ensure_path(spec, (*CONTAINER, "Labels"))[label.name] = text
@@ -218,7 +218,7 @@ def _set_max_concurrent(spec: Json, text: str) -> None:
 
 
 def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
-    """The object at a path, made where it is missing."""
+    """Return the nested object at a path, and create it if it is missing."""
     for key in path:
         if spec.get(key) is None:
             spec[key] = {}
@@ -227,7 +227,7 @@ def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
 
 
 def _add(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
-    """Add items; one with the key of an old one takes its place."""
+    """Add the values of a repeated option; each replaces an old item with the same key."""
     if not texts:
         return
     parsed = [parse_option(list_flag.flag, list_flag.parse, text) for text in texts]
@@ -271,7 +271,7 @@ def _env_file(name: str) -> list[str]:
 
 
 def registry_headers(image: str, *, with_auth: bool | None) -> dict[str, str]:
-    """The header that carries the user's login at the image's registry, if it is wanted."""
+    """Return the header with the user's login for the image's registry, if ``with_auth``."""
     if not with_auth:
         return {}
     from swarmlet.cli.service.registry import auth_header

@@ -1,4 +1,4 @@
-"""``service endpoints``: by which addresses a service is reached, and who answers there."""
+"""``service endpoints``: the addresses of a service, and the tasks behind them."""
 
 from typing import Final
 
@@ -99,7 +99,7 @@ def _task_rows(
 
 
 def _serving_state(state: str, desired: str) -> str:
-    """New connections go to a task that runs (so it is healthy) and shall go on."""
+    """Return a task's STATE cell; "serving" means that it runs and is not being stopped."""
     if desired != "running":
         return "stopping" if desired in ENDED else f"{state}, waits"
     return "serving" if state == "running" else state

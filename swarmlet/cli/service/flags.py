@@ -29,7 +29,7 @@ _DNS: Final = (*CONTAINER, "DNSConfig")
 
 
 class ScalarFlag(NamedTuple):
-    """An option with one value: its flag, the place in the spec, the reader of its text."""
+    """An option with one value: its flag, its path in the spec, and the parser of its text."""
 
     flag: str
     path: tuple[str, ...]
@@ -39,7 +39,7 @@ class ScalarFlag(NamedTuple):
 
 
 class RepeatedFlag(NamedTuple):
-    """An option that may be repeated. ``key`` tells which old item a new one replaces."""
+    """An option that may be repeated. A new item replaces an old one with the same ``key``."""
 
     flag: str
     path: tuple[str, ...]
@@ -49,9 +49,9 @@ class RepeatedFlag(NamedTuple):
     help: str
     is_map: bool = False
     short: str = ""
-    #: Reads what ``-rm`` is given, for items that are not named by the key itself.
+    #: Parses the value of the ``-rm`` option into a key.
     rm: Callable[[str], str] = str
-    #: What of an item ``-rm`` names, where that is less than its key.
+    #: Returns the part of an item that ``-rm`` matches, if that differs from ``key``.
     rm_key: Callable[[Json], str] | None = None
 
 
@@ -202,7 +202,7 @@ LABELS: Final = tuple(
     if label.flag and label.places != (Place.CLUSTER,)
 )
 
-#: What the values of some options stand for.
+#: The parameter types of the options whose values shells complete.
 _KINDS: Final = {
     "--network": NETWORK,
     "--secret": ObjectNameType("secret"),
@@ -218,7 +218,7 @@ _SHORT_FLAGS: Final = {"--user": "-u", "--workdir": "-w", "--tty": "-t"}
 
 
 def param_name(flag: str) -> str:
-    """The parameter that click makes of a flag; ``f_`` keeps clear of Python's own names."""
+    """Return the parameter name for a flag; the prefix ``f_`` avoids clashes with other names."""
     return "f_" + flag.strip("-").replace("-", "_")
 
 

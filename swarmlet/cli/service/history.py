@@ -22,10 +22,10 @@ COLUMNS: Final = (
     Column("CHANGE", "Change", 4),
 )
 
-#: Changes that are told with a service that is described.
+#: The number of changes that ``service inspect --pretty`` shows.
 _LATEST: Final = 3
 
-#: In the place of fields that are too large, or too long ago.
+#: Shown for a change whose fields were too large or too old to keep.
 _NOT_STORED: Final = "the changed fields are not stored"
 
 
@@ -60,7 +60,7 @@ def _path(service: str) -> str:
 
 
 def recent_changes(app: App, service: str) -> list[str]:
-    """The last changes of a service, a line each; none from a daemon that keeps none."""
+    """Describe the latest changes of a service, one line each; none if the daemon is too old."""
     revisions = (app.client.find(_path(service)) or [])[:_LATEST]
     return [one_line("{When} by {Who}: {Change}".format_map(_row(entry))) for entry in revisions]
 

@@ -1,4 +1,4 @@
-"""The progress of a wait on a terminal. Imported only there: rich costs half of our start-up."""
+"""Draws the progress of a wait on a terminal. Imported late, because rich is slow to load."""
 
 import sys
 from collections.abc import Generator, Sequence
@@ -13,12 +13,12 @@ from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.runtime.plain_text import one_line
 
 BAR: Final = 20
-#: Above this many services only the unfinished ones are drawn, as far as they fit.
+#: The maximum number of problems drawn below one service.
 SHOWN_TROUBLES: Final = 3
 
 
 class LiveProgress:
-    """Bars that are redrawn in place, one a service, and the reasons of what does not run."""
+    """One progress bar for each service, with its problems below it, redrawn in place."""
 
     def __init__(self, live: RichLive) -> None:
         self._live = live
@@ -54,7 +54,7 @@ def render_progress(
     height: int,
     unicode: bool = True,
 ) -> Text:
-    """The lines of one frame. Data goes in as text, never as markup."""
+    """Render one frame; if it is too tall, unfinished services come first. Markup is ignored."""
     full, empty = ("█", "░") if unicode else ("#", ".")
     name = max((len(status.name) for status in statuses), default=0)
     max_lines = max(3, height - 3)

@@ -1,7 +1,7 @@
-"""Registries: the user's login, and the digest of a tag, so that every node runs the same image.
+"""Reads registry logins, and resolves tags to digests so that every node runs the same image.
 
-The client asks, as Docker's does: the engine behind the daemon's socket passes the question on to
-the registry, with the login of the user who asks. What nobody answers is left as it was written.
+As with Docker, the client requests the digest: the daemon's engine forwards the request to the
+registry with the user's login. An image that cannot be resolved keeps its tag.
 """
 
 import base64
@@ -24,19 +24,19 @@ from swarmlet.model.naming import familiar_image_name
 
 RegistryHeaders = Mapping[str, str]
 
-#: Seconds for all registries together: they are asked at the same time. An engine itself waits
-#: much longer for one that drops packets, and nobody wants to wait for a digest.
-PATIENCE: Final = 5.0
-#: Questions at a time; a stack has fewer images.
+#: Timeout in seconds for the registries, which are queried concurrently. The engine's own timeout
+#: for an unreachable registry is far longer.
+REGISTRY_TIMEOUT: Final = 5.0
+#: The maximum number of concurrent requests; more than a typical stack has images.
 AT_ONCE: Final = 32
 
 _DIGEST: Final = re.compile(r"[a-z0-9]+(?:[.+_-][a-z0-9]+)*:[0-9a-fA-F]{32,}")
 
 
 class PinnedImage(NamedTuple):
-    """An image with its digest, and the platforms that it is made for.
+    """An image name with its digest and its platforms.
 
-    ``is_pushed``: the digest is that of the cluster's store, and no registry was asked.
+    ``is_pushed``: the digest comes from the cluster's image store, not from a registry.
     """
 
     image: str
@@ -45,7 +45,7 @@ class PinnedImage(NamedTuple):
 
 
 class UnresolvedImage(NamedTuple):
-    """No digest, and the reason why. ``cached`` is what the tag was when it was last cached."""
+    """Why a tag could not be resolved, and its last known digest from the cluster's cache."""
 
     reason: str
     cached: PinnedImage | None = None
@@ -67,21 +67,21 @@ def same_name(image: str, other: str) -> bool:
 
 
 def full_name(image: str) -> str:
-    """One spelling for all that mean the same name and tag. A digest stays as it is written."""
+    """Normalize an image's name and tag for comparison. A pinned image is returned unchanged."""
     return image if is_pinned(image) else familiar_image_name(image)
 
 
 def resolve_digests(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResult]:
-    """Ask the registries for images; ``images`` has the login for each."""
-    open_ = {image: headers for image, headers in images.items() if image}
-    client = app.client_with_timeout(timeout=PATIENCE)
-    if len(open_) < 2:
-        return {image: _resolve_digest(client, image, headers) for image, headers in open_.items()}
+    """Resolve images to digests concurrently. ``images`` maps each to its login headers."""
+    logins = {image: headers for image, headers in images.items() if image}
+    client = app.client_with_timeout(timeout=REGISTRY_TIMEOUT)
+    if len(logins) < 2:
+        return {image: _resolve_digest(client, image, headers) for image, headers in logins.items()}
     from concurrent.futures import ThreadPoolExecutor
 
-    with ThreadPoolExecutor(max_workers=min(len(open_), AT_ONCE)) as pool:
-        answers = pool.map(lambda item: _resolve_digest(client, *item), open_.items())
-        return dict(zip(open_, answers, strict=True))
+    with ThreadPoolExecutor(max_workers=min(len(logins), AT_ONCE)) as pool:
+        answers = pool.map(lambda item: _resolve_digest(client, *item), logins.items())
+        return dict(zip(logins, answers, strict=True))
 
 
 def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> DigestResult:
@@ -111,9 +111,9 @@ def _platform(platform: Json) -> Json:
 
 
 def pin_image(spec: Json, answer: DigestResult | None) -> None:
-    """Write an answer about a spec's image into the spec.
+    """Write a resolved digest and its platforms into a spec.
 
-    The platforms of another image go in any case: they would keep the new one from its nodes.
+    The old platforms are always removed: they could exclude nodes that can run the new image.
     """
     template = spec["TaskTemplate"]
     (template.get("Placement") or {}).pop("Platforms", None)
@@ -126,9 +126,9 @@ def pin_image(spec: Json, answer: DigestResult | None) -> None:
 
 
 def report(app: App, image: str, answer: DigestResult, *, keeps_digest: bool = False) -> None:
-    """Tell the user of a digest that is not the registry's present one.
+    """Print a notice if an image's digest is not the current one from its registry.
 
-    ``keeps_digest``: the services of the image go on with the digest that they have.
+    ``keeps_digest``: the services that use the image keep their old digest.
     """
     if is_pinned(image):
         return
@@ -148,9 +148,9 @@ def report(app: App, image: str, answer: DigestResult, *, keeps_digest: bool = F
 
 
 def require_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) -> None:
-    """Have the daemon refuse now what it would refuse of the image's platforms later.
+    """Have the daemon check an image's platforms before any change. Raises RemoteError.
 
-    ``waits``: the caller would wait for the tasks. An older daemon does not check.
+    ``waits``: the caller will wait for the tasks. An older daemon does not check.
     """
     try:
         _check_platform(app, spec, image, waits=waits)
@@ -160,7 +160,7 @@ def require_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) -
 
 
 def warn_of_platform(app: App, image: PinnedImage) -> None:
-    """Warn if no node can run an image. Only a manager knows."""
+    """Warn if no node can run an image. On a worker, this does nothing."""
     with suppress(RemoteError):
         for warning in _check_platform(app, {}, image, waits=False):
             app.warn(warning)
@@ -170,24 +170,23 @@ def _check_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) ->
     if not image.platforms:
         return []
     placement = spec.get("TaskTemplate", {}).get("Placement") or {}
-    question = {key: spec[key] for key in ("Name", "Labels", "Mode") if key in spec}
-    question["TaskTemplate"] = {
+    request = {key: spec[key] for key in ("Name", "Labels", "Mode") if key in spec}
+    request["TaskTemplate"] = {
         "ContainerSpec": {"Image": image.image},
         "Placement": placement | {"Platforms": image.platforms},
     }
     path = "/swarmlet/services/check-platform"
     query = {"requirePlatform": str(int(waits))}
-    return list(app.client.post(path, question, query)["Warnings"])
+    return list(app.client.post(path, request, query)["Warnings"])
 
 
 # --- credentials --------------------------------------------------------------------------------
-# The user's login at a registry, from Docker's own configuration file.
 
 HUB: Final = "https://index.docker.io/v1/"
 
 
 def registry_of(image: str) -> str:
-    """The key under which Docker keeps the login for an image."""
+    """Return the key under which Docker's config.json stores the login for an image."""
     first, slash, _ = image.partition("/")
     has_registry = slash and ("." in first or ":" in first or first == "localhost")
     return first if has_registry and first != "docker.io" else HUB
@@ -199,7 +198,7 @@ def send_login(app: App, service: Json, headers: RegistryHeaders) -> None:
 
 
 def renew_login(app: App, service: Json, headers: RegistryHeaders) -> bool:
-    """Whether there is a login and the service got it. Managers of older releases may refuse."""
+    """Send a login to a service; return whether that happened. Older managers may refuse."""
     try:
         if headers:
             send_login(app, service, headers)
@@ -215,7 +214,7 @@ def renew_login(app: App, service: Json, headers: RegistryHeaders) -> bool:
 
 
 def auth_header(image: str) -> dict[str, str]:
-    """``X-Registry-Auth`` for an image; empty when the user never logged in there."""
+    """Build ``X-Registry-Auth`` from Docker's config.json; empty without a login for the image."""
     file = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
     try:
         config = json.loads(file.read_text(encoding="utf-8"))
@@ -243,7 +242,7 @@ def auth_header(image: str) -> dict[str, str]:
 
 
 def _entry(auths: Json, server: str) -> Json:
-    """The entry of a registry; old ones are filed under a URL, of which the host counts."""
+    """Find a registry's entry in ``auths``; an old key is a URL, whose host is compared."""
     if server in auths:
         return auths[server]
     return next((auths[key] for key in auths if _host(key) == _host(server)), {})

@@ -25,17 +25,17 @@ from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.plain_text import one_line
 
 _DIGITS: Final = re.compile(r"\d+")
-#: What runs must go on running for so long, unless the service's update says another time.
+#: Seconds that tasks must keep running, unless the service's update settings have a monitor time.
 MONITOR: Final = 5.0
-#: Lines of trouble that are shown of one service.
+#: The maximum number of problems or log lines shown for one service.
 SHOWN: Final = 3
-#: A global service for which no node fits never gets a task; after this it counts as converged.
+#: Seconds after which a global service without a suitable node counts as converged.
 NO_NODE: Final = 5.0
 #: Without ``--timeout``, the wait ends when a service is stuck for so many seconds.
 PROGRESS_DEADLINE: Final = 120.0
-#: An update gets longer: it passes over tasks without a node while it replaces the others.
+#: The same limit for an update, which skips tasks without a node while it replaces the others.
 UPDATE_DEADLINE: Final = 600.0
-#: So many ends of the tasks of one slot are a crash loop.
+#: The number of task exits in one slot that counts as a crash loop.
 CRASH_LOOP: Final = 3
 
 
@@ -52,9 +52,10 @@ class ProgressView(Protocol):
 
 
 class PlainProgress:
-    """For pipes: one plain line for each change of state.
+    """Prints the progress to a pipe, one line for each change of state.
 
-    What flaps would fill them: a text is told at its first, second, fourth … time only.
+    To limit the output of a flapping service, a line is printed only at its 1st, 2nd, 4th …
+    occurrence.
     """
 
     def __init__(self, app: App) -> None:
@@ -83,7 +84,7 @@ class PlainProgress:
             self.print_line(f"{text} ({times} times)" if times > 1 else text)
 
     def _print_problem(self, problem: TaskProblem) -> None:
-        """Tell a reason at its first, second, fourth … time, whatever numbers it holds."""
+        """Print a problem at its 1st, 2nd, 4th … occurrence, whatever numbers it contains."""
         key = (problem.task, _DIGITS.sub("", problem.message), problem.times.bit_length())
         if key not in self._printed:
             self._printed.add(key)
@@ -108,12 +109,11 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
 ) -> list[ServiceProgress]:
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
-    ``follow`` is the command that shows the progress to somebody who interrupts the wait. With
-    ``until`` the wait ends as soon as it is true of each. Services that are ``unchanged`` have
-    stayed up already if their tasks are old enough; what is undone there was another's.
-    A release is followed to its end or to a manual step, unless the command is only ``scaling``.
-    With a timeout that the user gave, the wait includes the replicas that have no place.
-    ``check`` is called in each round, and may end the wait with DidNotConverge.
+    ``follow`` is the command suggested after ^C. With ``until``, the wait ends as soon as it holds
+    for every service. ``unchanged`` services count as stable if their tasks are old enough, and
+    their earlier rollbacks are ignored. A canary release is followed to its end or to a manual
+    step, unless the command is only ``scaling``. With a timeout from the user, replicas without a
+    node are waited for too. ``check`` is called after each poll, and may raise DidNotConverge.
     """
     if not ids:
         return []
@@ -160,11 +160,11 @@ def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
 
 
 def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
-    """What the task said last that failed last, if it can be had."""
+    """Fetch the last log lines of the last problem's task that has ended, for printing."""
     task_ids = [problem.task_id for problem in problems if problem.task_id]
     if not task_ids:
         return []
-    from swarmlet.cli.common.log_lines import last_lines  # it costs, and is rarely needed
+    from swarmlet.cli.common.log_lines import last_lines  # slow to import, and rarely needed
 
     lines = last_lines(app, task_ids[-1], SHOWN)
     hint = f"  (end of its log; for all lines: swarmlet task logs {task_ids[-1]})"
@@ -180,20 +180,20 @@ def _view(app: App) -> AbstractContextManager[ProgressView]:
 
 
 class _ProgressDeadline:
-    """Notices a service that gets no further because its tasks find no node or keep ending.
+    """Detects a service that is stuck because its tasks find no node or keep exiting.
 
-    A service that is only slow (a large image, a long job) never exceeds it.
+    A service that is only slow (a large image, a long job) never exceeds the deadline.
     """
 
     def __init__(self) -> None:
-        #: Seconds without progress, once they are too many; else 0.
+        #: The seconds without progress if the deadline has passed; else 0.
         self.exceeded = 0.0
         self._best = 0
         self._failing_since: float | None = None
         self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
 
     def observe(self, service: Json, status: ServiceProgress, now: float) -> None:
-        """Take one answer of the manager."""
+        """Update ``exceeded`` from one poll of the service."""
         if status.step and (release := status.health.release):
             self._observe_release(status, now, is_blocked=release.blocked)
             return
@@ -213,14 +213,14 @@ class _ProgressDeadline:
             self.exceeded = now - self._failing_since
 
     def _observe_release(self, status: ServiceProgress, now: float, *, is_blocked: bool) -> None:
-        """A step may be long, and its tasks may start slowly; but it may also be blocked."""
+        """Count only the time for which a release is blocked: its steps may take long."""
         if self._failing_since is None or not is_blocked or status.converged:
             self._failing_since = now
         blocked = now - self._failing_since
         self.exceeded = blocked if blocked > UPDATE_DEADLINE else 0.0
 
     def _is_crash_looping(self, service: Json, status: ServiceProgress) -> bool:
-        """Whether a crash loop without a limit has made another round."""
+        """Whether another task has exited in a crash loop that no restart limit will end."""
         policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
         if policy.get("MaxAttempts") and not policy.get("Window"):
             return False
@@ -235,7 +235,7 @@ class _ProgressDeadline:
 
 
 def _update_deadline(spec: Json) -> float:
-    """Pauses that the service asks for do not count."""
+    """Return the progress deadline of an update, extended by the service's own delays."""
     configs = (spec.get(key) or {} for key in ("UpdateConfig", "RollbackConfig"))
     pause: int = max(config.get("Delay", 0) + config.get("Monitor", 0) for config in configs)
     grace: int = spec["TaskTemplate"]["ContainerSpec"].get("StopGracePeriod", 0)
@@ -254,7 +254,7 @@ class _ConvergenceWatcher:
         needs_all: bool,
     ) -> None:
         self._scaling = scaling
-        #: Whether replicas without a place are waited for, too.
+        #: Whether replicas without a node are waited for too.
         self._needs_all = needs_all
         self.app = app
         self.ids = ids
@@ -268,7 +268,7 @@ class _ConvergenceWatcher:
         self._started = app.monotonic()
         self._all_since: float | None = None
         self._rollbacks: dict[str, str] = {}
-        #: Unchanged ones that have run for as long as anybody would watch them.
+        #: The names of unchanged services whose tasks have run for longer than the monitor time.
         self._stable: set[str] = set()
         self._shortages: dict[tuple[str, str], Sequence[str]] = {}
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
@@ -354,7 +354,7 @@ class _ConvergenceWatcher:
         return remaining <= 0
 
     def problems(self) -> list[TaskProblem]:
-        """The worst that was seen of the service that the wait gave up on."""
+        """Return the latest problem of the service that made the wait fail, if it had one."""
         return [problem for name, problem in self._problems.items() if name == self._culprit]
 
     def _is_satisfied(self, status: ServiceProgress, now: float) -> bool:
@@ -363,7 +363,7 @@ class _ConvergenceWatcher:
         return status.converged
 
     def _with_shortages(self, service_id: str, status: ServiceProgress) -> ServiceProgress:
-        """Name what no node has. The manager checks all nodes for it, so it is asked only once."""
+        """Add the unmet requirements to problems. They are cached: the manager checks all nodes."""
         problems = list(status.problems)
         for index, problem in enumerate(problems[:SHOWN]):
             if not problem.unschedulable:
@@ -384,10 +384,10 @@ class _ConvergenceWatcher:
             service, status = fetch_progress(self.app.client, service_id)
             status = self._with_shortages(service_id, status)
             has_unplaced = any(problem.unschedulable for problem in status.problems)
-            if status.step:  # whoever began the release, its outcome decides what runs
+            if status.step:  # a release is waited for, whoever started it
                 self._unchanged_ids.discard(service_id)
             if service_id in self._unchanged_ids:
-                # What was rolled back was another's; and more room is not asked for.
+                # Another command caused any rollback, and this one has added no replicas.
                 problems = () if status.rolled_back else status.problems
                 status = status._replace(
                     rolled_back="", problems=problems, accepts_partial=status.partial
@@ -411,7 +411,7 @@ class _ConvergenceWatcher:
 
 
 def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
-    """Its worst problem, or else an earlier one; and a failing check that says something else."""
+    """Describe a service's first problem, or else an earlier one, and a failing health check."""
     problems = status.problems[:1] or ([earlier] if earlier else [])
     return "; ".join(map(str, with_failing_checks(problems, status.failing_checks[:1])))
 
@@ -429,7 +429,7 @@ def _failure_error(
 def _culprit(
     statuses: Sequence[ServiceProgress], problems: Container[str]
 ) -> ServiceProgress | None:
-    """The service that a timeout is blamed on; ``problems`` names those that have had one."""
+    """Pick the service to blame for a timeout; ``problems`` names those that have had a problem."""
     if pending := [status for status in statuses if not status.converged]:
         return max(pending, key=lambda status: (bool(status.problems), bool(status.troubles)))
     return next((s for s in statuses if s.name in problems or s.failing_checks), None)
@@ -441,7 +441,7 @@ def _timeout_error(
     timeout: float,
     problem: TaskProblem | None,
 ) -> DidNotConverge:
-    """The error of a wait that took too long. ``problem`` is the culprit's latest."""
+    """Build the error for a wait that timed out. ``problem`` is the culprit's latest."""
     limit = ceil(timeout)
     if culprit is None:
         return DidNotConverge(

@@ -1,4 +1,4 @@
-"""``service why`` and ``task why``: the reasons that lists hide, in sentences."""
+"""``service why`` and ``task why``: explain the state of a service or a task in sentences."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ from swarmlet.client.api import Json
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.plain_text import one_line
 
-#: Tasks with the same problem that are named. A large service may have thousands.
+#: The maximum number of tasks listed with the same problem. A large service may have thousands.
 MAX_ALIKE: Final = 20
 
 
@@ -46,7 +46,7 @@ def service(app: App, name: str) -> None:
 def explanation_lines(
     status: ServiceProgress, details: Json, *, has_conflicts: bool = False
 ) -> list[str]:
-    """The explanation, a line each. It says that all is well only if no other line objects."""
+    """Explain a service's state. It is called healthy only if no other line has a problem."""
     name, status = status.name, status._replace(ends_in_step=False)
     warnings = [f"  {warning}" for warning in status.remarks]
     notes, unheard = status.health.notes, status.health.unheard_nodes
@@ -62,14 +62,14 @@ def explanation_lines(
         is_explained = status.failed or status.endings or status.step or unheard or warnings
         if not (status.converged or status.rolled_back or is_explained or has_objections):
             progress = "the job runs" if status.job else "the change is in progress"
-            # A note may name what it waits for.
+            # One of the notes may name what the service is waiting for.
             no_error = "No task has failed so far" if notes else "There is no error so far"
             lines.append(f"{no_error}: {progress}.")
     return [*lines, *warnings, *_explain_unreachable(status)]
 
 
 def _verdict(status: ServiceProgress, details: Json) -> str:
-    """Of a service with nothing to explain."""
+    """Describe a service that has no problem."""
     if status.desired:
         return (
             f"{status.name} {'is complete' if status.job else 'runs as asked'}: {status.summary}."
@@ -131,7 +131,7 @@ def _explain_problems(status: ServiceProgress) -> Iterator[str]:
 
 
 def _explain_completion(details: Json) -> str:
-    """Why a task that ended with success is not started again."""
+    """Explain why a task that exited with success is not restarted."""
     condition = (details["Spec"]["TaskTemplate"].get("RestartPolicy") or {}).get("Condition")
     restarts = condition in (None, "", "any")
     reason = (
@@ -143,7 +143,7 @@ def _explain_completion(details: Json) -> str:
 
 
 def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
-    """What of the spec keeps tasks from finding a place."""
+    """Name the settings that keep tasks from being scheduled."""
     placement = details["Spec"]["TaskTemplate"].get("Placement") or {}
     constraints = placement.get("Constraints") or ()
     unmet = [
@@ -164,7 +164,7 @@ def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
 
 
 def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
-    """What managers cannot know: tasks may run on a node that they do not hear."""
+    """Explain that nodes which are down may still run tasks."""
     for name, count in status.health.unheard_nodes.items():
         yield f"Node {name} is down, but may still run {count_of(count, 'task')}."
         yield "When the node returns, one task remains in each slot."
@@ -188,7 +188,7 @@ def task(app: App, name: str) -> None:
     ]
     container = status.get("ContainerStatus") or {}
     if container.get("ContainerID"):
-        # The API says 0 also of a container that has not started.
+        # The API also reports exit code 0 for a container that has not started.
         code, has_ended = container.get("ExitCode"), status.get("State") in ENDED
         has_code = code is not None and has_ended and not container.get("PID")
         exit_text = f", exit code {code}" if has_code else ""

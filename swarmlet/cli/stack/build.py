@@ -22,9 +22,9 @@ _PULL: Final = "--pull=true"
 def build_images(
     app: App, loaded: LoadedStack, *, dry: bool
 ) -> dict[str, registry.PinnedImage | None]:
-    """Build all images, then push them: a build that fails changes nothing in the cluster.
+    """Build all images, then push them, so that a failed build changes nothing in the cluster.
 
-    Returns them by name and tag; a ``dry`` run has None for each.
+    Returns the pushed images by name and tag; in a ``dry`` run, each is None.
     """
     builds = loaded.builds
     bases = {image: build.base_images(_dockerfile(build)) for image, build in builds.items()}
@@ -36,7 +36,7 @@ def build_images(
         for image in names:
             app.out(f"image {image}  would be built and pushed")
         return {name: None for tags in names.values() for name in tags}
-    app.client.get("/swarm")  # a worker says so before the builds
+    app.client.get("/swarm")  # on a worker, fail before the builds
     app.explained.add(FROM_STORE)
     builder = _Builder(app, builds)
     for image in names:
@@ -65,7 +65,7 @@ def _push(
 
 
 def _dockerfile(build: ImageBuild) -> str | None:
-    """None if it is not on this machine. The builder says why a file cannot be read."""
+    """Read a build's Dockerfile; None if it is remote or unreadable, which the builder reports."""
     if not build.dockerfile:
         return build.stdin or None
     path = Path(build.dockerfile)
@@ -81,7 +81,7 @@ def _dockerfile(build: ImageBuild) -> str | None:
 def build_order(
     app: App, builds: Mapping[str, ImageBuild], bases: Mapping[str, Sequence[str]]
 ) -> list[str]:
-    """Each image after its bases. Those with a remote Dockerfile come as late as they can."""
+    """Order images after their bases; those with a remote Dockerfile as late as possible."""
     needs = {
         image: {other for base in bases[image] for other in builders_of(base, builds)} - {image}
         for image in builds
@@ -108,7 +108,7 @@ def build_order(
 
 
 class _Builder:
-    """Runs ``docker build`` so that the engine has the image, and a repetition changes nothing."""
+    """Runs ``docker build`` so that the engine gets the image, and a rebuild keeps its digest."""
 
     def __init__(self, app: App, builds: Mapping[str, ImageBuild]) -> None:
         self.engine = EngineCli(app)
@@ -118,7 +118,7 @@ class _Builder:
         self._load = ["--load"] if "--load" in self.engine.output("build", "--help") else []
 
     def build(self, image: str, bases: Sequence[str]) -> None:
-        """Raises CliError."""
+        """Build and tag one image. Raises CliError."""
         self._app.note(f"image {image}  building")
         build, quiet = self._builds[image], ["--quiet"] if self._app.quiet else []
         arguments = list(build.arguments)

@@ -22,10 +22,10 @@ from swarmlet.model.specs import ServiceSpec
 
 
 class DesiredService(NamedTuple):
-    """What a service shall be, and what it is (None for nothing).
+    """The spec that a stack file asks for, and the existing service or None.
 
-    ``digest`` is what a registry says of its image, ``headers`` the login for it.
-    ``is_unbuilt``: a dry run has left out the build of its image.
+    ``digest`` is the resolved image, and ``headers`` has its registry login. ``is_unbuilt``: a dry
+    run has skipped the build of the image.
     """
 
     spec: Json
@@ -36,19 +36,19 @@ class DesiredService(NamedTuple):
 
     @property
     def changed(self) -> Json:
-        """The spec to send for one that is there; None if that would change nothing."""
+        """The spec to send to the existing service; None if the update would change nothing."""
         before = comparable(self.existing["Spec"])
         desired = preserve_unmanaged_fields(self.spec, self.existing["Spec"], self.digest)
         return None if desired == before and not (self.paused or self.runs_again) else desired
 
     @property
     def runs_again(self) -> bool:
-        """Whether it is a job that runs at each deployment."""
+        """Whether the service is a job that runs again at each deployment."""
         return runs_again(self.spec)
 
     @property
     def paused(self) -> bool:
-        """Whether an update or a job stopped half-way: it goes on when the same spec is sent."""
+        """Whether an update or a job stopped half-way. Sending the same spec resumes it."""
         if (self.existing.get("JobStatus") or {}).get("Stopped"):
             return True
         state = (self.existing.get("UpdateStatus") or {}).get("State")
@@ -64,17 +64,17 @@ def desired_services(
     when: str,
     auth: bool,
 ) -> dict[str, DesiredService]:
-    """By name, with digests of images from the registries; warns of images that are not known.
+    """Return the desired services by name, with resolved digests; warn of unresolved images.
 
-    ``built`` are the images of ``--build`` by name and tag; in a dry run they are None.
-    ``when`` to ask: ``changed`` is for those whose image is another one than before, as in Docker.
+    ``built`` has the images of ``--build`` by name and tag, each None in a dry run. ``when`` is the
+    value of ``--resolve-image``.
     """
     headers = {
         image: edit.registry_headers(image, with_auth=auth) for image in map(image_of, specs)
     }
     desired: dict[str, DesiredService] = {}
     to_resolve: dict[str, str] = {}
-    # whether every service of an image has a digest to go on with
+    # For each image, whether all its services already have a digest to fall back on.
     keeps_digest: dict[str, bool] = {}
     for spec in specs:
         name, image = spec["Name"], image_of(spec)
@@ -123,13 +123,13 @@ def require_platforms(app: App, changes: Mapping[str, DesiredService], *, detach
             registry.require_platform(app, change.spec, image, waits=not detach)
 
 
-# --- what would be done -------------------------------------------------------------------------
+# --- dry runs -----------------------------------------------------------------------------------
 
 _IF_BUILT: Final = "would be updated if the build gives another image"
 
 
 def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool) -> None:
-    """Print what would become of each service; with ``fields`` what changes in it."""
+    """Print what a deployment would do to each service; with ``fields``, each changed field."""
     for name, change in changes.items():
         if change.existing is None:
             app.out(f"service {name}  would be created")
@@ -150,7 +150,7 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
 
 
 def warn_of_changed_volumes(app: App, changes: Mapping[str, DesiredService]) -> None:
-    """Warn before any service changes, and in a dry run. The manager's warning is not repeated."""
+    """Warn of services that would get other volumes, and suppress the manager's same warning."""
     for change in changes.values():
         if change.existing is not None:
             old, new = _mounts_only(change.existing["Spec"]), _mounts_only(change.spec)
@@ -167,9 +167,8 @@ def _mounts_only(spec: Json) -> ServiceSpec:
 
 
 # --- changes of one service ---------------------------------------------------------------------
-# What deploying a stack changes in one of its services: judged from two specs, without any I/O.
 
-#: Where tasks run may change without replacing those that are at a right place already.
+#: A change of placement replaces only tasks on nodes that no longer qualify.
 _PLACEMENT: Final = "TaskTemplate.Placement"
 
 
@@ -180,7 +179,7 @@ def runs_again(spec: Json) -> bool:
 
 
 def replaces_tasks(before: Json, after: Json) -> bool:
-    """Whether tasks that run are replaced; those of a job are not, it is carried out anew."""
+    """Whether an update between two specs replaces running tasks; never for a scheduled job."""
     if SCHEDULE.name in (after.get("Labels") or {}):
         return False
     paths = [difference.path for difference in diff_specs(before, after)]
@@ -193,10 +192,10 @@ def replaces_tasks(before: Json, after: Json) -> bool:
 def preserve_unmanaged_fields(
     spec: Json, before: Json, answer: registry.DigestResult | None = None
 ) -> Json:
-    """The spec to send: with what others set and a file cannot say.
+    """Return the spec to send, with the old values of fields that stack files cannot set.
 
-    Without a digest from a registry the image stays the pinned one while the file's word for it is
-    the same, as Docker does it, and a forced restart in the past does not undo itself.
+    Without a new digest, an unchanged image keeps its old one, as in Docker. The counter of forced
+    updates and the autoscaler's replicas are kept too.
     """
     desired = comparable(spec)
     template, old = desired["TaskTemplate"], before.get("TaskTemplate") or {}
@@ -215,9 +214,11 @@ def preserve_unmanaged_fields(
 
 
 def keeps_image(spec: Json, before: Json) -> bool:
-    """Whether the file's word for the image is the old one, and nobody changed the image since."""
-    word = spec["Labels"][IMAGE_LABEL]
-    if (before.get("Labels") or {}).get(IMAGE_LABEL) != word:
+    """Whether the file names the same image as before, and no other command has changed it."""
+    file_image = spec["Labels"][IMAGE_LABEL]
+    if (before.get("Labels") or {}).get(IMAGE_LABEL) != file_image:
         return False
     current = image_of(before)
-    return current == word or (not registry.is_pinned(word) and registry.same_name(current, word))
+    return current == file_image or (
+        not registry.is_pinned(file_image) and registry.same_name(current, file_image)
+    )

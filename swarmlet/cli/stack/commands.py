@@ -34,7 +34,7 @@ def list_stack_services(app: App, name: str) -> list[Json]:
 
 
 def require_stack_services(app: App, name: str) -> list[Json]:
-    """The services of a stack that exists. Raises NoSuchObject."""
+    """Fetch the services of a stack. Raises NoSuchObject if it has none."""
     stack_services = list_stack_services(app, name)
     if not stack_services:
         raise NoSuchObject(f"there is no stack {name}", advice="swarmlet stack ls lists the stacks")
@@ -131,10 +131,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
 
 
 def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
-    """Wait until every task of removed services has ended or is forgotten.
-
-    Nobody knows when those on a node that is down will.
-    """
+    """Wait until the tasks of removed services have ended, except on nodes that are down."""
 
     def running() -> int:
         # the services are gone already, so the API cannot be asked for their tasks by name
@@ -156,7 +153,7 @@ def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) 
     )
 
 
-#: Seconds until nodes have removed the last containers that have a volume, unless it is said.
+#: The default timeout in seconds for nodes to remove the last containers that use a volume.
 VOLUME_REMOVAL_TIMEOUT: Final = 60.0
 
 #: Seconds between two tries.
@@ -164,7 +161,7 @@ _POLL: Final = 0.5
 
 
 def remove_volumes(app: App, stack: str, limit: float | None) -> None:
-    """Remove them. Raises PartialFailure with what is left, when the time is over."""
+    """Remove a stack's volumes on all nodes. Raises PartialFailure if some remain in the end."""
     client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
     start = app.monotonic()
     while True:

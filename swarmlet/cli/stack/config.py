@@ -34,14 +34,12 @@ from swarmlet.stack.project import load_project
 from swarmlet.stack.references import SECRET
 from swarmlet.stack.resources import DataSource, StackFileObject
 
-# --- commands -----------------------------------------------------------------------------------
-
 #: The name that a stack has while its file is only checked.
 UNNAMED: Final = "stack"
 
 
 class StackInputs(NamedTuple):
-    """What a stack is read from: files, and what decides how they are read."""
+    """The files of a stack, and the options that affect how they are read."""
 
     files: Sequence[str]
     env_files: Sequence[str] = ()
@@ -50,7 +48,7 @@ class StackInputs(NamedTuple):
 
 
 class LoadedStack(NamedTuple):
-    """What stack files stand for, their tree, and the data of each of the stack's files."""
+    """A loaded stack: its objects, its merged YAML, the data of secrets and configs, its builds."""
 
     stack: Stack
     root: YamlNode
@@ -67,11 +65,11 @@ def load_stack(
     deploys: bool = False,
     has_name: bool = True,
 ) -> LoadedStack:
-    """Read stack files; prints every problem, then fails. Warns of the rest.
+    """Read stack files and print their warnings. Prints all problems, then raises InvalidSpec.
 
-    ``after`` says what did not happen because of them. Data of secrets and configs that cannot be
-    had is a problem for who ``deploys``; others may do without. Files can use the stack's name if
-    ``has_name`` is set: the name is no placeholder.
+    ``after`` ends the error message with the consequence. Unreadable data of a secret or config is
+    an error only if the caller ``deploys``. Files can refer to the stack's name only with
+    ``has_name``.
     """
     data: list[bytes] = []
     parse_option("the name of the stack", validate_namespace, name)
@@ -101,14 +99,14 @@ def load_stack(
 
 
 def _split_file_list(files: str) -> list[str]:
-    """``a.yml,b.yml`` are two files for Docker's client, unless there is such a file."""
+    """Split ``a.yml,b.yml`` into two files as Docker's client does, unless that file exists."""
     parts = [file for file in files.split(",") if file]
     return [files] if not parts or Path(files).exists() else parts
 
 
 @contextmanager
 def report_stack_errors(app: App, *, after: str) -> Generator[None]:
-    """Print every problem of stack files, each at its place, then fail with Unfit."""
+    """Print each problem of a StackError with its position, then raise InvalidSpec."""
     try:
         yield
     except StackError as error:
@@ -171,22 +169,17 @@ def config(app: App, /, name: str, **given: Json) -> None:
 
 
 # --- data of secrets and configs ----------------------------------------------------------------
-# The data of a stack's secrets and configs: read where the command runs, before anything is made.
-#
-# Data never changes in the cluster. So each content of a file has a version of its own, whose name
-# ends with a digest, and services change from one to the next by an update like any other.
+# The client reads this data before it creates anything. Data is immutable in the cluster, so each
+# content gets its own object, whose name ends with a digest. Services switch to it by an update.
 
-#: Bytes of a digest: only the contents of one file are told apart by it.
+#: The length of that digest in bytes. It only has to distinguish the versions of one file.
 _DIGEST: Final = 5
 
 
 def read_contents(
     files: Sequence[StackFileObject], variables: Mapping[str, str]
 ) -> tuple[list[bytes], list[Diagnostic]]:
-    """What each file holds (nothing for those that must exist), some of which may be in variables.
-
-    And everything that cannot be read or would be refused.
-    """
+    """Read the data of secrets and configs (b"" for external ones); also return all problems."""
     payloads, problems = [], []
     for file in files:
         data = b""
@@ -203,7 +196,7 @@ def read_contents(
 
 
 def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> list[DesiredFile]:
-    """What a stack wants of the cluster."""
+    """Return the secrets and configs that the cluster must have for a stack."""
     return [
         _desired_object(file, payload)
         if file.origin
@@ -213,7 +206,7 @@ def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> li
 
 
 def _data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
-    """Raises BadValue."""
+    """Read inline content, a file or an environment variable. Raises BadValue."""
     if origin.source == "content":
         return origin.text.encode()
     if origin.source == "file":
@@ -233,9 +226,9 @@ def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
 
 
 def content_digest(file: StackFileObject, data: bytes) -> str:
-    """What tells two contents of a file apart.
+    """Compute the digest of the data that ends the name of a versioned secret or config.
 
-    Names are shown to many. That of a password must cost who guesses it: 40 ms a guess.
+    Names are visible to many, so a secret's digest uses scrypt: each guess costs an attacker 40 ms.
     """
     metadata = json.dumps([sorted(file.labels.items()), file.driver]).encode() + data
     if file.kind != SECRET:
@@ -245,7 +238,7 @@ def content_digest(file: StackFileObject, data: bytes) -> str:
 
 
 def _refusals(file: StackFileObject, data: bytes) -> list[str]:
-    """What the cluster would say against it."""
+    """Validate a secret or config as the cluster would, and return the problems."""
     name = file.name if file.fixed else f"{file.name}.{'0' * 2 * _DIGEST}"
     driver = Driver(name=file.driver) if file.driver else None
     if file.kind == SECRET:

@@ -29,8 +29,6 @@ from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
 from swarmlet.stack.resources import StackNetwork
 
-# --- deploy -------------------------------------------------------------------------------------
-
 
 @click.command(
     epilog=example(
@@ -120,9 +118,9 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         app, record, desired, after, limit, is_default_timeout=is_default_timeout
     )
     with record.explaining_failure(is_default_timeout=is_default_timeout):
-        _leave(app, record, first, prune=True)
+        _remove_obsolete(app, record, first, prune=True)
         ids = rollout.run()
-        _leave(app, record, obsolete, prune=how["prune"])
+        _remove_obsolete(app, record, obsolete, prune=how["prune"])
         record.mark_sent()
         if how["detach"]:
             app.note(f"follow it with: swarmlet stack ps {name}")
@@ -130,13 +128,13 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         statuses = rollout.wait(ids, follow=f"swarmlet stack ps {name}")
         print_results(app, statuses)
         if not (releasing := [status.name for status in statuses if status.step]):
-            _leave(app, record, last, prune=True)
+            _remove_obsolete(app, record, last, prune=True)
             record.mark_succeeded()
     _conclude(app, name, len(ids), releasing, seconds=app.monotonic() - start)
 
 
 def _conclude(app: App, name: str, count: int, releasing: Sequence[str], *, seconds: float) -> None:
-    """Remove the secrets and configs that no version needs, and say where the stack stands."""
+    """Remove unused versions of secrets and configs, and print the result of the deployment."""
     services = list_stack_services(app, name)
     secrets.prune_files(app, name, services)
     if releasing:
@@ -148,7 +146,7 @@ def _conclude(app: App, name: str, count: int, releasing: Sequence[str], *, seco
 
 
 def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:
-    """The specs of a stack's services, having made what they need, unless it is a ``dry`` run."""
+    """Create missing networks, secrets and configs unless ``dry``; return specs that use them."""
     stack = loaded.stack
     desired = config.desired_files(stack.files, loaded.data)
     networks, files = resolve_externals(app, stack.networks, desired)
@@ -171,10 +169,10 @@ def _without_ipv6_address(app: App, spec: Json, older: Mapping[str, dict[str, st
     return spec | {"Labels": labels}
 
 
-def _leave(
+def _remove_obsolete(
     app: App, record: RecordedDeployment, obsolete: Mapping[str, Json], *, prune: bool
 ) -> None:
-    """Remove services that are not in the files any more, or name them."""
+    """Remove the services that the files no longer have, or without ``prune`` list them."""
     for name, service in obsolete.items():
         if prune:
             if idempotent.remove_if_present(
@@ -186,7 +184,6 @@ def _leave(
 
 
 # --- external objects ---------------------------------------------------------------------------
-# What stack files call external: all of it must be there before anything is made.
 
 
 def resolve_externals(
@@ -194,11 +191,11 @@ def resolve_externals(
     networks: Sequence[StackNetwork],
     files: Sequence[secrets.DesiredFile],
 ) -> tuple[dict[str, str], dict[tuple[FileObjectKind, str], Json]]:
-    """Identifiers of networks by name, and references to secrets and configs by the stack's name.
+    """Look up a stack's external objects: network IDs, and references to secrets and configs.
 
-    Raises NoSuchObject, which names everything that is missing.
+    Raises NoSuchObject, which names all that are missing.
     """
-    missing: dict[str, str] = {}  # and the command that makes it
+    missing: dict[str, str] = {}  # the command that creates each missing object
     ids: dict[str, str] = {}
     for network in networks:
         if network.body is None:
@@ -226,24 +223,26 @@ def resolve_externals(
 
 
 # --- privileges ---------------------------------------------------------------------------------
-# Stack files may ask for privileges that the cluster does not allow (docs/stack-files.md).
 
 
 def drop_forbidden_privileges(app: App, specs: Sequence[Json]) -> list[Json]:
-    """Specs without what the cluster would refuse them for.
+    """Remove the privileges that the cluster does not allow from specs, with a warning.
 
-    Swarm ignores ``privileged``, ``devices`` and the like, so many stack files have them and do
-    well without. What a service's own labels ask for is meant for swarmlet, and refused there.
+    Swarm ignores ``privileged``, ``devices`` and the like, so many stack files have them and work
+    without. Privileges in a service's own labels are meant for swarmlet: they stay, and are
+    refused.
     """
-    powers = {spec["Name"]: _privileged_labels(spec) for spec in specs}
-    if not any(powers.values()) or _allows_privileges(app):
+    privileged = {spec["Name"]: _privileged_labels(spec) for spec in specs}
+    if not any(privileged.values()) or _allows_privileges(app):
         return list(specs)
     permitted_specs = copy.deepcopy(list(specs))
     for spec in permitted_specs:
-        for label in powers[spec["Name"]]:
+        for label in privileged[spec["Name"]]:
             del spec["TaskTemplate"]["ContainerSpec"]["Labels"][label]
-        if powers[spec["Name"]]:
-            requested = ", ".join(label.removeprefix("swarmlet.") for label in powers[spec["Name"]])
+        if privileged[spec["Name"]]:
+            requested = ", ".join(
+                label.removeprefix("swarmlet.") for label in privileged[spec["Name"]]
+            )
             app.warn(
                 f"service {spec['Name']} runs without {requested}, as in Docker Swarm; "
                 "swarmlet update --allow-privileged allows it"
@@ -262,7 +261,6 @@ def _allows_privileges(app: App) -> bool:
 
 
 # --- ports that change their service ------------------------------------------------------------
-# Published ports that go from one service to another: the cluster gives each to one at a time.
 
 ProtocolPort = tuple[str, int]
 
@@ -270,10 +268,9 @@ ProtocolPort = tuple[str, int]
 def port_holders(
     app: App, specs: Sequence[Json], existing: Mapping[str, Json], *, prune: bool
 ) -> dict[str, list[str]]:
-    """For services of a stack, which others of it have a port now that they ask for.
+    """Map each service to the services of its stack that still publish a port that it needs.
 
-    ``existing`` are the services of the stack by name. Raises InvalidSpec for a port that stays
-    taken.
+    ``existing`` has the stack's services by name. Raises InvalidSpec if a port would stay taken.
     """
     desired = {spec["Name"]: dict(_published_ports(spec.get("EndpointSpec"))) for spec in specs}
     current = {
@@ -281,7 +278,7 @@ def port_holders(
         for name, service in existing.items()
     }
     if all(ports.items() <= current.get(name, {}).items() for name, ports in desired.items()):
-        return {}  # as every time but the first
+        return {}  # the usual case: no service gets a new port
     owners: dict[ProtocolPort, list[tuple[str, str]]] = {}
     for other in services.fetch_services(app):
         for port, mode in _published_ports(
@@ -312,10 +309,10 @@ def port_holders(
 
 
 def describe_published_ports(deployed: Sequence[Json]) -> Iterator[str]:
-    """For people who deployed: where to find each service that published ports on every node."""
+    """Yield a line with ports and addresses for each service that publishes in ingress mode."""
     for service in deployed:
         runs = services.group_port_ranges((service.get("Endpoint") or {}).get("Ports") or ())
-        runs = [run for run in runs if run[0].published and not run[0].bound]
+        runs = [run for run in runs if run[0].published and not run[0].is_host_mode]
         ports = [
             services.format_port_range(run[0].published, run[-1].published)
             + ("" if run[0].protocol == "tcp" else f"/{run[0].protocol}")
@@ -329,7 +326,7 @@ def describe_published_ports(deployed: Sequence[Json]) -> Iterator[str]:
 
 
 def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:
-    """Each published port, and its mode."""
+    """Yield each published port with its publish mode."""
     for port in (endpoint or {}).get("Ports") or ():
         if number := port.get("PublishedPort"):
             yield (port.get("Protocol") or "tcp", number), port.get("PublishMode") or "ingress"
@@ -338,7 +335,7 @@ def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:
 def with_port_dependencies(
     after: Mapping[str, Sequence[Dependency]], previous_owners: Mapping[str, Sequence[str]]
 ) -> Mapping[str, Sequence[Dependency]]:
-    """What each service waits for: also for those that have its ports, unless they wait for it."""
+    """Make services also wait for the previous owners of their ports, unless that is a cycle."""
     names = after.keys() | previous_owners.keys()
     combined = {
         name: (

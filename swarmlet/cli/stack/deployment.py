@@ -15,15 +15,15 @@ from swarmlet.client.api import Json, RemoteError
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.paths import name_first
 
-#: Seconds between two reports that more services will be sent. The leader waits for three.
+#: Seconds between heartbeats while services are being sent. The leader tolerates three periods.
 HEARTBEAT: Final = 10.0
 
-#: Names that an error lists; the others are counted.
+#: The maximum number of services that an error names; the others are counted.
 _MAX_NAMES: Final = 20
 
 
 def has_older_manager(app: App, stack: str) -> bool:
-    """Whether a manager has a release before 0.3; the history of stacks came with that."""
+    """Whether a manager runs swarmlet 0.2 or older, detected by its lack of stack histories."""
     try:
         app.client.get(stack_path(stack, "deployments"))
     except RemoteError as error:
@@ -34,7 +34,7 @@ def has_older_manager(app: App, stack: str) -> bool:
 
 
 class RecordedDeployment:
-    """One run of ``stack deploy``. Managers of older releases record nothing; its ``id`` is ""."""
+    """The cluster's record of one ``stack deploy``. With older managers, ``id`` stays ""."""
 
     def __init__(self, app: App, stack: str, *, atomic: bool) -> None:
         self.id = ""
@@ -48,7 +48,7 @@ class RecordedDeployment:
 
     @property
     def query(self) -> Mapping[str, str]:
-        """What makes a write of a service a part of this deployment."""
+        """The query parameters that make a write of a service part of this deployment."""
         return {"deployment": self.id} if self.id else {}
 
     @property
@@ -81,7 +81,7 @@ class RecordedDeployment:
                 ) from error
 
     def check(self) -> None:
-        """Call it while waiting. Raises DidNotConverge if an atomic deployment has ended badly."""
+        """Send a heartbeat if due. Raises DidNotConverge if an atomic deployment has failed."""
         if self._is_applying and self._app.monotonic() - self._reported_at > HEARTBEAT:
             self._report("applying")
         record = self._fetch() if self.atomic else None
@@ -91,12 +91,12 @@ class RecordedDeployment:
             raise DidNotConverge(f"somebody else changed {self.stack} during this deployment")
 
     def mark_sent(self) -> None:
-        """All services are written: from now on the cluster needs no client."""
+        """Report that all services are written, so the deployment continues without this client."""
         self._is_applying = False
         self._confirm("converging")
 
     def mark_succeeded(self) -> None:
-        """All services run. Raises DidNotConverge if the cluster has decided otherwise."""
+        """Report that all services run. Raises DidNotConverge if the cluster disagrees."""
         self._confirm("succeeded")
         if (self._fetch() or {}).get("State") == "superseded":
             self._app.warn(
@@ -111,7 +111,7 @@ class RecordedDeployment:
         self.check()
 
     def _send(self, state: str, message: str = "") -> bool:
-        """Returns True once the cluster has answered. It ignores reports that come too late."""
+        """Report a state; return True once the cluster has answered. Late reports are ignored."""
         self._reported_at = self._app.monotonic()
         try:
             self._app.client.post(self._path, {"State": state, "Message": message})
@@ -126,7 +126,7 @@ class RecordedDeployment:
                 self._send(state, message)
 
     def _fetch(self) -> Json:
-        """The record; None if it cannot be read now."""
+        """Fetch the deployment's record; None if it is unavailable."""
         with suppress(SwarmletError):
             return self._app.client.find(self._path) if self.id else None
         return None
@@ -135,7 +135,7 @@ class RecordedDeployment:
 
     @contextmanager
     def explaining_failure(self, *, is_default_timeout: bool) -> Generator[None]:
-        """Record an error of the block, and add to it what has become of the stack."""
+        """Report an error in the block to the cluster, and add the stack's state to the error."""
         try:
             yield
         except KeyboardInterrupt:
@@ -246,6 +246,6 @@ def _stays_changed(names: Sequence[str]) -> str:
 
 
 def _extend(error: SwarmletError, outcome: str, advice: str = "") -> None:
-    """Say in an error what has become of the stack, and what to do about that."""
+    """Add the state of the stack, and advice, to an error."""
     error.outcome = outcome
     error.advice = "; ".join(filter(None, (error.advice, advice)))

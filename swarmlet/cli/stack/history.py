@@ -31,13 +31,13 @@ _UNRECORDED: Final = "the stack before its history began"
 
 
 def stack_path(stack: str, rest: str) -> str:
-    """A path of the API below a stack."""
+    """Return the API path of a resource of a stack."""
     return f"/swarmlet/stacks/{quote_segment(stack)}/{rest}"
 
 
 @contextmanager
 def requiring_history() -> Generator[None]:
-    """Explain the answer of a daemon that does not know the route."""
+    """Turn the 404 of a daemon without stack histories into UnsupportedCommand."""
     try:
         yield
     except RemoteError as error:
@@ -92,7 +92,7 @@ def _result(entry: Json) -> str:
 
 
 def _summarize(entry: Json) -> str:
-    """``rollback to 3; shop_web, shop_worker: image app:2 → app:1``."""
+    """Summarize a deployment: ``rollback to 3; shop_web, shop_worker: image app:2 → app:1``."""
     by_summary: dict[str, list[str]] = {}
     for change in entry["Changes"]:
         by_summary.setdefault(_summarize_change(change), []).append(change["Service"])

@@ -1,4 +1,4 @@
-"""Two people may deploy or remove one stack at the same time: neither fails for the other."""
+"""Creates and removes objects so that concurrent deployments or removals of a stack succeed."""
 
 from collections.abc import Callable, Mapping
 
@@ -15,9 +15,10 @@ def create_or_get(
     query: Mapping[str, str] | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> tuple[Json, Json]:
-    """Create an object: the answer and None, or None and what somebody else has made meanwhile.
+    """Create an object. Returns (response, None), or (None, object) if it exists by now.
 
-    ``lookup`` finds that by its name; None if it is not the stack's. Raises RemoteError.
+    ``lookup`` finds the existing object, or returns None if it is not the stack's. Raises
+    RemoteError.
     """
     try:
         return client.post(path, body, query, headers), None
@@ -29,7 +30,7 @@ def create_or_get(
 
 
 def remove_if_present(client: Client, path: str, query: Mapping[str, str] | None = None) -> bool:
-    """Remove an object; whether it was there still. Raises RemoteError."""
+    """Remove an object, and return whether it still existed. Raises RemoteError."""
     try:
         client.delete(path, query)
     except RemoteError as error:

@@ -1,4 +1,4 @@
-"""The networks that belong to a stack: made before its services, removed after them."""
+"""The networks of a stack: created before its services, removed after them."""
 
 import copy
 from collections.abc import Mapping, Sequence
@@ -14,7 +14,7 @@ from swarmlet.model.naming import STACK_LABEL
 if TYPE_CHECKING:  # it loads the YAML parser, which "stack ls" does not need
     from swarmlet.stack.resources import StackNetwork
 
-#: What a network cannot change; and what a file that says nothing of it means.
+#: The immutable settings of a network, with their defaults.
 _FIXED: Final[tuple[tuple[str, Json], ...]] = (
     ("Internal", False),
     ("Attachable", False),
@@ -33,10 +33,7 @@ def list_stack_networks(app: App, name: str) -> list[Json]:
 def ensure_networks(
     app: App, name: str, networks: Sequence["StackNetwork"], *, dry: bool = False
 ) -> dict[str, str]:
-    """Make the networks of the stack that are missing; identifiers by name.
-
-    A ``dry`` run only says what it would make.
-    """
+    """Create the missing networks of a stack, or for ``dry`` list them; return IDs by name."""
     ids: dict[str, str] = {}
     existing = {n["Name"]: n for n in list_stack_networks(app, name)}
     for desired in networks:
@@ -67,7 +64,6 @@ def ensure_networks(
 
 
 def _find_network(app: App, stack: str, name: str) -> Json:
-    """The stack's network of that name, or None."""
     return next(
         (network for network in list_stack_networks(app, stack) if network["Name"] == name), None
     )
@@ -82,7 +78,7 @@ def _network_differs(body: Json, actual: Json) -> bool:
 
 
 def with_network_ids(specs: Sequence[Json], ids: Mapping[str, str]) -> list[Json]:
-    """Specs with networks by identifier, as the cluster keeps them."""
+    """Return copies of specs that name their networks by ID, as the cluster stores them."""
     resolved = copy.deepcopy(list(specs))
     for spec in resolved:
         for attachment in spec["TaskTemplate"].get("Networks") or ():
@@ -91,7 +87,7 @@ def with_network_ids(specs: Sequence[Json], ids: Mapping[str, str]) -> list[Json
 
 
 def remove_networks(app: App, networks: Sequence[Json]) -> None:
-    """Remove networks, all that can be; raises the first refusal."""
+    """Try to remove each network, then raise the first error."""
     errors: list[RemoteError] = []
     for network in networks:
         client = app.client_with_timeout(timeout=REMOVING)

@@ -78,7 +78,7 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
 
 
 def request(app: App, stack: str, version: int | None, *, dry_run: bool) -> Json:
-    """Ask for a rollback; returns its plan."""
+    """Request a rollback, and return its plan."""
     return app.client.post(stack_path(stack, "rollback"), {"To": version, "DryRun": dry_run})
 
 
@@ -88,7 +88,7 @@ def names_of(steps: Sequence[Json], *actions: str) -> list[str]:
 
 
 def describe_jobs(steps: Sequence[Json]) -> str:
-    """That the jobs of a plan are not undone; "" if it has none."""
+    """Return the notice that a rollback does not undo its jobs; "" if the plan has none."""
     jobs = names_of(steps, "skip-job", "stop-job")
     return f"{LIMITS}, so the work of {', '.join(jobs)} stays" if jobs else ""
 
@@ -103,12 +103,12 @@ def _print_steps(app: App, steps: Sequence[Json], *, dry: bool, fields: bool) ->
             show_fields(app, differences if fields else ())
 
 
-def follow(app: App, stack: str, ident: str, *, timeout: float | None) -> Json:
+def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -> Json:
     """Wait until a rollback has ended, and return its record. Raises DidNotConverge."""
     start, shown = app.monotonic(), set[str]()
 
     def ended() -> Json:
-        record = app.client.find(stack_path(stack, f"deployments/{ident}"))
+        record = app.client.find(stack_path(stack, f"deployments/{deployment_id}"))
         if record is None:  # it changed nothing, and has left the history; or the stack is gone
             newest = app.client.get(stack_path(stack, "deployments"))[:1]
             is_settled = [entry["State"] for entry in newest] == ["succeeded"]
@@ -139,7 +139,7 @@ def follow(app: App, stack: str, ident: str, *, timeout: float | None) -> Json:
 
 
 def wait_for_successor(app: App, stack: str, version: int) -> Json:
-    """The deployment after an atomic one that has failed. Raises NoSuchObject."""
+    """Wait for the deployment that follows a failed atomic one. Raises NoSuchObject."""
 
     def successor() -> Json:
         entries = {e["Version"]: e for e in app.client.get(stack_path(stack, "deployments"))}

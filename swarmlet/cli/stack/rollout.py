@@ -19,7 +19,7 @@ from swarmlet.cli.stack.deployment import RecordedDeployment
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 
-#: What of a stack's services is waited for, by the strictest wish of those that depend on it.
+#: The conditions of ``depends_on``, the strictest last.
 _ORDER: Final = (
     DependencyCondition.STARTED,
     DependencyCondition.HEALTHY,
@@ -65,9 +65,9 @@ class Rollout:
         )
 
     def run(self) -> list[str]:
-        """Bring all services; returns their identifiers. Raises DidNotConverge.
+        """Create or update all services, and return their IDs. Raises DidNotConverge.
 
-        Those that others depend on are waited for; when one fails, the others stay as they were.
+        A service that others depend on is waited for; if it fails, its dependents stay unchanged.
         """
         ids: dict[str, str] = {}
         for wave in deployment_stages([*self._changes], self._dependencies):
@@ -77,7 +77,7 @@ class Rollout:
         return [ids[name] for name in self._changes]
 
     def _await(self, name: str, service_id: str) -> None:
-        """Wait for a service as long as others need it."""
+        """Wait until a service meets the strictest condition of its dependents."""
         needs = [
             dependency
             for waits in self._dependencies.values()
@@ -112,7 +112,6 @@ class Rollout:
             self._app.warn(f"{error.message}; started without it: {', '.join(waiting)}")
 
     def _find_service(self, name: str) -> Json:
-        """The stack's service of that name, or None."""
         stack_services = list_stack_services(self._app, self._stack)
         return next(
             (service for service in stack_services if service["Spec"]["Name"] == name), None

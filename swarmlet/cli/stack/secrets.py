@@ -1,4 +1,4 @@
-"""The secrets and configs that belong to a stack: made before its services, removed after them."""
+"""The secrets and configs of a stack: created before its services, removed after them."""
 
 import copy
 from collections.abc import Mapping, Sequence
@@ -15,10 +15,10 @@ from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 
 class DesiredFile(NamedTuple):
-    """A secret or a config that services get.
+    """A secret or a config that a stack's services need.
 
-    ``stack_key`` is the stack's name for it, ``name`` that of the cluster; ``body`` makes it, None
-    is for one that must exist. A ``fixed`` name stays while the data changes.
+    ``stack_key`` is its name in the stack, ``name`` its name in the cluster. ``body`` is the
+    request that creates it, or None if it is external. A ``fixed`` name has no digest of the data.
     """
 
     kind: FileObjectKind
@@ -28,17 +28,14 @@ class DesiredFile(NamedTuple):
     fixed: bool = True
 
     def reference(self, ident: Json) -> Json:
-        """What services say of it, once it has an identifier."""
+        """Return the fields by which a service spec refers to this secret or config."""
         return {self.kind.ident: str(ident), self.kind.name: self.name}
 
 
 def ensure_files(
     app: App, objects: Sequence[DesiredFile], *, dry: bool = False
 ) -> dict[tuple[FileObjectKind, str], Json]:
-    """Make what is missing; references to each by the stack's name for it.
-
-    A ``dry`` run only says what it would make.
-    """
+    """Create missing secrets and configs, or for ``dry`` list them; return a reference to each."""
     return {
         (desired.kind, desired.stack_key): desired.reference(_ensure_file(app, desired, dry=dry))
         for desired in objects
@@ -47,7 +44,7 @@ def ensure_files(
 
 
 def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
-    """Its identifier."""
+    """Create a secret or config unless it exists, and return its ID."""
     path = desired.kind.path
     existing = _find_file(app, desired)
     if existing is None and dry:
@@ -75,7 +72,7 @@ def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
 
 
 def _find_file(app: App, desired: DesiredFile) -> Json:
-    """The one that has its name already, or None."""
+    """Find the existing secret or config with exactly this name; None if there is none."""
     candidates = app.client.get(desired.kind.path, encode_filters(name=[desired.name]))
     return next(
         (candidate for candidate in candidates if candidate["Spec"]["Name"] == desired.name), None
@@ -85,7 +82,7 @@ def _find_file(app: App, desired: DesiredFile) -> Json:
 def with_file_references(
     specs: Sequence[Json], ids: Mapping[tuple[FileObjectKind, str], Json]
 ) -> list[Json]:
-    """Specs with secrets and configs as the cluster knows them."""
+    """Return copies of specs with the cluster's names and IDs of their secrets and configs."""
     resolved = copy.deepcopy(list(specs))
     for spec in resolved:
         for kind in (SECRET, CONFIG):
@@ -101,14 +98,14 @@ def list_stack_files(app: App, stack: str) -> list[tuple[FileObjectKind, Json]]:
 
 
 def remove_files(app: App, files: Sequence[tuple[FileObjectKind, Json]]) -> None:
-    """Remove secrets and configs, but for those that somebody else removed meanwhile."""
+    """Remove secrets and configs, skipping those that are already gone."""
     for kind, obj in files:
         if idempotent.remove_if_present(app.client, f"{kind.path}/{quote_segment(obj['ID'])}"):
             app.note(f"Removing {kind.noun} {obj['Spec']['Name']}")
 
 
 def prune_files(app: App, stack: str, services: Sequence[Json]) -> None:
-    """Remove versions that no service of the stack has, nor would have after any rollback."""
+    """Remove the versions of secrets and configs that neither a service nor a rollback needs."""
     specs = [service.get(key) or {} for service in services for key in ("Spec", "PreviousSpec")]
     containers = [(spec.get("TaskTemplate") or {}).get("ContainerSpec") or {} for spec in specs]
     files = list_stack_files(app, stack)
@@ -118,5 +115,5 @@ def prune_files(app: App, stack: str, services: Sequence[Json]) -> None:
             file[kind.ident] for container in containers for file in container.get(kind.field) or ()
         }.union(earlier or ())
         if VERSION_LABEL in obj["Spec"]["Labels"] and obj["ID"] not in used_ids:
-            with suppress(RemoteError):  # a service of others has it
+            with suppress(RemoteError):  # a service outside the stack uses it
                 remove_files(app, [(kind, obj)])

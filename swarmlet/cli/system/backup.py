@@ -1,7 +1,7 @@
-"""``system backup`` and ``system restore``: the whole cluster in one file, and back.
+"""``system backup`` and ``system restore``: save the cluster's state in a file, and restore it.
 
-The file is sealed here: the passphrase never leaves this machine, and what the file holds never
-lies on a disk in plain.
+The client encrypts the file: the passphrase never leaves this machine, and the state is never
+written to a disk unencrypted.
 """
 
 import base64
@@ -88,7 +88,7 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     from swarmlet.security import backups
 
     raw = _read(Path(file))
-    label = backups.read_header(raw)
+    header = backups.read_header(raw)
     if rest["force"]:
         app.confirm(
             "--force makes a second cluster: services that still run in the old one run twice.",
@@ -104,7 +104,7 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     }
     with app.note_if_slow("looking for managers of the old cluster, then creating the new one …"):
         done = app.client_with_timeout(timeout=FORMING).post("/swarmlet/restore", body)
-    app.note(f"The cluster is as it was at {one_line(label.taken)}. Its nodes were:\n")
+    app.note(f"The cluster is as it was at {one_line(header.taken)}. Its nodes were:\n")
     for node in done["Former"]:
         labels = " ".join(f"{name}={value}" for name, value in (node["Labels"] or {}).items())
         app.note(one_line(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
@@ -122,7 +122,7 @@ def _read(path: Path) -> bytes:
 
 
 def _passphrase(file: str | None, *, confirm: bool) -> str:
-    """The passphrase of a backup; a new one is asked for twice."""
+    """Read the passphrase from a file, or prompt for it; twice with ``confirm``."""
     if file is not None:
         passphrase = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
     elif sys.stdin.isatty():

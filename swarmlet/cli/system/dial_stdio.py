@@ -27,5 +27,5 @@ def dial_stdio(app: App) -> None:
             sock.connect(str(address))
         connection = DuplexStream(sock)
         terminal.relay(
-            app.client, connection, console.write_raw, source=sys.stdin.fileno(), bells={}
+            app.client, connection, console.write_raw, source=sys.stdin.fileno(), watchers={}
         )

@@ -1,6 +1,6 @@
-"""``system df`` and ``system prune``: what fills the disks of all nodes, and what nobody uses.
+"""``system df`` and ``system prune``: show the disk usage of all nodes, and remove unused data.
 
-A worker knows only its own, and so does a machine that is no node.
+On a worker, or a machine outside a cluster, they cover only that machine.
 """
 
 import json
@@ -26,7 +26,6 @@ T = TypeVar("T")
 
 
 # --- disk usage ---------------------------------------------------------------------------------
-# What fills a node's disk and what of it nobody uses, from its ``/system/df``: pure.
 
 _TASK: Final = "com.docker.swarm.task.id"
 _ANONYMOUS: Final = "com.docker.volume.anonymous"
@@ -34,19 +33,19 @@ _STOPPED: Final = frozenset({"created", "exited", "dead"})
 
 
 class DiskAmount(NamedTuple):
-    """So many things, and their bytes."""
+    """A number of objects, and their total size in bytes."""
 
     number: int = 0
     size: int = 0
 
     def __add__(self, other: object) -> "DiskAmount":
-        """Both together."""
+        """Add the numbers and the sizes."""
         assert isinstance(other, DiskAmount)
         return DiskAmount(self.number + other.number, self.size + other.size)
 
 
 class DiskUsage(NamedTuple):
-    """What there is of each kind."""
+    """The disk usage of a node for each kind of object."""
 
     containers: DiskAmount = DiskAmount()
     images: DiskAmount = DiskAmount()
@@ -56,14 +55,14 @@ class DiskUsage(NamedTuple):
 
     @property
     def size(self) -> int:
-        """All of it, in bytes."""
+        """The total size in bytes."""
         return sum(amount.size for amount in self)
 
 
 class PruneOptions(NamedTuple):
-    """What a prune takes: every unused image and not only nameless ones, ``volumes`` too.
+    """What a prune removes besides the default: unused tagged images, and anonymous volumes.
 
-    Images that have one of the names in ``keep`` stay.
+    Images with a name in ``keep`` are never removed.
     """
 
     all_images: bool = False
@@ -72,7 +71,7 @@ class PruneOptions(NamedTuple):
 
 
 def sum_usage(usages: Iterable[DiskUsage]) -> DiskUsage:
-    """All of these together."""
+    """Add up the disk usage of several nodes."""
     combined = DiskUsage()
     for usage in usages:
         combined = DiskUsage(*(a + b for a, b in zip(combined, usage, strict=True)))
@@ -80,7 +79,7 @@ def sum_usage(usages: Iterable[DiskUsage]) -> DiskUsage:
 
 
 def used_space(disk: Json) -> DiskUsage:
-    """Everything that is there. Layers that images share count once."""
+    """Compute a node's disk usage from ``/system/df``. Shared layers count once."""
     images = disk.get("Images") or ()
     return DiskUsage(
         containers=_sum(container.get("SizeRw") for container in disk.get("Containers") or ()),
@@ -92,13 +91,13 @@ def used_space(disk: Json) -> DiskUsage:
 
 
 def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) -> DiskUsage:
-    """What a prune would remove. ``live`` are tasks that have not ended: theirs stays."""
+    """Compute what a prune would remove. Containers of the ``live`` task IDs are kept."""
     prunable = [
         container
         for container in disk.get("Containers") or ()
         if _is_prunable_container(container, live)
     ]
-    # What only these have goes after them.
+    # Images and volumes that only these containers use become unused too.
     released = Counter(str(container.get("ImageID")) for container in prunable)
     released.update(
         str(m.get("Name")) for container in prunable for m in container.get("Mounts") or ()
@@ -129,7 +128,7 @@ def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) 
 
 
 def _sum(sizes: Iterable[int | None]) -> DiskAmount:
-    """-1 is Docker's word for a size that nobody has counted."""
+    """Count and add up sizes. Docker reports -1 for an unknown size."""
     valid_sizes = [max(size or 0, 0) for size in sizes]
     return DiskAmount(len(valid_sizes), sum(valid_sizes))
 
@@ -148,7 +147,7 @@ def _is_free(image: Json, released: Mapping[str, int], options: PruneOptions) ->
 
 
 def _is_prunable_volume(volume: Json, released: Mapping[str, int]) -> bool:
-    """Whether it has no name that somebody gave it, and nobody uses it."""
+    """Whether a volume is anonymous, and unused once the prunable containers are gone."""
     users, _ = _volume(volume)
     name = str(volume["Name"])
     is_nameless = _ANONYMOUS in _labels(volume) or _is_digest(name)
@@ -160,7 +159,7 @@ def _is_digest(name: str) -> bool:
 
 
 def _volume(volume: Json) -> tuple[int, int]:
-    """How many containers have it, and its size."""
+    """Return the number of containers that use a volume, and its size."""
     usage = volume.get("UsageData") or {}
     return int(usage.get("RefCount", -1)), int(usage.get("Size", 0))
 
@@ -175,8 +174,8 @@ def _labels(obj: Json) -> Mapping[str, str]:
 
 # --- commands -----------------------------------------------------------------------------------
 
-#: Seconds for an engine to measure its disk, or to clear it: it reads all of its volumes.
-WORKING: Final = 600.0
+#: Timeout in seconds for an engine to measure or prune its disk, which reads all its volumes.
+DISK_TIMEOUT: Final = 600.0
 
 
 _NODE: Final = Column("NODE", "Node")
@@ -275,7 +274,7 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
 
 
 def _preview(app: App, options: PruneOptions) -> None:
-    """Show what would go, and ask. Raises Refused."""
+    """Show what a prune would remove, and ask for confirmation. Raises NotConfirmed."""
     by_node, missing = _measure(app)
     live = _live(app)
     usages = {name: reclaimable_space(disk, live, options) for name, disk in by_node.items()}
@@ -288,34 +287,31 @@ def _preview(app: App, options: PruneOptions) -> None:
     app.confirm(f"This removes all of the above ({size}), and unused networks.", assume_yes=False)
 
 
-# --- asking --------------------------------------------------------------------------------------
-
-
 def _query_nodes(
     app: App, ask: Callable[[Client, str], T], done: str
 ) -> tuple[dict[str, T], dict[str, QueryFailure]]:
-    """What each node answers, by name, and why others do not; ``ask`` gets the way to the node."""
+    """Call ``ask`` with each node's API path prefix; return replies and failures by node name."""
     info = app.client.get("/info")
-    client = app.client_with_timeout(timeout=WORKING)
+    client = app.client_with_timeout(timeout=DISK_TIMEOUT)
     if not (info.get("Swarm") or {}).get("ControlAvailable"):
         return {str(info.get("Name", "")): ask(client, "")}, {}
     nodes = sorted(list_check_targets(app), key=lambda node: (node.name, node.id))
-    replies, silent = query_nodes(
+    replies, failures = query_nodes(
         app,
         [node for node in nodes if node.up],
         lambda node: ask(client, f"/swarmlet/nodes/{quote_segment(node.id)}"),
         done=done,
     )
-    silent |= {node.id: QueryFailure("it is down", "") for node in nodes if not node.up}
+    failures |= {node.id: QueryFailure("it is down", "") for node in nodes if not node.up}
     names = _names(nodes)
     return (
         {names[node.id]: replies[node.id] for node in nodes if node.id in replies},
-        {names[node.id]: silent[node.id] for node in nodes if node.id in silent},
+        {names[node.id]: failures[node.id] for node in nodes if node.id in failures},
     )
 
 
 def _names(nodes: Sequence[CheckTarget]) -> Mapping[str, str]:
-    """Names of nodes by identifier; two of one name are told apart."""
+    """Map node IDs to display names, which include the ID if two nodes share a name."""
     names = [node.name for node in nodes]
     return {
         node.id: node.name if names.count(node.name) == 1 else f"{node.name} ({node.id})"
@@ -324,7 +320,7 @@ def _names(nodes: Sequence[CheckTarget]) -> Mapping[str, str]:
 
 
 def _measure(app: App) -> tuple[dict[str, Json], dict[str, QueryFailure]]:
-    """What each engine says of its disk, with the node's part of the cluster's image store."""
+    """Fetch each node's ``/system/df``, extended by its part of the cluster's image store."""
     stored = _stored_images(app)
 
     def measure(client: Client, prefix: str) -> Json:
@@ -340,7 +336,7 @@ def _stored_images(app: App) -> list[Json]:
 
 
 def _ask_store(client: Client, method: str, path: str) -> Json:
-    """An older release has no store, and a worker no list of it: their answer is empty."""
+    """Call the image store; the result is empty on an older daemon, or for its list on a worker."""
     try:
         return client.call(method, path) or {}
     except RemoteError:
@@ -348,7 +344,7 @@ def _ask_store(client: Client, method: str, path: str) -> Json:
 
 
 def _images(app: App) -> frozenset[str]:
-    """The names of all images that services have, or go back to; engines know them by these."""
+    """Return the engine's names for all images that services use or can roll back to."""
     if not app.swarm_info().get("ControlAvailable"):
         return frozenset()
     images = set[str]()
@@ -368,7 +364,7 @@ def _images(app: App) -> frozenset[str]:
 
 
 def _live(app: App) -> frozenset[str]:
-    """Tasks whose containers may be started again; workers know none, and prune all the same."""
+    """Return the IDs of tasks that have not ended; none on a worker, which cannot list them."""
     if not app.swarm_info().get("ControlAvailable"):
         return frozenset()
     tasks = app.client.get("/tasks") or ()
@@ -376,7 +372,7 @@ def _live(app: App) -> frozenset[str]:
 
 
 def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
-    """In the order in which one thing frees the next."""
+    """Prune one node, containers first: removing them frees networks, volumes and images."""
 
     def remove(kind: str, body: Json = None, **filters: str) -> Json:
         query = {"filters": json.dumps({key: [value] for key, value in filters.items()})}
@@ -404,9 +400,6 @@ def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
     )
 
 
-# --- what is printed -----------------------------------------------------------------------------
-
-
 def _row(name: str, usage: DiskUsage) -> dict[str, str]:
     return {
         "Node": name,
@@ -420,7 +413,7 @@ def _row(name: str, usage: DiskUsage) -> dict[str, str]:
 
 
 def _with_store(columns: Sequence[Column], rows: Sequence[Mapping[str, str]]) -> list[Column]:
-    """Only a cluster that uses its image store gets a column for it."""
+    """Add the column IMAGE STORE if some node stores images."""
     store = [Column("IMAGE STORE", "Store")] if any(row["Store"] != "0" for row in rows) else []
     return [*columns[: len(_KINDS) + 1], *store, *columns[len(_KINDS) + 1 :]]
 
@@ -430,7 +423,7 @@ def _amount(total: DiskAmount) -> str:
 
 
 def _name_missing(app: App, missing: Mapping[str, QueryFailure]) -> None:
-    """Say who did not answer. Raises PartialFailure."""
+    """Warn of each node that did not answer, then raise PartialFailure if there is one."""
     for name, reason in missing.items():
         app.warn(f"{name} is not included: {reason.message}")
     if missing:

@@ -1,4 +1,4 @@
-"""``swarmlet doctor``: whether machines are fit to be nodes, before they are and after."""
+"""``swarmlet doctor``: checks whether machines can be nodes, and whether nodes work well."""
 
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -49,30 +49,29 @@ from swarmlet.runtime import systemd
 from swarmlet.runtime.clock import wall_clock
 from swarmlet.runtime.plain_text import one_line
 
-#: What managers say of the cluster, each the same.
+#: The checks of the whole cluster, for which all managers have the same result.
 _CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum", "roles"})
 
-#: Programs of hosts that lose their ports to services.
+#: The check for programs on the hosts whose ports a service publishes.
 _PORTS: Final = "published-ports"
 
-#: What nodes find out about each other in a better way.
+#: The checks that ``--cluster`` replaces with checks between pairs of nodes.
 _BY_PAIRS: Final = frozenset({"firewall", "peers"})
 
-#: Seconds for the daemon's first sign of life; one that hangs gives none. Only then it has time to
-#: look around, which may be long.
+#: Timeout in seconds for a ping, which detects a hung daemon before the much slower checks.
 ALIVE_WITHIN: Final = 10.0
 
-_OLDER_RELEASE: Final = HostCheckResult(
+_OLDER_VERSION: Final = HostCheckResult(
     "daemon", WARNING, "swarmletd is an older version, which has fewer checks", "upgrade this node"
 )
 
-#: Whether another machine has a copy of a node: only the leader finds that.
+#: The check for a second machine with a node's identity, which the leader detects.
 _IDENTITY: Final = "identity"
 
-#: Whether a manager's state is that of the others: the leader compares them.
+#: The check for a manager whose state differs from the others', which the leader detects.
 _STATE: Final = "state"
 
-#: Above this many checks, those of one machine, a table shows only what needs a reader.
+#: Above the number of checks of one machine, the table omits those that passed.
 SHOWN: Final = len(CHECKS)
 
 _WHERE, _CHECK, _RESULT, _DETAIL, _FIX = COLUMNS
@@ -116,7 +115,7 @@ def doctor(
         )
     findings = _cluster(app, only) if cluster else _check_local(app, mend, _validate_checks(only))
     if not (cluster or only or mend):
-        with suppress(SwarmletError):  # only a manager knows, and a quorum is not waited for
+        with suppress(SwarmletError):  # needs a manager with a quorum
             findings += _protection_findings(_volume_groups(app, ALIVE_WITHIN))
     print_findings(app, findings, style, SHOWN, lambda rows: _draw_table(app, rows, findings))
     results = [finding.result for finding in findings]
@@ -128,7 +127,7 @@ def doctor(
 
 
 def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) -> Sequence[str]:
-    """These, if there are such checks."""
+    """Return the names of checks. Raises BadValue for an unknown one."""
     for name in names:
         if name not in available:
             raise BadValue(
@@ -138,7 +137,7 @@ def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) 
 
 
 def check_hosts(app: App) -> Sequence[CheckResult]:
-    """All that can be found out from here: on a manager of all nodes, else of this one."""
+    """Run all checks: of all nodes on a manager, and otherwise of this node."""
     if app.swarm_info().get("ControlAvailable"):
         return _cluster(app, ())
     return [*_check_local(app, (), ()), *check_all_networks(app)]
@@ -161,7 +160,7 @@ def _run_checks(facts: HostFacts, selected: Collection[str] = ()) -> list[HostCh
 
 
 def _facts(app: App) -> HostFacts:
-    """What the daemon finds, as it sees the machine; without one we look ourselves."""
+    """Fetch the facts about the host from the daemon, or collect them here if it cannot answer."""
     try:
         app.client_with_timeout(timeout=ALIVE_WITHIN).node_id()
         response = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT).get("/swarmlet/host")
@@ -174,7 +173,7 @@ def _facts(app: App) -> HostFacts:
     except RemoteError as error:
         if error.status != 404:
             raise
-        return replace(_collect_facts(), daemon="older")  # than this question
+        return replace(_collect_facts(), daemon="older")  # it lacks the route
     return msgspec.convert(response, HostFacts)
 
 
@@ -205,17 +204,19 @@ def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResu
 
 
 def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
-    """What nodes find on themselves, what managers say of all, and then their networks."""
+    """Run the checks of the cluster, of each node, of the networks and of the volumes."""
     nodes = list_check_targets(app)
     up = [node for node in nodes if node.up]
-    replies, silent = query_nodes(app, up, lambda node: _query_node(app, node))
+    replies, failures = query_nodes(app, up, lambda node: _query_node(app, node))
     # Not in the threads: msgspec can crash if two of them are the first to use a type.
     hosts = {ident: host for ident, (host, _) in replies.items() if host is not None}
     facts = msgspec.convert(hosts, dict[str, HostFacts])
     networks = {
         i: report for i, (_, report) in replies.items() if not isinstance(report, QueryFailure)
     }
-    silent |= {i: report for i, (_, report) in replies.items() if isinstance(report, QueryFailure)}
+    failures |= {
+        i: report for i, (_, report) in replies.items() if isinstance(report, QueryFailure)
+    }
     own_facts = facts.get(app.client.node_id())
     findings = [
         *(
@@ -225,11 +226,11 @@ def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
         *_published_ports(app),
         *_node_findings(nodes, facts),
         *(
-            CheckResult(node.name, *_OLDER_RELEASE)
+            CheckResult(node.name, *_OLDER_VERSION)
             for node in up
             if node.id in replies.keys() - facts.keys()
         ),
-        *network_checks.evaluate_network_checks(nodes, networks, silent),
+        *network_checks.evaluate_network_checks(nodes, networks, failures),
         *_volume_findings(app),
     ]
     available = dict.fromkeys(
@@ -283,7 +284,7 @@ def _protection_findings(groups: Sequence[Json]) -> Iterator[CheckResult]:
 
 
 def _volume_findings(app: App) -> Iterator[CheckResult]:
-    """How the cluster's volumes are protected, and what agents said of others."""
+    """Report the protection of managed volumes, and agents' warnings about other volumes."""
     yield from _protection_findings(groups := _volume_groups(app, NODE_CHECK_TIMEOUT))
     named = {problem["Message"] for group in groups for problem in group["Problems"]}
     tasks = fetch_tasks(app, encode_filters(**{"desired-state": ["running"]}))
@@ -300,10 +301,7 @@ def _volume_findings(app: App) -> Iterator[CheckResult]:
 
 
 def _query_node(app: App, node: CheckTarget) -> tuple[Json | None, Json | QueryFailure]:
-    """What a node finds on itself, and of its networks.
-
-    An older one knows only the latter; without a leader, nobody does.
-    """
+    """Fetch a node's host facts (None from an older node) and its network report or failure."""
     client, facts = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT), None
     try:
         facts = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")

@@ -48,7 +48,7 @@ def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -
 
 
 def format_event(event: Json) -> str:
-    """Docker's line for an event: time, type, action, identifier, and what else is known."""
+    """Format an event as Docker does: time, type, action, ID and attributes."""
     actor = event.get("Actor") or {}
     attributes = ", ".join(f"{k}={v}" for k, v in sorted((actor.get("Attributes") or {}).items()))
     seconds, nanos = divmod(int(event["timeNano"]), 1_000_000_000)

@@ -1,4 +1,4 @@
-"""``info``, ``version`` and ``completion``: what daemon and command line say about themselves."""
+"""``info``, ``version`` and ``completion``: information about the daemon and the command line."""
 
 import click
 

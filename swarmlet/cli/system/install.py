@@ -1,7 +1,4 @@
-"""``install`` and ``uninstall``: swarmlet becomes a service of this machine, or ceases to be one.
-
-Both use the same paths.
-"""
+"""``install`` and ``uninstall``: set up swarmlet as a systemd service, and remove it again."""
 
 import os
 import shlex
@@ -25,21 +22,19 @@ from swarmlet.cli.system import man
 from swarmlet.client.api import Client, DaemonUnreachable, SocketDenied
 from swarmlet.runtime import systemd
 
-# --- install ------------------------------------------------------------------------------------
-
-#: What a link leads to. Any other is not ours.
+#: The file name that swarmlet's own symlinks point to. Other links are never touched.
 _PROGRAM: Final = "swarmlet"
 
-#: It exists where systemd runs, and not where a disk or an image is prepared.
+#: This directory exists only while systemd runs, so not while a disk image is prepared.
 _BOOTED: Final = Path("/run/systemd/system")
 
 
 class InstallPaths(NamedTuple):
-    """Where swarmlet is on a machine: what ``install`` makes, and the daemon.
+    """The paths of the files that ``install`` and the daemon create on a machine.
 
-    One of the ``links`` leads to the program. ``manual`` is the first man page, and has the others
-    beside it. ``completions`` are by shell. ``settings`` is a file of ``doctor --fix``.
-    ``config`` is the daemon's file of settings, which ``uninstall`` keeps.
+    One of the ``links`` points to the program. ``manual`` is the main man page, in the folder of
+    the others. ``settings`` is the sysctl file of ``doctor --fix``. ``config`` is the daemon's
+    configuration file, which ``uninstall`` keeps.
     """
 
     unit: Path
@@ -53,29 +48,29 @@ class InstallPaths(NamedTuple):
 
     @property
     def member(self) -> Path:
-        """What is there while the node is in a cluster."""
+        """The file that exists while the node is in a cluster."""
         return self.state / "node.json"
 
     def existing(self) -> Iterator[Path]:
-        """What is there of it."""
+        """Yield the installed paths that exist, except ``config``."""
         links = (link for link in self.links if is_swarmlet_link(link))
         files = (self.unit, self.manual, *self.completions.values(), self.settings)
         yield from links
         yield from (path for path in (*files, self.state, self.socket) if path.exists())
 
     def man_pages(self) -> Iterator[Path]:
-        """The man pages that are there."""
+        """Yield the installed man pages."""
         yield from self.manual.parent.glob(f"{self.manual.stem}.1")
         yield from self.manual.parent.glob(f"{self.manual.stem}-*.1")
 
 
 def is_swarmlet_link(link: Path) -> bool:
-    """Whether this is a link to a swarmlet, of whichever environment."""
+    """Whether a path is a symlink to a ``swarmlet`` program in any virtual environment."""
     return link.is_symlink() and link.readlink().name == _PROGRAM
 
 
 def local_install_paths() -> InstallPaths:
-    """The places of this machine, by the daemon's settings."""
+    """Return the paths on this machine, according to the daemon's configuration."""
     from swarmlet import config
     from swarmlet.host.repair import SYSCTL_FILE
 
@@ -83,7 +78,7 @@ def local_install_paths() -> InstallPaths:
     shared = Path("/usr/local/share")
     return InstallPaths(
         unit=systemd.FILE,
-        # The second one is for systems whose sudo does not look into the first: Red Hat's.
+        # The second is for systems such as Red Hat's, where sudo's PATH lacks the first.
         links=(Path("/usr/local/bin", _PROGRAM), Path("/usr/bin", _PROGRAM)),
         manual=shared / "man/man1/swarmlet.1",
         completions={
@@ -99,9 +94,9 @@ def local_install_paths() -> InstallPaths:
 
 
 def systemctl(*words: str) -> None:
-    """Tell the service manager. Raises CliError with what it says.
+    """Run ``systemctl``. Raises CliError with its error output.
 
-    Where it does not run, units can only be enabled for the next boot, or disabled.
+    While systemd does not run, units are only enabled or disabled for the next boot.
     """
     if not _BOOTED.exists():
         if words[0] in {"start", "daemon-reload"}:
@@ -121,7 +116,7 @@ def systemctl(*words: str) -> None:
 
 
 def require_local_host(app: App, command: str, socket: Path) -> None:
-    """Who is at work on another machine, or on a playground's host, does not mean this one."""
+    """Refuse a command that changes this machine while a host or context selects another daemon."""
     choice = contexts.select_context(
         app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
     )
@@ -150,7 +145,7 @@ def install(app: App) -> None:
 
 
 class Installer:
-    """Checks everything first, then writes files, then starts the daemon. It can run again."""
+    """Installs swarmlet: checks everything, writes the files, starts the daemon. Idempotent."""
 
     def __init__(
         self, app: App, paths: InstallPaths, program: Path, manage: Callable[..., None]
@@ -181,10 +176,10 @@ class Installer:
         self._start(running=running)
 
     def _links(self) -> list[Path]:
-        """Where root finds the program by a link, and where it has one of another environment.
+        """Return the symlinks to write: one in root's PATH, and any that point to another swarmlet.
 
-        There is none if the program itself is in such a place. Raises CliError if there is no
-        program, or another one has the name.
+        None is needed if the program itself is at such a path. Raises CliError if the program is
+        missing, or another program has the name.
         """
         if not self._program.exists():
             raise CliError(
@@ -243,7 +238,7 @@ class Installer:
 
     def _write_help(self) -> None:
         cli = click.get_current_context().find_root().command
-        for page in self._paths.man_pages():  # of commands that there may be no more
+        for page in self._paths.man_pages():  # some may be of removed commands
             page.unlink()
         man.write_pages(self._paths.manual.parent)
         installed = [shell for shell in self._paths.completions if shutil.which(shell)]
@@ -275,15 +270,13 @@ class Installer:
 
 
 # --- uninstall ----------------------------------------------------------------------------------
-# Leaves the machine as it was before, except for the program itself.
-#
-# What a member has in the kernel and at its engine goes when it leaves its cluster, which its
-# daemon does. What remains then is the unit, a link and empty directories.
+# The daemon removes its kernel and engine objects when the node leaves its cluster. That leaves the
+# unit, a link and empty directories to remove. The program itself stays.
 
-#: Seconds between two looks whether a daemon answers that was started for its last task.
+#: Seconds between pings of a daemon that was started only to leave its cluster.
 _POLL_INTERVAL: Final = 0.5
 
-#: Seconds for it to answer: it waits for its engine.
+#: Timeout in seconds for that daemon to answer; it first waits for its engine.
 _START: Final = 60.0
 
 
@@ -304,7 +297,7 @@ def uninstall(app: App, *, force: bool, yes: bool) -> None:
 
 
 class Uninstaller:
-    """Takes it away step by step; after an interruption, the next one goes on."""
+    """Removes swarmlet from a machine. After an interruption, another run continues."""
 
     def __init__(self, app: App, paths: InstallPaths, manage: Callable[..., None]) -> None:
         self._app = app
@@ -336,7 +329,7 @@ class Uninstaller:
             self._app.note("The managers still list the node: run swarmlet node rm on one of them.")
 
     def _daemon(self) -> Client:
-        """A new one each time: a client remembers what the daemon said."""
+        """Return a new client, because a client caches the node's ID."""
         return Client(self._paths.socket, timeout=FORMING)
 
     def _is_member(self) -> bool:
@@ -359,7 +352,7 @@ class Uninstaller:
         note(f"The program stays in {sys.prefix}.\n")
 
     def _leave(self) -> None:
-        """Only a daemon can: it knows what it did to the kernel and the engine."""
+        """Leave the cluster through the daemon, which undoes its kernel and engine changes."""
         if not self._answers() and self._paths.unit.exists():
             self._manage("start", self._paths.unit.name)
             limit = self._app.monotonic() + _START
@@ -406,7 +399,7 @@ class Uninstaller:
 
 
 def _remove_empty(directory: Path) -> None:
-    """Remove a directory that its daemon has emptied. Anything else in it is somebody's."""
+    """Remove a directory that the daemon has emptied. Raises CliError if other files remain."""
     if not directory.is_dir():
         return
     remaining = sorted(path.name for path in directory.iterdir())

@@ -1,4 +1,4 @@
-"""Man pages, made of what ``--help`` shows: one for each command, and ``swarmlet(1)``."""
+"""Generates man pages from the ``--help`` texts: one for each command, and ``swarmlet(1)``."""
 
 import inspect
 from collections.abc import Iterator, Sequence
@@ -12,7 +12,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FOLDER
 from swarmlet.cli.errors import CliError
 
-#: What scripts may rely on.
+#: The exit statuses, which scripts may rely on.
 EXIT_STATUSES: Final = (
     ("0", "done"),
     ("1", "failed"),
@@ -36,12 +36,12 @@ ENVIRONMENT: Final = (
     ("NO_COLOR, FORCE_COLOR", "never use colours, always use them"),
 )
 
-#: A command's context, with the command; the words that were typed are in it.
+#: A command with its click context, which has the command's full path.
 CommandWithContext = tuple[click.Context, click.Command]
 
 
 def walk_commands(context: click.Context, command: click.Command) -> Iterator[CommandWithContext]:
-    """A command and all below it, but for the hidden ones."""
+    """Yield a command and all its subcommands, except hidden ones."""
     yield context, command
     if not isinstance(command, click.Group):
         return
@@ -53,12 +53,12 @@ def walk_commands(context: click.Context, command: click.Command) -> Iterator[Co
 
 
 def _visible_commands(context: click.Context, group: click.Group) -> Sequence[str]:
-    """The commands that help shows: others have another name."""
+    """Return the names of the subcommands that help lists, without aliases."""
     return [item.value for item in group.shell_complete(context, "")]
 
 
 def render_page(context: click.Context, command: click.Command) -> str:
-    """The source of a page. Pure."""
+    """Return the roff source of a command's man page."""
     name = _file(context)
     summary, *paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
     options = [
@@ -106,7 +106,7 @@ def _terms(title: str, terms: Sequence[tuple[str, str]]) -> list[str]:
 
 
 def _text(text: str) -> str:
-    """Text as it stands: nothing in it is a request to roff."""
+    """Escape a text for roff."""
     escaped = text.replace("\\", "\\e").replace("-", "\\-")
     escaped = "".join(c if c.isascii() else f"\\[u{ord(c):04X}]" for c in escaped)
     return "\n".join(
@@ -132,7 +132,7 @@ def man(app: App, folder: str) -> None:
 
 
 def write_pages(folder: Path) -> list[Path]:
-    """Write all pages. Return where they are. Raises OSError."""
+    """Write all man pages into a folder, and return their paths. Raises OSError."""
     cli = click.get_current_context().find_root().command
     root = click.Context(cli, info_name="swarmlet", **cli.context_settings)
     folder.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,6 @@
-"""``system support-bundle``: one archive for whoever helps, with everything secret redacted.
+"""``system support-bundle``: collects diagnostics in one archive, with secrets redacted.
 
-What is in it is chosen and cleaned by the rules in the last section. Whatever cannot be
-had is left out and said: a bundle is made when things are broken.
+A bundle is made when things are broken, so a part that fails is skipped and listed as missing.
 """
 
 import datetime as dt
@@ -23,7 +22,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.system import doctor
 from swarmlet.client.api import Json
 
-#: Lines of the daemon's log: a bad night, and a file that can be mailed.
+#: The lines of the daemon's log to include: enough for a night of errors, and small enough to mail.
 LOG_LINES: Final = 5000
 
 _README: Final = """\
@@ -78,16 +77,16 @@ def _archive(files: dict[str, str], *, now: dt.datetime) -> bytes:
 
 
 class _Collector:
-    """Asks the daemon, one part after the other."""
+    """Collects the files of a support bundle, one after the other."""
 
     def __init__(self, app: App, log: str | None) -> None:
         self._app = app
         self._log = log
         self._missing_parts: list[str] = []
-        self._cleaner = Redactor(())
+        self._redactor = Redactor(())
 
     def collect(self) -> tuple[dict[str, str], list[str]]:
-        """The files by name, and what could not be had."""
+        """Return the files by name, and a description of each part that failed."""
         private: list[str] = []
         for name, ask in (("services", self._services), ("containers", self._containers)):
             document = self._try(
@@ -95,7 +94,7 @@ class _Collector:
                 ask,
             )
             private += private_values(document)
-        self._cleaner = Redactor(private)
+        self._redactor = Redactor(private)
         parts: dict[str, Callable[[], str]] = {
             "version.json": lambda: self._answer("/version"),
             "info.json": lambda: self._answer("/info"),
@@ -117,9 +116,9 @@ class _Collector:
     def _try(self, part: str, make: Callable[[], Json]) -> Json:
         try:
             return make()
-        except Exception as exc:  # noqa: BLE001 - a daemon that talks nonsense is what it is for
+        except Exception as exc:  # noqa: BLE001 - any response of a broken daemon is possible
             self._missing_parts.append(
-                self._cleaner.redact_text(f"{part}: {str(exc) or repr(exc)}")
+                self._redactor.redact_text(f"{part}: {str(exc) or repr(exc)}")
             )
             return None
 
@@ -127,7 +126,7 @@ class _Collector:
         return [self._app.client.get("/services"), self._app.client.get("/nodes")]
 
     def _containers(self) -> Json:
-        """This node's own: the log may quote them, and a worker knows of no service."""
+        """Inspect this node's containers: the log may quote them, and a worker has no services."""
         containers = self._app.client.get("/containers/json", {"all": "1"})
         return [
             self._app.client.find(f"/containers/{container['Id']}/json") for container in containers
@@ -135,12 +134,12 @@ class _Collector:
 
     def _answer(self, path: str) -> str:
         redacted = redact(self._app.client.get(path))
-        return json.dumps(self._cleaner.redact_tree(redacted), indent=1)
+        return json.dumps(self._redactor.redact_tree(redacted), indent=1)
 
     def _board(self) -> str:
         board = next(self._app.client.stream_json("/swarmlet/board"))
         events = [
-            {**event, "text": self._cleaner.redact_text(event["text"])}
+            {**event, "text": self._redactor.redact_text(event["text"])}
             for event in board.get("events", ())
         ]
         excerpt = {"doubt": board.get("doubt", ""), "raft": board.get("raft"), "events": events}
@@ -148,19 +147,19 @@ class _Collector:
 
     def _plan(self) -> str:
         plan = self._app.client.get("/swarmlet/network/plan")
-        return self._cleaner.redact_text(f"failure: {plan['Failure'] or 'none'}\n\n{plan['Text']}")
+        return self._redactor.redact_text(f"failure: {plan['Failure'] or 'none'}\n\n{plan['Text']}")
 
     def _findings(self) -> str:
-        return self._cleaner.redact_text(
+        return self._redactor.redact_text(
             "\n".join("\t".join(finding) for finding in doctor.check_hosts(self._app))
         )
 
     def _metrics(self) -> str:
         pieces = self._app.client.stream("/swarmlet/metrics")
-        return self._cleaner.redact_text(b"".join(pieces).decode(errors="replace"))
+        return self._redactor.redact_text(b"".join(pieces).decode(errors="replace"))
 
     def _settings(self) -> str:
-        """By the file alone: flags and variables are the unit's."""
+        """Dump the settings of the configuration file, without the unit's flags and variables."""
         from swarmlet import config
 
         loaded = config.load({}, {}, config.DEFAULT_FILE)
@@ -180,18 +179,17 @@ class _Collector:
                     "the journal has no lines of swarmletd; use --log FILE for another log"
                 )
             text = done.stdout
-        return self._cleaner.redact_text("\n".join(text.splitlines()[-LOG_LINES:]))
+        return self._redactor.redact_text("\n".join(text.splitlines()[-LOG_LINES:]))
 
 
 # --- redaction ----------------------------------------------------------------------------------
-# Which parts of API responses and logs may be shown to strangers.
-#
-# Objects: only what is known to be harmless; a field that comes later is hidden until somebody has
-# looked at it. Texts: all but the values that are hidden in objects, and what looks like a secret.
+# Objects are redacted by an allowlist, so a new field is hidden until it is added there. Free text
+# is redacted by removing the values that are hidden in objects, and anything that looks like a
+# secret.
 
 HIDDEN: Final = "(hidden)"
 
-#: Fields of the Engine API that hold nothing of users but names, and sentences (see _FREE).
+#: The Engine API fields whose only user data is names, or free text (see _FREE_TEXT).
 _HARMLESS: Final = """
     ID Id Index Version CreatedAt UpdatedAt Created Name Spec Status State Addr Role Availability
     Description Hostname Platform Platforms Architecture OS Resources NanoCPUs MemoryBytes Pids
@@ -227,26 +225,26 @@ _HARMLESS: Final = """
 """
 SHOWN: Final = frozenset(_HARMLESS.split())
 
-#: Fields whose values are the user's own, and may be what nobody else shall know.
+#: The fields whose values users set, and which may be confidential.
 _PRIVATE: Final = frozenset(
     {"Args", "Cmd", "Command", "Entrypoint", "Env", "Hosts", "Labels", "Options", "Test"}
 )
 
-#: Fields that hold sentences, which may quote what is private.
-_FREE: Final = frozenset({"Err", "Error", "Message", "Warnings"})
+#: The fields with free text, which may quote private values.
+_FREE_TEXT: Final = frozenset({"Err", "Error", "Message", "Warnings"})
 
-#: Values that are no secrets, whoever uses them for one: a log without them is hard to read.
+#: Common words that are never redacted, because a log is hard to read without them.
 _WORDS: Final = frozenset({"debug", "info", "warning", "error", "true", "false", "none", "null"})
 
-#: Shorter values, and words of values, are parts of too much else.
+#: The minimum lengths of redacted values, and of their words. Shorter ones match too much.
 _SHORTEST: Final = 4
 _SHORTEST_WORD: Final = 6
 
-#: A value, in quotes or up to what may end it.
+#: A quoted value, or an unquoted one up to the next delimiter.
 _QUOTED: Final = r"""(?:"[^"]*"|'[^']*'|[^\s,;]+)"""
 
-#: What is a secret wherever it stands: logins in addresses, tokens and keys of ours, private keys,
-#: keys of tunnels, logins in headers, and what follows a telling word.
+#: Secrets in any text: credentials in URLs, join tokens and unlock keys, private keys, WireGuard
+#: keys, authorization headers, and the value after a word such as "password".
 _SECRET_PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE | re.DOTALL)
     for pattern in (
@@ -261,15 +259,15 @@ _SECRET_PATTERNS: Final = tuple(
 
 
 def redact(document: Json) -> Json:
-    """An answer of the API with what is harmless of it. Of variables and labels the names stay."""
+    """Hide all but the allowlisted fields of an API response. Variables and labels keep names."""
     if isinstance(document, list):
         return [redact(element) for element in document]
     if not isinstance(document, dict):
         return document
-    return {k: redact(v) if k in SHOWN else _names(k, v) for k, v in document.items()}
+    return {k: redact(v) if k in SHOWN else _hide(k, v) for k, v in document.items()}
 
 
-def _names(key: str, value: Json) -> Json:
+def _hide(key: str, value: Json) -> Json:
     if key == "Env" and isinstance(value, list):
         return [str(entry).partition("=")[0] for entry in value]
     if key == "Labels" and isinstance(value, dict):
@@ -278,7 +276,7 @@ def _names(key: str, value: Json) -> Json:
 
 
 def private_values(document: Json) -> Iterator[str]:
-    """What users wrote in answers of the API: values of variables and labels, commands, options."""
+    """Yield the user's values in an API response: variables, labels, commands and options."""
     if isinstance(document, list):
         for element in document:
             yield from private_values(element)
@@ -301,7 +299,7 @@ def _texts(value: Json) -> Iterator[str]:
 
 
 def _spellings(value: str) -> Iterator[str]:
-    """A value as it is, and as errors and logs quote it: like Python, or as JSON."""
+    """Yield a value, and its escaped forms in Python's and JSON's string literals."""
     yield value
     yield repr(value)[1:-1]
     for ascii_only in (True, False):
@@ -309,18 +307,18 @@ def _spellings(value: str) -> Iterator[str]:
 
 
 class Redactor:
-    """Takes private values, and what looks like a secret, out of texts."""
+    """Removes private values, and anything that looks like a secret, from texts."""
 
     def __init__(self, private: Iterable[str]) -> None:
         spellings = {s for value in private for s in _spellings(value)}
         self._private = {v for v in spellings if len(v) >= _SHORTEST and v.lower() not in _WORDS}
-        #: The lengths of the values that begin alike, so that a text is read once for all values.
+        #: The lengths of the values by their prefix, so that one pass over a text finds all values.
         self._lengths: dict[str, set[int]] = {}
         for value in self._private:
             self._lengths.setdefault(value[:_SHORTEST], set()).add(len(value))
 
     def _hide_values(self, text: str) -> str:
-        """Values that overlap are hidden as one."""
+        """Replace the private values in a text; overlapping values are replaced as one."""
         pieces, end = list[str](), 0
         for start in range(len(text)):
             for length in self._lengths.get(text[start : start + _SHORTEST], ()):
@@ -332,16 +330,16 @@ class Redactor:
         return "".join((*pieces, text[end:]))
 
     def redact_text(self, text: str) -> str:
-        """A text without them."""
+        """Return a text without private values and secrets."""
         text = self._hide_values(text)
         for pattern in _SECRET_PATTERNS:
             text = pattern.sub(rf"\1{HIDDEN}", text)
         return text
 
     def redact_tree(self, document: Json, *, key: str = "") -> Json:
-        """What :func:`redact` left, with its texts cleaned.
+        """Redact the free text in the result of :func:`redact`.
 
-        Names are not: a service may be called as one of its variables says.
+        Names are kept, even if a service has the same name as the value of a variable.
         """
         if isinstance(document, list):
             return [self.redact_tree(element, key=key) for element in document]
@@ -349,6 +347,6 @@ class Redactor:
             return {name: self.redact_tree(value, key=name) for name, value in document.items()}
         if not isinstance(document, str):
             return document
-        if key in _FREE:
+        if key in _FREE_TEXT:
             return self.redact_text(document)
         return _SECRET_PATTERNS[0].sub(rf"\1{HIDDEN}", document)

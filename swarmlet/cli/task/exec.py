@@ -18,14 +18,14 @@ from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.runtime import console
 
-#: What runs when no command is given: the better shell of the two that images have.
+#: The default command: bash if the image has it, else sh.
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
 
 _STDERR: Final = 2
 
 
 class ExecInterrupted(Unavailable):
-    """Nobody knows how the command ends."""
+    """The connection to a command was lost, so its exit status is unknown."""
 
     code = "connection-lost"
 
@@ -86,7 +86,7 @@ def execute(app: App, /, task: str, command: tuple[str, ...], **given: Json) -> 
 
 
 def _streams(interactive: bool, tty: bool | None) -> tuple[bool, bool]:  # noqa: FBT001
-    """Whether to pass stdin on, and whether to give it a terminal."""
+    """Decide whether to forward stdin, and whether the command gets a TTY."""
     terminals = sys.stdin.isatty() and sys.stdout.isatty()
     if tty is None and not interactive:
         return terminals, terminals
@@ -96,19 +96,19 @@ def _streams(interactive: bool, tty: bool | None) -> tuple[bool, bool]:  # noqa:
 
 
 def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
-    """Be the command's streams until it ends."""
+    """Start the command, and relay its standard streams until it ends."""
     from swarmlet.cli.common import terminal
 
-    bells: dict[int, Callable[[], None]] = {}
+    watchers: dict[int, Callable[[], None]] = {}
     source = sys.stdin.fileno() if interactive else None
     start: Json = {"Detach": False, "Tty": tty}
     with ExitStack() as after, app.client.upgrade(f"{path}/start", start) as connection:
         if source is not None and tty:
             after.enter_context(terminal.raw_mode(source))
         if tty and sys.stdout.isatty():
-            bells[after.enter_context(terminal.watch_resizes())] = partial(_resize, app, path)
+            watchers[after.enter_context(terminal.watch_resizes())] = partial(_resize, app, path)
         deliver = console.write_raw if tty else partial(_demultiplex, MultiplexedLogDecoder())
-        terminal.relay(app.client, connection, deliver, source=source, bells=bells)
+        terminal.relay(app.client, connection, deliver, source=source, watchers=watchers)
 
 
 def _demultiplex(frames: MultiplexedLogDecoder, data: bytes) -> None:
@@ -118,7 +118,7 @@ def _demultiplex(frames: MultiplexedLogDecoder, data: bytes) -> None:
 
 def _resize(app: App, path: str) -> None:
     lines, columns = _size()
-    with suppress(SwarmletError):  # no reason to end it, if it has not ended
+    with suppress(SwarmletError):  # a failed resize must not end the command
         app.client.post(f"{path}/resize", query={"h": str(lines), "w": str(columns)})
 
 
@@ -129,7 +129,7 @@ def _size() -> tuple[int, int]:
 
 
 def _exit_status(app: App, path: str, *, may_detach: bool) -> int:
-    """How the command ended. Raises ExecInterrupted if it has not."""
+    """Fetch the command's exit status. Raises ExecInterrupted if it still runs, unless detached."""
     status = app.client.get(f"{path}/json")["ExitCode"]
     if status is not None:
         return int(status)

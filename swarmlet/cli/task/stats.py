@@ -1,4 +1,4 @@
-"""``stats``: what tasks use, on all nodes."""
+"""``stats``: the resource usage of tasks on all nodes."""
 
 import shutil
 from collections.abc import Mapping, Sequence
@@ -23,10 +23,10 @@ COLUMNS: Final = (
     Column("READ / WRITTEN", "BlockIO", 4),
 )
 
-#: To the first cell, and empty from there on.
+#: Moves the cursor to the top left, and clears the screen.
 _CLEAR_SCREEN: Final = console.TrustedText("\x1b[H\x1b[J")
 
-#: Lines of a terminal that are not for tasks: the titles, the count of the rest, the cursor's.
+#: The terminal lines not used for tasks: the titles, the count of hidden rows, and the cursor.
 _OTHER_LINES: Final = 3
 
 
@@ -63,14 +63,14 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
 
 
 class StatsTable:
-    """What the lines of a board have said so far (:mod:`swarmlet.model.board`)."""
+    """The tasks and their usage, accumulated from the stream of :mod:`swarmlet.model.board`."""
 
     def __init__(self) -> None:
         self._tables: dict[str, dict[str, Json]] = {"nodes": {}, "services": {}, "tasks": {}}
         self._usage: Mapping[str, Sequence[int]] = {}
 
     def update(self, board: Json) -> None:
-        """Add a line."""
+        """Apply one message of the stream."""
         for name, table in self._tables.items():
             if board.get("whole"):
                 table.clear()
@@ -81,10 +81,7 @@ class StatsTable:
             self._usage = samples[-1].get("tasks", {})
 
     def rows(self, names: Sequence[str]) -> list[TableRow]:
-        """Tasks that run, of these names or all; who works most comes first.
-
-        Raises NoSuchObject.
-        """
+        """Return rows for the named running tasks, or all, by CPU usage. Raises NoSuchObject."""
         tasks = [(task, self._name(task)) for task in self._tables["tasks"].values()]
         for name in names:
             if not any(self._matches_name(task, task_name, name) for task, task_name in tasks):
@@ -115,7 +112,7 @@ class StatsTable:
     def _row(self, task: Json, task_name: str) -> TableRow:
         row = {"ID": task["id"], "Name": task_name, "Node": self._node(task)}
         usage = self._usage.get(task["id"])
-        if usage is None:  # its node does not answer, or has not looked yet
+        if usage is None:  # its node does not answer, or has no sample yet
             return row | dict.fromkeys(("CPUPerc", "MemUsage", "NetIO", "BlockIO"), "-")
         cpu, memory, received, sent, read, written = usage
         limit = f" / {format_bytes(task['memory'])}" if task.get("memory") else ""

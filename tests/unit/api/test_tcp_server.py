@@ -147,7 +147,7 @@ async def test_a_port_where_nobody_listens_is_told_as_one(rig):
 
 async def test_a_manager_that_is_frozen_or_gone_is_passed_over(rig, monkeypatch):
     """The kernel of the frozen one takes the connection, but nobody shakes hands."""
-    monkeypatch.setattr("swarmlet.client.api.PATIENCE", 0.2)
+    monkeypatch.setattr("swarmlet.client.api.DIAL_TIMEOUT", 0.2)
     certs = await rig.enroll("laptop")
     with socket.socket() as frozen, socket.socket() as gone:
         for one in (frozen, gone):
@@ -389,7 +389,7 @@ async def test_our_own_client_has_such_streams_too(rig, engine):
         with near, far, client.upgrade("/v1.41/exec/e/start", {}) as there:
             writer = threading.Thread(target=send)
             writer.start()
-            relay(client, there, heard.extend, source=near.fileno(), bells={})
+            relay(client, there, heard.extend, source=near.fileno(), watchers={})
             writer.join()
         return bytes(heard)
 

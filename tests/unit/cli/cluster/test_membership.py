@@ -325,7 +325,7 @@ def test_who_waits_is_told_for_what(cli, api, monkeypatch):
         if "waiting until the tasks" in text:
             told.set()
 
-    monkeypatch.setattr(app, "SOON", 0)
+    monkeypatch.setattr(app, "SLOW_AFTER", 0)
     monkeypatch.setattr(app.App, "note", note)
     api.on("GET /info", swarm.info("wrk-1", manager=False))
     api.on("POST /swarm/leave", lambda _: told.wait(10) or pytest.fail("not a word"))

@@ -82,7 +82,7 @@ def test_what_a_word_may_become(line, expected, monkeypatch, capsys):
 def test_a_daemon_that_does_not_answer_costs_no_patience(api, monkeypatch, capsys):
     over = threading.Event()
     api.on("GET /services", lambda _: over.wait(60))
-    monkeypatch.setattr("swarmlet.cli.common.completion.PATIENCE", 0.05)
+    monkeypatch.setattr("swarmlet.cli.common.completion.TIMEOUT", 0.05)
     assert offered("service ps ", monkeypatch, capsys) == ""
     over.set()
 

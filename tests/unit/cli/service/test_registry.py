@@ -162,7 +162,7 @@ def test_registries_are_asked_at_the_same_time(api, cli, stack):
 
 def test_a_silent_registry_is_given_up_and_named_once(api, cli, stack, monkeypatch):
     """Though two services have the image."""
-    monkeypatch.setattr(registry, "PATIENCE", 1.0)
+    monkeypatch.setattr(registry, "REGISTRY_TIMEOUT", 1.0)
     over = threading.Event()
     _known(api, POSTGRES)
     api.on("GET /distribution/nginx:latest/json", lambda _: over.wait(timeout=30))
