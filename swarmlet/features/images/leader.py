@@ -22,6 +22,7 @@ from swarmlet.model.constraints import normalize_architecture
 from swarmlet.model.images import DIGEST, MAX_BLOBS, TAG, ImageReference, is_repository
 from swarmlet.model.objects import StoredImage
 from swarmlet.rpc.calls import EmptyResponse
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import ChangeImages, ImageChange, PutImage
 from swarmlet.state.volumes import destinations
