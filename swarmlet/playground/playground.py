@@ -104,11 +104,11 @@ class Playground:
 
     def __init__(
         self,
-        layout: PlaygroundLayout,
+        site: PlaygroundLayout,
         record: PlaygroundRecord,
         progress: StepReporter | None = None,
     ) -> None:
-        self.layout = layout
+        self.layout = site
         self.record = record
         self.progress: StepReporter = progress or NullStepReporter()
 

@@ -112,7 +112,7 @@ class Daemon:
             self.notes,
             self.identities,
             port,
-            read_log=mock.Mock(),
+            feature_tasks=lambda _: (),
             now=wall_clock,
             rng=Random(1),
         )

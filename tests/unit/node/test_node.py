@@ -115,7 +115,7 @@ async def test_a_cluster_is_entered_from_an_empty_directory_only(tmp_path, enter
 
 
 @pytest.mark.parametrize(
-    ("part", "step"), [("_enrolment", "_save"), ("_membership_state", "start")]
+    ("part", "step"), [("lifecycle", "_save"), ("_membership_state", "start")]
 )
 async def test_an_init_or_join_that_fails_leaves_nothing(tmp_path, part, step, monkeypatch):
     """The next try begins where the first did."""
@@ -137,7 +137,7 @@ async def test_an_init_or_join_that_fails_leaves_nothing(tmp_path, part, step, m
     async with trio.open_nursery() as nursery:
         node = node_in(tmp_path)
         await nursery.start(node.run)
-        monkeypatch.setattr(node._enrolment, "_require_host_ready", nothing)
+        monkeypatch.setattr(node.lifecycle, "_require_host_ready", nothing)
         monkeypatch.setattr(getattr(node, part), step, full)
         for enter in (
             lambda: node.lifecycle.init(INIT),
@@ -329,4 +329,4 @@ async def test_a_leader_that_stops_says_goodbye_to_the_next_one(
 
 async def test_there_is_nothing_to_unlock_outside_of_a_swarm(tmp_path):
     with pytest.raises(NotASwarmManager):
-        await node_in(tmp_path).unlock(UNLOCK_KEY)
+        await node_in(tmp_path).lifecycle.unlock(UNLOCK_KEY)
