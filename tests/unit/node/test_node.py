@@ -101,7 +101,7 @@ async def test_a_member_without_its_identity_does_not_start_as_if_it_had_never_b
     assert kept.read_bytes() == b"precious"
 
 
-@pytest.mark.parametrize("enter", [lambda n: n.init(INIT), lambda n: n.join(JOIN)])
+@pytest.mark.parametrize("enter", [lambda n: n.lifecycle.init(INIT), lambda n: n.join(JOIN)])
 async def test_a_cluster_is_entered_from_an_empty_directory_only(tmp_path, enter):
     """What somebody put there meanwhile is neither used nor swept away."""
     node = node_in(tmp_path)
@@ -114,9 +114,7 @@ async def test_a_cluster_is_entered_from_an_empty_directory_only(tmp_path, enter
     assert kept.read_bytes() == b"precious"
 
 
-@pytest.mark.parametrize(
-    ("part", "step"), [("lifecycle", "_save"), ("_membership_state", "start")]
-)
+@pytest.mark.parametrize(("part", "step"), [("lifecycle", "_save"), ("_membership_state", "start")])
 async def test_an_init_or_join_that_fails_leaves_nothing(tmp_path, part, step, monkeypatch):
     """The next try begins where the first did."""
 

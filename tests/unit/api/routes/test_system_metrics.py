@@ -1,6 +1,7 @@
 """Metrics, as Prometheus reads them, and what ``examples/`` makes of them."""
 
 import re
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +21,13 @@ from tests.unit.api.http_client import ask, connected
 EXAMPLES: Final = Path(__file__).parents[4] / "examples" / "monitoring"
 
 #: Every metric that there is, by name.
-KNOWN: Final = {one.name: one for one in vars(metrics).values() if isinstance(one, Metric)}
+MODULES: Final = [module for name, module in sys.modules.items() if name.startswith("swarmlet.")]
+KNOWN: Final = {
+    metric.name: metric
+    for module in MODULES
+    for metric in vars(module).values()
+    if isinstance(metric, Metric)
+}
 
 
 def samples(text: bytes) -> dict[tuple[str, ...], float]:
