@@ -101,7 +101,9 @@ async def test_a_member_without_its_identity_does_not_start_as_if_it_had_never_b
     assert kept.read_bytes() == b"precious"
 
 
-@pytest.mark.parametrize("enter", [lambda n: n.lifecycle.init(INIT), lambda n: n.join(JOIN)])
+@pytest.mark.parametrize(
+    "enter", [lambda n: n.lifecycle.init(INIT), lambda n: n.lifecycle.join(JOIN)]
+)
 async def test_a_cluster_is_entered_from_an_empty_directory_only(tmp_path, enter):
     """What somebody put there meanwhile is neither used nor swept away."""
     node = node_in(tmp_path)
