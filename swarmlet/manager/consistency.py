@@ -19,6 +19,7 @@ from swarmlet.manager.replica import Replica
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
 from swarmlet.rpc.calls import DigestRequest, DigestResponse, ResetStateRequest
 from swarmlet.runtime.polling import coarse_deadline
+from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
 log = structlog.get_logger()
@@ -29,9 +30,6 @@ REST: Final = 10
 
 #: Seconds for a manager to apply an entry and to say what it has there.
 ANSWERED_WITHIN: Final = 10.0
-
-#: Managers that read this format understand the question.
-SINCE_FORMAT: Final = 6
 
 
 class Divergence(NamedTuple):
@@ -87,7 +85,7 @@ class ConsistencyChecker:
 
     async def _compare(self) -> None:
         voters, reads = self._members.roles.voters(), self._reads()
-        others = [m for m in voters if m != self._own_id and reads.get(m, 0) >= SINCE_FORMAT]
+        others = [m for m in voters if m != self._own_id and reads.get(m, 0) >= formats.V0_2]
         if not others or self._replica.view.index == self._compared_index:
             return
         await self._proposer.propose_checkpoint()

@@ -26,7 +26,6 @@ from swarmlet.manager.proposer import Committer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.manager.usage import UsagePoller
-from swarmlet.model import encryption
 from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
@@ -345,7 +344,7 @@ class Dispatcher:
         """
         view, hello = self._replica.view, session.hello
         node = view.node(session.node_id)
-        if node is None or hello.source in ("", session.host) or view.format < encryption.FORMAT:
+        if node is None or hello.source in ("", session.host) or view.format < formats.V0_3:
             return False
         has_own_path = hello.description.data_addr not in ("", hello.addr, hello.source)
         if has_own_path or roles.effective_role(node) is Role.MANAGER:
@@ -411,7 +410,7 @@ class Dispatcher:
                 fix="run swarmlet leave on that node and join again: the node then makes new keys",
             )
         validated = replace(validated, behind_nat=session.behind_nat)
-        if (level := self._replica.view.format) < encryption.FORMAT:
+        if (level := self._replica.view.format) < formats.V0_3:
             validated = formats.downgrade(validated, level)
         return validated
 

@@ -38,7 +38,7 @@ from swarmlet.manager.membership import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import Committer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor
 from swarmlet.manager.replica import Replica
-from swarmlet.model import defaults, encryption, ids
+from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.rpc.core.messages import GoodbyeReason
@@ -168,7 +168,7 @@ class Leader:
                 with suppress(SwarmletError):
                     await self._proposer.adopt_format(level)
                     log.info("format-raised", format=level)
-                    if level >= encryption.FORMAT > before:
+                    if level >= formats.V0_3 > before:
                         self.dispatcher.renew_sessions()
             await trio.sleep(FORMAT_CHECK)
 

@@ -18,9 +18,10 @@ from swarmlet.consensus.interface import Consensus
 from swarmlet.errors import OlderLeader, RolledBack, SwarmletError
 from swarmlet.manager.replica import Replica
 from swarmlet.model import ids
-from swarmlet.model.lineage import EPOCH_FORMAT, Descent, Epoch, LeaderPosition, judge_descent
+from swarmlet.model.lineage import Descent, Epoch, LeaderPosition, judge_descent
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import Rng, WallClock
+from swarmlet.state import formats
 from swarmlet.state.commands import BeginEpoch, encode
 
 log = structlog.get_logger()
@@ -78,7 +79,7 @@ class LineageGuard:
     async def begin_epoch(self, term: int, after: int) -> None:
         """Name this leadership in the state, if its format allows. Raises SwarmletError."""
         view = self._replica.view
-        if view.format >= EPOCH_FORMAT:
+        if view.format >= formats.V0_3:
             command = BeginEpoch(epoch=Epoch(ids.new_id(self._rng), after))
             # Not forwarded: another leader has an epoch of its own.
             await self._member.propose(encode((command,), self._now(), view.format))
@@ -87,7 +88,7 @@ class LineageGuard:
     async def await_format(self) -> None:
         """Begin the first epoch when the managers have raised their format."""
         with self._replica.watch() as watch, suppress(SwarmletError):  # the leadership is over
-            while self._replica.view.format < EPOCH_FORMAT:
+            while self._replica.view.format < formats.V0_3:
                 watch.take()
                 await watch.wait()
             if not self._replica.view.epochs:

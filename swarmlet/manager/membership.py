@@ -68,6 +68,7 @@ from swarmlet.rpc.calls import (
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.security import ca, dates, tokens
+from swarmlet.state import formats
 from swarmlet.state.allocator import LAST_NUMBER
 from swarmlet.state.commands import (
     ChangeNodes,
@@ -180,7 +181,7 @@ class MembershipServer:
         role = await self._role_of(request.token)
         if role is Role.MANAGER:
             self.roles.require_log_format(request.reads)
-        if request.reads < encryption.FORMAT and cluster_encryption(self._replica.view):
+        if request.reads < formats.V0_3 and cluster_encryption(self._replica.view):
             raise FailedPrecondition(
                 "the cluster encrypts all traffic between nodes, which the release of swarmlet on "
                 "this machine cannot do",

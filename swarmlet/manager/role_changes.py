@@ -24,11 +24,11 @@ from swarmlet.errors import (
 )
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
-from swarmlet.model.lineage import EPOCH_FORMAT
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import CallRefused, CheckRoleRequest
 from swarmlet.runtime.clock import WallClock
+from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, ChangeNodes, NodeChange, PutNode, encode
 
 log = structlog.get_logger()
@@ -70,7 +70,7 @@ class RoleChanger:
 
     async def check(self, node_id: str, role: Role) -> None:
         """Refuse a role that a node cannot get now. Raises FailedPrecondition, or InvalidInput."""
-        if self._replica.view.format >= EPOCH_FORMAT:  # older leaders do not know the question
+        if self._replica.view.format >= formats.V0_3:  # older leaders do not know the question
             try:
                 request = CheckRoleRequest(node_id=node_id, role=role)
                 if await self._proposer.ask_leader(request, seconds=2 * ROLE_CHANGE_TIMEOUT):

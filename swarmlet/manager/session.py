@@ -15,7 +15,7 @@ import trio
 from swarmlet.manager.core import assignments
 from swarmlet.manager.core.assignments import PayloadSync
 from swarmlet.manager.core.forwarding_sync import ForwardingSync
-from swarmlet.model.lineage import EPOCH_FORMAT, LeaderPosition
+from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import NodeDescription, Task, TaskState
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.messages import (
@@ -33,6 +33,7 @@ from swarmlet.rpc.core.messages import (
     StatusAck,
     Welcome,
 )
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 #: Changes that follow each other within this time (seconds) go out together (swarmkit: 100 ms).
@@ -180,7 +181,7 @@ class DispatcherSession:
 
     def take_position(self, *, orders: bool = False) -> list[PositionUpdate]:
         """The leader's position, if the agent does not have it. The caller sends it at once."""
-        position = self._position() if self.hello.reads >= EPOCH_FORMAT else None
+        position = self._position() if self.hello.reads >= formats.V0_3 else None
         if position is None or position is self._sent_position:
             return []
         self._sent_position = position

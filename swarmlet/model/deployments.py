@@ -10,9 +10,6 @@ from swarmlet.model.objects import Author
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
 
-#: The first format of the replicated state that stores deployments.
-DEPLOYMENTS_FORMAT: Final = 7
-
 #: Default timeout of a deployment, in nanoseconds.
 DEFAULT_TIMEOUT: Final = 600 * SECOND
 

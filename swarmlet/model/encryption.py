@@ -25,8 +25,6 @@ class Encryption(enum.IntEnum):
 
 _TEXTS: Final = ("false", "receive", "send", "true")
 
-#: The first format of the log that records what nodes can do with tunnels.
-FORMAT: Final = 7
 
 LABEL: Final = Label(
     "swarmlet.network.encrypt",

@@ -9,9 +9,6 @@ from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
 from swarmlet.model.sizes import quote_input
 
-#: The first replicated format with images.
-IMAGES_SINCE: Final = 6
-
 #: The store takes the first free port. Only root can bind them, so no local user can pose as it.
 STORE_PORTS: Final = range(377, 387)
 STORE_HOST: Final = "127.0.0.1"

@@ -11,9 +11,6 @@ from typing import Final
 
 import msgspec
 
-#: The first command format with epochs.
-EPOCH_FORMAT: Final = 7
-
 #: Number of epochs that the state keeps. A node that was away for more leaderships is checked by
 #: its index alone.
 EPOCHS_KEPT: Final = 256

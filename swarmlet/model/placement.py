@@ -16,8 +16,6 @@ PREFIX: Final = "swarmlet.placement."
 MAX_ITEMS: Final = 8
 MAX_PRIORITY: Final = 1_000_000
 
-#: The replicated format that moves, preemption and measured use need.
-FORMAT: Final = 6
 NEEDS_UPGRADE: Final = (
     "rebalancing, preemption and measured use wait until all managers are upgraded"
 )

@@ -15,9 +15,6 @@ ANY_IPV6: Final = "::"
 #: The loopback address at which the relay for IPv6 clients connects to a node's published ports.
 RELAY_TARGET: Final = "127.0.6.4"
 
-#: The first format of commands whose managers understand an IPv6 address in :data:`ADDRESS`.
-IPV6_FORMAT: Final = 7
-
 
 class PublishAddresses(NamedTuple):
     """The IPv4 and IPv6 address of published ports; "" if that family is not served."""

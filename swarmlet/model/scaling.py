@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 #: Maximum tasks of one service: ten times what a large cluster runs, to catch typing errors.
 MAX_REPLICAS: Final = 100_000
 
-#: The replicated format that has the autoscaler's command.
-SCALING_FORMAT: Final = 6
 
 #: The API adds this label to what clients read, and never stores it: see control/scaling_edits.py.
 CURRENT_LABEL: Final = "swarmlet.scale.current"

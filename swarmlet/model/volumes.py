@@ -3,7 +3,6 @@
 import enum
 import posixpath
 import re
-from typing import Final
 
 import msgspec
 
@@ -12,9 +11,6 @@ from swarmlet.model.retention import Retention
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volume_labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
 from swarmlet.runtime.clock import Instant
-
-#: The first format, of the log and of nodes, with stamps and background operations.
-STAMP_FORMAT: Final = 7
 
 
 class OperationKind(enum.StrEnum):

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 import trio
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model import encryption
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 from swarmlet.model.paths import is_public, obstacle
 from swarmlet.model.specs import Role
@@ -17,6 +16,7 @@ from swarmlet.node import addresses, transport
 from swarmlet.node.ipv4_checks import refuse_ipv6_address
 from swarmlet.node.state_dir import NodeFile
 from swarmlet.rpc.calls import JoinCheckResponse
+from swarmlet.state import formats
 
 _NONCE_BYTES: Final = 16
 
@@ -106,7 +106,7 @@ def _lack_behind_nat(joiner: Joiner, found: JoinCheckResponse) -> tuple[str, str
     """What keeps a worker from working through tunnels, and the way out."""
     if joiner.no_tunnel:
         return "it has no WireGuard", joiner.no_tunnel
-    if found.format < encryption.FORMAT:
+    if found.format < formats.V0_3:
         return "a manager runs an older release of swarmlet", "upgrade all managers"
     if not addresses.is_wildcard(addresses.split_host_port(joiner.file.listen_addr)[0]):
         return "it listens at one address only", "leave out --listen-addr"

@@ -74,7 +74,11 @@ def exit_statuses(error: type[SwarmletError]) -> Iterator[str]:
 
 
 def routes(loaded: dict[str, ModuleType]) -> Iterator[str]:
-    for module in (module for name, module in loaded.items() if name.startswith(("swarmlet.api.", "swarmlet.features."))):
+    for module in (
+        module
+        for name, module in loaded.items()
+        if name.startswith(("swarmlet.api.", "swarmlet.features."))
+    ):
         for route in getattr(module, "ROUTES", ()):
             yield re.sub(r"\{\w+\}", "{}", f"{route.method} /{'/'.join(route.pattern)}")
 

@@ -13,10 +13,10 @@ from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError, Unavailable
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.defaults import runs_again
-from swarmlet.model.deployments import DEPLOYMENTS_FORMAT
 from swarmlet.model.images import FROM_STORE, HUB, ImageReference
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.state import formats
 from swarmlet.state.commands import PutService
 from swarmlet.state.lookup import find_service
 
@@ -102,7 +102,7 @@ async def _write_login(call: ApiCall) -> None:
     if (renewed := logins.with_login(service, auth)) == service:
         return
     is_rerun = service.spec.is_job and runs_again(service.spec, service.spec)
-    if is_rerun and view.format < DEPLOYMENTS_FORMAT:
+    if is_rerun and view.format < formats.V0_3:
         raise FailedPrecondition(
             "a manager with an older release of swarmlet would run the job again",
             advice="upgrade swarmlet on all managers, then try again",

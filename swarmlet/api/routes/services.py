@@ -36,7 +36,7 @@ from swarmlet.model import constraints, host_access
 from swarmlet.model.ids import generate_name
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.objects import Author, Service
-from swarmlet.model.publish_addresses import ADDRESS, IPV6_FORMAT
+from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
     FieldProblem,
@@ -265,7 +265,7 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition for what managers of an older release would leave out."""
     schedules.require_supported(view, spec)
     names = formats.dropped_fields(spec, view.format)
-    if view.format < IPV6_FORMAT and ":" in spec.labels.get(ADDRESS.name, ""):
+    if view.format < formats.V0_3 and ":" in spec.labels.get(ADDRESS.name, ""):
         names.append(f"an IPv6 address in {ADDRESS.name}")
     if names:
         raise FailedPrecondition(

@@ -26,13 +26,14 @@ from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.board import HOUR_SAMPLES, PAST_STEP, TaskUsage
 from swarmlet.model.prometheus import QueryFailed
-from swarmlet.model.scaling import SCALING_FORMAT, ScalingPolicy, is_load_balanced, scaling_policy
+from swarmlet.model.scaling import ScalingPolicy, is_load_balanced, scaling_policy
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.clock import SECOND, Instant, next_tick
 from swarmlet.runtime.pacing import RateLimiter, run_step, run_steps
 from swarmlet.runtime.wakeup import Wakeup
+from swarmlet.state import formats
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.store import ChangeSet, StoreView
 
@@ -130,7 +131,7 @@ class Autoscaler(LeaderTask):
     def _wake_command(self, service_id: str) -> ScaleService | None:
         view = self._replica.view
         service = view.service(service_id)
-        if service is None or view.format < SCALING_FORMAT:
+        if service is None or view.format < formats.V0_2:
             return None
         return wake_command(view, service, self._traffic, self._placement, self._now())
 
@@ -145,7 +146,7 @@ class Autoscaler(LeaderTask):
         while service_ids := self._by_interval[interval]:
             tick = next_tick(trio.current_time(), interval)
             await trio.sleep_until(tick)
-            if self._replica.view.format < SCALING_FORMAT:
+            if self._replica.view.format < formats.V0_2:
                 continue
             due = {ident: self._scalers[ident] for ident in service_ids - self._measuring}
             usage = await self._usage.tasks([i for i, s in due.items() if s.policy.needs_usage])

@@ -14,13 +14,14 @@ from swarmlet.features.images import messages
 from swarmlet.features.images.messages import ImageReply
 from swarmlet.manager.manager import Manager
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
-from swarmlet.model.images import IMAGES_SINCE, ImageReference
+from swarmlet.model.images import ImageReference
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.nodes import NodeCalls, for_each_node
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import formats
 from swarmlet.state.commands import ChangeImages, DeleteImages, ImageChange
 from swarmlet.state.store import StoreView
 
@@ -76,7 +77,7 @@ class ImageCatalog:
                 "this node is a worker, and only managers accept images",
                 advice="push on a manager, or run swarmlet update --image-worker-push true there",
             )
-        if self.view.format < IMAGES_SINCE:
+        if self.view.format < formats.V0_2:
             raise FailedPrecondition(
                 "a manager with an older release of swarmlet cannot store images",
                 advice="upgrade swarmlet on all managers, then try again",

@@ -13,12 +13,12 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.manager.loops import STEP_ITEMS
-from swarmlet.model import placement
 from swarmlet.model.board import TaskUsage
 from swarmlet.model.specs import Resources
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.runtime.wakeup import Wakeup
+from swarmlet.state import formats
 from swarmlet.state.commands import TaskAnnotation
 from swarmlet.state.store import ChangeSet, StoreView
 
@@ -63,7 +63,7 @@ class UsageRecorder(LeaderTask):
             if not policies.uses_measurements and not previous:
                 await self._needs_usage.wait()
             view = self._replica.view
-            if view.format >= placement.FORMAT:
+            if view.format >= formats.V0_2:
                 current = {s.id for s in view.services() if policies.policy(s.id).measured}
                 changes = self._changes(current, previous, await self._poller.tasks(current))
                 with suppress(SwarmletError):  # the next round repeats it

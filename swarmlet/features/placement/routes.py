@@ -15,6 +15,7 @@ from swarmlet.model import placement
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import EvictionState, Task
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import formats
 from swarmlet.state.lookup import find_service, node_name
 from swarmlet.state.store import StoreView, task_batches
 
@@ -30,7 +31,7 @@ async def start_rebalance(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/rebalance``: the planned moves; the leader carries them out."""
     view = await fresh_view(call)
     body = await call.body(RebalanceBody)
-    if view.format < placement.FORMAT and not body.dry_run:
+    if view.format < formats.V0_2 and not body.dry_run:
         raise FailedPrecondition(placement.NEEDS_UPGRADE, advice="upgrade all managers first")
     _require_idle(view)
     named = {find_service(view, name) for name in set(body.services)}

@@ -18,18 +18,13 @@ from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import Standing, Verdict, judge, written_failure
 from swarmlet.errors import FailedPrecondition, NotFound, NotSupported
 from swarmlet.manager.proposer import retry_on_conflict
-from swarmlet.model.deployments import (
-    DEPLOYMENTS_FORMAT,
-    Deployment,
-    DeploymentState,
-    ServiceChange,
-    decode_spec,
-)
+from swarmlet.model.deployments import Deployment, DeploymentState, ServiceChange, decode_spec
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import has_local_data, is_managed
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
 from swarmlet.state.deployments import earlier_specs, is_removed, stack_services
 from swarmlet.state.store import StoreView
@@ -83,7 +78,7 @@ def _history(view: StoreView, call: ApiCall) -> tuple[Deployment, ...]:
 
 
 def _require_supported(view: StoreView) -> None:
-    if view.format < DEPLOYMENTS_FORMAT:
+    if view.format < formats.V0_3:
         raise NotSupported(
             "a manager with an older release of swarmlet cannot store the history of stacks",
             advice="upgrade swarmlet on all managers; until then, use service history and "

@@ -21,7 +21,6 @@ from swarmlet.manager.core.assignments import all_payloads, build_assignment, se
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.volume_requests import ListVolumes, TryVolumes, VolumeReply
 from swarmlet.model.volumes import (
-    STAMP_FORMAT,
     OperationKind,
     OperationPhase,
     VolumeCopy,
@@ -32,6 +31,7 @@ from swarmlet.obs.metrics import MetricSample
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_step
 from swarmlet.runtime.wakeup import Wakeup
+from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
 from swarmlet.state.volumes import tasks_of
@@ -85,7 +85,7 @@ class VolumeController(LeaderTask):
         for node_id in change.nodes if self._lost_since else ():
             if not is_lost(view, node_id):
                 self._lost_since.pop(node_id, None)
-        if view.format >= 6 and (names := grouping.dirty_volumes(view, change)):
+        if view.format >= formats.V0_2 and (names := grouping.dirty_volumes(view, change)):
             self._mark_dirty(names)
 
     def metrics(self) -> Iterator[MetricSample]:
@@ -229,7 +229,7 @@ class VolumeController(LeaderTask):
     def _start_copy_checks(self, nursery: trio.Nursery, ident: str) -> None:
         """Ask the node of a copy after each round, update and return. Copies do not wait for it."""
         view, group = self._replica.view, self._group(ident)
-        if group is None or not group.copies or view.format < STAMP_FORMAT:
+        if group is None or not group.copies or view.format < formats.V0_3:
             return
         request = _images_of(view, group, in_use=False)
         images = {task.spec.container.image for task in request.tasks}

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.errors import NoQuorum, OlderLeader, RolledBack
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.replica import Replica
-from swarmlet.model.lineage import EPOCH_FORMAT, LeaderPosition
+from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
@@ -20,6 +20,7 @@ from swarmlet.rpc.calls import (
 from swarmlet.rpc.core.messages import Assignments, PositionUpdate, SessionRefused, Welcome
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca
+from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
 
 from tests.unit.manager.rig import Rig, now
@@ -191,7 +192,7 @@ async def test_a_node_that_knows_more_gets_no_certificate_and_no_change_of_its_v
     await original.members.handle_node_call(replace(request_, position=later), caller)
 
 
-@pytest.mark.parametrize("reads", [EPOCH_FORMAT, EPOCH_FORMAT - 1])
+@pytest.mark.parametrize("reads", [formats.V0_3, formats.V0_3 - 1])
 async def test_a_task_comes_after_its_position_if_the_agent_reads_positions(
     original, later, reads, autojump_clock
 ):
@@ -205,7 +206,7 @@ async def test_a_task_comes_after_its_position_if_the_agent_reads_positions(
         assigned_at, updates = original.replica.view.index, []
         while not (isinstance(message := await agent.hear(), Assignments) and message.tasks):
             updates += [message] if isinstance(message, PositionUpdate) else []
-    if reads < EPOCH_FORMAT:
+    if reads < formats.V0_3:
         assert updates == []
     else:
         assert (updates[-1].position.index, updates[-1].orders) == (assigned_at, True)

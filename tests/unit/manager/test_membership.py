@@ -13,7 +13,6 @@ from swarmlet.errors import (
 )
 from swarmlet.manager import membership
 from swarmlet.manager.membership import complete_addr
-from swarmlet.model import encryption
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Role
 from swarmlet.rpc.calls import (
@@ -33,7 +32,7 @@ from swarmlet.rpc.listener import RemoteNode
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import ca, ca_rotation, tokens
 from swarmlet.security.dates import CertificateDates
-from swarmlet.state import allocator
+from swarmlet.state import allocator, formats
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
 
 from tests.unit.manager.rig import NOW, Rig
@@ -421,7 +420,7 @@ async def test_only_a_worker_that_has_just_joined_can_withdraw(rig, monkeypatch)
 
 
 async def test_an_older_release_cannot_join_a_cluster_that_encrypts(rig):
-    await rig.proposer.adopt_format(encryption.FORMAT)
+    await rig.proposer.adopt_format(formats.V0_3)
     cluster = rig.replica.view.cluster
     spec = replace(cluster.spec, labels={"swarmlet.network.encrypt": "true"})
     await rig.proposer.propose(

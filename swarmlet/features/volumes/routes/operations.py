@@ -28,14 +28,9 @@ from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.volume_requests import ListBackups, ListedBackup
-from swarmlet.model.volumes import (
-    STAMP_FORMAT,
-    BackupSpec,
-    OperationKind,
-    VolumeGroup,
-    VolumeOperation,
-)
+from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.state import formats
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
 
@@ -100,7 +95,7 @@ async def _submit(
 
     async def write() -> VolumeGroup:
         view = await fresh_view(call)
-        if view.format < 6:
+        if view.format < formats.V0_2:
             raise FailedPrecondition(notes.NEEDS_UPGRADE, advice="upgrade the other managers")
         group = view.volumes.get(name) or await _locate(call, name)
         if not (group.version or group.primary or group.candidates or group.shared or creates):
@@ -123,7 +118,7 @@ async def _locate(call: ApiCall, name: str) -> VolumeGroup:
 
 
 def _require_upgraded(view: StoreView, what: str) -> None:
-    if view.format < STAMP_FORMAT:
+    if view.format < formats.V0_3:
         raise FailedPrecondition(
             f"{what} needs this release of swarmlet on all managers",
             advice="upgrade the other managers",
@@ -275,7 +270,7 @@ async def restore_volume(call: ApiCall) -> ApiResponse:
     if body.name:
         return await _restore_beside(call, known, body, node_id)
     saved: tuple[str, ...] = ()
-    if view.format >= STAMP_FORMAT:
+    if view.format >= formats.V0_3:
         with suppress(SwarmletError):  # the restore fails for the same reason, or names the rest
             backup = _backup_spec(view, known, body)
             saved = await _saved_with(call, known, backup, body, _PREVIEW_TIMEOUT)
