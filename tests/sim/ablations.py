@@ -144,7 +144,7 @@ def _believe(disk: Disk, key: bytes) -> LoadedSegments:
 ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "no-conflict-truncation": (raft, "match_append", _cut_always),
     "ack-cap": (raft, "match_append", _claim_all),
-    "ack-term": (RaftCore, "_is_answer", _any_term),
+    "ack-term": (RaftCore, "_accept_response", _any_term),
     "one-change": (RaftCore, "_may_become", _ungated),
     "fsync-first": (RaftCore, "round", _send_at_once),
     "commit-after-sync": (RaftCore, "round", _place_first),
