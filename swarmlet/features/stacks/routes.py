@@ -15,7 +15,7 @@ from swarmlet.control.images import check_copies
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.supervisor import begin_rollback
-from swarmlet.control.stacks.verdict import Standing, Verdict, judge, written_failure
+from swarmlet.control.stacks.verdict import Progress, Verdict, judge, written_failure
 from swarmlet.errors import FailedPrecondition, NotFound, NotSupported
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.deployments import Deployment, DeploymentState, ServiceChange, decode_spec
@@ -168,9 +168,9 @@ async def inspect_deployment(call: ApiCall) -> ApiResponse:
     verdict = (
         judge(view, call.params["name"], deployment)
         if deployment.state.is_open
-        else Verdict(Standing.RUNNING)
+        else Verdict(Progress.RUNNING)
     )
-    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.standing is Standing.IN_RELEASE}
+    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.progress is Progress.IN_RELEASE}
     return ApiResponse(_to_json(view, deployment) | progress)
 
 
