@@ -1,0 +1,45 @@
+"""Creating and revoking the certificates of API clients."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.runtime.clock import SECOND
+from swarmlet.security import ca
+from swarmlet.state.commands import PutCluster
+
+from tests.unit.api.http_client import ask
+
+REQUEST = ca.signing_request(ca.new_key()).decode()
+YEAR = 365 * 24 * 3600 * SECOND
+
+
+async def create(api, name, life=0):
+    body = {"Name": name, "SigningRequest": REQUEST, "Life": life}
+    return await ask(api, "POST", "/swarmlet/clients/create", body)
+
+
+@pytest.mark.parametrize(("name", "life"), [("a/b", 0), ("", 0), ("ci", -1), ("ci", 11 * YEAR)])
+async def test_a_client_with_a_bad_name_or_lifetime_is_refused(api, backend, name, life):
+    assert (await create(api, name, life)).status == 400
+    assert backend.store.cluster.api_clients == ()
+
+
+async def test_a_new_client_does_not_replace_a_valid_one_of_its_name(api, backend):
+    await create(api, "ci")
+    before = backend.store.cluster.api_clients
+    assert (await create(api, "ci")).status == 409
+    assert backend.store.cluster.api_clients == before
+
+
+async def test_a_new_client_replaces_expired_clients_and_a_namesake_of_an_earlier_ca(api, backend):
+    await create(api, "ci")
+    cluster = backend.store.cluster
+    (client,) = cluster.api_clients
+    invalid = (replace(client, roots=("earlier",)), replace(client, name="old", expires_at=0))
+    backend.apply(PutCluster(cluster=replace(cluster, api_clients=invalid), expect=cluster.version))
+    serial = (await create(api, "ci")).json["Serial"]
+    assert [client.serial for client in backend.store.cluster.api_clients] == [serial]
+
+
+async def test_revoking_a_mistyped_name_is_an_error(api):
+    await create(api, "ci")
+    assert (await ask(api, "DELETE", "/swarmlet/clients/cj")).status == 404

@@ -1,0 +1,188 @@
+"""The image store refuses bad records and names, and deletes nothing that is needed."""
+
+import json
+import os
+import stat
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.features.images import messages
+from swarmlet.features.images.blobs import BlobStore, NoSpace
+from swarmlet.model.images import MAX_BLOB_BYTES, MAX_BLOBS
+from swarmlet.model.manifests import digest_of
+from swarmlet.model.objects import StoredImage
+
+from tests.fakes.images import image_blobs
+from tests.fakes.world import a_service
+from tests.unit.features.images.test_store import rig
+
+__all__ = ["rig"]
+
+LAYER = b"a layer"
+DIGEST = digest_of(LAYER)
+IMAGE = StoredImage(id=f"app@{DIGEST}", blobs={DIGEST: 1})
+NEVER = float("inf")
+
+
+def tags(rig):
+    return [image.tags for image in rig.view.images.ordered()]
+
+
+# --- names that become paths ----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"id": f"../app@{DIGEST}"},
+        {"blobs": {}},
+        {"blobs": {DIGEST: 1, "../store.json": 1}},
+        {"blobs": {DIGEST: 1} | {digest_of(b"%d" % n): 1 for n in range(MAX_BLOBS)}},
+        {"tags": ("no tag",)},
+    ],
+    ids=["repository", "no-manifest", "digest", "too-many-blobs", "tag"],
+)
+async def test_the_leader_refuses_a_malformed_record_of_an_image(rig, fields):
+    with pytest.raises(InvalidInput, match="malformed"):
+        await rig.nodes["m1"].ask(messages.CommitImage(replace(IMAGE, **fields)))
+    assert not rig.view.images
+
+
+async def test_a_damage_report_with_a_path_for_a_digest_deletes_nothing(rig):
+    await rig.nodes["w1"].maintain_blobs(messages.VerifyBlob("../store.json"))
+    assert (rig.store("w1") / "store.json").exists()
+
+
+async def test_only_an_existing_upload_can_be_continued_or_cancelled(rig):
+    (rig.store("m1") / "ingest" / DIGEST).write_bytes(LAYER)
+    assert (await rig.http("m1", "DELETE", f"app/blobs/uploads/{DIGEST}")).status == 404
+    assert (await rig.http("m1", "PATCH", f"app/blobs/uploads/{'0' * 32}", b"x")).status == 404
+    assert rig.files("m1") == {DIGEST}
+
+
+async def test_the_upload_of_one_digest_cannot_end_as_another(rig):
+    path = f"app/blobs/uploads/{DIGEST}?digest={digest_of(b'other')}"
+    assert (await rig.http("m1", "PUT", path, b"other")).status == 400
+    assert not rig.files("m1")
+
+
+async def test_a_manifest_with_a_wrong_layer_size_is_refused(rig):
+    *blobs, manifest = image_blobs(LAYER)
+    await rig.upload(*blobs)
+    document = json.loads(manifest)
+    document["layers"][0]["size"] += 1
+    assert (await rig.http("m1", "PUT", "app/manifests/1", json.dumps(document))).status == 400
+    assert not rig.view.images
+
+
+# --- access ---------------------------------------------------------------------------------------
+
+
+async def test_a_worker_stores_no_byte_of_a_refused_push(rig):
+    manifest = image_blobs(LAYER)[-1]
+    assert (await rig.http("w1", "PUT", "app/manifests/1", manifest)).status == 403
+    assert (await rig.http("w1", "GET", f"app/blobs/uploads/{DIGEST}")).status == 403
+    assert not rig.files("w1")
+
+
+async def test_the_store_of_a_newer_version_is_not_opened(rig):
+    (rig.store("w1") / "store.json").write_text('{"format": 99, "password": "x"}')
+    with pytest.raises(FailedPrecondition, match="has format 99"):
+        await rig.start("w1")
+
+
+# --- deleting -------------------------------------------------------------------------------------
+
+
+async def test_an_image_that_a_service_runs_is_not_removed_by_digest(rig):
+    await rig.push(b"unused", tag="2")
+    await rig.push(LAYER)
+    image, catalog = rig.view.images.find("app", "1"), rig.nodes["m1"].catalog()
+    rig.view.put_service(a_service(image=f"app@{image.digest}"))
+    with pytest.raises(FailedPrecondition, match="services run this image"):
+        await catalog.remove("app", image.digest)
+    await catalog.remove("app", "2")
+    assert tags(rig) == [("1",)]
+
+
+async def test_removing_one_of_two_tags_keeps_the_image(rig):
+    for tag in "12":
+        await rig.push(LAYER, tag=tag)
+    await rig.nodes["m1"].catalog().remove("app", "1")
+    assert tags(rig) == [("2",)]
+
+
+async def test_a_registry_client_that_deletes_the_last_tag_keeps_the_image(rig):
+    await rig.push(LAYER)
+    assert (await rig.http("m1", "DELETE", "app/manifests/1")).status == 202
+    assert tags(rig) == [()]
+
+
+async def test_a_sweep_spares_held_blobs_and_removes_only_deleted_images_from_the_engine(rig):
+    await rig.push(LAYER)
+    node, held = rig.nodes["m1"], rig.view.images.find("app", "1")
+    deleted = f"{node.address}/{IMAGE.id}"
+    pulled = [f"{node.address}/{held.id}", deleted, f"registry.example/{IMAGE.id}"]
+    node.engine.untagged_digests.return_value = pulled
+    await node.sweep(lease_life=0)
+    assert rig.files("m1") == set(held.blobs)
+    assert [call.args for call in node.engine.remove_image.await_args_list] == [(deleted,)]
+
+
+async def test_the_last_holder_stays_a_holder_if_it_cannot_confirm_its_copy(rig):
+    await rig.push(LAYER)
+    (rig.store("m1") / "blobs" / DIGEST).unlink()
+    image = rig.view.images.find("app", "1")
+    rig.view.images.put(replace(image, holders=("m1", "removed")))
+    await rig.nodes["m1"].await_hand_over("removed")
+    assert "m1" in rig.view.images.get(image.id).holders
+
+
+async def test_a_node_that_is_only_drained_stays_a_holder(rig):
+    await rig.push(LAYER)
+    rig.stop("w1", "w2", "w3")
+    rig.view.images.put(replace(rig.view.images.find("app", "1"), cached=True))
+    assert not (await rig.nodes["m1"].await_hand_over("m1")).pending
+    assert rig.view.images.find("app", "1").holders == ("m1",)
+
+
+# --- files ----------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def blobs(tmp_path):
+    store = BlobStore(tmp_path)
+    store.put(DIGEST, LAYER)
+    return store
+
+
+def test_a_sweep_spares_a_blob_with_an_open_lease(blobs):
+    with blobs.lease("app", DIGEST):
+        blobs.release("app", [DIGEST])  # another push of the repository has ended
+        blobs.sweep((), used_before=NEVER, leased_before=NEVER)
+    assert blobs.size(DIGEST) == len(LAYER)
+
+
+def test_a_sweep_spares_a_file_that_is_being_written(blobs):
+    with blobs.writer("upload", sync=False):
+        blobs.sweep((), used_before=NEVER, leased_before=NEVER)
+        assert (blobs.ingest / "upload").exists()
+
+
+def test_a_false_damage_report_leaves_the_blob(blobs):
+    assert not blobs.remove_if_damaged(DIGEST)
+    assert blobs.size(DIGEST) == len(LAYER)
+
+
+def test_persisting_a_blob_syncs_its_file_and_then_its_folder(blobs, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(stat.S_IFMT(os.fstat(fd).st_mode)))
+    assert blobs.not_persisted([DIGEST]) == [DIGEST]
+    blobs.persist([DIGEST])
+    assert (synced, blobs.not_persisted([DIGEST])) == ([stat.S_IFREG, stat.S_IFDIR], [])
+
+
+def test_a_blob_cannot_grow_beyond_the_size_limit(blobs):
+    with pytest.raises(NoSpace, match="a layer has at most"):
+        blobs.require_space(1, MAX_BLOB_BYTES)

@@ -1,0 +1,348 @@
+"""A node refuses work on volumes that would destroy data or save the wrong data."""
+
+import shutil
+import tarfile
+from functools import partial
+from itertools import count
+from unittest import mock
+
+import pytest
+import trio
+from msgspec.structs import replace
+from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.features.volumes.messages import TRANSFER, TransferStep
+from swarmlet.features.volumes.node import files, still
+from swarmlet.model import volume_requests as rpc
+from swarmlet.model.volumes import BackupSpec
+from swarmlet.rpc.core.messages import Peer
+
+from tests.fakes.nodes import NodeNetwork
+from tests.unit.features.volumes.test_server import FolderEngine, needs_root, pair, put, server_of
+
+__all__ = ["pair"]
+
+needs_rsync = pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+
+NAMES = ("data",)
+
+
+class ContainerEngine(FolderEngine):
+    """Also removes containers, and runs commands that end with ``exit_code``."""
+
+    def __init__(self, root):
+        super().__init__(root)
+        self.exit_code, self.options = 0, None
+
+    async def volume(self, name):
+        return await super().volume(name) | {"Options": self.options}
+
+    async def remove(self, container_id):
+        self.users = [user for user in self.users if user["Id"] != container_id]
+
+    async def execute(self, _container, _argv):
+        return "command"
+
+    async def wait_exit_code(self, _command, _timeout):
+        return self.exit_code
+
+    def mount(self, state, *, is_task):
+        labels = {TASK_LABEL: "t1"} if is_task else {}
+        self.users = [{"Id": "c", "Names": ["/user"], "State": state, "Labels": labels}]
+
+
+class Node:
+    """A node with the volume ``data``. Each request gets the next attempt."""
+
+    def __init__(self, root, nodes):
+        self.engine = ContainerEngine(root / "node")
+        self.server = server_of(self.engine, nodes)
+        self.file, self.archive = self.engine.folder() / "file", root / "backup.tar"
+        self.snapshots = self.engine.root / rpc.SNAPSHOTS / "data"
+        self.attempts = count(10)
+
+    async def handle(self, kind, names=NAMES, **fields):
+        return await self.server.handle(kind(names=names, attempt=next(self.attempts), **fields))
+
+    async def back_up(self, container="", **spec):
+        backup = BackupSpec(**{"repository": str(self.archive), "pause": False, **spec})
+        fields = {"secret": b"", "container": container, "max_pause": 60}
+        return await self.handle(rpc.BackUpVolumes, backup=backup, **fields)
+
+    async def fetch(self, **spec):
+        backup = BackupSpec(**{"repository": str(self.archive), **spec})
+        return await self.handle(rpc.FetchVolumes, backup=backup, secret=b"")
+
+    async def install(self, snapshot, names=NAMES):
+        return await self.handle(rpc.InstallVolumes, names, snapshot=snapshot, labels={})
+
+    async def clean(self, volumes=NAMES, keep=()):
+        return await self.handle(rpc.CleanVolumes, volumes=volumes, moved_as=0, keep=keep)
+
+    async def remove(self, *, snapshots_only=False):
+        return await self.handle(rpc.RemoveVolumes, snapshots_only=snapshots_only)
+
+    def add_snapshots(self, *numbers):
+        for number in numbers:
+            folder = self.snapshots / str(number)
+            (folder / "data").mkdir(parents=True)
+            (folder / "data/file").write_text("snapshot")
+            (folder / "labels.json").write_text("{}")
+
+    def snapshot_names(self):
+        return {path.name for path in self.snapshots.glob("*")}
+
+
+@pytest.fixture
+async def node(tmp_path, nursery, monkeypatch):
+    monkeypatch.setattr(files, "flush", mock.AsyncMock())  # it would flush the whole machine
+    monkeypatch.setattr(still, "has_reflinks", lambda _: False)
+    node = Node(tmp_path, NodeNetwork(nursery, "a").add("a"))
+    await node.engine.create_volume("data", {})
+    node.file.write_text("precious")
+    return node
+
+
+# --- containers -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("change", [Node.clean, Node.remove])
+@pytest.mark.parametrize(("state", "is_task"), [("running", True), ("exited", False)])
+async def test_a_volume_of_a_running_task_or_a_plain_container_is_not_removed(
+    node, change, state, is_task
+):
+    node.engine.mount(state, is_task=is_task)
+    with pytest.raises(FailedPrecondition, match="container user uses the volume"):
+        await change(node)
+    assert (node.file.read_text(), len(node.engine.users)) == ("precious", 1)
+
+
+async def test_a_snapshot_is_installed_only_when_no_container_runs_on_the_volume(node):
+    node.add_snapshots(5)
+    node.engine.mount("running", is_task=True)
+    with pytest.raises(FailedPrecondition, match="uses the volume"):
+        await node.install(5)
+    assert node.file.read_text() == "precious"
+    node.engine.mount("exited", is_task=True)
+    await node.install(5)
+    assert node.file.read_text() == "snapshot"
+
+
+@needs_rsync
+async def test_the_target_of_a_move_refuses_it_while_a_container_runs_on_its_namesake(node):
+    node.engine.mount("running", is_task=False)
+    await node.handle(rpc.ReceiveVolumes, source="b", keep=(), installs=False)
+    with pytest.raises(FailedPrecondition, match="uses the volume"):
+        await node.handle(rpc.ReceiveVolumes, source="b", keep=(), installs=True)
+
+
+@needs_rsync
+@pytest.mark.parametrize(("final", "is_task"), [(False, False), (True, True)])
+async def test_a_move_is_refused_while_a_container_would_go_on_writing(
+    node, tmp_path, nursery, final, is_task
+):
+    network = NodeNetwork(nursery, "a", "b")
+    sender = server_of(node.engine, network.add("a"))
+    receiver = server_of(FolderEngine(tmp_path / "b"), network.add("b"))
+    common = {"names": NAMES, "attempt": 1}
+    await receiver.handle(rpc.ReceiveVolumes(**common, source="a", keep=(), installs=True))
+    node.engine.mount("running", is_task=is_task)
+    with pytest.raises(FailedPrecondition, match="uses the volume"):
+        await sender.handle(
+            rpc.SendVolumes(**common, target="b", addr="b", final=final, max_pause=0)
+        )
+
+
+async def test_a_volume_that_a_container_writes_is_no_source_for_a_restore(node):
+    await node.engine.create_volume("old", {})
+    node.engine.mount("running", is_task=True)
+    with pytest.raises(FailedPrecondition, match="uses the volume"):
+        await node.fetch(repository="", sources={"data": "old"})
+
+
+# --- snapshots ------------------------------------------------------------------------------------
+
+
+async def test_nothing_is_installed_if_the_snapshot_lacks_one_volume(node):
+    node.add_snapshots(5)
+    with pytest.raises(NotFound, match="snapshot of volume wal is missing"):
+        await node.install(5, ("data", "wal"))
+    assert node.file.read_text() == "precious"
+
+
+async def test_a_cleanup_keeps_the_copy_and_the_snapshots_of_later_attempts(node):
+    node.add_snapshots(4, 5, 99)
+    await node.clean(volumes=(), keep=(5,))
+    assert (node.snapshot_names(), node.file.read_text()) == ({"5", "99"}, "precious")
+
+
+async def test_removing_a_copy_spares_the_volume_of_the_same_name(node):
+    node.add_snapshots(5)
+    await node.remove(snapshots_only=True)
+    assert (node.snapshot_names(), node.file.read_text()) == (set(), "precious")
+
+
+async def test_a_volume_with_mount_options_is_never_set_aside(node):
+    node.engine.options = {"type": "nfs", "device": ":/export"}
+    with pytest.raises(FailedPrecondition, match="no plain local volume"):
+        await node.clean()
+    assert node.file.read_text() == "precious"
+
+
+async def test_data_that_is_set_aside_does_not_replace_data_set_aside_before(node, monkeypatch):
+    monkeypatch.setattr("swarmlet.runtime.clock.wall_clock", lambda: 0)
+    await node.clean()
+    await node.engine.create_volume("data", {})
+    node.file.write_text("later")
+    await node.clean()
+    texts = [path.read_text() for path in node.engine.root.glob("volumes/*/_data/file")]
+    assert sorted(texts) == ["later", "precious"]
+
+
+async def test_a_start_removes_no_volume_but_those_of_verifications(node):
+    await node.engine.create_volume("trial", {rpc.VERIFY_LABEL: "data"})
+    await node.handle(rpc.ProtectVolumes)
+    await server_of(node.engine).run()
+    assert list(node.engine.labels) == ["data"]
+
+
+async def test_a_snapshot_that_is_still_being_written_is_not_listed_as_complete(node):
+    node.add_snapshots(5, "incoming")
+    listed = (await node.server.handle(rpc.ListVolumes("data"))).volumes
+    assert [list(volume.snapshots) for volume in listed if volume.is_snapshot] == [[5]]
+
+
+# --- transfers ------------------------------------------------------------------------------------
+
+
+@needs_root
+async def test_a_copy_does_not_count_as_the_move_that_lets_the_source_go(pair):
+    await pair.send(1, final=True)
+    clean = rpc.CleanVolumes(names=NAMES, attempt=2, volumes=NAMES, moved_as=0, keep=())
+    await pair.sender.handle(clean)
+    assert [path.read_text() for path in pair.source.root.glob("volumes/*/_data/file")] == ["one"]
+
+
+@needs_root
+async def test_all_files_are_sent_again_after_a_restart_of_the_target(pair):
+    await pair.send(1, final=False)
+    put(pair.snapshot("incoming") / "file", "\0\0\0")  # a power cut: same size and time
+    pair.receiver = server_of(pair.target, pair.network.add("b"))
+    await pair.send(2, final=True)
+    assert (pair.snapshot(2) / "file").read_text() == "one"
+
+
+@needs_root
+async def test_a_snapshot_is_not_completed_if_rsync_fails(pair, monkeypatch):
+    run = files.run
+
+    async def failing_client(*argv, **options):
+        if "target::volume" in argv:
+            raise files.ProgramFailed("rsync ended with status 11", 11)
+        return await run(*argv, **options)
+
+    monkeypatch.setattr(files, "run", failing_client)
+    with pytest.raises(FailedPrecondition, match="status 11"):
+        await pair.send(1, final=True)
+    assert not pair.snapshot(1).exists()
+
+
+async def test_a_transfer_that_no_manager_announced_does_not_raise_the_fencing_token(pair):
+    step = TransferStep("token", "data", 99)
+    reply = await pair.network.add("c").call(Peer("b", "b"), TRANSFER, step)
+    assert "does not expect" in reply.error
+    assert VolumeLedger(pair.target.root / "volumes.json").attempts == {}
+
+
+# --- fencing tokens -------------------------------------------------------------------------------
+
+
+async def test_a_fencing_token_is_on_disk_before_its_work_can_fail(node):
+    with pytest.raises(NotFound):
+        await node.install(5)
+    assert VolumeLedger(node.engine.root / "volumes.json").attempts == {"data": 10}
+
+
+@pytest.mark.parametrize("is_background", [False, True])
+async def test_a_removal_ends_the_backup_of_its_volume(node, is_background):
+    has_started = trio.Event()
+
+    async def never_ends(_command, _timeout):
+        has_started.set()
+        await trio.sleep_forever()
+
+    async def back_up():
+        backup = BackupSpec(repository=str(node.archive), command="dump")
+        fields = {"secret": b"", "container": "c", "max_pause": 60, "is_background": is_background}
+        with pytest.raises(FailedPrecondition, match="a later attempt"):
+            await node.handle(rpc.BackUpVolumes, backup=backup, **fields)
+
+    node.engine.wait_exit_code = never_ends
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(back_up)
+        await has_started.wait()
+        await node.remove()
+
+
+# --- backups --------------------------------------------------------------------------------------
+
+
+async def test_a_backup_does_not_overwrite_an_archive(node):
+    node.archive.write_text("an earlier backup")
+    with pytest.raises(FailedPrecondition, match="exists already"):
+        await node.back_up()
+    assert node.archive.read_text() == "an earlier backup"
+
+
+async def test_no_backup_is_made_if_its_command_fails(node):
+    node.engine.exit_code = 1
+    with pytest.raises(FailedPrecondition, match="ended with status 1"):
+        await node.back_up("c", command="dump")
+    assert not node.archive.exists()
+
+
+async def test_a_backup_fails_if_the_host_writes_during_its_pause(node, monkeypatch):
+    run = files.run
+
+    async def run_and_write(*argv, **options):
+        output = await run(*argv, **options)
+        node.file.write_text("written by the host")
+        return output
+
+    monkeypatch.setattr(files, "run", run_and_write)
+    with pytest.raises(FailedPrecondition, match="files changed"):
+        await node.back_up(pause=True)
+    assert not node.archive.exists()
+
+
+@pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+async def test_a_restore_takes_the_named_backup_and_no_other(node, tmp_path):
+    backup = BackupSpec(repository=str(tmp_path / "restic"), pause=False)
+    fields = {"secret": b"RESTIC_PASSWORD=x", "container": "", "max_pause": 60}
+    first = (await node.handle(rpc.BackUpVolumes, backup=backup, **fields)).record.backup_id
+    node.file.write_text("damaged")
+    await node.handle(rpc.BackUpVolumes, backup=backup, **fields)
+    fetch = partial(node.handle, rpc.FetchVolumes, secret=fields["secret"])
+    with pytest.raises(NotFound, match="no such backup"):
+        await fetch(backup=replace(backup, backup_id="0" * 64))
+    await fetch(backup=replace(backup, backup_id=first))
+    assert [path.read_text() for path in node.snapshots.glob("*/data/file")] == ["precious"]
+
+
+@pytest.mark.parametrize("linked", ["data", "data/_data"])
+async def test_a_link_in_an_archive_is_not_taken_for_a_volume(node, linked):
+    link = tarfile.TarInfo(linked)
+    link.type, link.linkname = tarfile.SYMTYPE, str(node.engine.root / "volumes" / linked)
+    with tarfile.open(node.archive, "w") as tar:
+        tar.addfile(link)
+    with pytest.raises(NotFound, match="does not hold volume data"):
+        await node.fetch()
+    assert node.file.read_text() == "precious"
+
+
+async def test_an_archive_of_another_volume_is_not_restored(node):
+    with tarfile.open(node.archive, "w") as tar:
+        tar.add(node.engine.folder(), "other/_data")
+    with pytest.raises(NotFound, match="does not hold volume data"):
+        await node.fetch()

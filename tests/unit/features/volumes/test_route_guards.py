@@ -1,0 +1,226 @@
+"""Requests to the API that must not remove or replace the data of a volume."""
+
+import tarfile
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from swarmlet.api.backend import LocalState
+from swarmlet.control.volumes import operations
+from swarmlet.features.volumes.node.server import VolumeServer
+from swarmlet.model.objects import NodeState
+from swarmlet.model.specs import Role
+from swarmlet.model.volume_requests import ASIDE_LABEL
+from swarmlet.model.volumes import VolumeGroup
+
+from tests.fakes.nodes import NodeNetwork
+from tests.fakes.volumes import with_volumes
+from tests.fakes.world import a_secret
+from tests.unit.api.http_client import ask
+from tests.unit.control.volumes.cluster import deployed
+from tests.unit.features.volumes.test_server import FolderEngine, server_of
+
+COPIES = {"volumes_copies": "2"}
+
+
+class Cluster:
+    """Volume ``data`` of a running service is on n1, with a copy on n2; n3 has no volume."""
+
+    def __init__(self, api, backend, root, nursery):
+        self.api, self.world = api, deployed(**COPIES)
+        self.network = NodeNetwork(nursery, "n1", "n2", "n3")
+        self.network.manager_ids = ["m1"]
+        self.engines = {name: FolderEngine(root / name) for name in self.network.members}
+        for name, engine in self.engines.items():
+            server_of(engine, self.network.add(name))
+        backend.store, backend.node_calls = self.world.store, self.network.add("m1")
+        backend.become(LocalState(state="active", node_id="n1", role=Role.MANAGER))
+
+    async def create(self, name, *node_ids):
+        for node_id in node_ids:
+            await self.engines[node_id].create_volume(name, {})
+
+    def holders(self, name):
+        return [node_id for node_id, engine in self.engines.items() if name in engine.labels]
+
+    def stop_service(self):
+        self.world.service(with_volumes("web", "data", replicas=0, **COPIES))
+        self.world.rest()
+
+    def lose(self, node_id):
+        self.world.node_state(node_id, NodeState.DOWN)
+        self.network.members.remove(node_id)
+
+    async def remove(self, target):
+        return await ask(self.api, "DELETE", f"/swarmlet/volumes/{target}")
+
+    async def post(self, target, **body):
+        return await ask(self.api, "POST", f"/swarmlet/volumes/{target}", body)
+
+
+@pytest.fixture
+async def cluster(api, backend, tmp_path, nursery):
+    cluster = Cluster(api, backend, tmp_path, nursery)
+    await cluster.create("data", "n1")
+    return cluster
+
+
+# --- removal --------------------------------------------------------------------------------------
+
+
+async def test_a_volume_that_a_task_mounts_is_not_removed_even_by_force(cluster):
+    assert "in use by service" in (await cluster.remove("data?force=1")).message
+    assert cluster.holders("data") == ["n1"]
+
+
+async def test_a_volume_with_a_copy_on_a_down_node_is_removed_only_by_force(cluster):
+    cluster.stop_service()
+    cluster.world.service(with_volumes("web", "other", replicas=0))
+    cluster.lose("n2")
+    assert "has data of volume data and is away" in (await cluster.remove("data")).message
+    assert cluster.holders("data") == ["n1"]
+    assert (await cluster.remove("data?force=1")).status == 204
+    assert cluster.holders("data") == []
+
+
+@pytest.mark.parametrize(
+    ("node_id", "message"), [("n1", "would be removed too"), ("n2", "holds a copy")]
+)
+async def test_a_removal_on_one_node_does_not_take_a_copy(cluster, node_id, message):
+    cluster.stop_service()
+    await cluster.create("data", "n2")
+    assert message in (await cluster.remove(f"data?force=1&node={node_id}")).message
+    assert cluster.holders("data") == ["n1", "n2"]
+
+
+async def test_removing_a_namesake_on_another_node_spares_the_managed_volume(cluster):
+    await cluster.create("data", "n3")
+    assert (await cluster.remove("data?node=n3")).status == 204
+    assert (cluster.holders("data"), cluster.world.group().primary) == (["n1"], "n1")
+
+
+async def test_a_volume_that_several_nodes_have_is_removed_only_on_a_named_node(cluster):
+    await cluster.create("logs", "n2", "n3")
+    assert "several nodes have" in (await cluster.remove("logs")).message
+    assert (await cluster.remove("logs?node=n1")).status == 404
+    assert (await cluster.remove("logs?node=n3")).status == 204
+    assert cluster.holders("logs") == ["n2"]
+
+
+async def test_a_volume_name_that_is_no_folder_name_is_refused(cluster):
+    assert "is no name of a volume" in (await cluster.remove(".work")).message
+
+
+async def test_the_secret_with_the_password_of_backups_is_not_removed(cluster):
+    cluster.world.secrets(a_secret("key"))
+    cluster.world.service(with_volumes("web", "data", backup_to="/b", backup_secret="key"))
+    assert "opens the backups" in (await ask(cluster.api, "DELETE", "/secrets/key")).message
+    assert cluster.world.store.secrets.get("id-key") is not None
+
+
+# --- the engine's own routes ----------------------------------------------------------------------
+
+
+def reply_with(engine, path, body):
+    async def reply(visit):
+        await visit.read_body()
+        await visit.answer(200, msgspec.json.encode(body))
+
+    engine.scripts[f"/v1.41{path}"] = reply
+
+
+async def test_docker_volume_rm_is_refused_for_a_volume_of_the_cluster(api, backend, engine):
+    backend.parts[VolumeServer] = SimpleNamespace(protected={"data"})
+    assert "belongs to the cluster" in (await ask(api, "DELETE", "/volumes/data")).message
+    assert not any(visit.method == "DELETE" for visit in engine.visits)
+
+
+@pytest.mark.parametrize("version", ["1.41", "1.47"])
+async def test_a_prune_removes_only_plain_local_volumes_that_the_cluster_does_not_need(
+    api, backend, engine, version
+):
+    backend.parts[VolumeServer] = SimpleNamespace(protected={"data"})
+    volumes = [
+        {"Name": "data"},
+        {"Name": "aside", "Labels": {ASIDE_LABEL: "data"}},
+        {"Name": "plugin", "Driver": "ceph"},
+        {"Name": "nfs", "Options": {"type": "nfs"}},
+        {"Name": "unused"},
+    ]
+    reply_with(engine, "/system/df", {"Volumes": [v | {"UsageData": {}} for v in volumes]})
+    for volume in volumes:
+        reply_with(engine, f"/volumes/{volume['Name']}", None)
+    reply = await ask(api, "POST", f'/v{version}/volumes/prune?filters={{"all":["1"]}}')
+    assert reply.json["VolumesDeleted"] == ["unused"]
+
+
+# --- operations -----------------------------------------------------------------------------------
+
+
+async def test_a_move_of_an_unknown_volume_creates_no_group(cluster):
+    assert (await cluster.post("typo/move", Node="n2")).status == 404
+    assert cluster.world.group("typo") is None
+
+
+async def test_an_unmanaged_volume_is_not_located_while_a_node_does_not_answer(cluster):
+    await cluster.create("logs", "n2")
+    (cluster.engines["n3"].root / "swarmlet-snapshots").symlink_to("swarmlet-snapshots")
+    assert "did not list its volumes" in (await cluster.post("logs/move", Node="n1")).message
+    assert cluster.world.group("logs") is None
+
+
+@pytest.mark.parametrize(
+    ("log_format", "target", "body"),
+    [
+        (5, "data/move", {"Node": "n3"}),
+        (6, "data/verify", {}),
+        (6, "data/restore", {"Name": "beside"}),
+        (6, "data/restore", {"Repository": "other"}),
+    ],
+)
+async def test_operations_wait_until_all_managers_know_them(cluster, log_format, target, body):
+    cluster.world.store.format = log_format
+    assert b"upgrade the other managers" in (await cluster.post(target, **body)).body
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [({"Backup": "latest"}, "no identifier of a backup"), ({"Command": "x" * 10_001}, "at most")],
+)
+async def test_a_restore_with_a_malformed_field_is_refused(cluster, body, message):
+    assert message in (await cluster.post("data/restore", Repository="/b.tar", **body)).message
+
+
+async def test_a_restore_from_a_volume_needs_exactly_one_source(cluster):
+    await cluster.create("old", "n2", "n3")
+    for source, message in [
+        ("old", "several nodes have"),
+        ("data", "no node has another volume"),
+        ("typo", "no node has another volume"),
+    ]:
+        assert message in (await cluster.post("data/restore", Repository=source)).message
+    assert cluster.world.group().requested is None
+    await cluster.post("data/restore", Repository="old", Node="n3")
+    requested = cluster.world.group().requested
+    assert (requested.target, requested.backup.sources) == ("n3", {"data": "old"})
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("logs", "exists already"),
+        ("planned", "exists already"),
+        ("a/b", "is no name of a volume"),
+        ("x", "is no name of a volume"),
+    ],
+)
+async def test_a_restore_under_another_name_needs_a_valid_unused_name(
+    cluster, tmp_path, name, message
+):
+    await cluster.create("logs", "n3")
+    cluster.world.ok(operations.write(VolumeGroup(names=("planned",), primary="n2")))
+    archive = tmp_path / "backup.tar"
+    with tarfile.open(archive, "w") as tar:
+        tar.add(cluster.engines["n1"].folder(), "data/_data")
+    reply = await cluster.post("data/restore", Repository=str(archive), Name=name)
+    assert message in reply.message
