@@ -1,4 +1,4 @@
-"""A fake daemon, and a command line whose clock costs nothing."""
+"""A fake daemon, and a command line with a simulated clock."""
 
 import os
 from pathlib import Path
@@ -18,7 +18,7 @@ Json = Any
 
 
 class Result(NamedTuple):
-    """What a command line printed, and how it ended."""
+    """The exit status, stdout and stderr of a command."""
 
     status: int
     out: str
@@ -54,7 +54,7 @@ class Cli:
 
 
 def fits(request: Request, network: Json) -> bool:
-    """Whether a network has the label that a request asks for."""
+    """Whether a network has the labels that a request filters by."""
     wanted = request.filters.get("label", [])
     labels = {f"{key}={value}" for key, value in network["Labels"].items()}
     return set(wanted) <= labels
@@ -79,18 +79,17 @@ def api(tmp_path):
 
 @pytest.fixture
 def cli(tmp_path, api):
-    """A command line that talks to it."""
+    """Runs commands against the fake daemon."""
     return Cli(tmp_path / "api.sock")
 
 
 @pytest.fixture
 def machine(tmp_path, monkeypatch):
-    """What install and uninstall change, as root."""
+    """A fake machine for install and uninstall to change, with the user as root."""
     (tmp_path / "root").mkdir()
     machine = Machine(tmp_path / "root")
-    for command in (install, install):
-        monkeypatch.setattr(command, "local_install_paths", lambda: machine.places)
-        monkeypatch.setattr(command, "systemctl", machine.systemctl)
+    monkeypatch.setattr(install, "local_install_paths", lambda: machine.places)
+    monkeypatch.setattr(install, "systemctl", machine.systemctl)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     yield machine
     machine.stop()

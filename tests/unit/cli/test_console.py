@@ -1,4 +1,4 @@
-"""No text from elsewhere steers the terminal, because all commands print through one module."""
+"""Untrusted text cannot control the terminal, because all commands print through one module."""
 
 import ast
 import base64
@@ -57,12 +57,12 @@ def writers(source: str) -> set[str]:
         for alias in node.names
     }
     inner = {node.value for node in nodes if isinstance(node, ast.Attribute)}
-    found = set()
+    names = set()
     for node in nodes:
         if isinstance(node, ast.Name | ast.Attribute) and node not in inner:
             head, dot, rest = ast.unparse(node).partition(".")
-            found.add(imported.get(head, head) + dot + rest)
-    return set(filter(WRITERS.fullmatch, found))
+            names.add(imported.get(head, head) + dot + rest)
+    return set(filter(WRITERS.fullmatch, names))
 
 
 @pytest.mark.parametrize(
@@ -74,18 +74,18 @@ def writers(source: str) -> set[str]:
         "f(sys.stderr)",
     ],
 )
-def test_a_writer_is_found(source):
+def test_scan_detects_each_way_to_write_to_a_terminal(source):
     assert writers(source)
 
 
 def test_no_command_writes_around_the_console():
-    found = {
+    by_module = {
         str(path.relative_to(PACKAGE)): names
         for folder in ("cli", "tui", "playground", "stack")
         for path in (PACKAGE / folder).rglob("*.py")
         if (names := writers(path.read_text()))
     }
-    assert found == ALLOWED
+    assert by_module == ALLOWED
 
 
 def test_what_is_derived_from_trusted_text_is_not_trusted():
@@ -157,7 +157,9 @@ def hostile(api, tmp_path):
         "stack validate bad.yml",
     ],
 )
-def test_hostile_text_is_shown_and_not_obeyed(cli, hostile, command, monkeypatch, tmp_path):
+def test_escape_sequences_in_data_are_printed_harmlessly(
+    cli, hostile, command, monkeypatch, tmp_path
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "500")
     monkeypatch.setattr(console, "is_terminal", lambda err=False: True)
@@ -168,7 +170,7 @@ def test_hostile_text_is_shown_and_not_obeyed(cli, hostile, command, monkeypatch
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_json_keeps_its_values(cli, hostile, monkeypatch, terminal):
+def test_escaped_json_output_decodes_to_the_same_values(cli, hostile, monkeypatch, terminal):
     monkeypatch.setattr(console, "is_terminal", lambda err=False: terminal)
     text = cli("service", "inspect", "it").out
     assert json.loads(text) == [hostile]

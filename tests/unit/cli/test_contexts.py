@@ -1,4 +1,4 @@
-"""Contexts: several clusters by name, which of them is meant, and every way to them."""
+"""Contexts: storing them, selecting one, and connecting by socket, TLS or ssh."""
 
 import json
 import os
@@ -31,7 +31,7 @@ def _home(tmp_path, monkeypatch):
 
 @pytest.fixture
 def anywhere(tmp_path):
-    """A command line that goes where it is told."""
+    """A command line without a preset socket, so that options and contexts select the daemon."""
 
     class Free(Cli):
         def app(self) -> None:
@@ -52,21 +52,21 @@ def lab(tmp_path):
 
 @pytest.fixture
 def ssh(tmp_path, monkeypatch):
-    """A stand-in for ``ssh``, whose far side is this machine; it notes what it was given."""
+    """A fake ``ssh`` that runs its command locally; returns the file that logs its arguments."""
     folder = tmp_path / "bin"
     folder.mkdir()
-    notes = tmp_path / "ssh.args"
+    log = tmp_path / "ssh.args"
     for name, script in {
-        "ssh": f'echo "$*" >>{notes}; for far; do :; done; exec sh -c "$far"',
+        "ssh": f'echo "$*" >>{log}; for far; do :; done; exec sh -c "$far"',
         "swarmlet": f'exec {sys.executable} -m swarmlet "$@"',
     }.items():
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
         (folder / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
-    return notes
+    return log
 
 
-# -- which one is meant ----------------------------------------------------------------------------
+# -- selection -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,9 @@ def ssh(tmp_path, monkeypatch):
         ),
     ],
 )
-def test_the_nearest_wish_counts(given, env, current, expected):
+def test_flags_override_the_environment_which_overrides_the_current_context(
+    given, env, current, expected
+):
     assert select_context(given, env, current) == expected
 
 
@@ -126,7 +128,7 @@ def test_a_host_and_a_context_exclude_each_other(anywhere):
         ("ssh://me@lab-1/run/x.sock", SshAddress("me@lab-1", 0, Path("/run/x.sock"))),
     ],
 )
-def test_hosts_are_read_and_written(text, place):
+def test_host_urls_are_parsed_and_formatted(text, place):
     assert contexts.parse_host(text, CERTS) == place
     assert contexts.parse_host(contexts.format_host(place), CERTS) == place
 
@@ -136,15 +138,15 @@ def test_hosts_are_read_and_written(text, place):
     ["", "a.sock", "http://x", "tcp://", "tcp://x:0", "tcp://x:99999", "tcp://a/b", "ssh://",
      "ssh://-oProxyCommand=rm", "ssh://me:word@host", "ssh://a b"],
 )  # fmt: skip
-def test_no_host_is_guessed(host):
+def test_invalid_host_urls_are_refused(host):
     with pytest.raises(BadValue, match="cannot use the host"):
         contexts.parse_host(host, CERTS)
 
 
-# -- keeping them ----------------------------------------------------------------------------------
+# -- storage ---------------------------------------------------------------------------------------
 
 
-def test_a_context_is_made_used_shown_and_forgotten(anywhere, lab, tmp_path):
+def test_context_can_be_created_used_listed_and_removed(anywhere, lab, tmp_path):
     socket = f"unix://{tmp_path}/lab.sock"
     assert anywhere("context", "create", "lab", socket, "--description", "to try").out == "lab\n"
     assert anywhere("--context", "lab", "service", "ls", "--format", "{{.Name}}").out == "lab\n"
@@ -158,8 +160,8 @@ def test_a_context_is_made_used_shown_and_forgotten(anywhere, lab, tmp_path):
         {"Name": "default", "Hosts": f"unix://{DEFAULT_SOCKET}", "Description": "", "ChosenBy": ""},
         {"Name": "lab", "Hosts": socket, "Description": "to try", "ChosenBy": "context use"},
     ]
-    [one] = json.loads(anywhere("context", "inspect", "lab").out)
-    assert one["Hosts"] == [socket]
+    [context] = json.loads(anywhere("context", "inspect", "lab").out)
+    assert context["Hosts"] == [socket]
     assert anywhere("context", "rm", "lab").status == 2
     assert anywhere("context", "rm", "--force", "lab").out == "lab\n"
     assert anywhere("context", "ls", "-q").out == "default\n"
@@ -167,7 +169,7 @@ def test_a_context_is_made_used_shown_and_forgotten(anywhere, lab, tmp_path):
     assert len(lab.requests) == 2
 
 
-def test_what_counts_before_a_context_is_told(anywhere, monkeypatch):
+def test_context_use_warns_if_swarmlet_host_overrides_it(anywhere, monkeypatch):
     anywhere("context", "create", "lab", "unix:///lab.sock")
     monkeypatch.setenv("SWARMLET_HOST", "unix:///other.sock")
     assert "SWARMLET_HOST is set, and takes precedence" in anywhere("context", "use", "lab").err
@@ -183,17 +185,17 @@ def test_certificates_are_kept_for_their_owner_only(anywhere, tmp_path):
     ca.cert_pem.write_to_path(certs / "ca.pem")
     own.private_key_pem.write_to_path(certs / "key.pem")
     own.cert_chain_pems[0].write_to_path(certs / "cert.pem")
-    made = anywhere("context", "create", "prod", "tcp://mgr-1", "--certs", str(certs))
-    assert made.status == 0, made.err
+    result = anywhere("context", "create", "prod", "tcp://mgr-1", "--certs", str(certs))
+    assert result.status == 0, result.err
     kept = tmp_path / "config/swarmlet/contexts"
     files = {file.name: stat.S_IMODE(file.stat().st_mode) for file in (kept / "prod").iterdir()}
     assert files == dict.fromkeys(("ca.pem", "cert.pem", "key.pem", "context.json"), 0o600)
     assert stat.S_IMODE((kept / "prod").stat().st_mode) == 0o700
-    assert [one.name for one in kept.iterdir()] == ["prod"]
+    assert [folder.name for folder in kept.iterdir()] == ["prod"]
 
 
 @pytest.mark.parametrize(
-    ("args", "status", "said"),
+    ("args", "status", "message"),
     [
         (["create", "lab", "unix:///x"], 2, "the context lab already exists"),
         (["create", "default", "unix:///x"], 2, "cannot be called"),
@@ -204,10 +206,10 @@ def test_certificates_are_kept_for_their_owner_only(anywhere, tmp_path):
         (["inspect", "nope"], 3, "there is no context nope"),
     ],
 )
-def test_what_cannot_be_is_refused(anywhere, args, status, said):
+def test_invalid_context_commands_are_refused(anywhere, args, status, message):
     anywhere("context", "create", "lab", "unix:///lab.sock")
-    found = anywhere("context", *args)
-    assert (found.status, said in found.err) == (status, True), found.err
+    result = anywhere("context", *args)
+    assert (result.status, message in result.err) == (status, True), result.err
 
 
 def test_a_broken_context_can_be_removed(anywhere, tmp_path):
@@ -217,7 +219,7 @@ def test_a_broken_context_can_be_removed(anywhere, tmp_path):
     assert anywhere("context", "rm", "lab").status == 0
 
 
-# -- getting there ---------------------------------------------------------------------------------
+# -- connections -----------------------------------------------------------------------------------
 
 
 def test_the_next_manager_is_tried_when_one_does_not_answer(anywhere, lab, tmp_path):
@@ -231,17 +233,17 @@ def test_the_next_manager_is_tried_when_one_does_not_answer(anywhere, lab, tmp_p
     assert f"{tmp_path}/dead-2: the socket does not exist" in gone.err
 
 
-def test_who_answered_is_asked_from_then_on(lab, tmp_path):
+def test_client_keeps_using_the_manager_that_answered(lab, tmp_path):
     client = Client(tmp_path / "dead", (tmp_path / "lab.sock",))
     client.get("/services")
     assert client.path == tmp_path / "lab.sock"
 
 
-def test_a_kept_connection_may_have_been_taken_by_another_thread():
-    """Commands that ask all nodes share a client."""
+def test_idle_connection_may_be_taken_by_another_thread():
+    """Commands that query all nodes share one client between threads."""
 
     class Taken(list[HTTPConnection]):
-        """It had one a moment ago."""
+        """An empty list that claims to have an item, as if another thread had just taken it."""
 
         def __bool__(self) -> bool:
             return True
@@ -255,10 +257,10 @@ def _over_ssh(cli: Cli, tmp_path: Path, *command: str) -> Result:
     return cli("-H", f"ssh://me@lab-1:2222{tmp_path}/lab.sock", *command)
 
 
-def test_a_call_over_ssh(anywhere, lab, ssh, tmp_path):
+def test_call_over_ssh_runs_dial_stdio_on_the_host(anywhere, lab, ssh, tmp_path):
     lab.on("GET /nodes", [swarm.node("mgr-1")])
-    found = _over_ssh(anywhere, tmp_path, "node", "ls", "-q")
-    assert found == Result(0, f"{swarm.node('mgr-1')['ID']}\n", "")
+    result = _over_ssh(anywhere, tmp_path, "node", "ls", "-q")
+    assert result == Result(0, f"{swarm.node('mgr-1')['ID']}\n", "")
     [args] = ssh.read_text().splitlines()
     assert args == (
         f"-T -o ConnectTimeout=30 -p 2222 -- me@lab-1"
@@ -266,35 +268,35 @@ def test_a_call_over_ssh(anywhere, lab, ssh, tmp_path):
     )
 
 
-def test_a_stream_and_a_duplex_over_ssh(lab, ssh, tmp_path):
+def test_streams_and_upgraded_connections_work_over_ssh(lab, ssh, tmp_path):
 
     def shout(sock) -> None:
-        said = b""
+        received = b""
         while piece := sock.recv(100):  # until the other end has ended its direction
-            said += piece
-        sock.sendall(said.upper())
+            received += piece
+        sock.sendall(received.upper())
 
     lab.on("GET /events", Pieces([b"one", b"two"]))
     lab.on("POST /exec/x/start", Upgraded(shout))
     client = Client(SshAddress("lab-1", path=tmp_path / "lab.sock"))
     assert b"".join(client.stream("/events")) == b"onetwo"
-    with client.upgrade("/exec/x/start", {}) as there:
-        there.sendall(b"hello")
-        there.send_eof()
-        said = b""
-        while not there.at_eof:
-            there.receive()
-            said += there.read_buffered()
-    assert said == b"HELLO"
+    with client.upgrade("/exec/x/start", {}) as stream:
+        stream.sendall(b"hello")
+        stream.send_eof()
+        received = b""
+        while not stream.at_eof:
+            stream.receive()
+            received += stream.read_buffered()
+    assert received == b"HELLO"
 
 
-def test_who_is_asked_to_confirm_is_told_which_cluster_it_is(anywhere, lab, ssh, tmp_path):
-    found = _over_ssh(anywhere, tmp_path, "network", "prune")
-    assert found.status == 7
-    assert "This applies to ssh://me@lab-1:2222" in found.err
+def test_confirmation_names_the_remote_host(anywhere, lab, ssh, tmp_path):
+    result = _over_ssh(anywhere, tmp_path, "network", "prune")
+    assert result.status == 7
+    assert "This applies to ssh://me@lab-1:2222" in result.err
 
 
-def test_what_ssh_has_to_say_is_told(anywhere, tmp_path, ssh, monkeypatch):
+def test_errors_of_ssh_and_of_the_remote_side_are_shown(anywhere, tmp_path, ssh, monkeypatch):
     far = _over_ssh(anywhere, tmp_path, "service", "ls")  # the far side finds no socket
     assert far.status == 6
     assert "cannot reach the swarmlet daemon on ssh://me@lab-1:2222" in far.err
@@ -309,17 +311,17 @@ def test_what_ssh_has_to_say_is_told(anywhere, tmp_path, ssh, monkeypatch):
     assert "there is no ssh on this machine" in _over_ssh(anywhere, tmp_path, "service", "ls").err
 
 
-def test_another_machine_is_not_mended_from_here(anywhere, lab, ssh, tmp_path):
-    """What was found there would be changed here."""
-    found = _over_ssh(anywhere, tmp_path, "doctor", "--fix", "ip-forward")
-    assert found.status == 2
-    assert "commands go to ssh://me@lab-1:2222" in found.err
+def test_doctor_fix_refuses_a_remote_host(anywhere, lab, ssh, tmp_path):
+    """It would check the remote machine, but change this one."""
+    result = _over_ssh(anywhere, tmp_path, "doctor", "--fix", "ip-forward")
+    assert result.status == 2
+    assert "commands go to ssh://me@lab-1:2222" in result.err
     assert not lab.requests
 
 
 @pytest.mark.parametrize("verb", ["inspect", "rm"])
 def test_the_default_context_is_explained(anywhere, verb):
-    """The list has it, so it is not "not there"."""
-    found = anywhere("context", verb, "default")
-    assert found.status == 2
-    assert "the daemon of this machine" in found.err
+    """``context ls`` lists it, so "not found" would be misleading."""
+    result = anywhere("context", verb, "default")
+    assert result.status == 2
+    assert "the daemon of this machine" in result.err

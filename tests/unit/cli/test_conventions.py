@@ -1,7 +1,4 @@
-"""What all commands have in common, row by row over the whole tree.
-
-Whoever adds a command that breaks a rule learns of it here.
-"""
+"""The conventions that all commands share, checked for each command of the tree."""
 
 import json
 from functools import partial
@@ -21,7 +18,7 @@ from tests.unit.cli.test_help import paths
 
 Json = Any
 
-#: All commands of docker 28, but for those of plugins; and its other names of some.
+#: All commands of docker 28 except those of plugins, and some of its aliases.
 DOCKER = """
 run exec ps build pull push images login logout search version info builder checkpoint container
 context image manifest network plugin system trust volume config node secret service stack swarm
@@ -34,7 +31,7 @@ system:df system:events system:info system:prune
 stack:remove stack:list secret:list config:list network:list network:remove
 """
 
-#: The options of docker 28 for what swarmlet has too.
+#: The options of docker 28 for the commands that swarmlet has too.
 OPTIONS = """
 swarm ca: --ca-cert --ca-key --cert-expiry --detach --external-ca --quiet --rotate -d -q
 swarm init: --advertise-addr --autolock --availability --cert-expiry --data-path-addr
@@ -117,24 +114,24 @@ network rm: --force -f
 
 
 def _options() -> dict[str, set[str]]:
-    """By command, which begins a line; what goes on is indented."""
+    """Parse OPTIONS into the set of options for each command."""
     lines = OPTIONS.replace("\n    ", " ").strip().splitlines()
     return {path: set(options.split()) for path, _, options in (x.partition(": ") for x in lines)}
 
 
 def command(path: str) -> click.Command:
-    """A command by its words."""
-    found: click.Command = root
+    """Load a command by its path, such as ``service ls``."""
+    current: click.Command = root
     for name in path.split():
-        assert isinstance(found, LazyGroup)
-        inner = found.get_command(click.Context(found), name)
+        assert isinstance(current, LazyGroup)
+        inner = current.get_command(click.Context(current), name)
         assert inner is not None, f"there is no {path}"
-        found = inner
-    return found
+        current = inner
+    return current
 
 
-def _but_for(filters: str, one: Json, request: Request) -> Json:
-    return [] if filters in request.query.get("filters", "") else [one]
+def _list_unless(filters: str, item: Json, request: Request) -> Json:
+    return [] if filters in request.query.get("filters", "") else [item]
 
 
 @pytest.fixture(autouse=True)
@@ -142,7 +139,7 @@ def _one_of_everything(api, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     web = swarm.service("shop_web", Labels={"com.docker.stack.namespace": "shop"})
     shops = '"com.docker.stack.namespace=nope"'
-    api.on("GET /services", partial(_but_for, shops, web))
+    api.on("GET /services", partial(_list_unless, shops, web))
     api.on("GET /services/shop_web", web)
     api.on("GET /tasks", [swarm.task(web, 1)])
     job = {"ID": "j", "Name": "dump", "Schedule": "@daily", "Zone": "UTC", "State": "scheduled"}
@@ -151,8 +148,8 @@ def _one_of_everything(api, tmp_path, monkeypatch):
     api.on(f"GET /nodes/{swarm.node('mgr-1')['ID']}", swarm.node("mgr-1"))
     for path in ("/secrets", "/configs"):
         stamps = {"CreatedAt": swarm.ago(60), "UpdatedAt": swarm.ago(60)}
-        one = {"ID": "one", "Spec": {"Name": "site"}, **stamps}
-        api.on(f"GET {path}", partial(_but_for, shops, one))
+        stored = {"ID": "one", "Spec": {"Name": "site"}, **stamps}
+        api.on(f"GET {path}", partial(_list_unless, shops, stored))
     stamps = {"CreatedAt": "2026-01-01", "ExpiresAt": "2030-01-01"}
     volume = dict.fromkeys(("NodeID", "Role", "Status", "CreatedAt", "UpdatedAt"), "")
     volume |= {"Name": "data", "Node": "mgr-1", "Size": 1, "Services": []}
@@ -165,11 +162,11 @@ def _one_of_everything(api, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("words", DOCKER.split())
-def test_what_docker_has_is_there_or_says_why_not(cli, words):
-    found = cli(*words.split(":"), "--help")
-    if found.status != 0:
-        assert found.status == 16
-        assert "is not supported\n  why:  " in found.err
+def test_every_docker_command_exists_or_explains_why_not(cli, words):
+    result = cli(*words.split(":"), "--help")
+    if result.status != 0:
+        assert result.status == 16
+        assert "is not supported\n  why:  " in result.err
 
 
 @pytest.mark.parametrize(("path", "options"), _options().items())
@@ -178,24 +175,24 @@ def test_dockers_options_are_there_or_say_why_not(cli, path, options):
     missing = options - ours - {"-d"}  # of secret create: --driver
     assert missing <= NO_OPTIONS.keys()
     for option in missing:
-        found = cli(*path.split(), option)
-        assert (found.status, "why:" in found.err) == (16, True)
+        result = cli(*path.split(), option)
+        assert (result.status, "why:" in result.err) == (16, True)
 
 
 # -- lists -----------------------------------------------------------------------------------------
 
 LISTS = [" ".join(path) for path in paths() if path[-1] in ("ls", "ps", "services")]
 
-#: What a list is of.
+#: The arguments that some list commands need.
 OF = {"service ps": ["shop_web"], "stack ps": ["shop"], "stack services": ["shop"]}
 
 
 @pytest.mark.parametrize("path", LISTS)
-def test_lists_have_a_form_for_everybody(cli, path):
+def test_every_list_supports_tables_json_quiet_and_templates(cli, path):
     line = [*path.split(), *OF.get(path, ())]
     table = cli(*line).out.splitlines()
     assert table[0] == table[0].upper()
-    rows = [json.loads(one) for one in cli(*line, "--format", "json").out.splitlines()]
+    rows = [json.loads(text) for text in cli(*line, "--format", "json").out.splitlines()]
     assert len(rows) == len(table) - 1 > 0
     assert cli("--format", "json", *line).out == cli(*line, "--format", "json").out
     idents = [row.get("ID") or row["Name"] for row in rows]
@@ -206,7 +203,7 @@ def test_lists_have_a_form_for_everybody(cli, path):
 
 
 @pytest.mark.parametrize("path", LISTS)
-def test_lists_go_on_and_cut_nothing_if_told_to(path):
+def test_every_list_has_watch_no_trunc_quiet_and_format_options(path):
     options = {name for param in command(path).params for name in param.opts}
     assert {"-w", "--watch", "--no-trunc", "-q", "--quiet", "--format"} <= options
 
@@ -220,9 +217,9 @@ FILTERED = [
 
 @pytest.mark.parametrize("path", FILTERED)
 def test_an_unknown_filter_lists_the_known_ones(cli, path):
-    found = cli(*path.split(), *OF.get(path, ()), "--filter", "colour=red")
-    assert (found.status, found.out) == (2, "")
-    assert "the keys are " in found.err
+    result = cli(*path.split(), *OF.get(path, ()), "--filter", "colour=red")
+    assert (result.status, result.out) == (2, "")
+    assert "the keys are " in result.err
 
 
 # -- how commands end ------------------------------------------------------------------------------
@@ -236,7 +233,7 @@ MORE = {
     "volume restore": ["--yes"],
     "volume rm": ["--yes"],
 }
-#: Their names are new, or are looked for elsewhere: in files, on a board that goes on.
+#: Commands whose argument is a new name or a file, or is looked up in a stream.
 _NEW = {
     "man",
     "stats",
@@ -265,20 +262,20 @@ def _line(path: str) -> list[str]:
 
 
 @pytest.mark.parametrize("path", NAMED)
-def test_what_is_not_there_is_exit_status_3(cli, path):
-    found = cli(*_line(path))
-    assert (found.status, found.out) == (3, ""), found.err
-    assert "fix:" in found.err
+def test_missing_object_is_exit_status_3(cli, path):
+    result = cli(*_line(path))
+    assert (result.status, result.out) == (3, ""), result.err
+    assert "fix:" in result.err
 
 
 @pytest.mark.parametrize("path", [path for path in NAMED if not path.startswith("context")])
 def test_a_daemon_that_is_not_there_is_exit_status_6(cli, tmp_path, path):
-    found = cli("-H", f"unix://{tmp_path}/none", *_line(path))
-    assert (found.status, found.out) == (6, ""), found.err
+    result = cli("-H", f"unix://{tmp_path}/none", *_line(path))
+    assert (result.status, result.out) == (6, ""), result.err
 
 
 @pytest.mark.parametrize("path", [" ".join(path) for path in paths()])
 def test_an_option_that_is_not_there_is_exit_status_2(cli, path):
-    found = cli(*path.split(), "--no-such-option")
-    assert (found.status, found.out) == (2, "")
-    assert "--help shows the options" in found.err
+    result = cli(*path.split(), "--no-such-option")
+    assert (result.status, result.out) == (2, "")
+    assert "--help shows the options" in result.err

@@ -1,4 +1,4 @@
-"""What a newcomer can provoke: each failure is a few lines, a way out and its own exit status."""
+"""Common failures: each prints a few lines with advice, and has its own exit status."""
 
 import os
 import socket
@@ -35,8 +35,7 @@ def _run(*args: str) -> tuple[int, str, str]:
         return status, out.getvalue().decode(), err.getvalue().decode()
 
 
-def test_no_daemon_is_told_with_the_socket_the_cause_and_the_fix(tmp_path):
-    """The four lines are exactly these."""
+def test_missing_daemon_error_has_the_socket_the_cause_and_the_fix(tmp_path):
     path = tmp_path / "none.sock"
     status, out, err = _run("-H", f"unix://{path}", "node", "ls")
     assert (status, out) == (6, "")
@@ -57,7 +56,7 @@ def test_a_dead_socket_is_told_apart_from_a_missing_one(tmp_path):
     assert "the daemon ended without removing it" in err
 
 
-def test_a_daemon_that_hangs_is_to_be_restarted_not_started(tmp_path):
+def test_hung_daemon_error_advises_a_restart(tmp_path):
     path = tmp_path / "hung.sock"
     with socket.socket(socket.AF_UNIX) as hung:
         hung.bind(str(path))
@@ -67,8 +66,7 @@ def test_a_daemon_that_hangs_is_to_be_restarted_not_started(tmp_path):
     assert caught.value.advice == "if it hangs, restart swarmletd (containers continue)"
 
 
-def test_no_error_advises_a_service_that_is_not_there(tmp_path, monkeypatch):
-    """The socket is the service's own, so its absence is a matter of the service."""
+def test_advice_mentions_systemctl_only_if_the_unit_is_installed(tmp_path, monkeypatch):
     monkeypatch.setattr(dial, "DEFAULT_SOCKET", tmp_path / "swarmlet.sock")
     monkeypatch.setattr(systemd, "FILE", tmp_path / "swarmletd.service")
     unreachable = partial(DaemonUnreachable, dial.DEFAULT_SOCKET, "it does not run")
@@ -100,7 +98,7 @@ def test_permission_denied_is_exit_status_7(monkeypatch):
         Client().get("/info")
 
 
-def test_something_that_does_not_speak_http_is_told(tmp_path):
+def test_non_http_response_is_reported(tmp_path):
     path = tmp_path / "odd.sock"
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(path))
@@ -120,7 +118,7 @@ def test_something_that_does_not_speak_http_is_told(tmp_path):
 
 
 @pytest.mark.parametrize(("status", "message", "code", "exit_status"), REFUSALS)
-def test_refusals_keep_their_words_and_get_their_exit_status(
+def test_api_errors_keep_their_message_and_map_to_an_exit_status(
     api, cli, status, message, code, exit_status
 ):
     api.refuse("GET /services/web", status, message)
@@ -130,8 +128,7 @@ def test_refusals_keep_their_words_and_get_their_exit_status(
     assert f"code: {code}   exit status {exit_status}" in result.err
 
 
-def test_the_daemons_code_and_advice_win(api, cli):
-    """No quorum is exit 5, with what the daemon says is missing."""
+def test_daemons_error_code_and_advice_override_the_defaults(api, cli):
     api.refuse(
         "DELETE /services/web", 503, "the swarm has no leader", code="no-quorum", advice="start it"
     )
@@ -140,7 +137,7 @@ def test_the_daemons_code_and_advice_win(api, cli):
     assert "fix:  start it" in result.err
 
 
-def test_dockers_words_become_ours(api, cli):
+def test_docker_commands_in_api_errors_are_rewritten_to_swarmlet(api, cli):
     api.refuse(
         "GET /services",
         503,
@@ -149,12 +146,12 @@ def test_dockers_words_become_ours(api, cli):
     assert cli("service", "ls").err.startswith('error: Use "swarmlet init" first\n')
 
 
-def test_text_from_elsewhere_cannot_steer_the_terminal(api, cli):
+def test_api_error_cannot_send_escape_sequences_to_the_terminal(api, cli):
     api.refuse("GET /services", 500, "\x1b[2Jboom\x07")
     assert "\x1b" not in cli("service", "ls").err
 
 
-def test_what_is_wrong_with_the_node_is_said_with_every_list(api, cli):
+def test_node_error_header_is_printed_as_a_warning(api, cli):
     api.headers["Swarmlet-Error"] = "there are two clusters"
     result = cli("node", "ls")
     assert result.status == 0
@@ -205,7 +202,7 @@ def test_a_stale_answer_warns_once_and_succeeds(api, cli):
         (["service", "ls", "--format", "{{range .}}"], 2, "--format does not understand"),
     ],
 )
-def test_mistakes_of_typing_end_with_a_way_out(cli, api, args, status, words):
+def test_typing_mistakes_fail_with_advice_and_change_nothing(cli, api, args, status, words):
     api.on("GET /services", [swarm.service("web")])
     result = cli(*args)
     assert result.status == status, result.err
@@ -215,7 +212,7 @@ def test_mistakes_of_typing_end_with_a_way_out(cli, api, args, status, words):
     assert not [r for r in api.requests if r.method != "GET"], "nothing may be changed"
 
 
-def test_a_defect_goes_to_a_file_and_tokens_do_not(monkeypatch, tmp_path):
+def test_crash_log_has_the_traceback_and_no_join_token(monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr("swarmlet.client.api.Client.call", lambda *_, **__: 1 / 0)
     status, _, err = _run("join", "--token", "SWMTKN-1-aaa-secret", "10.0.0.1:2377")
@@ -264,8 +261,8 @@ def test_colour_is_off_when_the_user_says_so(name):
 @pytest.mark.parametrize(
     "args", [("--version",), ("version",), ("completion", "bash"), ("--help",)]
 )
-def test_output_that_cannot_be_written_is_no_defect_of_ours(tmp_path, args):
-    """A full disk under ``> file``: one plain error, and no crash log on what may be that disk."""
+def test_full_disk_under_the_output_is_an_error_not_a_crash(tmp_path, args):
+    """No crash log is written, because it may land on the same disk."""
     with Path("/dev/full").open("w") as full:
         ran = subprocess.run(
             [sys.executable, "-m", "swarmlet", "-H", f"unix://{tmp_path}/none", *args],
@@ -285,7 +282,7 @@ def test_output_that_cannot_be_written_is_no_defect_of_ours(tmp_path, args):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_crash_that_cannot_be_logged_is_told_all_the_same(cli, monkeypatch):
+def test_crash_is_reported_even_if_its_log_cannot_be_written(cli, monkeypatch):
     def boom(*_: object) -> None:
         raise ZeroDivisionError
 

@@ -1,4 +1,4 @@
-"""The tree: every command loads, has help with an example, and costs nothing until it runs."""
+"""The command tree: every command loads, has help with an example, and is imported lazily."""
 
 import subprocess
 import sys
@@ -10,12 +10,12 @@ from click.testing import CliRunner
 from swarmlet.cli.main import LazyGroup, cli
 from swarmlet.cli.tree import NOT_SUPPORTED, ROOT, CommandEntry, CommandTree, GroupEntry
 
-#: Written by others; their tests cover their help.
+#: Commands from other packages, whose own tests cover their help.
 ELSEWHERE = ("playground", "daemon")
 
 
 def paths(tree: CommandTree = ROOT, prefix: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
-    """Every command that there is, by its words."""
+    """Yield the path of every command, such as ``("service", "ls")``."""
     for name, entry in tree.items():
         if name in ELSEWHERE:
             continue
@@ -38,9 +38,9 @@ def test_swarm_verbs_are_aliases():
     assert result.exit_code == 0
 
 
-def test_nothing_is_both_there_and_not_supported():
-    there = {" ".join(path) for path in paths()}
-    assert not there & set(NOT_SUPPORTED)
+def test_no_existing_command_is_listed_as_unsupported():
+    supported = {" ".join(path) for path in paths()}
+    assert not supported & set(NOT_SUPPORTED)
 
 
 def test_listing_services_imports_nothing_heavy():
@@ -56,6 +56,6 @@ def test_listing_services_imports_nothing_heavy():
     assert done.stdout.strip() == "[]"
 
 
-def test_a_missing_part_is_told_not_thrown():
+def test_command_whose_module_is_missing_loads_as_a_stub():
     lazy = LazyGroup(tree={"gone": CommandEntry("swarmlet.nowhere:command", "Nothing")}, name="x")
     assert lazy.get_command(click.Context(lazy), "gone") is not None

@@ -1,4 +1,4 @@
-"""The archives that engines write."""
+"""Reading the image archives that engines write."""
 
 import gzip
 import io
@@ -36,7 +36,7 @@ def test_an_index_loses_the_platforms_that_the_engine_did_not_have():
     assert [entry.platform.architecture for entry in index.manifests] == ["amd64"]
 
 
-def test_other_files_are_refused():
+def test_files_that_are_no_image_archive_are_refused():
     whole = oci_archive(*image_blobs(bytes(5000)))
     for data in (b"", whole[:3000], gzip.compress(whole), tar_of({"manifest.json": b"[]"})):
         with pytest.raises(InvalidSpec, match="no archive of one image"):
@@ -79,7 +79,7 @@ def test_parts_and_signatures_beside_an_image_are_no_further_images():
     assert caught.value.why == "it has 2 images"
 
 
-def test_an_empty_index_gives_way_to_the_list_of_docker_save():
+def test_empty_oci_index_falls_back_to_dockers_manifest():
     listing = json.dumps([{"Config": "c", "Layers": ["1"]}]).encode()
     files = {"1": b"one", "c": image_blobs(b"one")[-2], "manifest.json": listing}
     assert len(read(layout((), **files)).layers) == 1

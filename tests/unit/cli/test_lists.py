@@ -1,4 +1,4 @@
-"""Lists: Docker's columns, for people, for programs, for narrow terminals."""
+"""List commands: Docker's columns, output formats, and narrow terminals."""
 
 import json
 
@@ -25,7 +25,7 @@ def test_service_ls_prints_dockers_columns(api, cli):
     ]
 
 
-def test_service_ls_shows_the_address_that_ports_are_kept_to(api, cli):
+def test_service_ls_shows_the_publish_address_of_ports(api, cli):
     ports = [
         {"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"},
         {"TargetPort": 81, "PublishedPort": 8081, "PublishMode": "host"},
@@ -47,8 +47,8 @@ def test_service_ls_shows_the_address_that_ports_are_kept_to(api, cli):
         ([(0, 80), (0, 81)], "*:->80/tcp, *:->81/tcp"),
     ],
 )
-def test_service_ls_joins_ports_side_by_side(api, cli, published, shown):
-    """As in Docker: a range of a thousand is one of them; clients send it in any order."""
+def test_service_ls_joins_consecutive_ports_into_ranges(api, cli, published, shown):
+    """As in Docker, whatever order the client sent them in."""
     ports = [{"TargetPort": target, "PublishedPort": port} for port, target in published]
     api.on("GET /services", [swarm.service("web", EndpointSpec={"Ports": ports})])
     assert cli("service", "ls", "--format", "{{.Ports}}").out == f"{shown}\n"
@@ -100,7 +100,7 @@ def test_a_task_that_outlived_its_successor_heads_its_slot(api, cli):
     assert lines == ["web.1 Running", " \\_ web.1 Shutdown"]
 
 
-def test_names_are_left_out_if_nobody_wants_them(api, cli):
+def test_no_resolve_shows_ids_and_fetches_no_names(api, cli):
     web = swarm.service("web")
     api.on("GET /tasks", [swarm.task(web, 1)])
     shown = cli("task", "ls", "--no-resolve", "--format", "{{.Name}} {{.Node}}").out
@@ -120,12 +120,12 @@ def test_names_are_left_out_if_nobody_wants_them(api, cli):
         (["-q", "--no-trunc"], "svc-web000000000000000000\n"),
     ],
 )  # fmt: skip
-def test_formats(api, cli, args, expected):
+def test_service_ls_prints_each_output_format(api, cli, args, expected):
     api.on("GET /services", [swarm.service("web")])
     assert cli("service", "ls", *args).out == expected
 
 
-def test_the_global_format_serves_where_a_command_has_none(api, cli):
+def test_global_format_applies_if_the_command_has_none(api, cli):
     api.on("GET /services", [swarm.service("web")])
     web = swarm.service("web", Labels={"com.docker.stack.namespace": "shop"})
     api.on("GET /services", [web])
@@ -163,7 +163,7 @@ def test_the_column_that_matters_least_shrinks_first():
     )
 
 
-def test_a_pipe_gets_everything():
+def test_table_is_not_cut_on_a_pipe():
     assert WIDE[0]["I"] in render_table(COLUMNS, WIDE, width=None)[1]
 
 
@@ -189,5 +189,5 @@ def test_ages_are_dockers_words(seconds, words):
     ["", "never", "0001-01-01T00:00:00Z", "2025-13-01"],
     ids=["none", "word", "zero", "bad"],
 )
-def test_no_time_is_no_age(stamp):
+def test_unset_or_invalid_timestamp_has_no_age(stamp):
     assert ago.format_age(stamp) == ""

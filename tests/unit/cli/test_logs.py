@@ -1,4 +1,4 @@
-"""service logs, task logs, stack logs: whose line it is, in which order, and for whom."""
+"""``service logs``, ``task logs`` and ``stack logs``: prefixes, order and errors."""
 
 import datetime as dt
 import struct
@@ -20,16 +20,16 @@ Json = Any
 
 
 def _line(task: Json, time: str, text: str, stream: int = 1) -> bytes:
-    """A frame as the API sends it when it is asked for details and timestamps."""
+    """A log frame as the API sends it with details and timestamps."""
     of = {"node.id": task["NodeID"], "service.id": task["ServiceID"], "task.id": task["ID"]}
     details = ",".join(f"com.docker.swarm.{name}={value}" for name, value in of.items())
-    said = f"2026-01-31T12:00:{time}Z {details} {text}\n".encode()
-    return struct.pack(">BxxxI", stream, len(said)) + said
+    payload = f"2026-01-31T12:00:{time}Z {details} {text}\n".encode()
+    return struct.pack(">BxxxI", stream, len(payload)) + payload
 
 
 @pytest.fixture
 def shop(api):
-    """Two services of a stack with a task each, which say a few words."""
+    """Serve two services of a stack, each with one task and a short log."""
     members = [swarm.service("shop_web"), swarm.service("shop_db")]
     api.on("GET /services", members)
     tasks = [swarm.task(member, 1) for member in members]
@@ -43,7 +43,7 @@ def shop(api):
     return tasks
 
 
-def test_raw_lines_are_what_was_said(cli, shop):
+def test_raw_logs_have_no_prefix(cli, shop):
     assert cli("service", "logs", "--raw", "shop_web") == (0, "first\n", "oops\n")
 
 
@@ -63,13 +63,13 @@ def test_the_last_lines_of_a_stack_are_in_order(api, cli, shop):
         "2026-01-31T12:00:02Z second",
         "2026-01-31T12:00:03Z third",
     ]
-    [asked] = api.sent(f"GET {path}")
-    assert (asked.query["tail"], asked.query["follow"]) == ("5", "0")
+    [request] = api.sent(f"GET {path}")
+    assert (request.query["tail"], request.query["follow"]) == ("5", "0")
     del db
 
 
 def test_several_services_are_followed_at_once(api, cli, shop):
-    """The first one's log ends only when the second one has spoken: both are read."""
+    """The first log answers only after the second has sent a line, so both must be open."""
     web, db = shop
     spoken = threading.Event()
 
@@ -91,8 +91,8 @@ def test_several_services_are_followed_at_once(api, cli, shop):
     assert {line.split(" | ")[1] for line in result.out.splitlines()} == {"now", "then"}
 
 
-def test_one_task_needs_no_name(api, cli, shop):
-    """Also when it has ended: that is when its log is wanted."""
+def test_log_of_a_single_task_has_no_prefix(api, cli, shop):
+    """The task may have ended; its newest attempt is chosen."""
     web = shop[0]
     owner = swarm.service("shop_web")
     old = swarm.task(owner, 1, "failed", age=90, number=1)
@@ -103,7 +103,7 @@ def test_one_task_needs_no_name(api, cli, shop):
     del web
 
 
-def test_what_is_missing_is_said_at_the_end(api, cli, shop):
+def test_incomplete_log_fails_with_the_reason(api, cli, shop):
     path = f"/services/{shop[0]['ServiceID']}/logs"
     text = b"Error grabbing logs: ... for the following reasons: node w2: it is down\n"
     api.on(f"GET {path}", Pieces([struct.pack(">BxxxI", 3, len(text)) + text]))
@@ -112,7 +112,7 @@ def test_what_is_missing_is_said_at_the_end(api, cli, shop):
     assert "why:  node w2: it is down" in result.err
 
 
-def test_a_log_that_breaks_off_is_no_success(api, cli, shop):
+def test_interrupted_log_stream_is_an_error(api, cli, shop):
     path = f"/services/{shop[0]['ServiceID']}/logs"
     api.on(f"GET {path}", Pieces([_line(shop[0], "01", "half")], cut=True))
     result = cli("service", "logs", "shop_web")
@@ -123,8 +123,8 @@ def test_a_log_that_breaks_off_is_no_success(api, cli, shop):
 
 
 @pytest.mark.parametrize("follow", [(), ("-f", "shop_db")])
-def test_who_has_read_enough_may_go(api, tmp_path, shop, follow):
-    """``| head -1``: no traceback, and no failure."""
+def test_logs_exit_quietly_when_the_pipe_closes(api, tmp_path, shop, follow):
+    """As with ``| head -1``."""
     path = f"/services/{shop[0]['ServiceID']}/logs"
     api.on(f"GET {path}", Pieces([_line(shop[0], "01", "x" * 900) * 10] * 100))
     argv = [sys.executable, "-m", "swarmlet", "-H", f"unix://{tmp_path}/api.sock"]
@@ -136,12 +136,12 @@ def test_who_has_read_enough_may_go(api, tmp_path, shop, follow):
         assert process.stderr
         assert b"shop_" in process.stdout.readline()
         process.stdout.close()
-        said = process.stderr.read()
-    assert (process.returncode, said) == (0, b"")
+        stderr = process.stderr.read()
+    assert (process.returncode, stderr) == (0, b"")
 
 
-def test_a_log_does_not_steer_the_terminal():
-    """Colours may pass, and end with the line."""
+def test_log_lines_lose_escape_sequences_except_colours():
+    """Colours are reset at the end of the line."""
     assert sanitize_line(b"\x1b[31mred\x1b]0;title\x07\x1b[2J\ttab\r\n") == (
         b"\x1b[31mred ]0;title  [2J\ttab\x1b[0m\n"
     )
@@ -158,11 +158,11 @@ def test_a_log_does_not_steer_the_terminal():
         ("2025-12-31 23:50Z", 1_767_225_000),
     ],
 )
-def test_points_in_time(text, seconds):
+def test_since_accepts_durations_dates_and_unix_times(text, seconds):
     assert float(to_unix_time("--since", text, dt.datetime(2026, 1, 1, tzinfo=dt.UTC))) == seconds
 
 
-def test_what_is_no_point_in_time_is_refused(cli, shop):
+def test_invalid_since_and_tail_are_usage_errors(cli, shop):
     with pytest.raises(BadValue):
         to_unix_time("--since", "yesterday")
     result = cli("service", "logs", "--since", "yesterday", "shop_web")
@@ -171,8 +171,7 @@ def test_what_is_no_point_in_time_is_refused(cli, shop):
     assert cli("service", "logs", "--tail", "-1", "shop_web").status == 2
 
 
-def test_a_task_that_failed_is_shown_with_its_last_words(api, cli):
-    """By ``why``, and by ``ps`` where it shows all."""
+def test_why_and_ps_no_trunc_show_the_last_log_lines_of_a_failed_task(api, cli):
     web = swarm.service("web")
     old, new = (
         swarm.task(web, 1, "failed", err="task: non-zero exit (3)", age=age, number=number)
@@ -183,8 +182,8 @@ def test_a_task_that_failed_is_shown_with_its_last_words(api, cli):
     api.on("GET /services/web", swarm.health(web, "starting", failing | {"TaskID": new["ID"]}))
     api.on("GET /tasks", [old, new])
     api.on(f"GET /tasks/{new['ID']}", new)
-    said = [_line(new, "01", "no database"), _line(new, "02", "giving up", stream=2)]
-    api.on(f"GET /tasks/{new['ID']}/logs", Pieces(said))
+    frames = [_line(new, "01", "no database"), _line(new, "02", "giving up", stream=2)]
+    api.on(f"GET /tasks/{new['ID']}/logs", Pieces(frames))
     why = cli("service", "why", "web").out.splitlines()
     assert why[-3:-1] == ["  | no database", "  | giving up"]
     shown = cli("service", "ps", "--no-trunc", "web").out.splitlines()
@@ -193,7 +192,7 @@ def test_a_task_that_failed_is_shown_with_its_last_words(api, cli):
     assert "giving up" not in cli("service", "ps", "web").out
 
 
-def test_what_no_node_has_is_told_by_why(api, cli):
+def test_why_names_the_requirement_that_no_node_meets(api, cli):
     web = swarm.service("web")
     reason = swarm.reason(
         "no-place", "web.1", "no suitable node (insufficient resources on 1 node)"
@@ -203,5 +202,5 @@ def test_what_no_node_has_is_told_by_why(api, cli):
     assert (
         "    no node meets node.labels.disk==ssd" in cli("service", "why", "web").out.splitlines()
     )
-    [asked] = api.sent("GET /services/web")
-    assert asked.query["health"] == "why"
+    [request] = api.sent("GET /services/web")
+    assert request.query["health"] == "why"

@@ -1,4 +1,4 @@
-"""The entry: ^C at any time ends a command without a traceback, and costs the start-up nothing."""
+"""The entry point: ^C at any time ends a command without a traceback."""
 
 import signal
 import subprocess
@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-#: Runs the entry and sends itself ^C when a module begins to load, as a user in a hurry would.
+#: A script that runs the entry point, and sends itself SIGINT when a given module starts to load.
 INTERRUPTED_AT = """
 import os, signal, sys
 
@@ -32,8 +32,8 @@ def test_an_interrupt_while_modules_load_ends_it_silently(module):
     assert (ran.returncode, ran.stdout, ran.stderr) == (130, b"", b"")
 
 
-def test_a_process_that_was_told_to_ignore_interrupts_goes_on_doing_so():
-    """``nohup`` and a shell's ``&`` say so."""
+def test_inherited_ignoring_of_sigint_is_kept():
+    """``nohup`` and a shell's ``&`` set that up."""
     ran = subprocess.run(
         [sys.executable, "-c", INTERRUPTED_AT.format(module="swarmlet.cli.main")],
         capture_output=True,
@@ -44,8 +44,7 @@ def test_a_process_that_was_told_to_ignore_interrupts_goes_on_doing_so():
     assert ran.stdout.startswith(b"swarmlet ")
 
 
-def test_an_interrupt_at_the_end_is_too_late():
-    """The command is done and its output written: its status counts."""
+def test_interrupt_during_exit_keeps_the_exit_status():
     code = "import atexit, os; atexit.register(os.kill, os.getpid(), 2);" + INTERRUPTED_AT
     ran = subprocess.run(
         [sys.executable, "-c", code.format(module="")], capture_output=True, check=False
@@ -63,7 +62,7 @@ def test_an_interrupt_at_the_end_is_too_late():
         ("-H unix:///none service ls 2>&-", 6),
     ],
 )
-def test_a_closed_stream_is_an_empty_one(command, status):
+def test_closed_standard_stream_is_treated_as_empty(command, status):
     ran = subprocess.run(
         ["sh", "-c", f'"$0" -m swarmlet {command}', sys.executable],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""secret and config: create, ls, inspect, rm; and services that get them as files."""
+"""``secret`` and ``config`` commands, and the options that give them to services."""
 
 import base64
 from typing import Any
@@ -28,7 +28,7 @@ def _file(name: str, data: bytes | None = None) -> Json:
 
 @pytest.mark.parametrize("noun", ["secret", "config"])
 def test_create_takes_a_file_or_stdin(api, cli, tmp_path, noun):
-    """Bytes as they are; the identifier is what a script wants."""
+    """The bytes are sent unchanged, and only the ID is printed."""
     api.on(f"POST /{noun}s/create", (201, {"ID": "f1"}))
     (tmp_path / "key").write_bytes(b"\xff\n")
     assert cli(noun, "create", "-l", "a=b", "site", str(tmp_path / "key")) == (0, "f1\n", "")
@@ -52,24 +52,24 @@ def test_a_secret_on_the_command_line_is_not_taken(api, cli):
     assert not api.sent("POST /secrets/create")
 
 
-def test_a_file_without_an_end_is_refused(api, cli):
+def test_endless_file_is_refused_as_too_large(api, cli):
     assert "too large" in cli("config", "create", "zero", "/dev/zero").err
     assert not api.sent("POST /configs/create")
 
 
-def test_ls_and_rm(api, cli):
-    one, two = _file("b"), _file("a")
-    api.on("GET /secrets", [one, two])
+def test_secret_ls_sorts_by_name_and_rm_prints_the_name(api, cli):
+    first, second = _file("b"), _file("a")
+    api.on("GET /secrets", [first, second])
     lines = cli("secret", "ls", "-f", "label=team=shop").out.splitlines()
     assert [line.split()[:2] for line in lines] == [
-        ["ID", "NAME"], [two["ID"], "a"], [one["ID"], "b"]
+        ["ID", "NAME"], [second["ID"], "a"], [first["ID"], "b"]
     ]  # fmt: skip
     assert api.sent("GET /secrets")[0].filters == {"label": ["team=shop"]}
     api.on("DELETE /secrets/a", (204, None))
     assert cli("secret", "rm", "a") == (0, "a\n", "")
 
 
-def test_inspect_shows_a_configs_data_to_people(api, cli):
+def test_inspect_pretty_shows_the_data_of_a_config_but_not_of_a_secret(api, cli):
     api.on("GET /configs/conf", _file("conf", b"listen = 80\n"))
     api.on("GET /secrets/key", _file("key"))
     shown = cli("config", "inspect", "--pretty", "conf").out
@@ -82,7 +82,7 @@ def test_inspect_shows_a_configs_data_to_people(api, cli):
     assert "swarmlet config create none FILE creates it" in missing.err
 
 
-def test_a_service_gets_them_as_files(api, cli):
+def test_service_create_references_secrets_and_configs_as_files(api, cli):
     key, conf = _file("key"), _file("conf", b"x")
     api.on("GET /secrets/key", key)
     api.on("GET /configs/conf", conf)
@@ -104,15 +104,19 @@ def test_a_service_gets_them_as_files(api, cli):
     ]  # fmt: skip
 
 
-def test_a_service_changes_them(api, cli):
-    """What comes to the place of another takes it: that is how a secret is renewed."""
+def test_added_secret_replaces_the_one_with_the_same_target(api, cli):
+    """This is how a secret is rotated."""
     old, new, other = _file("old"), _file("new"), _file("other")
     api.on("GET /secrets/new", new)
     web = swarm.service("web")
     file = {"UID": "0", "GID": "0", "Mode": 0o444}
     web["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"] = [
-        {"SecretID": one["ID"], "SecretName": one["Spec"]["Name"], "File": {"Name": at, **file}}
-        for one, at in ((old, "key"), (other, "token"))
+        {
+            "SecretID": stored["ID"],
+            "SecretName": stored["Spec"]["Name"],
+            "File": {"Name": at, **file},
+        }
+        for stored, at in ((old, "key"), (other, "token"))
     ]
     api.on("GET /services/web", web)
     api.on(f"POST /services/{web['ID']}/update", {"Warnings": None})
@@ -132,7 +136,7 @@ def test_a_service_changes_them(api, cli):
         ("source=key,uid=me", "a whole number"),
     ],
 )
-def test_what_makes_no_sense_is_said_before_anything_is_asked(api, cli, option, why):
+def test_invalid_secret_option_fails_before_any_request(api, cli, option, why):
     result = cli("service", "create", "--secret", option, "nginx")
     assert result.status == 2
     assert why in result.err

@@ -1,4 +1,4 @@
-"""The same command lines on a real terminal (pty): width, colour, redrawing, questions."""
+"""Commands on a real terminal (pty): width, colour, redrawing and prompts."""
 
 import fcntl
 import os
@@ -43,7 +43,7 @@ def _on_terminal(
     os.close(slave)
     if answer:
         os.write(master, answer)
-    said = b""
+    output = b""
     left = dict(replies or {})
     while True:
         try:
@@ -52,14 +52,14 @@ def _on_terminal(
             break
         if not chunk:
             break
-        said += chunk
-        for question in [asked for asked in left if asked in said]:
+        output += chunk
+        for question in [prompt for prompt in left if prompt in output]:
             os.write(master, left.pop(question))
-        if interrupt and interrupt in said:
+        if interrupt and interrupt in output:
             child.send_signal(signal.SIGINT)
             interrupt = b""
     os.close(master)
-    return child.wait(timeout=30), said.decode(errors="replace")
+    return child.wait(timeout=30), output.decode(errors="replace")
 
 
 @pytest.fixture
@@ -69,9 +69,9 @@ def socket(api, tmp_path):
 
 
 def test_a_list_fits_the_terminal(socket):
-    status, said = _on_terminal(socket, "service", "ls", columns=60)
+    status, output = _on_terminal(socket, "service", "ls", columns=60)
     assert status == 0
-    lines = said.replace("\r", "").splitlines()
+    lines = output.replace("\r", "").splitlines()
     assert all(len(line) <= 60 for line in lines)
     assert "web" in lines[1]
     assert "…" in lines[1]
@@ -80,15 +80,15 @@ def test_a_list_fits_the_terminal(socket):
 def test_an_unlock_key_is_not_echoed(socket, api):
     api.on("GET /info", {"Swarm": {"LocalNodeState": "locked"}})
     api.on("POST /swarm/unlock", None)
-    status, said = _on_terminal(socket, "unlock", replies={b"Unlock key: ": b"SWMKEY-1-secret\n"})
-    assert status == 0, said
-    assert "secret" not in said
+    status, output = _on_terminal(socket, "unlock", replies={b"Unlock key: ": b"SWMKEY-1-secret\n"})
+    assert status == 0, output
+    assert "secret" not in output
     assert api.sent("POST /swarm/unlock")[0].body == {"UnlockKey": "SWMKEY-1-secret"}
 
 
 def test_no_trunc_cuts_nothing(socket):
-    said = _on_terminal(socket, "service", "ls", "--no-trunc", columns=60)[1]
-    assert "registry.example.com/a/long/name:1.2.3" in said
+    output = _on_terminal(socket, "service", "ls", "--no-trunc", columns=60)[1]
+    assert "registry.example.com/a/long/name:1.2.3" in output
 
 
 def test_states_are_coloured_on_a_terminal_and_not_with_no_color(socket):
@@ -97,19 +97,19 @@ def test_states_are_coloured_on_a_terminal_and_not_with_no_color(socket):
 
 
 def test_an_error_is_red_on_a_terminal(tmp_path):
-    status, said = _on_terminal(tmp_path / "none", "node", "ls")
+    status, output = _on_terminal(tmp_path / "none", "node", "ls")
     assert status == 6
-    assert "\x1b[31m" in said
+    assert "\x1b[31m" in output
 
 
-def test_a_question_is_asked_and_no_means_no(socket, api):
+def test_confirmation_prompt_obeys_no_and_yes(socket, api):
     web = swarm.service("shop_web", Labels={"com.docker.stack.namespace": "shop"})
     api.on("GET /services", [web])
     api.on(f"DELETE /services/{web['ID']}", None)
-    status, said = _on_terminal(socket, "stack", "rm", "shop", answer=b"n\n")
+    status, output = _on_terminal(socket, "stack", "rm", "shop", answer=b"n\n")
     assert status == 7
-    assert "Continue? [y/N]" in said
-    status, said = _on_terminal(socket, "stack", "rm", "shop", answer=b"y\n")
+    assert "Continue? [y/N]" in output
+    status, output = _on_terminal(socket, "stack", "rm", "shop", answer=b"y\n")
     assert status == 0
     assert len(api.sent(f"DELETE /services/{web['ID']}")) == 1
 
@@ -119,44 +119,44 @@ def test_the_wait_draws_bars(socket, api):
     api.on("POST /services/create", (201, {"ID": web["ID"]}))
     api.on(f"GET /services/{web['ID']}", web)
     api.on("GET /tasks", [swarm.task(web, 1)])
-    status, said = _on_terminal(socket, "service", "create", "nginx", columns=80, NO_COLOR="1")
+    status, output = _on_terminal(socket, "service", "create", "nginx", columns=80, NO_COLOR="1")
     assert status == 0
-    assert "████████████████████ 1/1" in said
-    assert "ctrl-c ends only this command" in said
+    assert "████████████████████ 1/1" in output
+    assert "ctrl-c ends only this command" in output
 
 
-def test_ctrl_c_waits_for_no_node_that_is_silent(socket, api):
-    over, given_up = threading.Event(), list[str]()
+def test_ctrl_c_does_not_wait_for_an_unresponsive_node(socket, api):
+    finished, timeouts = threading.Event(), list[str]()
 
     def check(request: Request) -> object:
-        if request.query["node"] == swarm.node("wrk-1")["ID"] and not over.wait(timeout=20):
-            given_up.append("the command ended only after this answer")
+        if request.query["node"] == swarm.node("wrk-1")["ID"] and not finished.wait(timeout=20):
+            timeouts.append("the command ended only after this answer")
         return report()
 
     api.on("GET /swarmlet/network/check", check)
-    status, said = _on_terminal(socket, "network", "doctor", interrupt=b"(1 of 2)")
-    over.set()
-    assert (status, given_up) == (130, [])
-    assert "Traceback" not in said
+    status, output = _on_terminal(socket, "network", "doctor", interrupt=b"(1 of 2)")
+    finished.set()
+    assert (status, timeouts) == (130, [])
+    assert "Traceback" not in output
 
 
 def test_ctrl_c_restores_the_terminal_and_tells_how_to_follow(socket, api):
     web = swarm.service("web")
     api.on("POST /services/create", (201, {"ID": web["ID"]}))
     api.on(f"GET /services/{web['ID']}", web)
-    status, said = _on_terminal(
+    status, output = _on_terminal(
         *(socket, "service", "create", "--name", "web", "nginx"), columns=100, interrupt=b"0/1"
     )
     assert status == 130
-    assert "the change continues; follow it with: swarmlet service ps web" in said
-    assert said.rindex("\x1b[?25h") > said.rindex("\x1b[?25l"), "the cursor is shown again"
-    assert "Traceback" not in said
+    assert "the change continues; follow it with: swarmlet service ps web" in output
+    assert output.rindex("\x1b[?25h") > output.rindex("\x1b[?25l"), "the cursor is shown again"
+    assert "Traceback" not in output
 
 
 def test_a_secret_is_asked_for_and_not_shown(socket, api):
     api.on("POST /secrets/create", (201, {"ID": "f1"}))
     replies = dict.fromkeys((b"password: ", b"confirmation: "), b"hunter2\n")
-    status, said = _on_terminal(socket, "secret", "create", "password", replies=replies)
+    status, output = _on_terminal(socket, "secret", "create", "password", replies=replies)
     assert status == 0
-    assert "hunter2" not in said
+    assert "hunter2" not in output
     assert api.sent("POST /secrets/create")[0].body["Data"] == "aHVudGVyMg=="

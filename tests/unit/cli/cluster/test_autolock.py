@@ -1,4 +1,4 @@
-"""unlock, unlock-key, and what turns autolock on."""
+"""``unlock``, ``unlock-key``, and the ``--autolock`` option."""
 
 from typing import Any
 
@@ -29,7 +29,7 @@ def be_locked(api: FakeApi) -> None:
     api.on("GET /info", here | {"Swarm": {"LocalNodeState": "locked"}})
 
 
-def test_the_key_alone_goes_to_stdout(cli, api):
+def test_unlock_key_prints_only_the_key_to_stdout(cli, api):
     result = cli("unlock-key")
     assert result.out == f"{KEY}\n"
     assert "password manager" in result.err
@@ -37,14 +37,14 @@ def test_the_key_alone_goes_to_stdout(cli, api):
     assert not api.sent("POST /swarm/update")
 
 
-def test_a_rotation_says_who_needs_the_old_key(cli, api):
+def test_key_rotation_warns_that_stopped_managers_need_the_old_key(cli, api):
     result = cli("unlock-key", "--rotate")
     assert "needs the old key" in result.err
     [sent] = api.sent("POST /swarm/update")
     assert sent.query == {"version": "9", "rotateManagerUnlockKey": "true"}
 
 
-def test_without_autolock_there_is_no_key(cli, api):
+def test_unlock_key_fails_without_autolock(cli, api):
     api.on("GET /swarm", {"Version": {"Index": 9}, "Spec": {}})
     result = cli("unlock-key", "--rotate")
     assert result.status == 1
@@ -64,15 +64,15 @@ def test_without_autolock_there_is_no_key(cli, api):
         (["--no-autolock"], False),
     ],
 )
-def test_update_turns_it_on_and_off(cli, api, given, on):
-    """A switch as at ``init``, and with Docker's value."""
+def test_update_turns_autolock_on_and_off(cli, api, given, on):
+    """The option works as a switch, and with true or false as in Docker."""
     result = cli("update", *given)
     assert (result.status, result.out) == (0, f"{KEY}\n" if on else "")
     [sent] = api.sent("POST /swarm/update")
     assert sent.body["EncryptionConfig"]["AutoLockManagers"] is on
 
 
-def test_a_setting_beside_it_leaves_it_alone(cli, api):
+def test_updating_another_setting_keeps_autolock(cli, api):
     assert cli("update", "--task-history-limit", "2").status == 0
     [sent] = api.sent("POST /swarm/update")
     assert sent.body["EncryptionConfig"] == {"AutoLockManagers": True}
@@ -94,8 +94,7 @@ def test_unlock_reads_the_key_from_a_pipe(cli, api):
     assert api.sent("POST /swarm/unlock")[0].body == {"UnlockKey": KEY}
 
 
-def test_a_manager_that_is_not_locked_needs_no_key(cli, api):
-    """Nobody types a secret for nothing."""
+def test_unlock_does_not_ask_for_the_key_if_the_manager_is_not_locked(cli, api):
     api.refuse("POST /swarm/unlock", 409, "swarm is not locked", code="not-locked")
     result = cli("unlock", stdin=KEY)
     assert result.status == 1

@@ -1,4 +1,4 @@
-"""``swarmlet ca``: what is shown, what is sent, and what is said while nodes follow."""
+"""``swarmlet ca``: its output, its requests, and the progress of a rotation."""
 
 from typing import Any
 
@@ -36,13 +36,13 @@ def swarm_api(api):
     api.on("POST /swarm/update", None)
 
 
-def test_the_root_is_shown_alone(cli, api):
+def test_ca_prints_only_the_root_certificate(cli, api):
     api.on("GET /nodes", [node("m1", OLD)])
     assert cli("ca") == (0, "old root\n", "")
 
 
-def test_who_looks_at_the_ca_while_it_is_replaced_is_told_for_whom_it_waits(cli, api):
-    """Beside the root, which scripts read."""
+def test_ca_names_the_pending_nodes_during_a_rotation(cli, api):
+    """They go to stderr, because scripts read the certificate from stdout."""
     api.on("GET /swarm", cluster(ALMOST, rotates=True))
     api.on("GET /nodes", [node("m1", ALMOST), node("w1", OLD, "down")])
     shown = cli("ca")
@@ -51,8 +51,8 @@ def test_who_looks_at_the_ca_while_it_is_replaced_is_told_for_whom_it_waits(cli,
     assert "swarmlet ca --wait" in shown.err
 
 
-def test_who_stops_waiting_is_told_how_to_follow(cli, api, monkeypatch):
-    """Whoever only repeats the command replaces the CA once more."""
+def test_interrupted_ca_rotation_prints_how_to_follow_it(cli, api, monkeypatch):
+    """Repeating the command would rotate the CA again."""
 
     def interrupt(_: float) -> None:
         raise KeyboardInterrupt
@@ -65,7 +65,7 @@ def test_who_stops_waiting_is_told_how_to_follow(cli, api, monkeypatch):
     assert "the replacement continues; follow it with: swarmlet ca --wait" in result.err
 
 
-def test_a_replacement_is_followed_without_another_one(cli, api):
+def test_ca_wait_follows_a_rotation_without_starting_one(cli, api):
     stages = iter([cluster(ALMOST, rotates=True), cluster(NEW)])
     api.on("GET /swarm", lambda _request: next(stages))
     api.on("GET /nodes", [node("m1", NEW)])
@@ -76,15 +76,14 @@ def test_a_replacement_is_followed_without_another_one(cli, api):
     assert not api.sent("POST /swarm/update")
 
 
-def test_there_may_be_nothing_to_follow(cli, api):
-    """Or it is over already: all is well in both cases."""
+def test_ca_wait_succeeds_without_a_rotation(cli, api):
     api.on("GET /nodes", [node("m1", OLD)])
     result = cli("ca", "--wait")
     assert (result.status, result.err) == (0, "The CA is not being replaced.\n")
 
 
 def test_a_rotation_is_followed_until_every_node_trusts_the_new_root(cli, api):
-    """One line a change, with the nodes that are waited for; a lost leader is no failure."""
+    """Each change prints one line with the pending nodes, and a lost leader is tolerated."""
     stages = iter(
         [
             (cluster(OLD), []),
@@ -117,8 +116,7 @@ def test_a_rotation_is_followed_until_every_node_trusts_the_new_root(cli, api):
     assert sent.body["Labels"] == {"a": "b"}
 
 
-def test_a_ca_of_ones_own_is_sent_with_its_key(cli, api, tmp_path):
-    """And ``-d`` waits for nobody."""
+def test_custom_ca_certificate_is_sent_with_its_key(cli, api, tmp_path):
     for name in ("cert", "key"):
         (tmp_path / name).write_text(name)
     given = ("--ca-cert", str(tmp_path / "cert"), "--ca-key", str(tmp_path / "key"))
@@ -131,7 +129,7 @@ def test_a_ca_of_ones_own_is_sent_with_its_key(cli, api, tmp_path):
     }
 
 
-def test_who_waits_too_long_is_told_for_whom(cli, api):
+def test_ca_rotation_timeout_names_the_pending_nodes(cli, api):
     api.on("GET /swarm", cluster(ALMOST, rotates=True))
     api.on("GET /nodes", [node("w1", OLD, "down")])
     result = cli("ca", "--rotate", "--timeout", "5s")

@@ -1,4 +1,4 @@
-"""client create, ls, rm: certificates for those who use the API from elsewhere."""
+"""``client create``, ``ls`` and ``rm``: certificates for using the API from other machines."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ MADE: Json = {
 }
 
 
-def test_create_keeps_the_key_here(api, cli, tmp_path):
+def test_client_create_stores_a_private_key_and_sends_a_signing_request(api, cli, tmp_path):
     api.on("POST /swarmlet/clients/create", (201, {**MADE, "Certificate": "CERT", "CA": "CA"}))
     certs = tmp_path / "deep" / "certs"
     result = cli("client", "create", "ci", "--out", str(certs), "--expiry", "30d")
@@ -33,24 +33,24 @@ def test_create_keeps_the_key_here(api, cli, tmp_path):
     assert (certs / "cert.pem").read_text() == "CERT"
 
 
-def test_what_is_refused_leaves_nothing(api, cli, tmp_path):
+def test_refused_client_create_leaves_no_folder(api, cli, tmp_path):
     api.refuse("POST /swarmlet/clients/create", 409, "client ci already exists", code="exists")
     assert cli("client", "create", "ci", "--out", str(tmp_path / "certs")).status == 4
     assert not (tmp_path / "certs").exists()
 
 
-@pytest.mark.parametrize("there", ["key.pem", "cert.pem", "ca.pem"])
-def test_no_file_is_written_over(api, cli, tmp_path, there):
-    (tmp_path / there).write_text("old")
+@pytest.mark.parametrize("existing", ["key.pem", "cert.pem", "ca.pem"])
+def test_client_create_overwrites_no_file(api, cli, tmp_path, existing):
+    (tmp_path / existing).write_text("old")
     result = cli("client", "create", "ci", "--out", str(tmp_path))
     assert result.status == 2
     assert "already exists" in result.err
-    assert (tmp_path / there).read_text() == "old"
+    assert (tmp_path / existing).read_text() == "old"
     assert not api.sent("POST /swarmlet/clients/create")
 
 
-def test_ls_tells_which_are_over(api, cli):
-    """Void are those of a CA that was replaced."""
+def test_client_ls_shows_expired_and_void_certificates(api, cli):
+    """A certificate is void if its CA was replaced."""
     states = ((True, False), (True, True), (False, True), (False, False))
     shown = [{**MADE, "Expired": expired, "Void": void} for expired, void in states]
     api.on("GET /swarmlet/clients", shown)
@@ -65,6 +65,6 @@ def test_ls_tells_which_are_over(api, cli):
     assert cli("client", "ls", "-q").out == "ci\n" * 4
 
 
-def test_rm_names_each(api, cli):
+def test_client_rm_prints_the_removed_name(api, cli):
     api.on("DELETE /swarmlet/clients/ci", (204, None))
     assert cli("client", "rm", "ci").out == "ci\n"

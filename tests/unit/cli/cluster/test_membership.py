@@ -1,4 +1,4 @@
-"""init, join, leave, join-token, update, node …: what is sent and what is said."""
+"""Requests and output of ``init``, ``join``, ``leave``, ``join-token``, ``update`` and ``node``."""
 
 import json
 import threading
@@ -47,13 +47,13 @@ def test_init_takes_settings_of_the_cluster(cli, api):
     }
 
 
-def test_init_speaks_json(cli):
+def test_init_prints_json_with_tokens_and_address(cli):
     formed = json.loads(cli("swarm", "init", "--format", "json").out)
     assert formed["JoinTokens"] == TOKENS
     assert formed["Address"] == "10.0.0.11:2377"
 
 
-def test_force_new_cluster_wants_a_yes(cli, api):
+def test_force_new_cluster_needs_confirmation(cli, api):
     result = cli("init", "--force-new-cluster")
     assert result.status == 7
     assert "add --yes" in result.err
@@ -73,7 +73,7 @@ def test_force_new_cluster_wants_a_yes(cli, api):
         ("mgr.example", "mgr.example:2377"),
     ],
 )
-def test_join_adds_the_port(cli, api, given, sent):
+def test_join_adds_the_default_port_to_an_address(cli, api, given, sent):
     api.on("GET /info", swarm.info("wrk-1", manager=False))
     result = cli("join", "--token", "SWMTKN-1-aaa-worker", given)
     assert result.status == 0
@@ -81,16 +81,15 @@ def test_join_adds_the_port(cli, api, given, sent):
     assert api.sent("POST /swarm/join")[0].body["RemoteAddrs"] == [sent]
 
 
-def test_join_warns_of_a_machine_that_routes_what_networks_get(cli, api):
-    """In the doctor's words: it has joined all the same."""
+def test_join_warns_of_a_host_route_that_overlaps_the_address_pool(cli, api):
     api.on("GET /swarmlet/host", {"Subnets": ["10.0.0.0/8"], "Member": {"State": "active"}})
     result = cli("join", "--token", "SWMTKN-1-aaa-worker", "10.0.0.11")
     assert result.status == 0
     assert "this machine has a route to 10.0.0.0/8" in result.err
 
 
-def test_what_a_manager_that_leaves_does_to_its_cluster_is_for_the_daemon_to_say(cli, api):
-    """It knows whether this is the last one, which nobody can demote."""
+def test_leave_on_a_manager_prints_the_daemons_refusal(cli, api):
+    """Only the daemon knows whether this is the last manager, which cannot be demoted."""
     api.refuse(
         "POST /swarm/leave",
         503,
@@ -105,7 +104,7 @@ def test_what_a_manager_that_leaves_does_to_its_cluster_is_for_the_daemon_to_say
     assert api.sent("POST /swarm/leave")[0].query == {"force": "0"}
 
 
-def test_a_manager_leaves_by_force_after_a_yes(cli, api):
+def test_forced_leave_of_a_manager_needs_confirmation(cli, api):
     assert cli("leave", "--force").status == 7
     assert not api.sent("POST /swarm/leave")
     result = cli("leave", "--force", "--yes")
@@ -113,25 +112,25 @@ def test_a_manager_leaves_by_force_after_a_yes(cli, api):
     assert api.sent("POST /swarm/leave")[0].query == {"force": "1"}
 
 
-def test_a_worker_just_leaves(cli, api):
+def test_worker_leaves_without_confirmation(cli, api):
     api.on("GET /info", swarm.info("wrk-1", manager=False))
     assert cli("leave").status == 0
 
 
-def test_join_token_prints_a_line_to_paste(cli):
+def test_join_token_prints_the_join_command(cli):
     result = cli("join-token", "manager")
     assert result.out == "swarmlet join --token SWMTKN-1-aaa-manager 10.0.0.11:2377\n"
     assert cli("join-token", "-q", "worker").out == "SWMTKN-1-aaa-worker\n"
 
 
-def test_rotation_names_the_version_that_was_read(cli, api):
+def test_token_rotation_sends_the_version_that_was_read(cli, api):
     assert cli("join-token", "--rotate", "worker").status == 0
     [sent] = api.sent("POST /swarm/update")
     assert sent.query == {"version": "9", "rotateWorkerToken": "true"}
     assert sent.body == SWARM["Spec"]
 
 
-def test_update_keeps_what_it_does_not_change(cli, api):
+def test_cluster_update_keeps_the_other_settings(cli, api):
     times = ("--suspect-after", "3s", "--down-after", "1500ms")
     result = cli("update", *times, "--task-history-limit", "2")
     assert "warning: --down-after is shorter than --suspect-after" in result.err
@@ -163,7 +162,7 @@ def test_update_sets_periods_in_nanoseconds(cli, api):
     assert body["CAConfig"] == {"NodeCertExpiry": 86_400_000_000_000}
 
 
-def test_info_and_version(cli, api):
+def test_info_and_version_print_the_role_and_the_daemons_versions(cli, api):
     assert "Manager:   yes" in cli("info").out
     parts = [{"Name": "Engine", "Version": "29.0.1"}, {"Name": "swarmlet", "Version": "0.2"}]
     api.on("GET /version", {"Version": "29.0.1", "ApiVersion": "1.47", "Components": parts})
@@ -218,8 +217,8 @@ def test_node_changes_write_the_whole_spec_back(cli, api, args, field, value):
     assert {"Role", "Availability", "Labels"} <= set(sent.body)
 
 
-def test_a_change_that_meets_another_is_repeated(cli, api):
-    """Heartbeats change a node's version at any moment; the user should not see that."""
+def test_node_update_is_retried_after_a_version_conflict(cli, api):
+    """Heartbeats can change a node's version at any moment."""
     route = _node_routes(api, "wrk-1")
     answers = iter([(500, {"message": "rpc error: update out of sequence"}), None])
     api.on(route, lambda _: next(answers))
@@ -227,7 +226,7 @@ def test_a_change_that_meets_another_is_repeated(cli, api):
     assert len(api.sent(route)) == 2
 
 
-def test_what_is_so_already_is_not_written(cli, api):
+def test_draining_a_drained_node_sends_no_update(cli, api):
     route, node = _node_routes(api, "wrk-1"), swarm.node("wrk-1")
     node["Spec"]["Availability"] = "drain"
     for name in ("wrk-1", node["ID"]):
@@ -236,14 +235,14 @@ def test_what_is_so_already_is_not_written(cli, api):
     assert not api.sent(route)
 
 
-def test_a_role_that_is_set_already_is_sent_again_to_learn_whether_it_is_complete(cli, api):
+def test_unchanged_role_is_sent_again_to_wait_for_an_earlier_role_change(cli, api):
     route = _node_routes(api, "wrk-1")
     assert "already a worker" in cli("node", "demote", "wrk-1").out
     api.on(route, lambda _: (503, {"message": "node wrk-1 has not become a worker"}))
     assert "has not become a worker" in cli("node", "demote", "wrk-1").err
 
 
-def test_one_failure_of_several_does_not_stop_the_others(cli, api):
+def test_node_rm_continues_after_one_node_fails(cli, api):
     _node_routes(api, "wrk-1")
     result = cli("node", "rm", "nope", "wrk-1")
     assert result.status == 1
@@ -285,7 +284,7 @@ def test_drain_waits_for_the_last_copies_of_images(cli, api, has_failed):
     assert bool(result.status) == has_failed
 
 
-def test_drain_ends_well_when_the_node_leaves(cli, api):
+def test_drain_succeeds_when_the_node_shuts_down(cli, api):
     _node_routes(api, "wrk-1")
     node = swarm.node("wrk-1") | {"Status": {"State": "down", "Message": "the node shut down"}}
     api.on(f"GET /nodes/{node['ID']}", node)
@@ -294,7 +293,7 @@ def test_drain_ends_well_when_the_node_leaves(cli, api):
     assert (result.status, result.out) == (0, "Node wrk-1 is empty.\n")
 
 
-def test_a_wrong_timeout_drains_nothing(cli, api):
+def test_invalid_timeout_drains_no_node(cli, api):
     assert cli("node", "drain", "--wait", "--timeout=soon", "wrk-1").status == 2
     assert not api.requests
 
@@ -302,39 +301,39 @@ def test_a_wrong_timeout_drains_nothing(cli, api):
 @pytest.mark.parametrize(
     "args", [["node", "ls"], ["node", "ps"], ["node", "inspect", "self"], ["join-token", "worker"]]
 )
-def test_which_node_answers_is_not_asked_of_its_engine(cli, api, args):
-    """``/info`` waits for the engine, which may hang: just then people want to see the nodes."""
+def test_commands_find_their_own_node_without_calling_the_engine(cli, api, args):
+    """``/info`` waits for the engine, and these commands must work while the engine hangs."""
     assert cli(*args).status == 0
     assert not api.sent("GET /info")
 
 
-def test_node_ps_asks_for_this_node(cli, api):
+def test_node_ps_defaults_to_the_daemons_node(cli, api):
     assert cli("node", "ps").status == 0
     assert api.sent("GET /tasks")[0].filters == {"node": [swarm.node("mgr-1")["ID"]]}
 
 
-def test_node_inspect_pretty(cli, api):
+def test_node_inspect_pretty_prints_the_role(cli, api):
     _node_routes(api, "wrk-1")
     assert "Role:          worker" in cli("node", "inspect", "--pretty", "wrk-1").out
 
 
-def test_who_waits_is_told_for_what(cli, api, monkeypatch):
-    told = threading.Event()
+def test_slow_leave_prints_what_it_waits_for(cli, api, monkeypatch):
+    printed = threading.Event()
 
     def note(_: app.App, text: str) -> None:
         if "waiting until the tasks" in text:
-            told.set()
+            printed.set()
 
     monkeypatch.setattr(app, "SLOW_AFTER", 0)
     monkeypatch.setattr(app.App, "note", note)
     api.on("GET /info", swarm.info("wrk-1", manager=False))
-    api.on("POST /swarm/leave", lambda _: told.wait(10) or pytest.fail("not a word"))
+    api.on("POST /swarm/leave", lambda _: printed.wait(10) or pytest.fail("not a word"))
     assert cli("leave").status == 0
-    assert told.is_set()
+    assert printed.is_set()
 
 
-def test_an_address_that_nobody_will_reach_is_warned_of(cli, api):
-    """It may be right, behind NAT; mostly it is a slip, and nobody can join."""
+def test_init_warns_of_an_advertised_address_that_no_interface_has(cli, api):
+    """That is correct behind NAT, but usually a typo that keeps other nodes from joining."""
     assert "no interface with the address 10.0.0.11" in cli("init").err
     here = swarm.node("mgr-1", leader=True)
     here["ManagerStatus"]["Addr"] = "127.0.0.1:2377"
@@ -376,6 +375,14 @@ def test_encryption_changes_by_stages_and_only_if_tunnels_work(
     result = cli("update", flag)
     assert [r.body["Labels"][label] for r in api.sent("POST /swarm/update")] == stages
     assert ("4793" in result.err) == bool(result.status) == (stages == ["receive", "false"])
+
+
+def test_encryption_stays_off_if_a_node_is_up_but_does_not_answer(cli, api):
+    api.on("GET /swarmlet/host", {"Reach": {}})
+    api.refuse("GET /swarmlet/network/check", 503, "it timed out")
+    result = cli("update", "--encrypt")
+    assert result.status == 1
+    assert "traffic is not encrypted: mgr-1: it timed out" in result.err
 
 
 def test_encryption_is_not_called_complete_while_a_node_is_down(cli, api):

@@ -6,7 +6,7 @@ MOVE = {"ID": "t1", "Name": "web.2", "From": "m1", "To": "w1", "Order": "stop-fi
 PLAN = {"Moves": [MOVE], "Skipped": {"db": "its data is local"}, "Partial": False}
 
 
-def test_a_dry_run_shows_the_moves_and_what_stays(api, cli):
+def test_rebalance_dry_run_shows_moves_and_skipped_services(api, cli):
     api.on("POST /swarmlet/rebalance", PLAN)
     result = cli("rebalance", "--dry-run", "web")
     assert api.sent("POST /swarmlet/rebalance")[0].body == {"Services": ["web"], "DryRun": True}
@@ -25,7 +25,7 @@ def test_a_cancelled_move_fails_the_command_with_its_reason(api, cli):
     assert "earlier" not in result.err
 
 
-def test_a_partial_plan_is_followed_by_the_next(api, cli):
+def test_partial_rebalance_plan_is_followed_by_the_next(api, cli):
     plans = iter([PLAN | {"Partial": True}, PLAN | {"Moves": [MOVE | {"To": "w2"}]}])
     api.on("POST /swarmlet/rebalance", lambda _: next(plans))
     api.on("GET /swarmlet/rebalance", {"Open": [], "Cancelled": {}})
@@ -33,13 +33,13 @@ def test_a_partial_plan_is_followed_by_the_next(api, cli):
     assert (result.status, result.out) == (0, "w1\nw2\n")
 
 
-def test_wrong_options_reach_no_daemon(api, cli):
+def test_invalid_rebalance_options_send_no_request(api, cli):
     assert cli("rebalance", "--cancel", "web").status == 2
     assert cli("update", "--rebalance-after", "soon").status == 2
     assert not api.requests
 
 
-def test_update_sets_and_removes_labels(api, cli):
+def test_placement_options_set_and_remove_cluster_labels(api, cli):
     labels = {"a": "", "swarmlet.placement.prefer": "none"}
     api.on("GET /swarm", {"Spec": {"Labels": labels}, "Version": {"Index": 1}})
     api.on("POST /swarm/update", {})

@@ -1,4 +1,4 @@
-"""Completion: what shells are told, in time, and with a few words on each."""
+"""Shell completion: the candidates, their descriptions, and the timeout."""
 
 import os
 import shutil
@@ -21,7 +21,7 @@ from tests.unit.cli.test_help import paths
 
 @pytest.fixture(autouse=True)
 def _shop(api, tmp_path, monkeypatch):
-    """A daemon with a shop that has something of everything."""
+    """A daemon with a stack, tasks, a client, a secret and a config."""
     monkeypatch.setenv("SWARMLET_HOST", f"unix://{tmp_path}/api.sock")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     labels = {"com.docker.stack.namespace": "shop"}
@@ -30,17 +30,17 @@ def _shop(api, tmp_path, monkeypatch):
     api.on("GET /tasks", [swarm.task(web, 1), swarm.task(web, 2, "starting")])
     api.on("GET /swarmlet/clients", [{"Name": "laptop", "ExpiresAt": "2030-01-01T00:00:00Z"}])
     for path in ("/secrets", "/configs"):
-        one = {"Spec": {"Name": f"site{path[:3]}"}, "CreatedAt": swarm.ago(7200)}
-        api.on(f"GET {path}", [one])
+        stored = {"Spec": {"Name": f"site{path[:3]}"}, "CreatedAt": swarm.ago(7200)}
+        api.on(f"GET {path}", [stored])
 
 
-def offered(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> str:
-    """What zsh would show: values, each with its description, or its type if it is special."""
+def complete(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> str:
+    """Return zsh's candidates for a line as ``value|description``, or ``file`` or ``dir``."""
     monkeypatch.setenv("COMP_WORDS", f"swarmlet {line}")
     monkeypatch.setenv("COMP_CWORD", str(len(f"swarmlet {line}|".split()) - 1))
     shells.print_completions(root, "zsh_complete")
-    told = capsys.readouterr().out.rstrip("\n").split("\n")
-    items = zip(told[::3], told[1::3], told[2::3], strict=True) if told != [""] else ()
+    lines = capsys.readouterr().out.rstrip("\n").split("\n")
+    items = zip(lines[::3], lines[1::3], lines[2::3], strict=True) if lines != [""] else ()
     return "; ".join(
         f"{value}|{help_}" if kind in ("plain", "open") else kind for kind, value, help_ in items
     )
@@ -75,16 +75,18 @@ def offered(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
         ("-H nonsense service ps ", ""),
     ],
 )  # fmt: skip
-def test_what_a_word_may_become(line, expected, monkeypatch, capsys):
-    assert offered(line, monkeypatch, capsys) == expected
+def test_completion_offers_matching_candidates_with_descriptions(
+    line, expected, monkeypatch, capsys
+):
+    assert complete(line, monkeypatch, capsys) == expected
 
 
-def test_a_daemon_that_does_not_answer_costs_no_patience(api, monkeypatch, capsys):
-    over = threading.Event()
-    api.on("GET /services", lambda _: over.wait(60))
+def test_completion_offers_nothing_if_the_daemon_does_not_answer(api, monkeypatch, capsys):
+    finished = threading.Event()
+    api.on("GET /services", lambda _: finished.wait(60))
     monkeypatch.setattr("swarmlet.cli.common.completion.TIMEOUT", 0.05)
-    assert offered("service ps ", monkeypatch, capsys) == ""
-    over.set()
+    assert complete("service ps ", monkeypatch, capsys) == ""
+    finished.set()
 
 
 def _arguments() -> Iterator[tuple[str, click.Parameter]]:
@@ -98,7 +100,7 @@ def _arguments() -> Iterator[tuple[str, click.Parameter]]:
                 yield " ".join(path), param
 
 
-#: What nobody can know before it is typed.
+#: The arguments that cannot be completed, such as new names.
 FREE = {
     "client create name", "config create name", "context create host", "context create name",
     "exec command", "join remote", "network create name", "secret create name",
@@ -106,14 +108,13 @@ FREE = {
 }  # fmt: skip
 
 
-def test_every_argument_can_be_completed_or_is_new():
-    """Whoever adds a command says what its arguments stand for."""
-    silent = {
+def test_every_argument_has_completion_unless_it_is_free_text():
+    uncompleted = {
         f"{path} {param.name}"
         for path, param in _arguments()
         if not isinstance(param.type, ObjectNameType | click.Choice)
     }
-    assert {one.removeprefix("swarm ").removeprefix("task ") for one in silent} == FREE
+    assert {name.removeprefix("swarm ").removeprefix("task ") for name in uncompleted} == FREE
 
 
 def _shell(name: str, script: str, tmp_path: Path) -> list[str]:
@@ -134,12 +135,12 @@ def _shell(name: str, script: str, tmp_path: Path) -> list[str]:
     ("line", "words", "expected"),
     [
         ("swarmlet service ps sh", "swarmlet service ps sh", ["shop_web"]),
-        # bash takes what is before an = for words of their own
+        # bash splits a word at "="
         ("swarmlet node ls -f role=w", "swarmlet node ls -f role = w", ["worker"]),
         ("swarmlet service scale sh", "swarmlet service scale sh", ["shop_web="]),
     ],
 )
-def test_bash_asks_and_understands(tmp_path, line, words, expected):
+def test_bash_script_completes_names_and_filters(tmp_path, line, words, expected):
     script = f"""
         eval "$(swarmlet completion bash)"
         COMP_LINE='{line}' COMP_POINT={len(line)} COMP_WORDS=({words})
@@ -150,12 +151,12 @@ def test_bash_asks_and_understands(tmp_path, line, words, expected):
     assert _shell("bash", script, tmp_path) == expected
 
 
-def test_fish_asks_and_understands(tmp_path):
+def test_fish_script_completes_names_with_descriptions(tmp_path):
     script = "swarmlet completion fish | source; complete -C 'swarmlet service ps sh'"
     assert _shell("fish", script, tmp_path) == ["shop_web\t2/3 nginx:1.29"]
 
 
-def test_zsh_can_read_its_script(tmp_path):
+def test_zsh_script_registers_the_completion(tmp_path):
     script = """
         autoload -U compinit && compinit -u
         eval "$(swarmlet completion zsh)"

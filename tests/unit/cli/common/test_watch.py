@@ -1,4 +1,4 @@
-"""``-w``: lists that go on with what changes."""
+"""``-w``: lists that keep running and show changes."""
 
 import json
 from collections.abc import Iterator
@@ -16,8 +16,8 @@ from tests.unit.cli.conftest import Cli
 Json = Any
 
 
-def _goes_on(api: FakeApi, cli: Cli, *later: Json) -> None:
-    """The services of each further second; then the user has seen enough."""
+def _serve_in_turn(api: FakeApi, cli: Cli, *later: Json) -> None:
+    """Serve the next list of services after each sleep, then interrupt the command."""
     seconds: Iterator[Json] = iter(later)
 
     def sleep(_: float) -> None:
@@ -33,13 +33,13 @@ def _web(running: int) -> Json:
     return swarm.service("web", replicas=3, running=running)
 
 
-def test_a_pipe_gets_a_line_for_each_change(api, cli):
+def test_watch_prints_a_line_for_each_change_on_a_pipe(api, cli):
     api.on("GET /services", [_web(1)])
     both = [_web(3), swarm.service("db")]
-    _goes_on(api, cli, [_web(1)], both, both[1:])
-    found = cli("service", "ls", "-w")
-    assert found.status == 130
-    rows = [json.loads(line) for line in found.out.splitlines()]
+    _serve_in_turn(api, cli, [_web(1)], both, both[1:])
+    result = cli("service", "ls", "-w")
+    assert result.status == 130
+    rows = [json.loads(line) for line in result.out.splitlines()]
     assert [(row["Name"], row["Replicas"], row["Change"]) for row in rows] == [
         ("web", "1/3", "added"),
         ("db", "1/1", "added"),
@@ -55,32 +55,32 @@ def test_a_pipe_gets_a_line_for_each_change(api, cli):
         (["--format", "{{.Replicas}} {{.Change}}"], "1/3 added\n3/3 changed\n"),
     ],
 )
-def test_changes_have_the_form_of_the_list(api, cli, args, expected):
+def test_watch_prints_changes_in_the_chosen_format(api, cli, args, expected):
     api.on("GET /services", [_web(1)])
-    _goes_on(api, cli, [_web(3)])
+    _serve_in_turn(api, cli, [_web(3)])
     assert cli("service", "ls", "--watch", *args).out == expected
 
 
-def test_a_daemon_that_is_away_for_a_moment_ends_nothing(api, cli):
+def test_watch_survives_a_short_outage_of_the_daemon(api, cli):
     api.on("GET /services", [_web(1)])
-    _goes_on(api, cli, (503, {"message": "the swarm has no leader"}), [_web(2)])
-    found = cli("service", "ls", "-w", "--format", "{{.Replicas}}")
-    assert found.out == "1/3\n2/3\n"
-    assert "still trying" in found.err
+    _serve_in_turn(api, cli, (503, {"message": "the swarm has no leader"}), [_web(2)])
+    result = cli("service", "ls", "-w", "--format", "{{.Replicas}}")
+    assert result.out == "1/3\n2/3\n"
+    assert "still trying" in result.err
 
 
-def test_an_unknown_name_is_told_at_once(api, cli):
+def test_watch_fails_at_once_for_an_unknown_service(api, cli):
     assert cli("service", "ps", "-w", "nope").status == 3
 
 
-def test_time_that_passes_is_no_change():
+def test_watch_does_not_report_a_growing_age_as_a_change():
     before = {"a": {"ID": "a", "State": "Running about a minute ago"}}
     assert diff_rows(before, {"a": {"ID": "a", "State": "Running 2 minutes ago"}}) == []
     [row] = diff_rows(before, {"a": {"ID": "a", "State": "Failed 1 second ago"}})
     assert row["Change"] == "changed"
 
 
-def test_a_frame_replaces_the_one_before_and_leaves_the_rest():
+def test_live_region_redraws_only_its_own_lines():
     screen = pyte.Screen(20, 6)
     stream = pyte.Stream(screen)
     stream.feed("$ swarmlet ls -w\r\n")
@@ -93,7 +93,7 @@ def test_a_frame_replaces_the_one_before_and_leaves_the_rest():
     assert [line.rstrip() for line in screen.display] == ["0", "1", "2", "3", "… and 5 more", ""]
 
 
-def test_a_terminal_is_drawn_again_in_place(api, cli):
+def test_watch_redraws_the_list_in_place_on_a_terminal(api, cli):
     api.on("GET /services", [_web(1)])
     with seat("-H", f"unix://{cli.socket}", "service", "ls", "-w", size=(80, 10)) as user:
         user.sees("1/3")

@@ -1,4 +1,4 @@
-"""network …, the networks of services, service endpoints: what is sent and what is said."""
+"""Requests and output of ``network``, of services' network options, and of ``endpoints``."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ def networks(api):
     api.on("POST /networks/create", (201, {"Id": OV["Id"], "Warning": ""}))
 
 
-def test_create_sends_an_overlay_unless_told_otherwise(api, cli):
+def test_network_create_defaults_to_an_overlay(api, cli):
     result = cli("network", "create", "ov")
     assert (result.status, result.out, result.err) == (0, f"{OV['Id']}\n", "")
     [sent] = api.sent("POST /networks/create")
@@ -36,7 +36,7 @@ def test_create_sends_an_overlay_unless_told_otherwise(api, cli):
     }
 
 
-def test_create_sends_all_that_was_said(api, cli):
+def test_network_create_sends_all_its_options(api, cli):
     api.on("POST /networks/create", (201, {"Id": "x", "Warning": "Options.a has no effect"}))
     result = cli(
         *("network", "create", "--subnet", "10.9.0.0/24", "--ip-range", "10.9.0.0/25"),
@@ -58,7 +58,7 @@ def test_create_sends_all_that_was_said(api, cli):
     assert cli("network", "create", "--label", "=x", "ov").status == 2
 
 
-def test_ls_prints_dockers_columns(api, cli):
+def test_network_ls_prints_dockers_columns(api, cli):
     assert cli("network", "ls").out.splitlines() == [
         "NETWORK ID     NAME     DRIVER    SCOPE",
         "bbbbbbbbbbbb   bridge   bridge    local",
@@ -70,7 +70,7 @@ def test_ls_prints_dockers_columns(api, cli):
     assert api.requests[-1].filters == {"name": ["ov"]}
 
 
-def test_inspect_and_rm(api, cli):
+def test_network_inspect_and_rm_print_the_daemons_answers(api, cli):
     assert '"Name": "ov"' in cli("network", "inspect", "-v", "ov").out
     assert api.requests[-1].query == {"verbose": "true"}
     api.on("DELETE /networks/ov", (204, None))
@@ -81,15 +81,15 @@ def test_inspect_and_rm(api, cli):
     assert "in use by service web" in refused.err
 
 
-def test_prune_asks_and_prints_what_went(api, cli):
+def test_network_prune_needs_confirmation_and_prints_removed_networks(api, cli):
     api.on("POST /networks/prune", {"NetworksDeleted": ["ov"]})
     assert cli("network", "prune").status == 7
     assert cli("network", "prune", "--force", "--filter", "until=24h").out == "ov\n"
     assert api.requests[-1].filters == {"until": ["24h"]}
 
 
-def test_a_network_is_added_to_those_that_another_client_gave(api, cli):
-    """docker-py names them beside the template: alone in it, the new one would replace them."""
+def test_network_add_keeps_networks_from_the_top_level_of_the_spec(api, cli):
+    """docker-py puts them there, and networks in the task template would override them."""
     web = swarm.service("web")
     web["Spec"]["Networks"] = [{"Target": "kept"}]
     api.on(f"GET /networks/{OV['Id']}", OV)
@@ -101,8 +101,8 @@ def test_a_network_is_added_to_those_that_another_client_gave(api, cli):
     assert "Networks" not in sent.body
 
 
-def test_update_names_networks_by_identifier(api, cli):
-    """The spec holds identifiers: a name would not be found in it."""
+def test_service_update_resolves_network_names_to_ids(api, cli):
+    """The stored spec has IDs, so ``--network-rm`` would not find a name."""
     other = {**OV, "Id": "o" * 25, "Name": "other"}
     api.on("GET /networks/other", other)
     template = {
@@ -125,7 +125,7 @@ def test_update_names_networks_by_identifier(api, cli):
     assert cli("service", "update", "--network-add", "alias=x", "web").status == 2
 
 
-def test_init_says_where_networks_get_their_addresses(api, cli):
+def test_init_sends_address_pools_and_data_path_options(api, cli):
     api.on("POST /swarm/init", swarm.node("mgr-1")["ID"])
     cli(
         *("init", "--default-addr-pool", "172.30.0.0/16", "--default-addr-pool", "10.9.0.0/16"),
@@ -138,8 +138,8 @@ def test_init_says_where_networks_get_their_addresses(api, cli):
     assert sent.body["DataPathAddr"] == "eth1"
 
 
-def test_endpoints_says_whose_node_is_down(api, cli):
-    """Its tasks may be there still: nobody can tell, and nobody is sent to them."""
+def test_endpoints_marks_tasks_on_a_node_that_is_down(api, cli):
+    """Such tasks may still run, but get no connections."""
     web, lost = swarm.service("web"), swarm.node("wrk-1", state="down")
     task = swarm.task(web, 1, desired="shutdown")
     network = {"ID": OV["Id"], "Spec": {"Name": "ov"}}
@@ -153,7 +153,7 @@ def test_endpoints_says_whose_node_is_down(api, cli):
     assert row.split() == ["ov", "10.0.1.3", "web.1", "wrk-1", "node", "down", "1", "?"]
 
 
-def test_endpoints_shows_who_answers_where(api, cli):
+def test_endpoints_lists_virtual_addresses_ports_and_tasks(api, cli):
     web = swarm.service("web", replicas=2)
     web["Endpoint"] = {
         "VirtualIPs": [{"NetworkID": OV["Id"], "Addr": "10.0.1.2/24"}],

@@ -1,4 +1,4 @@
-"""``network plan`` and ``network doctor``: what is asked, what is printed, how they end."""
+"""Requests, output and exit status of ``network plan`` and ``network doctor``."""
 
 from typing import Any
 
@@ -29,14 +29,14 @@ def peer(node_id: str, overlay: str = "well") -> Json:
 @pytest.fixture(autouse=True)
 def nodes(api):
     def check(request: Request) -> Json:
-        asked = request.query.get("node", MANAGER)
-        return report(peer(WORKER if asked == MANAGER else MANAGER))
+        node_id = request.query.get("node", MANAGER)
+        return report(peer(WORKER if node_id == MANAGER else MANAGER))
 
     api.on(f"GET {CHECK}", check)
     api.on(f"POST {CHECK}", check)
 
 
-def test_plan_prints_the_text_or_all_of_it(api, cli):
+def test_network_plan_prints_text_json_or_a_template(api, cli):
     api.on(
         "GET /swarmlet/network/plan",
         {"NodeID": "n", "Failure": "", "Text": "node 1\n\nlinks\n", "Plan": {"links": {}}},
@@ -46,7 +46,7 @@ def test_plan_prints_the_text_or_all_of_it(api, cli):
     assert cli("network", "plan", "--format", "{{.NodeID}}").out == "n\n"
 
 
-def test_a_plan_that_is_not_in_the_kernel_says_so(api, cli):
+def test_network_plan_warns_if_the_kernel_does_not_match(api, cli):
     api.on(
         "GET /swarmlet/network/plan",
         {"NodeID": "n", "Failure": "nft: no", "Text": "node 1\n", "Plan": {}},
@@ -54,7 +54,7 @@ def test_a_plan_that_is_not_in_the_kernel_says_so(api, cli):
     assert "the kernel does not match this plan yet: nft: no" in cli("network", "plan").err
 
 
-def test_a_healthy_cluster(cli):
+def test_network_doctor_lists_all_checks_of_a_healthy_cluster(cli):
     result = cli("network", "doctor")
     assert result.status == 0
     assert result.out.splitlines() == [
@@ -75,7 +75,7 @@ def test_a_healthy_cluster(cli):
     assert cli("-q", "network", "doctor").err == ""
 
 
-def test_problems_are_named_and_end_with_status_1(api, cli):
+def test_network_doctor_names_problems_and_exits_with_1(api, cli):
     api.on(f"GET {CHECK}", lambda r: report(Differences=["route x is missing"]))
     result = cli("network", "doctor", "--format", "json")
     assert result.status == 1
@@ -86,7 +86,7 @@ def test_problems_are_named_and_end_with_status_1(api, cli):
     assert "error: 2 problems" in result.err
 
 
-def test_fix_asks_every_node_to_repair(api, cli):
+def test_network_doctor_fix_repairs_every_node(api, cli):
     api.on(f"POST {CHECK}", lambda r: report(Repaired=["route x is missing"]))
     result = cli("network", "doctor", "--fix")
     assert result.status == 0
@@ -95,7 +95,7 @@ def test_fix_asks_every_node_to_repair(api, cli):
     assert not api.sent(f"GET {CHECK}")
 
 
-def test_a_node_that_cannot_be_asked_is_a_problem_and_not_the_end(api, cli):
+def test_network_doctor_reports_an_unresponsive_node_as_a_problem(api, cli):
     def check(request: Request) -> Json:
         if request.query["node"] == WORKER:
             return 503, {"message": "it timed out", "code": "unavailable", "advice": "look at it"}
@@ -107,7 +107,7 @@ def test_a_node_that_cannot_be_asked_is_a_problem_and_not_the_end(api, cli):
     assert "wrk-1   control port   problem   it timed out               look at it" in result.out
 
 
-def test_a_node_that_is_down_is_not_asked(api, cli):
+def test_network_doctor_does_not_query_a_node_that_is_down(api, cli):
     api.on("GET /nodes", [swarm.node("mgr-1", leader=True), swarm.node("wrk-1", state="down")])
     result = cli("network", "doctor")
     assert result.status == 1
@@ -115,7 +115,7 @@ def test_a_node_that_is_down_is_not_asked(api, cli):
     assert [r.query["node"] for r in api.sent(f"GET {CHECK}")] == [MANAGER]
 
 
-def test_a_worker_checks_itself(api, cli):
+def test_network_doctor_on_a_worker_checks_only_that_node(api, cli):
     api.on("GET /info", swarm.info("wrk-1", manager=False))
     api.on(f"GET {CHECK}", report(peer(MANAGER, "none") | {"Hostname": "mgr-1"}))
     result = cli("network", "doctor")
@@ -130,7 +130,7 @@ def test_a_worker_checks_itself(api, cli):
     assert not api.sent("GET /nodes")
 
 
-def test_of_many_checks_only_the_bad_ones_are_shown(api, cli):
+def test_network_doctor_omits_passed_checks_from_a_long_table(api, cli):
     names = [f"wrk-{n}" for n in range(60)]
     api.on("GET /nodes", [swarm.node(name) for name in names])
     bad = swarm.node("wrk-7")["ID"]

@@ -1,4 +1,4 @@
-"""service create, update, scale, rollback, rm, why: what is sent, and the wait after it."""
+"""Requests, waits and output of the commands that change a service, and of ``service why``."""
 
 import base64
 import json
@@ -15,7 +15,7 @@ Json = Any
 
 
 def _created(api: FakeApi, tasks: Callable[[Json], list[Json]] | None = None, **how: Json) -> Json:
-    """Let a service be created; its tasks run at once unless told otherwise."""
+    """Serve a service that can be created and updated; by default, its tasks run at once."""
     web = swarm.service("web", **how)
     api.on("POST /services/create", (201, {"ID": web["ID"]}))
     api.on(f"GET /services/{web['ID']}", web)
@@ -44,13 +44,13 @@ def test_create_prints_the_id_and_waits(api, cli):
     assert 5 <= cli.now < 6
 
 
-def test_create_asks_for_tasks_that_are_up_to_date(api, cli):
+def test_wait_fetches_up_to_date_tasks_from_a_manager_without_health(api, cli):
     web = _created(api)
     cli("service", "create", "nginx")
     assert api.sent("GET /tasks")[0].filters == {"service": [web["ID"]], "_up-to-date": ["true"]}
 
 
-def test_detached_means_at_once(api, cli):
+def test_detached_create_does_not_wait(api, cli):
     _created(api)
     assert cli("service", "create", "-d", "--no-resolve-image", "nginx").err == ""
     assert not api.sent("GET /tasks")
@@ -151,7 +151,7 @@ def test_flags_become_dockers_fields(api, cli, case):
         assert spec["TaskTemplate"]["ContainerSpec"][case[1]] == case[2]
 
 
-def test_an_env_file_comes_before_single_values(api, cli, tmp_path):
+def test_env_option_overrides_the_env_file(api, cli, tmp_path):
     _created(api)
     file = tmp_path / "env"
     file.write_text("# comment\nA=1\n\nB=2\n")
@@ -159,7 +159,9 @@ def test_an_env_file_comes_before_single_values(api, cli, tmp_path):
     assert _spec(api)["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=1", "B=3"]
 
 
-def test_the_login_goes_along_when_asked(api, cli, tmp_path, monkeypatch):
+def test_with_registry_auth_sends_only_the_login_for_the_images_registry(
+    api, cli, tmp_path, monkeypatch
+):
     _created(api)
     auth = base64.b64encode(b"me:secret").decode()
     config = {"auths": {"reg.example:5000": {"auth": auth}}}
@@ -193,25 +195,25 @@ def test_update_adds_and_removes_list_items(api, cli):
         *("--constraint-rm", "node.role==worker", "--label-add", "k=v", "--force"),
         TaskTemplate=template,
     )
-    found = body["TaskTemplate"]
-    assert found["ContainerSpec"] == {"Image": "nginx:2", "Env": ["B=3"], "Mounts": []}
-    assert found["Placement"] == {"Constraints": []}
-    assert found["ForceUpdate"] == 4
+    updated = body["TaskTemplate"]
+    assert updated["ContainerSpec"] == {"Image": "nginx:2", "Env": ["B=3"], "Mounts": []}
+    assert updated["Placement"] == {"Constraints": []}
+    assert updated["ForceUpdate"] == 4
     assert body["Labels"] == {"k": "v"}
 
 
-def test_update_changes_where_tasks_go_and_what_is_kept_for_them(api, cli):
+def test_update_changes_placement_preferences_and_generic_resources(api, cli):
     def over(*labels: str) -> Json:
         return {"Preferences": [{"Spread": {"SpreadDescriptor": label}} for label in labels]}
 
-    def kept(**numbers: int) -> Json:
-        found = [{"DiscreteResourceSpec": {"Kind": k, "Value": n}} for k, n in numbers.items()]
-        return {"Reservations": {"GenericResources": found}}
+    def reserved(**numbers: int) -> Json:
+        resources = [{"DiscreteResourceSpec": {"Kind": k, "Value": n}} for k, n in numbers.items()]
+        return {"Reservations": {"GenericResources": resources}}
 
     template = {
         "ContainerSpec": {"Image": "nginx"},
         "Placement": over("node.labels.zone", "node.labels.rack"),
-        "Resources": kept(gpu=1, ssd=2),
+        "Resources": reserved(gpu=1, ssd=2),
     }
     body = _update(
         api,
@@ -222,10 +224,10 @@ def test_update_changes_where_tasks_go_and_what_is_kept_for_them(api, cli):
         TaskTemplate=template,
     )["TaskTemplate"]
     assert body["Placement"] == over("node.labels.rack", "engine.labels.power")
-    assert body["Resources"] == kept(ssd=3)
+    assert body["Resources"] == reserved(ssd=3)
 
 
-def test_power_over_the_host_is_taken_away_wherever_it_was_given(api, cli):
+def test_update_removes_privilege_labels_from_service_and_containers(api, cli):
     given = {"swarmlet.privileged": "true", "swarmlet.gpus": "all", "a": "b"}
     body = _update(
         api,
@@ -249,7 +251,7 @@ def test_published_ports_are_removed_by_target(api, cli):
     assert [p["TargetPort"] for p in body["EndpointSpec"]["Ports"]] == [53]
 
 
-def test_scale_waits_for_all(api, cli):
+def test_scale_sends_the_replicas_and_waits_for_them(api, cli):
     web = _created(api, replicas=2)
     result = cli("service", "scale", "web=2")
     assert result.out == "web scaled to 2\n"
@@ -303,7 +305,7 @@ def test_the_wait_shows_each_change_once_and_the_reason(api, cli):
     ]
 
 
-def test_a_task_that_falls_while_watched_starts_the_watch_again(api, cli):
+def test_task_that_stops_running_restarts_the_monitor_time(api, cli):
     web = _created(api)
     polls: list[int] = []
 
@@ -342,8 +344,8 @@ def test_a_paused_update_ends_the_wait(api, cli):
     assert "the update was paused: task x failed" in result.err
 
 
-def test_an_update_that_was_rolled_back_is_no_success(api, cli):
-    """Though the service runs as its spec says in the end: that is not the one that was asked."""
+def test_update_that_was_rolled_back_fails_the_command(api, cli):
+    """The service converges in the end, but on the old spec."""
     web = _created(api)
     why = "update rolled back due to failure or early termination of task x"
     polls: list[int] = []
@@ -361,8 +363,8 @@ def test_an_update_that_was_rolled_back_is_no_success(api, cli):
     assert len(polls) == 9
 
 
-def test_a_rollback_that_nobody_saw_is_none_either(api, cli):
-    """It may be over before the first look; then the task that failed says why."""
+def test_rollback_that_ends_before_the_first_poll_fails_the_update(api, cli):
+    """The error then quotes the failed task."""
     web = _created(api, replicas=2)
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": "rollback completed"}
     running = [swarm.task(web, 1, number=1), swarm.task(web, 2)]
@@ -374,15 +376,14 @@ def test_a_rollback_that_nobody_saw_is_none_either(api, cli):
     assert "why:  web.1 on wrk-1: task: non-zero exit (1)" in result.err
 
 
-def test_a_rollback_that_was_asked_for_is_a_success(api, cli):
+def test_manual_rollback_succeeds(api, cli):
     web = _created(api)
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": "rollback completed"}
     web["PreviousSpec"] = web["Spec"]
     assert cli("service", "rollback", "web").status == 0
 
 
-def test_a_lost_leader_is_waited_for(api, cli):
-    """A write on the way survives an election; so does the wait for it."""
+def test_wait_survives_a_leader_election(api, cli):
     web = _created(api)
     polls: list[int] = []
 
@@ -397,7 +398,7 @@ def test_a_lost_leader_is_waited_for(api, cli):
     assert result.err.count("no answer at the moment") == 1
 
 
-def test_silence_that_lasts_is_an_error(api, cli):
+def test_wait_fails_after_a_long_loss_of_quorum(api, cli):
     web = _created(api)
     refused = (503, {"message": "no leader", "code": "no-quorum"})
     api.on(f"GET /services/{web['ID']}", refused)
@@ -413,7 +414,7 @@ def test_a_global_service_without_a_node_does_not_wait_for_ever(api, cli):
     assert "no node can run it" in result.err
 
 
-def test_there_is_nothing_to_wait_for_where_no_task_is_wanted(api, cli):
+def test_create_with_zero_replicas_does_not_wait(api, cli):
     """Services that swarm-cronjob starts have ``replicas: 0``."""
     _created(api, replicas=0, tasks=lambda _: [])
     before = cli.now
@@ -433,7 +434,7 @@ def test_interrupting_the_wait_tells_how_to_follow(api, cli, monkeypatch):
     assert "the change continues; follow it with: swarmlet service ps web" in result.err
 
 
-def test_why_explains(api, cli):
+def test_why_prints_task_counts_and_the_schedulers_reason(api, cli):
     web = _created(api, replicas=2)
     why = "no suitable node (scheduling constraints not satisfied on 2 nodes)"
     api.on("GET /tasks", [swarm.task(web, 1), swarm.task(web, 2, "pending", host="", err=why)])
@@ -444,22 +445,22 @@ def test_why_explains(api, cli):
     ]
 
 
-def test_what_running_tasks_say_of_their_nodes_is_told(api, cli):
-    """Once for all that say the same: by ``why``, and at the end of a wait."""
+def test_equal_warnings_of_running_tasks_are_printed_once(api, cli):
+    """Both ``service why`` and the end of a wait print them."""
     web = _created(api, replicas=2)
-    told = "volume data already exists with other options (device)"
-    remarks = [{"Node": "wrk-1", "Message": told}] * 2
+    remark = "volume data already exists with other options (device)"
+    remarks = [{"Node": "wrk-1", "Message": remark}] * 2
     shown = swarm.health(web, "running", running=2, Remarks=remarks)
     api.on("GET /services/web", shown)
     api.on(f"GET /services/{web['ID']}", shown)
     assert cli("service", "why", "web").out.splitlines() == [
         "web runs as asked: 2 of 2 tasks run.",
-        f"  web on wrk-1: {told}",
+        f"  web on wrk-1: {remark}",
     ]
-    assert cli("service", "scale", "web=2").err.count(told) == 1
+    assert cli("service", "scale", "web=2").err.count(remark) == 1
 
 
-def test_why_tells_of_tasks_on_a_node_that_is_down(api, cli):
+def test_why_mentions_tasks_on_a_node_that_is_down(api, cli):
     web = _created(api, replicas=1)
     api.on("GET /services/web", swarm.health(web, "running", UnheardNodes={"w9": 1}))
     assert cli("service", "why", "web").out.splitlines() == [
@@ -476,18 +477,18 @@ def test_why_tells_what_an_update_waits_for(api, cli):
     assert f"It is being updated: {words}." in cli("service", "why", "web").out
 
 
-def test_task_why_explains(api, cli):
+def test_task_why_prints_state_duration_and_error(api, cli):
     web = _created(api)
     api.on("GET /services", [web])
     task = swarm.task(web, 1, "failed", err="exit 3")
     api.on(f"GET /tasks/{task['ID']}", task)
-    told = cli("task", "why", task["ID"]).out
-    assert "web.1" in told
-    assert "It has been failed for 3 seconds." in told
-    assert "exit 3" in told
+    output = cli("task", "why", task["ID"]).out
+    assert "web.1" in output
+    assert "It has been failed for 3 seconds." in output
+    assert "exit 3" in output
 
 
-def test_rm_prints_the_names(api, cli):
+def test_service_rm_prints_the_removed_name(api, cli):
     api.on("DELETE /services/web", None)
     assert cli("service", "rm", "web").out == "web\n"
 
@@ -499,8 +500,8 @@ def test_inspect_pretty_leaves_out_what_is_not_set(api, cli):
     assert not [line for line in lines if line.endswith(":")]
 
 
-def test_a_task_that_falls_again_and_again_is_told_at_the_end(api, cli):
-    """It runs at the very moment when the time is up: the reason is told all the same."""
+def test_timeout_names_the_error_of_a_flapping_task(api, cli):
+    """The task happens to run when the time is up."""
     web = _created(api)
     polls: list[int] = []
 
@@ -520,7 +521,7 @@ def test_a_task_that_falls_again_and_again_is_told_at_the_end(api, cli):
     assert result.err.splitlines().count("  web.1 on wrk-1: exit 3") == 1
 
 
-def test_a_timeout_shorter_than_the_watch_says_so(api, cli):
+def test_timeout_shorter_than_the_monitor_time_is_explained(api, cli):
     _created(api)
     result = cli("service", "create", "--timeout", "2s", "nginx")
     assert result.status == 9
@@ -536,7 +537,7 @@ def test_why_names_the_constraints_that_no_node_meets(api, cli):
     assert "Its constraints: node.role==worker.\n" in cli("service", "why", "web").out
 
 
-# --- managers that say themselves how a service stands --------------------------------------------
+# --- managers that report the health of a service -----------------------------------------------
 
 NO_ROOM = "no suitable node (max replicas per node limit exceed)"
 
@@ -579,7 +580,7 @@ def test_why_does_not_advise_stop_first_if_no_node_would_take_the_task_then(api,
 
 
 def _short_of_one(api: FakeApi, *, replicas_before: int = 3) -> Json:
-    """A service whose update is complete, and whose third replica has no place."""
+    """Serve a service whose update is complete, and whose third replica has no node."""
     web = _created(api, replicas=3)
     before = {"Mode": {"Replicated": {"Replicas": replicas_before}}}
     web |= {"UpdateStatus": {"State": "completed"}, "PreviousSpec": before}
@@ -654,7 +655,7 @@ def test_the_warnings_of_the_manager_are_printed(api, cli, command):
           "BindOptions": {"NonRecursive": True, "CreateMountpoint": True}}),
     ],
 )  # fmt: skip
-def test_each_field_of_a_mount_counts(api, cli, options, expected):
+def test_every_field_of_the_mount_option_reaches_the_spec(api, cli, options, expected):
     _created(api)
     cli("service", "create", "-d", "--mount", f"dst=/data,{options}", "nginx")
     mounts = _spec(api)["TaskTemplate"]["ContainerSpec"]["Mounts"]
@@ -666,7 +667,7 @@ def test_a_mistyped_field_of_a_mount_is_refused(cli, field, reason):
     assert reason in cli("service", "create", "--mount", f"dst=/data,{field}", "nginx").err
 
 
-def test_an_update_removes_old_values_that_defeat_new_ones(api, cli):
+def test_update_removes_capabilities_and_log_options_that_conflict_with_new_ones(api, cli):
     container = {"Image": "nginx", "CapabilityAdd": ["NET_ADMIN", "CAP_SYS_TIME"]}
     logging = {"Name": "json-file", "Options": {"max-file": "3"}}
     web = _created(api, TaskTemplate={"ContainerSpec": container, "LogDriver": logging})

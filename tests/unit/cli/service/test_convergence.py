@@ -1,4 +1,4 @@
-"""When a service counts as converged, when it never will, and what is said meanwhile."""
+"""When a service counts as converged or as failed, and what a wait prints meanwhile."""
 
 from collections.abc import Callable
 from typing import Any
@@ -23,70 +23,70 @@ Json = Any
 NODES = {n["ID"]: n for n in (swarm.node("mgr-1"), swarm.node("wrk-1"))}
 
 
-def judged(service: Json, tasks: list[Json], nodes: Json = None) -> ServiceProgress:
+def progress_of(service: Json, tasks: list[Json], nodes: Json = None) -> ServiceProgress:
     health = health_of(service, (nodes or NODES).values(), tasks)
     return convergence.parse_progress(service | {"Health": health})
 
 
 def test_all_replicas_running_is_converged():
     web = swarm.service("web", replicas=2)
-    standing = judged(web, [swarm.task(web, 1), swarm.task(web, 2)])
-    assert standing.converged
-    assert standing.line == "2/2  running"
+    progress = progress_of(web, [swarm.task(web, 1), swarm.task(web, 2)])
+    assert progress.converged
+    assert progress.line == "2/2  running"
 
 
 def test_missing_tasks_are_waiting():
     web = swarm.service("web", replicas=3)
-    standing = judged(web, [swarm.task(web, 1), swarm.task(web, 2, "preparing")])
-    assert not standing.converged
-    assert standing.line == "1/3  1 preparing · 1 waiting"
+    progress = progress_of(web, [swarm.task(web, 1), swarm.task(web, 2, "preparing")])
+    assert not progress.converged
+    assert progress.line == "1/3  1 preparing · 1 waiting"
 
 
 def test_no_replicas_is_converged_without_tasks():
-    assert judged(swarm.service("web", replicas=0), []).converged
+    assert progress_of(swarm.service("web", replicas=0), []).converged
 
 
-def test_a_global_service_wants_as_many_as_there_are():
+def test_global_service_desires_one_task_per_node():
     agent = swarm.service("agent", replicas=None)
     tasks = [swarm.task(agent, 0, host="mgr-1"), swarm.task(agent, 0, "starting", host="wrk-1")]
-    assert judged(agent, tasks).line == "1/2  1 starting"
+    assert progress_of(agent, tasks).line == "1/2  1 starting"
 
 
 def test_a_global_service_that_fails_everywhere_is_not_converged():
-    """Between two attempts a node has no task; only one that takes no tasks wants none."""
+    """Between two attempts a node has no task, but only a drained node needs none."""
     agent = swarm.service("agent", replicas=None)
     tasks = [
         swarm.task(agent, 0, host="mgr-1"),
         swarm.task(agent, 0, "rejected", desired="shutdown", err="no such path"),
     ]
-    assert judged(agent, tasks).line == "1/2  1 waiting"
-    assert not judged(agent, tasks[1:]).converged
+    assert progress_of(agent, tasks).line == "1/2  1 waiting"
+    assert not progress_of(agent, tasks[1:]).converged
     drained = swarm.node("wrk-1", Availability="drain")
-    assert judged(agent, tasks, NODES | {drained["ID"]: drained}).converged
+    assert progress_of(agent, tasks, NODES | {drained["ID"]: drained}).converged
 
 
 def test_a_task_on_a_node_that_is_down_does_not_count():
     web = swarm.service("web")
     down = swarm.node("wrk-1", state="down")
-    assert judged(web, [swarm.task(web, 1)], {down["ID"]: down}).running == 0
+    assert progress_of(web, [swarm.task(web, 1)], {down["ID"]: down}).running == 0
 
 
 def test_a_pending_task_tells_the_schedulers_reason():
     web = swarm.service("web")
     why = "no suitable node (insufficient resources on 2 nodes)"
-    [trouble] = judged(web, [swarm.task(web, 1, "pending", host="", err=why)]).problems
-    assert str(trouble) == f"web.1: {why}"
+    [problem] = progress_of(web, [swarm.task(web, 1, "pending", host="", err=why)]).problems
+    assert str(problem) == f"web.1: {why}"
 
 
-def test_a_task_that_fails_again_and_again_is_counted():
+def test_repeated_failures_of_a_slot_are_counted():
     web = swarm.service("web")
     tasks = [
         swarm.task(web, 1, "failed", err="exit 1", age=30, desired="shutdown", number=1),
         swarm.task(web, 1, "failed", err="exit 2", age=10, desired="shutdown", number=2),
         swarm.task(web, 1, "starting", age=1, number=3),
     ]
-    [trouble] = judged(web, tasks).problems
-    assert str(trouble) == "web.1 on wrk-1: exit 2 (2 times)"
+    [problem] = progress_of(web, tasks).problems
+    assert str(problem) == "web.1 on wrk-1: exit 2 (2 times)"
 
 
 @pytest.mark.parametrize(
@@ -94,27 +94,27 @@ def test_a_task_that_fails_again_and_again_is_counted():
     [("none", "failed", True), ("none", "complete", False), ("on-failure", "complete", False)],
 )
 def test_a_task_that_ends_for_good_ends_the_wait(condition, state, *, failed):
-    """Docker's command line waits for ever here."""
+    """Docker's client waits forever in this case."""
     template = {"ContainerSpec": {}, "RestartPolicy": {"Condition": condition}}
     once = swarm.service("once", TaskTemplate=template)
-    standing = judged(once, [swarm.task(once, 1, state, desired="shutdown")])
-    assert bool(standing.failed) is failed
-    assert standing.converged is not failed
+    progress = progress_of(once, [swarm.task(once, 1, state, desired="shutdown")])
+    assert bool(progress.failed) is failed
+    assert progress.converged is not failed
 
 
-def test_the_last_attempt_ends_the_wait():
+def test_failure_of_the_last_restart_attempt_ends_the_wait():
     policy = {"Condition": "any", "MaxAttempts": 2, "Delay": 1_000_000_000}
     web = swarm.service("web", TaskTemplate={"ContainerSpec": {}, "RestartPolicy": policy})
     attempts = [swarm.task(web, 1, "failed", desired="shutdown", number=n) for n in range(3)]
-    assert "will not be started again" in judged(web, attempts).failed
-    assert not judged(web, attempts[:2]).failed
+    assert "will not be started again" in progress_of(web, attempts).failed
+    assert not progress_of(web, attempts[:2]).failed
 
 
 def test_a_slot_left_by_scaling_down_is_no_failure():
     template = {"ContainerSpec": {}, "RestartPolicy": {"Condition": "none"}}
     web = swarm.service("web", replicas=1, TaskTemplate=template)
     tasks = [swarm.task(web, 1), swarm.task(web, 2, "failed", desired="shutdown")]
-    assert judged(web, tasks).converged
+    assert progress_of(web, tasks).converged
 
 
 @pytest.mark.parametrize(
@@ -127,16 +127,18 @@ def test_a_slot_left_by_scaling_down_is_no_failure():
         ("rollback_completed", "rollback completed", "", False),
     ],
 )
-def test_the_update_has_its_say(state, message, failed, *, updating):
+def test_update_state_decides_whether_a_service_is_updating_or_failed(
+    state, message, failed, *, updating
+):
     web = swarm.service("web") | {"UpdateStatus": {"State": state, "Message": message}}
-    standing = judged(web, [swarm.task(web, 1)])
-    assert (standing.failed, standing.updating) == (failed, updating)
+    progress = progress_of(web, [swarm.task(web, 1)])
+    assert (progress.failed, progress.updating) == (failed, updating)
 
 
 def test_a_rollback_was_automatic_if_no_previous_spec_is_left():
     web = swarm.service("web") | {"UpdateStatus": {"State": "rollback_completed"}}
-    assert judged(web, [swarm.task(web, 1)]).rolled_back == "the update was rolled back"
-    assert not judged(web | {"PreviousSpec": web["Spec"]}, [swarm.task(web, 1)]).rolled_back
+    assert progress_of(web, [swarm.task(web, 1)]).rolled_back == "the update was rolled back"
+    assert not progress_of(web | {"PreviousSpec": web["Spec"]}, [swarm.task(web, 1)]).rolled_back
 
 
 @pytest.mark.parametrize(
@@ -161,19 +163,19 @@ _STATES = st.sampled_from([state.api_name for state in TaskState])
     st.integers(0, 5),
     st.lists(st.tuples(st.integers(1, 5), _STATES, _STATES, st.integers(0, 3)), max_size=12),
 )
-def test_judging_never_counts_more_than_there_is(replicas, states):
+def test_running_count_never_exceeds_the_number_of_slots(replicas, states):
     web = swarm.service("web", replicas=replicas)
     tasks = [
         swarm.task(web, slot, state, desired=desired, number=n)
         for slot, state, desired, n in states
     ]
-    standing = judged(web, tasks)
-    assert 0 <= standing.running <= len({slot for slot, *_ in states})
-    if standing.converged:
-        assert standing.running == replicas
+    progress = progress_of(web, tasks)
+    assert 0 <= progress.running <= len({slot for slot, *_ in states})
+    if progress.converged:
+        assert progress.running == replicas
 
 
-def test_what_flaps_does_not_fill_a_pipe(capsys):
+def test_flapping_service_prints_few_lines_to_a_pipe(capsys):
     lines = PlainProgress(App())
     for _ in range(64):
         lines.show(
@@ -181,20 +183,20 @@ def test_what_flaps_does_not_fill_a_pipe(capsys):
             stable_in=None,
         )
         lines.show([ServiceProgress("web", 1, 1, HealthReport(converged=True))], stable_in=5.0)
-    told = capsys.readouterr().err.splitlines()
-    assert len(told) == 3 * 7  # the first, the second, the fourth … and the 64th time
-    assert told[:3] == [
+    printed = capsys.readouterr().err.splitlines()
+    assert len(printed) == 3 * 7  # the first, the second, the fourth … and the 64th time
+    assert printed[:3] == [
         "service web: 0/1  1 starting",
         "service web: 1/1  running",
         "checking for 5 s that the tasks keep running",
     ]
-    assert told[-2] == "service web: 1/1  running (64 times)"
+    assert printed[-2] == "service web: 1/1  running (64 times)"
 
 
 def test_the_live_view_draws_bars_and_reasons():
     web = swarm.service("[red]web", replicas=4)
     tasks = [swarm.task(web, 1), swarm.task(web, 2, "pending", host="", err="no node")]
-    text = render_progress([judged(web, tasks)], stable_in=None, height=24).plain
+    text = render_progress([progress_of(web, tasks)], stable_in=None, height=24).plain
     assert text.splitlines() == [
         "service [red]web  █████░░░░░░░░░░░░░░░ 1/4  1 pending · 2 waiting",
         "  [red]web.2: no node",
@@ -209,10 +211,10 @@ def test_why_counts_tasks_with_the_same_problem_and_hides_no_other():
 
 
 def test_the_live_view_fits_the_screen():
-    standings = [
+    services = [
         ServiceProgress(f"s{i}", 1, i % 2, HealthReport(converged=bool(i % 2))) for i in range(100)
     ]
-    assert len(render_progress(standings, stable_in=3.0, height=24).plain.splitlines()) <= 24
+    assert len(render_progress(services, stable_in=3.0, height=24).plain.splitlines()) <= 24
 
 
 # --- waiting without --timeout ------------------------------------------------------------------
@@ -223,7 +225,7 @@ RUNNING = swarm.health(WEB, "running")
 
 @pytest.fixture
 def create(api, cli, monkeypatch):
-    """Creates a service that runs after half an hour, and has this reason until then."""
+    """Create a service that reports ``reason`` for half an hour, and then runs."""
     monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 50.0)
 
     def run(reason: Callable[[], Json], state: str, *options: str) -> Result:
@@ -281,13 +283,13 @@ def test_a_slow_start_after_one_failure_is_waited_for(create):
     assert create(lambda: swarm.reason("failing", "web.1"), "preparing").status == 0
 
 
-def test_a_command_that_ends_at_once_is_a_reason():
+def test_task_that_keeps_exiting_with_0_is_reported_as_a_problem():
     ended = [swarm.task(WEB, 1, "complete", desired="shutdown", number=n) for n in (1, 2)]
-    [trouble] = judged(WEB, [*ended, swarm.task(WEB, 1, "ready", age=1)]).problems
-    assert str(trouble) == "web.1 on wrk-1: ended with exit code 0, and is started again (2 times)"
+    [problem] = progress_of(WEB, [*ended, swarm.task(WEB, 1, "ready", age=1)]).problems
+    assert str(problem) == "web.1 on wrk-1: ended with exit code 0, and is started again (2 times)"
 
 
-def test_the_whole_list_of_tasks_names_the_constraint(api, cli):
+def test_ps_no_trunc_names_the_unmet_constraint(api, cli):
     task = swarm.task(WEB, 1, "pending", host="", err="no suitable node")
     reason = no_place() | {"TaskID": task["ID"], "Lacking": ["no node meets a==b"]}
     api.on("GET /services/web", WEB)

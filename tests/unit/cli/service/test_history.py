@@ -1,4 +1,4 @@
-"""service history, and the way back to a version."""
+"""``service history``, and the rollback to one of its versions."""
 
 import json
 from typing import Any
@@ -52,9 +52,9 @@ def _web(api):
     api.on("GET /swarmlet/services/web/history", CHANGES)
 
 
-def test_who_when_from_where_and_what(cli):
-    found = [line.split("   ") for line in cli("service", "history", "web").out.splitlines()]
-    cells = [[cell.strip() for cell in line if cell.strip()] for line in found]
+def test_service_history_lists_time_author_origin_and_change(cli):
+    lines = [line.split("   ") for line in cli("service", "history", "web").out.splitlines()]
+    cells = [[cell.strip() for cell in line if cell.strip()] for line in lines]
     assert cells[0] == ["VERSION", "WHEN", "WHO", "FROM", "WITH", "CHANGE"]
     assert [[line[0], *line[2:]] for line in cells[1:]] == [
         ["30", "the cluster", "rolled back: image nginx:1.30 → nginx:1.29"],
@@ -64,7 +64,7 @@ def test_who_when_from_where_and_what(cli):
 
 
 @pytest.mark.parametrize("order", [("web", "--diff"), ("--diff", "web")])
-def test_the_fields_of_all_changes(cli, order):
+def test_history_diff_shows_the_fields_of_all_changes(cli, order):
     lines = cli("service", "history", *order).out.splitlines()
     assert lines[0].startswith("version 30, ")
     assert lines[0].endswith(" ago, by the cluster")
@@ -78,7 +78,7 @@ def test_the_fields_of_all_changes(cli, order):
     assert lines[-2:] == [f"  {IMAGE}", '    + "nginx"']
 
 
-def test_the_fields_of_one_change(cli):
+def test_history_diff_with_a_version_shows_only_that_change(cli):
     lines = cli("service", "history", "web", "--diff", "20").out.splitlines()
     assert lines[1:] == ["  the changed fields are not stored"]
     missing = cli("service", "history", "web", "--diff", "21")
@@ -86,27 +86,27 @@ def test_the_fields_of_one_change(cli):
     assert "version 21 of web is not in the history" in missing.err
 
 
-def test_programs_get_all_of_it(cli):
+def test_history_supports_json_and_templates(cli):
     lines = cli("service", "history", "web", "--format", "json").out.splitlines()
     assert [json.loads(line) for line in lines] == CHANGES
     assert cli("service", "history", "web", "--format", "{{.Who}}").out.splitlines()[1] == "laptop"
 
 
-def test_whose_history_must_be_said(cli):
+def test_service_history_needs_a_service_name(cli):
     assert cli("service", "history").status == 2
 
 
-def test_a_described_service_has_its_last_changes(api, cli):
+def test_inspect_pretty_lists_the_latest_changes(api, cli):
     web = swarm.service("web")
     api.on("GET /services/web", web)
     described = cli("service", "inspect", "--pretty", "web").out
-    assert "Changed:" not in described  # a daemon that knows nothing of histories
+    assert "Changed:" not in described  # the daemon has no history route
     api.on(f"GET /swarmlet/services/{web['ID']}/history", CHANGES)
     described = cli("service", "inspect", "--pretty", "web").out
     assert described.splitlines()[-1].endswith(" by root (ann): created")
 
 
-def test_the_way_back_to_a_version(api, cli):
+def test_rollback_sends_the_previous_or_the_given_version(api, cli):
     web = swarm.service("web")
     api.on("GET /services/web", web)
     api.on(f"POST /services/{web['ID']}/update", {})
@@ -115,7 +115,7 @@ def test_the_way_back_to_a_version(api, cli):
         assert api.requests[-1].query["rollback"] == word
 
 
-def test_a_few_words_name_what_matters_first():
+def test_change_summary_lists_image_and_replicas_first():
     before: Json = {
         "Labels": {"com.docker.stack.image": "a"},
         "Mode": {"Replicated": {"Replicas": 2}},
@@ -135,6 +135,8 @@ def test_a_few_words_name_what_matters_first():
 
 
 def test_lists_are_compared_by_item_and_a_new_order_is_a_change():
-    one, two, three = ({"Env": env} for env in (["A=1", "B=1"], ["A=1", "B=2"], ["B=1", "A=1"]))
-    assert [(d.before, d.after) for d in diff_specs(one, two)] == [(["B=1"], ["B=2"])]
-    assert [(d.before, d.after) for d in diff_specs(one, three)] == [(one["Env"], three["Env"])]
+    first, second, third = (
+        {"Env": env} for env in (["A=1", "B=1"], ["A=1", "B=2"], ["B=1", "A=1"])
+    )
+    assert [(d.before, d.after) for d in diff_specs(first, second)] == [(["B=1"], ["B=2"])]
+    assert [(d.before, d.after) for d in diff_specs(first, third)] == [(first["Env"], third["Env"])]

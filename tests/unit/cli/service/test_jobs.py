@@ -1,4 +1,4 @@
-"""Jobs on the command line: what is sent, when the wait ends, and what lists show."""
+"""Jobs on the command line: the requests, the end of the wait, and the lists."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ import pytest
 from swarmlet.cli.service.convergence import ServiceProgress
 
 from tests.fakes import swarm
-from tests.unit.cli.service.test_convergence import judged
+from tests.unit.cli.service.test_convergence import progress_of
 
 Json = Any
 
@@ -21,7 +21,7 @@ def a_job(total: int | None = 3, at_a_time: int = 2, **template: Json) -> Json:
 
 
 def a_task(job: Json, slot: int, state: str, **how: Json) -> Json:
-    """A task of it. Slots count from 0, and 0 is not written."""
+    """A task of a job. Slots count from 0, and the API omits slot 0."""
     task = swarm.task(job, slot, state, **{"desired": "complete", **how})
     return task if slot else {key: value for key, value in task.items() if key != "Slot"}
 
@@ -48,7 +48,7 @@ def test_a_job_is_created_as_dockers_client_does_it(api, cli, options, mode):
 
 
 @pytest.mark.parametrize("mode", ["replicated", "global", "global-job"])
-def test_only_a_job_with_a_number_has_tasks_at_a_time(api, cli, mode):
+def test_max_concurrent_is_refused_except_for_replicated_jobs(api, cli, mode):
     result = cli("service", "create", "--mode", mode, "--max-concurrent=2", "sums")
     assert result.status == 2
     assert "--mode replicated-job" in result.err
@@ -56,7 +56,7 @@ def test_only_a_job_with_a_number_has_tasks_at_a_time(api, cli, mode):
 
 
 def test_the_wait_ends_when_the_job_is_complete(api, cli):
-    """At once: what has completed need not be watched. The last task takes three looks."""
+    """A completed job needs no monitor time."""
     job = a_job(total=2, at_a_time=1)
     api.on("POST /services/create", {"ID": job["ID"]})
     api.on(f"GET /services/{job['ID']}", job)
@@ -72,7 +72,7 @@ def test_the_wait_ends_when_the_job_is_complete(api, cli):
     ]
 
 
-def test_scaling_a_job_changes_how_much_is_to_be_done(api, cli):
+def test_scaling_a_job_changes_its_total_completions(api, cli):
     job = a_job(total=2)
     api.on("GET /services/sums", job)
     api.on(f"POST /services/{job['ID']}/update", {})
@@ -88,44 +88,47 @@ def test_scaling_a_job_changes_how_much_is_to_be_done(api, cli):
         (None, (1, 2, 3), "global job   1/2 (3/5 completed)"),
     ],
 )
-def test_lists_show_how_much_is_completed(api, cli, total, counts, shown):
+def test_service_ls_shows_the_completions_of_a_job(api, cli, total, counts, shown):
     names = ("RunningTasks", "DesiredTasks", "CompletedTasks")
     status = dict(zip(names, counts, strict=True))
     api.on("GET /services", [{**a_job(total), "ServiceStatus": status}])
     assert shown in cli("service", "ls").out
 
 
-# --- judged ---------------------------------------------------------------------------------------
+# --- progress -----------------------------------------------------------------------------------
 
 
-def standing(job: Json, *tasks: Json) -> ServiceProgress:
-    return judged(job, list(tasks))
+def job_progress(job: Json, *tasks: Json) -> ServiceProgress:
+    return progress_of(job, list(tasks))
 
 
-def test_attempts_on_several_nodes_are_of_one_slot():
-    """Also of the first, whose number is not written."""
+def test_attempts_of_a_job_on_several_nodes_count_as_one_slot():
+    """This also holds for slot 0, which the API omits."""
     job = a_job(total=1)
     failed = a_task(job, 0, "failed", host="mgr-1", desired="shutdown", err="exit 1", age=9)
-    once = standing(job, failed, a_task(job, 0, "running", number=1))
+    once = job_progress(job, failed, a_task(job, 0, "running", number=1))
     assert (once.line, [str(t) for t in once.problems]) == (
         "0/1  1 running",
         ["sums.0 on mgr-1: exit 1"],
     )
-    assert standing(job, failed, a_task(job, 0, "complete", number=1)).converged
+    assert job_progress(job, failed, a_task(job, 0, "complete", number=1)).converged
 
 
 def test_a_slot_that_waits_for_its_next_try_is_no_failure():
-    """Not after a long time either: others may take the room."""
+    """The wait may be long, because other slots can use up the job's concurrency."""
     policy = {"Condition": "on-failure", "MaxAttempts": 2}
     job = a_job(total=2, RestartPolicy=policy)
     failed = [a_task(job, 0, "failed", desired="shutdown", age=99, number=i) for i in range(3)]
-    assert not standing(job, *failed[:2], a_task(job, 1, "running")).failed
-    assert standing(job, *failed).failed == "1 of 2 tasks failed and will not be started again"
+    assert not job_progress(job, *failed[:2], a_task(job, 1, "running")).failed
+    assert job_progress(job, *failed).failed == "1 of 2 tasks failed and will not be started again"
 
 
 def test_without_restarts_a_failure_ends_the_wait():
     job = a_job(total=None, RestartPolicy={"Condition": "none"})
     failed = a_task(job, 0, "failed", desired="shutdown")
     done = a_task(job, 0, "complete", host="mgr-1")
-    assert standing(job, failed, done).failed == "1 of 2 tasks failed and will not be started again"
-    assert standing(job, done).line == "1/1  completed"
+    assert (
+        job_progress(job, failed, done).failed
+        == "1 of 2 tasks failed and will not be started again"
+    )
+    assert job_progress(job, done).line == "1/1  completed"

@@ -1,4 +1,4 @@
-"""Digests of images: who is asked, what is sent, and what happens when nobody answers."""
+"""Resolving images to digests, unreachable registries, and registry logins."""
 
 import base64
 import json
@@ -30,11 +30,11 @@ POSTGRES = "reg.example:5000/team/postgres:17"
 
 
 def _known(api: FakeApi, name: str, digest: str = DIGEST) -> None:
-    found = {
+    distribution = {
         "Descriptor": {"mediaType": "…", "digest": digest, "size": 1},
         "Platforms": [{"architecture": "amd64", "os": "linux", "variant": "v1"}],
     }
-    api.on(f"GET /distribution/{name}/json", found)
+    api.on(f"GET /distribution/{name}/json", distribution)
 
 
 def _service(api: FakeApi, image: str = "nginx", **how: Json) -> Json:
@@ -57,7 +57,7 @@ def _image(spec: Json) -> str:
 
 @pytest.fixture
 def stack(api, tmp_path):
-    """A stack of three services that is not deployed yet; the command that deploys it."""
+    """The command that deploys a new stack of three services."""
     path = tmp_path / "stack.yml"
     path.write_text(FILE)
     api.on("POST /services/create", lambda r: (201, {"ID": f"id-of-{r.body['Name']}"}))
@@ -65,16 +65,16 @@ def stack(api, tmp_path):
 
 
 def _deployed(api: FakeApi) -> dict[str, Json]:
-    """Let the services that were created be those that exist; returns them by name."""
-    found = {}
+    """Serve the services that were created so far as existing ones; return them by name."""
+    services = {}
     for request in api.sent("POST /services/create"):
         service = {"ID": f"id-of-{request.body['Name']}", "Version": {"Index": 11}}
         service["Spec"] = request.body
-        found[request.body["Name"]] = service
+        services[request.body["Name"]] = service
         api.on(f"POST /services/{service['ID']}/update", {"Warnings": None})
-    api.on("GET /services", list(found.values()))
+    api.on("GET /services", list(services.values()))
     api.requests.clear()
-    return found
+    return services
 
 
 def _updates(api: FakeApi) -> dict[str, Json]:
@@ -93,7 +93,7 @@ def _updates(api: FakeApi) -> dict[str, Json]:
         ("localhost/x:2", "localhost/x:2"),
     ],
 )
-def test_names_are_written_as_docker_writes_them(image, name):
+def test_image_names_are_normalized_as_in_docker(image, name):
     assert familiar_image_name(image) == name
     assert same_name(f"{name}@{DIGEST}", image)
 
@@ -110,14 +110,14 @@ def test_create_records_the_digest_and_the_platforms(api, cli):
 
 
 @pytest.mark.parametrize("image", [f"nginx@{DIGEST}", f"nginx:1.29@{DIGEST}"])
-def test_a_pinned_image_is_nobodys_question(api, cli, image):
+def test_create_does_not_resolve_a_pinned_image(api, cli, image):
     _service(api)
     assert cli("service", "create", "-d", image).err == ""
     assert _image(_sent(api, "POST /services/create")) == image
     assert len(api.requests) == 1
 
 
-def test_nobody_is_asked_who_shall_not_be(api, cli):
+def test_no_resolve_image_contacts_no_registry(api, cli):
     web = _service(api, f"nginx:1@{DIGEST}", placement={"Platforms": [AMD64]})
     cli("service", "create", "-d", "--no-resolve-image", "nginx")
     assert _image(_sent(api, "POST /services/create")) == "nginx"
@@ -148,7 +148,7 @@ def test_without_a_digest_the_name_stays_and_a_warning_is_given(api, cli, answer
 
 
 def test_registries_are_asked_at_the_same_time(api, cli, stack):
-    """So silent ones cost one time-out in all: here none answers before both were asked."""
+    """Here, no registry answers until both have a request."""
     together = threading.Barrier(2)
 
     def answer(_: Request) -> Json:
@@ -160,28 +160,28 @@ def test_registries_are_asked_at_the_same_time(api, cli, stack):
     assert "warning" not in cli(*stack).err
 
 
-def test_a_silent_registry_is_given_up_and_named_once(api, cli, stack, monkeypatch):
-    """Though two services have the image."""
+def test_unresponsive_registry_times_out_with_one_warning(api, cli, stack, monkeypatch):
+    """Two services use the image."""
     monkeypatch.setattr(registry, "REGISTRY_TIMEOUT", 1.0)
-    over = threading.Event()
+    finished = threading.Event()
     _known(api, POSTGRES)
-    api.on("GET /distribution/nginx:latest/json", lambda _: over.wait(timeout=30))
+    api.on("GET /distribution/nginx:latest/json", lambda _: finished.wait(timeout=30))
     result = cli(*stack)
-    over.set()
+    finished.set()
     assert result.status == 0
     warning = f"warning: {WARNING.format('nginx:latest')} (no answer within 1 s)"
     assert [line for line in result.err.splitlines() if "warning" in line] == [warning]
     assert len(api.sent("GET /distribution/nginx:latest/json")) == 1
 
 
-def test_a_daemon_that_is_not_there_is_no_registrys_fault(tmp_path):
+def test_unreachable_daemon_is_not_reported_as_a_registry_error(tmp_path):
     result = Cli(tmp_path / "none.sock")("service", "create", "-d", "nginx")
     assert result.status != 0
     assert "registry" not in result.err
     assert "cannot reach the swarmlet daemon" in result.err
 
 
-def test_update_asks_for_a_new_image_only(api, cli):
+def test_update_resolves_the_digest_only_with_the_image_option(api, cli):
     web = _service(api, f"nginx:1@{OTHER}", placement={"Platforms": [AMD64]})
     route = f"POST /services/{web['ID']}/update"
     cli("service", "update", "-d", "--env-add", "A=1", "web")
@@ -196,7 +196,7 @@ def test_update_asks_for_a_new_image_only(api, cli):
     assert _image(_sent(api, route)) == f"nginx:1@{DIGEST}"
 
 
-def test_an_update_that_is_repeated_asks_once(api, cli):
+def test_retried_update_resolves_the_digest_once(api, cli):
     web = _service(api)
     answers = iter([(500, {"message": "update out of sequence"}), None])
     api.on(f"POST /services/{web['ID']}/update", lambda _: next(answers))
@@ -204,7 +204,7 @@ def test_an_update_that_is_repeated_asks_once(api, cli):
     assert len(api.sent("GET /distribution/nginx:2/json")) == 1
 
 
-def test_a_stack_keeps_what_was_written_in_its_label(api, cli, stack):
+def test_stack_deploy_keeps_the_files_image_name_in_a_label(api, cli, stack):
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     assert cli(*stack).status == 0
@@ -218,7 +218,7 @@ def test_a_stack_keeps_what_was_written_in_its_label(api, cli, stack):
 @pytest.mark.parametrize(
     ("when", "moves"), [("always", True), ("changed", False), ("never", False)]
 )
-def test_a_tag_that_moved_counts_only_when_always_is_said(api, cli, stack, when, *, moves):
+def test_moved_tag_updates_services_only_with_resolve_image_always(api, cli, stack, when, *, moves):
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     cli(*stack)
@@ -247,8 +247,8 @@ def test_a_redeployment_without_the_registry_restarts_nothing(api, cli, stack):
     )
 
 
-def test_changed_asks_for_new_services_and_leaves_the_others_alone(api, cli, stack):
-    """Though both have the same image."""
+def test_resolve_image_changed_resolves_only_for_new_services(api, cli, stack):
+    """The new service has the same image as an existing one."""
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     cli(*stack)
@@ -260,7 +260,7 @@ def test_changed_asks_for_new_services_and_leaves_the_others_alone(api, cli, sta
     assert _image(_sent(api, "POST /services/create")) == f"nginx:latest@{OTHER}"
 
 
-def test_an_image_that_somebody_else_set_goes_back_to_the_files(api, cli, stack):
+def test_deploy_restores_the_files_image_after_a_manual_change(api, cli, stack):
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     cli(*stack)
@@ -276,7 +276,7 @@ def _from(api: FakeApi, source: str) -> None:
     api.on("GET /distribution/nginx:latest/json", answer)
 
 
-def test_the_cache_serves_only_services_without_a_digest(api, cli, stack):
+def test_cached_digest_is_used_only_for_services_without_a_digest(api, cli, stack):
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     cli(*stack)
@@ -295,12 +295,12 @@ def test_an_update_does_not_go_back_to_the_digest_of_the_cache(api, cli):
     assert _image(_sent(api, f"POST /services/{web['ID']}/update")) == f"nginx:latest@{DIGEST}"
 
 
-def test_a_digest_of_the_store_is_said_to_be_one(api, cli, stack):
+def test_digest_from_the_image_store_prints_a_notice(api, cli, stack):
     _from(api, "store")
     assert "swarmlet image rm nginx:latest removes the tag" in cli(*stack).err
 
 
-def test_an_update_to_a_digest_learns_its_platforms(api, cli):
+def test_update_to_a_pinned_image_resolves_its_platforms(api, cli):
     web, image = _service(api), f"nginx@{DIGEST}"
     _known(api, image)
     assert cli("service", "update", "-d", "--image", image, "web").err == ""
@@ -331,7 +331,7 @@ def test_new_constraints_are_checked_against_the_image_that_stays(api, cli, stac
 
 @pytest.fixture
 def config(tmp_path, monkeypatch):
-    """Docker's configuration file, to be written."""
+    """The path of Docker's config.json, for the test to write."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     return tmp_path / "config.json"
 
@@ -360,9 +360,9 @@ def test_the_registry_is_asked_with_the_users_login(api, cli, config):
     _service(api)
     _known(api, POSTGRES)
     cli("service", "create", "-d", "--with-registry-auth", POSTGRES)
-    asked, created = api.requests
-    assert _login(asked.headers) == _login(created.headers)
-    assert _login(asked.headers)["password"] == "pass:word"
+    resolved, created = api.requests
+    assert _login(resolved.headers) == _login(created.headers)
+    assert _login(resolved.headers)["password"] == "pass:word"
     api.requests.clear()
     cli("service", "create", "-d", POSTGRES)
     assert not [r for r in api.requests if "X-Registry-Auth" in r.headers]
@@ -378,19 +378,19 @@ def test_the_registry_is_asked_with_the_users_login(api, cli, config):
         ("reg.example/x", {"reg.example": {"registrytoken": "t"}}, {"registrytoken": "t"}),
     ],
 )  # fmt: skip
-def test_logins_in_every_form_docker_wrote(config, image, entry, login):
+def test_logins_are_read_in_every_form_that_docker_writes(config, image, entry, login):
     config.write_text(json.dumps({"auths": entry}))
     assert login.items() <= _login(auth_header(image)).items()
 
 
 @pytest.mark.parametrize("image", ["nginx", "other.example/x"])
-def test_the_login_of_another_registry_stays_at_home(config, image):
+def test_login_for_another_registry_is_not_sent(config, image):
     config.write_text(json.dumps({"auths": {"reg.example": {"username": "u"}}}))
     assert auth_header(image) == {}
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("{", "cannot read"),
         ("[]", "cannot read"),
@@ -400,7 +400,7 @@ def test_the_login_of_another_registry_stays_at_home(config, image):
         ('{"credHelpers": {"reg.example": "ecr"}}', "is kept by a credential helper"),
     ],
 )
-def test_a_login_that_cannot_be_had_is_said(config, text, said):
+def test_unreadable_login_is_an_error(config, text, message):
     config.write_text(text)
-    with pytest.raises(BadValue, match=said):
+    with pytest.raises(BadValue, match=message):
         auth_header("reg.example/x")

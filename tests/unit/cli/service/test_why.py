@@ -36,7 +36,7 @@ def test_the_failing_check_of_a_scheduled_job_is_shown(api, cli):
     assert why(cli)[1:] == [f"  web.1: {CHECK}"]
 
 
-def test_a_check_that_ended_the_last_task_too_is_quoted_once(api, cli):
+def test_failing_check_that_also_ended_the_last_task_is_quoted_once(api, cli):
     serve(api, "starting", FAILURE, running=0, FailingChecks=[FAILING_CHECK])
     assert "\n".join(why(cli)).count(CHECK) == 1
 
@@ -80,7 +80,7 @@ def test_a_service_that_was_rolled_back_does_not_run_as_asked(api, cli):
         ("starting", {"UnheardNodes": {"w9": 1}}),
     ],
 )
-def test_all_is_not_called_well_next_to_an_objection(api, cli, state, health):
+def test_why_does_not_call_a_service_healthy_beside_a_warning(api, cli, state, health):
     serve(api, state, **health)
     text = "\n".join(why(cli))
     assert "no error" not in text

@@ -1,4 +1,4 @@
-"""``stack deploy --build``: what the engine is asked to build, and in which order."""
+"""``stack deploy --build``: which images the engine builds, and in which order."""
 
 import json
 
@@ -15,7 +15,7 @@ CHECK = "POST /swarmlet/services/check-platform"
 
 @pytest.fixture
 def engine(api, monkeypatch):
-    """The commands that the engine gets, each with its variables; pushes are among them."""
+    """The commands that the engine receives, each with its variables, and the pushes."""
     commands = []
 
     def run(_, *words, stdout=None, stdin=b"", variables=None):
@@ -78,13 +78,13 @@ def test_an_image_is_built_after_its_base(engine, deploy, tmp_path, web):
     assert built(engine) == ["s_base", "s_web"]
 
 
-def test_a_circle_is_warned_of(engine, deploy):
+def test_cycle_of_base_images_is_warned_of(engine, deploy):
     result = deploy({"a": inline("FROM s_b"), "b": inline("FROM s_a")})
     assert "in a circle" in result.err
     assert built(engine) == ["s_a", "s_b"]
 
 
-def test_a_base_of_the_stack_comes_from_no_registry_and_no_other_builder(engine, deploy):
+def test_base_image_built_by_the_stack_is_taken_from_the_local_engine(engine, deploy):
     deploy(
         {"web": inline("FROM s_base\nCOPY --from=tool / /", pull=True), "base": inline("FROM b")}
     )

@@ -34,21 +34,21 @@ def shop(tmp_path):
 
 
 def _member(name: str, image: str, **how: Json) -> Json:
-    """A service of the stack as the server shows it: with its defaults filled in."""
-    found = swarm.service(f"shop_{name}", image=image, **how)
-    found["Spec"]["Labels"] = NAMESPACE | {"com.docker.stack.image": image}
-    found["Spec"]["TaskTemplate"] = {
+    """A service of the stack as the API returns it, with defaults filled in."""
+    service = swarm.service(f"shop_{name}", image=image, **how)
+    service["Spec"]["Labels"] = NAMESPACE | {"com.docker.stack.image": image}
+    service["Spec"]["TaskTemplate"] = {
         "ContainerSpec": {"Image": image, "Labels": NAMESPACE, "Isolation": "default"},
         "Placement": {},
         "Networks": [{"Target": swarm.network("shop_default")["Id"], "Aliases": [name]}],
         "ForceUpdate": 0,
         "Runtime": "container",
     }
-    return found
+    return service
 
 
 def _running(api: FakeApi, *members: Json, age: float = 3) -> None:
-    """Services that exist and whose tasks have run for ``age`` seconds."""
+    """Serve these services, with tasks that have run for ``age`` seconds."""
     api.on("GET /services", list(members))
     tasks = {m["ID"]: _tasks(m, age) for m in members}
     for member in members:
@@ -56,7 +56,7 @@ def _running(api: FakeApi, *members: Json, age: float = 3) -> None:
         api.on(f"POST /services/{member['ID']}/update", {"Warnings": None})
         api.on(f"DELETE /services/{member['ID']}", None)
     api.on(f"DELETE /networks/{swarm.network('shop_default')['Id']}", (204, None))
-    every = [task for found in tasks.values() for task in found]
+    every = [task for member_tasks in tasks.values() for task in member_tasks]
     api.on(
         "GET /tasks",
         lambda r: tasks[r.filters["service"][0]] if "_up-to-date" in r.filters else every,
@@ -134,7 +134,7 @@ def test_a_timeout_waits_for_all_replicas_of_a_service_that_was_once_rolled_back
 @pytest.mark.parametrize("options", [("-d",), ("-d", "--quiet"), ("--dry-run",)])
 @pytest.mark.parametrize("manager_warns", [False, True])
 def test_a_deployment_names_the_volume_that_a_service_loses(api, cli, shop, options, manager_warns):
-    """Once, whether or not the manager has a release that says so too."""
+    """The warning appears once, whether or not the manager sends it too."""
     Path(shop).write_text(
         "services: {db: {image: 'postgres:17', volumes: ['data:/data']}}\nvolumes: {data: {}}"
     )
@@ -167,7 +167,7 @@ def test_a_stack_at_a_manual_step_has_not_converged(api, cli, shop):
 
 
 def test_deploying_the_same_again_changes_nothing(api, cli, shop):
-    """Nothing may restart: not one update is sent. What has run for long need not be watched."""
+    """No update is sent, and tasks that have run for long need no monitor time."""
     _running(api, *_shop(), age=60)
     result = cli("stack", "deploy", "-c", shop, "shop")
     assert result.status == 0
@@ -177,38 +177,37 @@ def test_deploying_the_same_again_changes_nothing(api, cli, shop):
 
 
 @pytest.mark.parametrize(
-    ("rerun", "said"), [("always", "would run again"), ("on-change", "unchanged")]
+    ("rerun", "effect"), [("always", "would run again"), ("on-change", "unchanged")]
 )
-def test_a_job_runs_at_each_deployment_if_no_label_says_else(api, cli, tmp_path, rerun, said):
+def test_job_reruns_at_each_deployment_unless_rerun_is_on_change(api, cli, tmp_path, rerun, effect):
     path = tmp_path / "job.yml"
     path.write_text(
         "services: {web: {image: 'nginx:1.29', deploy: {mode: replicated-job, x-swarmlet: "
         f"{{job: {{rerun: {rerun}}}}}}}}}}}"
     )
-    found = _member("web", "nginx:1.29")
-    found["Spec"]["Labels"] = {**found["Spec"]["Labels"], "swarmlet.job.rerun": rerun}
-    found["Spec"]["Mode"] = {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}}
-    api.on("GET /services", [found])
+    service = _member("web", "nginx:1.29")
+    service["Spec"]["Labels"] = {**service["Spec"]["Labels"], "swarmlet.job.rerun": rerun}
+    service["Spec"]["Mode"] = {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}}
+    api.on("GET /services", [service])
     result = cli("stack", "deploy", "--dry-run", "--resolve-image=never", "-c", str(path), "shop")
-    assert result.out == f"service shop_web  {said}\n"
+    assert result.out == f"service shop_web  {effect}\n"
 
 
-def test_tasks_that_began_a_moment_ago_are_watched_though_nothing_changed(api, cli, shop):
-    """A deployment that was cut off is often repeated at once."""
+def test_young_tasks_are_monitored_even_if_nothing_changed(api, cli, shop):
+    """An interrupted deployment is often repeated at once."""
     _running(api, *_shop(), age=1)
     assert "keep running" in cli("stack", "deploy", "-c", shop, "shop").err
 
 
-def test_an_update_that_was_rolled_back_before_is_forgotten(api, cli, shop):
-    """Who then deploys what runs gets what the file says."""
+def test_earlier_rollback_does_not_fail_an_unchanged_deployment(api, cli, shop):
     web, db = _shop()
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": "rollback completed"}
     _running(api, web, db)
     assert cli("stack", "deploy", "-c", shop, "shop").status == 0
 
 
-def test_an_update_that_was_paused_goes_on(api, cli, shop):
-    """The command is repeated once its reason is mended, though the file says the same."""
+def test_deploy_resumes_a_paused_update(api, cli, shop):
+    """Users fix the cause, and deploy the same file again."""
     web, db = _shop()
     web["UpdateStatus"] = {"State": "paused", "Message": "update paused due to task x"}
     _running(api, web, db)
@@ -227,7 +226,7 @@ def test_deploying_a_change_updates_that_service_only(api, cli, shop):
     assert sent.body["TaskTemplate"]["ContainerSpec"]["Image"] == "nginx:1.29"
 
 
-def test_an_update_that_meets_another_is_repeated(api, cli, shop):
+def test_deploy_retries_an_update_after_a_version_conflict(api, cli, shop):
     web, db = _member("web", "nginx:1.28", replicas=2), _member("db", "postgres:17")
     _running(api, web, db)
     answers = iter([(500, {"message": "update out of sequence"}), None])
@@ -235,15 +234,15 @@ def test_an_update_that_meets_another_is_repeated(api, cli, shop):
     assert cli("stack", "deploy", "-d", "-c", shop, "shop").status == 0
 
 
-def test_an_image_stays_pinned_while_the_file_says_the_same():
+def test_image_keeps_its_digest_while_the_file_names_the_same_tag():
     before = _member("web", "nginx:1.29")["Spec"]
     before["TaskTemplate"]["ContainerSpec"]["Image"] = "nginx:1.29@sha256:abc"
     spec = _member("web", "nginx:1.29")["Spec"]
     assert preserve_unmanaged_fields(spec, before) == comparable(before)
 
 
-#: Parts of which the server fills in the rest, and what it leaves out.
-PARTLY_SAID = """
+#: A stack with partial sections that the server fills in, and zero values that it omits.
+PARTIAL_SECTIONS = """
 services:
   a:
     image: a
@@ -271,22 +270,22 @@ secrets: {s: {content: x}}
 """
 
 
-def test_what_the_server_shows_of_a_spec_says_the_same():
-    """So that the same file deployed again changes nothing."""
-    for spec in stack_of(PARTLY_SAID).services:
+def test_spec_returned_by_the_server_compares_equal_to_the_files():
+    """Otherwise, deploying the same file again would update services."""
+    for spec in stack_of(PARTIAL_SECTIONS).services:
         stored = strip_client_defaults(msgspec.convert(spec, ServiceSpec))
         shown = json.loads(msgspec.json.encode(service_spec_to_json(stored)))
         assert preserve_unmanaged_fields(spec, shown) == comparable(shown)
 
 
-def test_a_second_deployment_keeps_an_update_of_all_tasks_at_once():
+def test_second_deployment_keeps_parallelism_0():
     (spec,) = stack_of(
         "services: {a: {image: a, deploy: {update_config: {parallelism: 0}}}}"
     ).services
     assert preserve_unmanaged_fields(spec, spec)["UpdateConfig"] == {"Parallelism": 0}
 
 
-def test_the_order_of_ports_says_nothing():
+def test_order_of_ports_is_ignored_in_comparisons():
     """Docker's client sorts them; others take the file's order."""
     web, dns, any_ = (
         {"PublishedPort": 80, "TargetPort": 8080},
@@ -297,7 +296,7 @@ def test_the_order_of_ports_says_nothing():
     assert comparable(before) == comparable({"EndpointSpec": {"Ports": [any_, dns, web]}})
 
 
-def test_what_has_the_users_own_keys_is_not_tidied():
+def test_comparison_keeps_labels_and_zero_replicas_that_look_like_defaults():
     spec = {"Labels": {"Mode": "vip", "empty": ""}, "EndpointSpec": {"Mode": "vip"}, "X": 0}
     assert comparable(spec) == {"Labels": {"Mode": "vip", "empty": ""}}
     assert comparable({"Replicated": {"Replicas": 0}}) == {"Replicated": {"Replicas": 0}}
@@ -315,12 +314,12 @@ def test_services_that_left_the_file_are_named_or_pruned(api, cli, shop):
 
 
 def _publishing(name: str, port: int) -> Json:
-    found = _member(name, "x")
-    found["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80, "PublishedPort": port}]}
-    return found
+    service = _member(name, "x")
+    service["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80, "PublishedPort": port}]}
+    return service
 
 
-def test_a_port_that_others_have_is_told_before_anything_is_made(api, cli):
+def test_port_of_another_stack_is_refused_before_anything_is_created(api, cli):
     theirs = _publishing("web", 80)
     theirs["Spec"] |= {"Name": "other_web", "Labels": {}}
     api.on("GET /services", lambda r: [] if r.filters else [theirs])
@@ -332,7 +331,7 @@ def test_a_port_that_others_have_is_told_before_anything_is_made(api, cli):
 
 
 def test_a_port_moves_from_one_service_to_another(api, cli):
-    """Who has it gives it up first, whatever the order of the file."""
+    """The old owner is changed first, whatever the order in the file."""
     old, web = _publishing("old", 80), _publishing("web", 443)
     _running(api, old, web)
     api.on("POST /services/create", (201, {"ID": "x"}))
@@ -349,7 +348,7 @@ def test_a_port_moves_from_one_service_to_another(api, cli):
     ]  # fmt: skip
 
 
-def test_a_bad_file_names_all_and_deploys_nothing(api, cli):
+def test_invalid_stack_file_lists_all_problems_and_deploys_nothing(api, cli):
     text = "services:\n  web:\n    image: x\n    depend_on: [a]\n    uts: host\n"
     result = cli("stack", "deploy", "-c", "-", "shop", stdin=text)
     assert result.status == 8
@@ -385,8 +384,8 @@ services:
 """
 
 
-def test_services_wait_for_those_that_they_depend_on(api, cli):
-    """With --detach too; the last ones are then not waited for."""
+def test_deploy_waits_for_dependencies_before_their_dependents(api, cli):
+    """With ``--detach`` too, where only the last services are not waited for."""
     web, db = _member("web", "nginx:1.29"), _member("db", "postgres:17")
     _running(api, web, db)
     api.on("GET /services", [])
@@ -408,8 +407,7 @@ def test_services_wait_for_those_that_they_depend_on(api, cli):
     ]
 
 
-def test_what_others_depend_on_may_fail_and_says_why(api, cli):
-    """The others stay as they were; the failed task's last lines are shown."""
+def test_failed_dependency_shows_its_log_and_leaves_dependents_unchanged(api, cli):
     web, db = _member("web", "nginx:1.28"), _member("db", "postgres:17")
     db["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "none"}
     _running(api, web, db)
@@ -451,8 +449,8 @@ def test_a_dry_run_says_what_would_be_done_and_does_nothing(api, cli):
     assert {request.method for request in api.requests} == {"GET"}
 
 
-def test_powers_that_the_cluster_does_not_give_are_done_without(api, cli):
-    """As in Docker Swarm, which ignores them; but not in silence."""
+def test_forbidden_privileges_are_dropped_with_a_warning(api, cli):
+    """Docker Swarm ignores them too."""
     _running(api, _member("web", "x"))
     api.on("GET /swarm", {"Spec": {"Labels": {}}})
     text = "services: {web: {image: x, privileged: true, shm_size: 64m}}"
@@ -483,7 +481,7 @@ def test_older_managers_get_no_ipv6_address(api, cli, status, message, ports, la
     assert ("then deploy again" in result.err) is (labels != {"address": "::1"})
 
 
-def test_ls_services_and_ps(api, cli):
+def test_stack_ls_services_and_ps_list_the_stack(api, cli):
     _running(api, *_shop())
     assert cli("stack", "ls").out.splitlines() == ["NAME   SERVICES", "shop   2"]
     assert [line.split()[1] for line in cli("stack", "services", "shop").out.splitlines()] == [
@@ -506,7 +504,7 @@ def test_an_unknown_stack_is_exit_status_3(cli, verb):
     assert "there is no stack nope" in result.err
 
 
-def test_rm_wants_a_yes_on_a_pipe(api, cli):
+def test_stack_rm_needs_yes_on_a_pipe(api, cli):
     _running(api, *_shop())
     result = cli("stack", "rm", "shop")
     assert result.status == 7
@@ -563,8 +561,8 @@ def test_networks_come_before_services_and_are_named_by_identifier(api, cli):
         "network shop_front  created",
         "service shop_web  created",
     ]
-    [made] = api.sent("POST /networks/create")
-    assert (made.body["Name"], made.body["Internal"]) == ("shop_front", True)
+    [request] = api.sent("POST /networks/create")
+    assert (request.body["Name"], request.body["Internal"]) == ("shop_front", True)
     [sent] = api.sent("POST /services/create")
     assert sent.body["TaskTemplate"]["Networks"] == [
         {"Target": front["Id"], "Aliases": ["web"]},
@@ -572,7 +570,7 @@ def test_networks_come_before_services_and_are_named_by_identifier(api, cli):
     ]
 
 
-def test_what_others_make_must_exist_and_all_that_does_not_is_named(api, cli):
+def test_deploy_names_all_missing_external_objects(api, cli):
     result = cli("stack", "deploy", "-c", "-", "shop", stdin=NETWORKS)
     assert result.status == 3
     assert "network theirs does not exist, nothing was deployed" in result.err
@@ -584,7 +582,7 @@ def test_what_others_make_must_exist_and_all_that_does_not_is_named(api, cli):
     assert not _service_writes(api)
 
 
-def test_a_network_with_other_settings_is_named_and_stays(api, cli):
+def test_existing_network_with_other_settings_is_kept_with_a_warning(api, cli):
     text = NETWORKS.replace("theirs", "back").replace("external", "attachable")
     nets = [swarm.network("shop_front"), swarm.network("shop_back") | {"Attachable": True}]
     api.on("GET /networks", nets)
@@ -624,7 +622,7 @@ services:
 
 
 def test_a_restart_limit_that_is_never_reached_is_warned_of_once(api, cli):
-    """At its place in the file; the daemon's own warning says nothing more."""
+    """The warning has its position in the file, and the daemon's copy is skipped."""
     line = (
         "warning: stdin:5:67: services.web.deploy.restart_policy.window: "
         "the limit of 3 restarts is never reached: "
@@ -636,8 +634,10 @@ def test_a_restart_limit_that_is_never_reached_is_warned_of_once(api, cli):
     warnings = [f"TaskTemplate.RestartPolicy.Window: {words}", "UpdateConfig.Order: other"]
     api.on("POST /services/create", (201, {"ID": "x", "Warnings": warnings}))
     deploy = ("stack", "deploy", "-d", "--resolve-image", "never", "-c", "-", "shop")
-    warned = [one for one in cli(*deploy, stdin=NEVER_REACHED).err.splitlines() if "warning" in one]
-    assert [one.partition("reached")[0] for one in warned] == [
+    warned = [
+        text for text in cli(*deploy, stdin=NEVER_REACHED).err.splitlines() if "warning" in text
+    ]
+    assert [text.partition("reached")[0] for text in warned] == [
         line.partition("reached")[0],
         "warning: UpdateConfig.Order: other",
     ]
@@ -653,8 +653,8 @@ def test_validate_and_config_need_no_daemon(cli, api, shop):
     assert not api.requests
 
 
-def test_who_deployed_is_told_where_services_answer():
-    """A range in one word; what only the tasks' nodes have is no door of every node."""
+def test_deploy_lists_the_ports_that_are_published_on_every_node():
+    """Consecutive ports form a range, and ports in host mode are omitted."""
     ports = [
         *({"TargetPort": 80, "PublishedPort": port} for port in (8001, 8000, 8002)),
         {"TargetPort": 53, "PublishedPort": 53, "Protocol": "udp"},
@@ -666,7 +666,7 @@ def test_who_deployed_is_told_where_services_answer():
     ]
 
 
-def test_files_may_be_a_list_with_commas_and_know_the_stacks_name(cli, tmp_path, monkeypatch):
+def test_stack_files_can_be_a_comma_list_and_use_the_stacks_name(cli, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a.yml").write_text("services: {web: {image: x}}")
     Path("b.yml").write_text("services: {web: {hostname: '${COMPOSE_PROJECT_NAME}-web'}}")

@@ -1,4 +1,4 @@
-"""Secrets and configs of stacks: a version a content, made first, removed when nothing has them."""
+"""Secrets and configs of stacks: one version per content, created first, removed when unused."""
 
 import base64
 from collections.abc import Callable
@@ -29,7 +29,7 @@ configs:
 
 
 class Cluster:
-    """Keeps secrets, configs and services as the API does."""
+    """A fake store of secrets, configs and services behind the API."""
 
     def __init__(self, api: FakeApi) -> None:
         self.api = api
@@ -44,9 +44,9 @@ class Cluster:
     def _list(self, kind: str, request: Request) -> Json:
         labels = request.filters.get("label", [])
         return [
-            one
-            for one in self.files[kind]
-            if set(labels) <= {f"{k}={v}" for k, v in one["Spec"]["Labels"].items()}
+            stored
+            for stored in self.files[kind]
+            if set(labels) <= {f"{k}={v}" for k, v in stored["Spec"]["Labels"].items()}
         ]
 
     def create(self, kind: str, request: Request) -> Json:
@@ -57,26 +57,26 @@ class Cluster:
         return 201, {"ID": ident}
 
     def _remove(self, kind: str, ident: str) -> Json:
-        self.files[kind] = [one for one in self.files[kind] if one["ID"] != ident]
+        self.files[kind] = [stored for stored in self.files[kind] if stored["ID"] != ident]
         return 204, None
 
     def run(self, request: Request) -> Json:
-        found = swarm.service(request.body["Name"])
-        found["Spec"] = request.body
-        self.services = [found]
-        self.api.on(f"GET /services/{found['ID']}", found)
-        self.api.on(f"POST /services/{found['ID']}/update", self._update)
-        self.api.on(f"DELETE /services/{found['ID']}", None)
-        self.api.on("GET /tasks", [swarm.task(found, 1)])
-        return 201, {"ID": found["ID"]}
+        service = swarm.service(request.body["Name"])
+        service["Spec"] = request.body
+        self.services = [service]
+        self.api.on(f"GET /services/{service['ID']}", service)
+        self.api.on(f"POST /services/{service['ID']}/update", self._update)
+        self.api.on(f"DELETE /services/{service['ID']}", None)
+        self.api.on("GET /tasks", [swarm.task(service, 1)])
+        return 201, {"ID": service["ID"]}
 
     def _update(self, request: Request) -> Json:
-        found = self.services[0]
-        found |= {"PreviousSpec": found["Spec"], "Spec": request.body}
+        service = self.services[0]
+        service |= {"PreviousSpec": service["Spec"], "Spec": request.body}
         return {"Warnings": None}
 
     def names(self) -> list[str]:
-        return [one["Spec"]["Name"] for kind in self.files.values() for one in kind]
+        return [stored["Spec"]["Name"] for kind in self.files.values() for stored in kind]
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ def _deploy(cli: Cli, file: Path, status: int = 0) -> str:
     return result.err
 
 
-def test_services_get_versions_under_the_names_of_the_file(api, cli, cluster, file):
+def test_services_get_versioned_secrets_under_the_files_target_names(api, cli, cluster, file):
     _deploy(cli, file)
     [secret] = api.sent("POST /secrets/create")
     [config] = api.sent("POST /configs/create")
@@ -118,7 +118,7 @@ def test_services_get_versions_under_the_names_of_the_file(api, cli, cluster, fi
     assert container["Configs"][0]["File"]["Mode"] == 0o440
 
 
-def test_the_same_again_changes_nothing(api, cli, cluster, file):
+def test_redeploying_the_same_secrets_changes_nothing(api, cli, cluster, file):
     _deploy(cli, file)
     before = cluster.names()
     assert "service shop_web  unchanged" in _deploy(cli, file)
@@ -126,8 +126,8 @@ def test_the_same_again_changes_nothing(api, cli, cluster, file):
     assert len(api.sent("POST /secrets/create")) == 1
 
 
-def test_a_changed_file_is_rolled_out_and_old_ones_go(cli, cluster, file):
-    """But not the one before: a rollback needs it."""
+def test_changed_secret_is_rolled_out_and_old_versions_are_removed(cli, cluster, file):
+    """The previous version stays, because a rollback needs it."""
     keys = []
     for content in (b"one", b"two", b"three"):
         (file.parent / "site.key").write_bytes(content)
@@ -137,7 +137,7 @@ def test_a_changed_file_is_rolled_out_and_old_ones_go(cli, cluster, file):
     assert cluster.names()[:-1] == [key["SecretName"] for key in keys[1:]]
 
 
-def test_rm_removes_them_after_the_services(api, cli, cluster, file):
+def test_stack_rm_removes_secrets_and_configs_after_the_services(api, cli, cluster, file):
     _deploy(cli, file)
     network = swarm.network("shop_default")
     api.on(f"DELETE /networks/{network['Id']}", (204, None))
@@ -148,7 +148,7 @@ def test_rm_removes_them_after_the_services(api, cli, cluster, file):
     assert removed == ["services", "swarmlet", "secrets", "configs", "networks"]
 
 
-def test_rm_goes_on_where_somebody_else_removes_the_same_stack(api, cli, cluster, file):
+def test_stack_rm_tolerates_a_concurrent_removal(api, cli, cluster, file):
     _deploy(cli, file)
     secret, service = cluster.files["secrets"][0]["ID"], cluster.services[0]["ID"]
     api.on("GET /tasks", [])
@@ -156,11 +156,10 @@ def test_rm_goes_on_where_somebody_else_removes_the_same_stack(api, cli, cluster
     api.on(f"DELETE /services/{service}", (404, {"message": f"service {service} not found"}))
     result = cli("stack", "rm", "--yes", "shop")
     assert (result.status, result.out) == (0, "shop\n")
-    assert [one.split()[1] for one in result.err.splitlines()] == ["config"]
+    assert [line.split()[1] for line in result.err.splitlines()] == ["config"]
 
 
-def test_what_somebody_else_makes_at_the_same_time_is_taken_over(api, cli, cluster, file):
-    """Two deploy the same stack: whoever comes second to a name goes on from what is there."""
+def test_deploy_adopts_objects_that_a_concurrent_deploy_created(api, cli, cluster, file):
     network = swarm.network("shop_default")
     taken = (409, {"message": "it already exists", "code": "exists"})
 
@@ -172,42 +171,42 @@ def test_what_somebody_else_makes_at_the_same_time_is_taken_over(api, cli, clust
     for kind in cluster.files:
         api.on(f"POST /{kind}/create", second(partial(cluster.create, kind)))
     api.on("POST /services/create", second(cluster.run))
-    said = _deploy(cli, file)
-    assert "created" not in said
-    assert "service shop_web  unchanged" in said
+    stderr = _deploy(cli, file)
+    assert "created" not in stderr
+    assert "service shop_web  unchanged" in stderr
 
 
-def test_data_that_cannot_be_had_is_named_before_anything_is_made(api, cli, cluster, file):
+def test_unreadable_secret_data_fails_before_anything_is_created(api, cli, cluster, file):
     (file.parent / "site.key").unlink()
     text = STACK.replace('content: "hello $$you"', "environment: NO_SUCH_VARIABLE")
     file.write_text(text)
-    said = _deploy(cli, file, status=8)
-    assert f"cannot read the file {file.parent}/site.key: No such file or directory" in said
-    assert "configs.page.environment: the variable NO_SUCH_VARIABLE is not set" in said
-    assert "2 problems, nothing was deployed" in said
+    stderr = _deploy(cli, file, status=8)
+    assert f"cannot read the file {file.parent}/site.key: No such file or directory" in stderr
+    assert "configs.page.environment: the variable NO_SUCH_VARIABLE is not set" in stderr
+    assert "2 problems, nothing was deployed" in stderr
     file.write_text(STACK.replace("hello $$you", ""))
     (file.parent / "site.key").write_bytes(b"x" * 600_000)
-    said = _deploy(cli, file, status=8)
-    assert "secret data must be larger than 0 and less than" in said
-    assert "config data must be larger than 0 and less than" in said
+    stderr = _deploy(cli, file, status=8)
+    assert "secret data must be larger than 0 and less than" in stderr
+    assert "config data must be larger than 0 and less than" in stderr
     assert not [r for r in api.requests if r.method == "POST"]
     del cluster
 
 
-def test_data_that_cannot_be_had_is_told_with_all_else(api, cli, cluster, file):
+def test_unreadable_secret_data_is_reported_with_the_other_problems(api, cli, cluster, file):
     (file.parent / "site.key").unlink()
     checked = cli("stack", "validate", str(file))
     assert checked.status == 0, "it may be on the machine that deploys"
     assert "stack.yml:9:15: secrets.key.file: cannot read the file" in checked.err
     file.write_text(STACK.replace("image:", "imgae:"))
-    said = _deploy(cli, file, status=8)
-    assert "imgae: unknown key; did you mean image?" in said
-    assert "secrets.key.file: cannot read the file" in said
+    stderr = _deploy(cli, file, status=8)
+    assert "imgae: unknown key; did you mean image?" in stderr
+    assert "secrets.key.file: cannot read the file" in stderr
     assert not api.requests
     del cluster
 
 
-def test_nothing_is_made_when_a_network_of_others_is_missing(api, cli, cluster, file):
+def test_no_secret_is_created_if_an_external_network_is_missing(api, cli, cluster, file):
     networks = "    networks: [theirs]\nnetworks: {theirs: {external: true}}\nsecrets:\n  key"
     file.write_text(STACK.replace("secrets:\n  key", networks))
     assert "network theirs does not exist" in _deploy(cli, file, status=3)
@@ -215,18 +214,18 @@ def test_nothing_is_made_when_a_network_of_others_is_missing(api, cli, cluster, 
     del cluster
 
 
-def test_names_of_the_users_choice_stay_and_so_must_the_data(api, cli, cluster, file):
+def test_secret_with_a_fixed_name_cannot_change_its_data(api, cli, cluster, file):
     file.write_text(STACK.replace("{file:", "{name: site-key, file:"))
     _deploy(cli, file)
     [secret] = cluster.files["secrets"]
     assert secret["Spec"]["Name"] == "site-key"
     api.refuse(f"POST /secrets/{secret['ID']}/update", 400, "only updates to Labels are allowed")
-    said = _deploy(cli, file, status=8)
-    assert "the secret site-key cannot be changed as the file says" in said
-    assert "remove its name: from the file" in said
+    stderr = _deploy(cli, file, status=8)
+    assert "the secret site-key cannot be changed as the file says" in stderr
+    assert "remove its name: from the file" in stderr
 
 
-def test_those_of_others_must_exist(api, cli, cluster, file):
+def test_external_secret_must_exist(api, cli, cluster, file):
     file.write_text(STACK.replace("{file: ./site.key, labels: {team: shop}}", "{external: true}"))
     assert "secret key does not exist" in _deploy(cli, file, status=3)
     assert not [r for r in api.requests if r.method == "POST"]

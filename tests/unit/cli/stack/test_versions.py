@@ -115,19 +115,19 @@ async def test_atomic_comes_from_the_option_or_else_from_the_file(
     assert "never rolled back" in error_of(failed)
 
 
-async def test_a_failed_migration_takes_back_what_was_sent_beside_it(cluster):
+async def test_failed_migration_rolls_back_the_rest_of_an_atomic_deployment(cluster):
     failed = await cluster.deploy("--atomic", migrate="bad", web="app:2", worker="app:2")
     assert failed.status == 9
     assert error_of(failed).startswith("error: shop_migrate")
     assert cluster.world.images()["shop_web"] == cluster.world.images()["shop_worker"] == "app:1"
 
 
-async def test_a_slow_dependency_does_not_look_like_a_client_that_left(cluster):
+async def test_slow_dependency_is_not_mistaken_for_a_disconnected_client(cluster):
     failed = await cluster.deploy("--atomic", "--timeout=2m", migrate="endless", worker="app:2")
     assert "shop_migrate did not converge within 120 s" in error_of(failed)
 
 
-async def test_a_service_that_the_cluster_refuses_takes_the_others_back(cluster):
+async def test_refused_service_rolls_back_the_rest_of_an_atomic_deployment(cluster):
     labels = "swarmlet.privileged: 'true'"
     failed = await cluster.deploy("--atomic", worker="app:2", labels=labels)
     assert failed.status == 7
@@ -135,7 +135,7 @@ async def test_a_service_that_the_cluster_refuses_takes_the_others_back(cluster)
     assert cluster.world.running_images("shop_worker") == ["app:1"]
 
 
-async def test_an_interrupt_before_all_is_sent_takes_the_rest_back(cluster):
+async def test_interrupt_before_all_services_are_sent_rolls_back_an_atomic_deployment(cluster):
     cluster.interrupts = True
     interrupted = await cluster.deploy("--atomic", web="app:2", worker="app:2")
     assert "the cluster takes the deployment back\n" in interrupted.err
@@ -148,6 +148,11 @@ async def test_the_default_timeout_does_not_end_a_long_release(cluster):
     left = await cluster.deploy("--atomic", web="app:2", labels=labels)
     assert "the release goes on" in error_of(left)
     assert cluster.world.states()[-1] == "converging"
+
+
+async def test_error_of_a_failed_canary_release_names_its_step(cluster):
+    failed = await cluster.deploy(web="bad", labels="swarmlet.update.steps: '50%:1h,100%'")
+    assert "the update was rolled back in step 1 of 2 (50%)" in error_of(failed)
 
 
 async def test_the_history_says_who_changed_what_and_how_it_ended(cluster):
@@ -184,7 +189,7 @@ async def test_old_secrets_stay_for_a_rollback_until_somebody_removes_them(clust
     assert cluster.store.index == index
 
 
-async def test_a_rollback_that_fails_says_so(cluster):
+async def test_failed_stack_rollback_exits_with_9(cluster):
     await cluster.deploy(worker="app:2")
     cluster.world.fates["app:1"] = cluster.world.fates["bad"]
     failed = await cluster.run("rollback", "shop")

@@ -1,4 +1,4 @@
-"""system backup and system restore: what is asked, written and sent."""
+"""``system backup`` and ``system restore``: their requests and files."""
 
 import base64
 from typing import Any
@@ -16,7 +16,7 @@ CHEAP = mock.patch.dict(backups._COST, n=2)
 
 @pytest.fixture(autouse=True)
 def _cheap():
-    """Guesses are dear by design."""
+    """Make key derivation fast; it is slow by design."""
     with CHEAP:
         yield
 
@@ -27,8 +27,8 @@ def sealed(passphrase: str = "correct horse", *, taken: str = "") -> bytes:
 
 
 @pytest.fixture
-def words(tmp_path):
-    """The option that names a passphrase."""
+def passphrase_option(tmp_path):
+    """The ``--passphrase-file`` option, with a file."""
     file = tmp_path / "words"
     file.write_text("correct horse\r\nnot this line\n")
     return "--passphrase-file", str(file)
@@ -36,7 +36,7 @@ def words(tmp_path):
 
 @pytest.fixture
 def file(api, tmp_path):
-    """Where the backup goes; the daemon has a state, and takes one."""
+    """The path for a backup, with a daemon that can back up and restore."""
     api.on("GET /swarmlet/backup", {"State": base64.b64encode(STATE).decode()})
     node = swarm.node("mgr-1", leader=True)
     former = [{"Hostname": "wrk-9", "Role": "worker", "Labels": {"disk": "ssd"}}]
@@ -48,19 +48,21 @@ def file(api, tmp_path):
     return tmp_path / "all.swarm"
 
 
-def test_a_backup_is_sealed_and_its_owners_alone(cli, file, words):
-    """Also where another file was that everybody could read."""
+def test_backup_is_encrypted_and_readable_only_by_its_owner(cli, file, passphrase_option):
+    """This also holds if it replaces a world-readable file."""
     file.write_text("older")
     file.chmod(0o644)
-    assert cli("system", "backup", *words, str(file)).status == 0
+    assert cli("system", "backup", *passphrase_option, str(file)).status == 0
     assert file.stat().st_mode & 0o777 == 0o600
     assert STATE not in file.read_bytes()
     assert backups.open_state(file.read_bytes(), "correct horse") == STATE
 
 
-def test_it_comes_back_with_the_command_that_joins_it(cli, api, file, words):
+def test_restore_sends_the_state_and_prints_the_join_command(cli, api, file, passphrase_option):
     file.write_bytes(sealed(taken="last night"))
-    result = cli("system", "restore", "--advertise-addr", "10.0.0.11", *words, str(file))
+    result = cli(
+        "system", "restore", "--advertise-addr", "10.0.0.11", *passphrase_option, str(file)
+    )
     assert result.out == "swarmlet join --token w 10.0.0.11:2377\n"
     assert "last night" in result.err
     assert "SWMKEY-1-k" in result.err
@@ -70,9 +72,9 @@ def test_it_comes_back_with_the_command_that_joins_it(cli, api, file, words):
     assert (sent.body["AdvertiseAddr"], sent.body["Force"]) == ("10.0.0.11", False)
 
 
-def test_without_a_quorum_it_says_that_something_may_be_missing(cli, api, file, words):
+def test_backup_without_a_quorum_warns_that_it_may_be_old(cli, api, file, passphrase_option):
     api.headers["Swarmlet-Stale"] = "1 of 2 needed managers answer"
-    result = cli("system", "backup", *words, str(file))
+    result = cli("system", "backup", *passphrase_option, str(file))
     assert (result.status, file.exists()) == (0, True)
     assert "may be old: 1 of 2 needed managers answer" in result.err
 
@@ -87,7 +89,7 @@ def test_nothing_is_written_or_sent_without_a_passphrase(cli, api, file, tmp_pat
     assert {request.method for request in api.requests} == {"GET"}
 
 
-def test_what_cannot_be_written_is_said_before_anything_is_asked(cli, api, tmp_path):
+def test_unwritable_target_fails_before_any_request(cli, api, tmp_path):
     for verb in ("backup", "support-bundle"):
         for target, why in ((tmp_path, "is a directory"), (tmp_path / "no" / "b", "no directory")):
             result = cli("system", verb, str(target))
@@ -96,7 +98,7 @@ def test_what_cannot_be_written_is_said_before_anything_is_asked(cli, api, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("raw", "told"),
+    ("raw", "message"),
     [
         (b"an old letter", "not a backup of swarmlet"),
         (b'{"swarmlet-backup":2,"version":"9.1"}\n', "use swarmlet 9.1"),
@@ -104,25 +106,27 @@ def test_what_cannot_be_written_is_said_before_anything_is_asked(cli, api, tmp_p
         (sealed("another"), "passphrase"),
     ],
 )
-def test_what_cannot_be_restored_changes_nothing(cli, api, file, words, raw, told):
+def test_invalid_backup_or_passphrase_restores_nothing(
+    cli, api, file, passphrase_option, raw, message
+):
     file.write_bytes(raw)
-    result = cli("system", "restore", *words, str(file))
+    result = cli("system", "restore", *passphrase_option, str(file))
     assert result.status in {7, 8}
-    assert told in result.err
+    assert message in result.err
     assert not api.sent("POST /swarmlet/restore")
 
 
-def test_a_second_cluster_wants_a_word(cli, api, file, words):
+def test_forced_restore_needs_confirmation(cli, api, file, passphrase_option):
     file.write_bytes(sealed())
-    refused = cli("system", "restore", "--force", *words, str(file))
+    refused = cli("system", "restore", "--force", *passphrase_option, str(file))
     assert (refused.status, api.requests) == (7, [])
-    assert cli("system", "restore", "--force", "--yes", *words, str(file)).status == 0
+    assert cli("system", "restore", "--force", "--yes", *passphrase_option, str(file)).status == 0
     assert api.sent("POST /swarmlet/restore")[0].body["Force"] is True
 
 
-def test_a_file_that_is_not_there_is_no_matter_of_help(cli, tmp_path):
-    found = cli("system", "restore", str(tmp_path / "none.swarm"))
-    assert found.err.splitlines() == [
+def test_missing_backup_file_gets_no_advice_about_syntax(cli, tmp_path):
+    result = cli("system", "restore", str(tmp_path / "none.swarm"))
+    assert result.err.splitlines() == [
         f"error: cannot read {tmp_path}/none.swarm",
         "  why:  No such file or directory",
         "  code: usage   exit status 2",

@@ -1,4 +1,4 @@
-"""``system df`` and ``system prune``: every node's own disk, through one manager."""
+"""``system df`` and ``system prune`` on all nodes, through one manager."""
 
 from typing import Any
 
@@ -52,7 +52,7 @@ DISK: Json = {
 }
 
 
-def test_all_that_is_there_counts_once():
+def test_used_space_counts_shared_layers_and_cache_once():
     assert system_disk.used_space(DISK) == DiskUsage(
         DiskAmount(4, 40), DiskAmount(3, 900), DiskAmount(3, 150), DiskAmount(3, 15)
     )
@@ -60,7 +60,7 @@ def test_all_that_is_there_counts_once():
 
 
 @pytest.mark.parametrize(
-    ("wish", "images", "volumes"),
+    ("options", "images", "volumes"),
     [
         (
             PruneOptions(all_images=True, keep=frozenset({"old:1"})),
@@ -71,41 +71,42 @@ def test_all_that_is_there_counts_once():
         (PruneOptions(all_images=True, volumes=True), DiskAmount(2, 300), DiskAmount(1, 50)),
     ],
 )
-def test_what_a_prune_takes_is_used_by_nobody(wish, images, volumes):
-    """The container of a task that lives is started again."""
-    found = system_disk.reclaimable_space(DISK, {"t1"}, wish)
-    assert found == DiskUsage(DiskAmount(2, 20), images, volumes, DiskAmount(1, 8))
+def test_reclaimable_space_counts_only_unused_objects(options, images, volumes):
+    """The stopped container of a live task stays, because it is started again."""
+    space = system_disk.reclaimable_space(DISK, {"t1"}, options)
+    assert space == DiskUsage(DiskAmount(2, 20), images, volumes, DiskAmount(1, 8))
 
 
-def test_what_only_ended_containers_have_goes_with_them():
+def test_images_and_volumes_of_stopped_containers_are_reclaimable():
     ended = container("exited") | {"ImageID": "i1", "Mounts": [{"Name": "a" * 64}]}
     disk: Json = {
         "Containers": [ended],
         "Images": [image(100, "app:1", users=1)],
         "Volumes": [{"Name": "a" * 64, "UsageData": {"RefCount": 1, "Size": 5}}],
     }
-    wish = PruneOptions(all_images=True, volumes=True)
-    assert system_disk.reclaimable_space(disk, (), wish) == DiskUsage(
+    options = PruneOptions(all_images=True, volumes=True)
+    assert system_disk.reclaimable_space(disk, (), options) == DiskUsage(
         DiskAmount(1, 10), DiskAmount(1, 100), DiskAmount(1, 5)
     )
     disk["Images"][0]["Containers"] = disk["Volumes"][0]["UsageData"]["RefCount"] = 2
-    assert system_disk.reclaimable_space(disk, (), wish) == DiskUsage(DiskAmount(1, 10))
+    assert system_disk.reclaimable_space(disk, (), options) == DiskUsage(DiskAmount(1, 10))
 
 
 @pytest.fixture
 def cluster(api):
-    """Two nodes with the same on their disks."""
+    """Two nodes with the same disk contents."""
     api.on("GET /tasks", [{"ID": "t1", "Status": {"State": "running"}}])
-    for way in (f"/swarmlet/nodes/{M}", f"/swarmlet/nodes/{W}", ""):
-        api.on(f"GET {way}/system/df", DISK)
+    for prefix in (f"/swarmlet/nodes/{M}", f"/swarmlet/nodes/{W}", ""):
+        api.on(f"GET {prefix}/system/df", DISK)
         api.on(
-            f"POST {way}/containers/prune", {"ContainersDeleted": ["a", "b"], "SpaceReclaimed": 20}
+            f"POST {prefix}/containers/prune",
+            {"ContainersDeleted": ["a", "b"], "SpaceReclaimed": 20},
         )
-        api.on(f"POST {way}/networks/prune", {"NetworksDeleted": None})
-        api.on(f"POST {way}/volumes/prune", {"VolumesDeleted": ["v"], "SpaceReclaimed": 50})
+        api.on(f"POST {prefix}/networks/prune", {"NetworksDeleted": None})
+        api.on(f"POST {prefix}/volumes/prune", {"VolumesDeleted": ["v"], "SpaceReclaimed": 50})
         gone = [{"Untagged": "x"}, {"Deleted": "sha256:x"}]
-        api.on(f"POST {way}/images/prune", {"ImagesDeleted": gone, "SpaceReclaimed": 100})
-        api.on(f"POST {way}/build/prune", {"CachesDeleted": [], "SpaceReclaimed": 0})
+        api.on(f"POST {prefix}/images/prune", {"ImagesDeleted": gone, "SpaceReclaimed": 100})
+        api.on(f"POST {prefix}/build/prune", {"CachesDeleted": [], "SpaceReclaimed": 0})
     return api
 
 
@@ -127,13 +128,13 @@ def test_df_has_a_line_for_each_node_and_one_for_all(cluster, cli):
     assert cli("system", "df", "--format", "{{.Node}}").out == "mgr-1\nwrk-1\n"
 
 
-def test_a_worker_measures_itself(cluster, cli):
+def test_df_on_a_worker_shows_only_that_node(cluster, cli):
     cluster.on("GET /info", swarm.info("wrk-1", manager=False))
     assert cli("system", "df").out.splitlines()[1].startswith("wrk-1   4 (40B)")
     assert not cluster.sent("GET /tasks")
 
 
-def test_on_a_pipe_it_shows_what_would_go_and_removes_nothing(cluster, cli):
+def test_prune_on_a_pipe_shows_a_preview_and_removes_nothing(cluster, cli):
     done = cli("system", "prune")
     assert done.status == 7
     assert "wrk-1   2 (20B)      1 (100B)   0         1 (8B)        128B" in done.err
@@ -142,7 +143,7 @@ def test_on_a_pipe_it_shows_what_would_go_and_removes_nothing(cluster, cli):
     assert pruned(cluster) == []
 
 
-def test_the_image_store_counts_on_its_nodes(cluster, cli):
+def test_df_counts_the_image_store_on_the_nodes_that_hold_it(cluster, cli):
     cluster.on("GET /swarmlet/images", [listed_image(M), listed_image(M, Services=["web"])])
     cluster.on(f"GET /swarmlet/nodes/{M}/swarmlet/images/usage", {"Size": 6144})
     done = cli("system", "df", "--format", "{{.Node}}: {{.Store}}, {{.Unused}}")
@@ -157,20 +158,20 @@ def test_a_prune_is_done_by_every_node(cluster, cli):
         "mgr-1   2            0          0         1        120B",
         "wrk-1   2            0          0         1        120B",
     ]
-    way = f"/swarmlet/nodes/{W}"
+    prefix = f"/swarmlet/nodes/{W}"
     kinds = ("containers", "networks", "images", "build")
-    assert [path for path in pruned(cluster) if path.startswith(way)] == [
-        *(f"{way}/{kind}/prune" for kind in kinds),
-        f"{way}/swarmlet/images/sweep",
+    assert [path for path in pruned(cluster) if path.startswith(prefix)] == [
+        *(f"{prefix}/{kind}/prune" for kind in kinds),
+        f"{prefix}/swarmlet/images/sweep",
     ]
-    assert cluster.sent(f"POST {way}/images/prune")[0].filters == {"dangling": ["true"]}
+    assert cluster.sent(f"POST {prefix}/images/prune")[0].filters == {"dangling": ["true"]}
     cli("system", "prune", "--yes", "--all", "--volumes")
-    assert cluster.sent(f"POST {way}/images/prune")[1].filters == {"dangling": ["false"]}
-    assert cluster.sent(f"POST {way}/volumes/prune")
+    assert cluster.sent(f"POST {prefix}/images/prune")[1].filters == {"dangling": ["false"]}
+    assert cluster.sent(f"POST {prefix}/volumes/prune")
 
 
 def test_images_of_services_stay_on_nodes_that_do_not_run_them(cluster, cli):
-    """Not every image is in a registry, and a task may come any moment."""
+    """An image may be in no registry, and any node may get a task at any time."""
     service = swarm.service("web")
     service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = "docker.io/library/old:1@sha256:ab"
     cluster.on("GET /services", [service])
@@ -180,7 +181,7 @@ def test_images_of_services_stay_on_nodes_that_do_not_run_them(cluster, cli):
     assert "1 (100B)" in cli("system", "prune", "--all").err
 
 
-def test_who_does_not_answer_is_named_and_the_others_are_pruned(cluster, cli):
+def test_prune_names_unresponsive_nodes_and_prunes_the_others(cluster, cli):
     nodes = [swarm.node("mgr-1"), swarm.node("wrk-1"), swarm.node("wrk-2", state="down")]
     cluster.on("GET /nodes", nodes)
     cluster.refuse(f"POST /swarmlet/nodes/{W}/containers/prune", 503, "it hangs")

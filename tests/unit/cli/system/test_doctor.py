@@ -1,4 +1,4 @@
-"""``swarmlet doctor``: whom it asks, what it prints, how it ends."""
+"""Requests, output and exit status of ``swarmlet doctor``."""
 
 import json
 import socket
@@ -27,7 +27,7 @@ def shaped(facts: HostFacts) -> Json:
     return msgspec.to_builtins(facts)
 
 
-def test_a_machine_that_is_well(api, cli):
+def test_doctor_passes_on_a_healthy_machine(api, cli):
     api.on("GET /swarmlet/host", shaped(HERE))
     done = cli("doctor")
     assert done.status == 0
@@ -39,7 +39,7 @@ def test_a_machine_that_is_well(api, cli):
     assert done.err == "24 checks, no problem. Nothing was changed.\n"
 
 
-def test_a_problem_has_its_way_out_below_it_and_ends_with_status_1(api, cli):
+def test_doctor_prints_the_fix_below_a_problem_and_exits_with_1(api, cli):
     api.on("GET /swarmlet/host", shaped(replace(HERE, ip_forward=False, clock_synchronized=False)))
     done = cli("doctor", "--only", "ip-forward", "--only", "clock")
     assert done.status == 1
@@ -53,8 +53,8 @@ def test_a_problem_has_its_way_out_below_it_and_ends_with_status_1(api, cli):
         "          fix: sudo swarmlet doctor --fix clock",
     ]
     assert "error: 1 problem, 1 warning" in done.err
-    told = cli("doctor", "--only", "ip-forward", "--format", "json").out
-    assert json.loads(told) == {
+    output = cli("doctor", "--only", "ip-forward", "--format", "json").out
+    assert json.loads(output) == {
         "Where": "m1",
         "Check": "ip-forward",
         "Result": "problem",
@@ -63,7 +63,7 @@ def test_a_problem_has_its_way_out_below_it_and_ends_with_status_1(api, cli):
     }
 
 
-def test_without_a_daemon_it_looks_by_itself(tmp_path, monkeypatch):
+def test_doctor_checks_the_machine_itself_without_a_daemon(tmp_path, monkeypatch):
     monkeypatch.setenv("SWARMLET_ENGINE_SOCKET", str(tmp_path / "none.sock"))
     monkeypatch.setenv("SWARMLET_STATE_DIR", str(tmp_path))
     done = Cli(tmp_path / "nobody.sock")("doctor", "--only", "engine", "--only", "daemon")
@@ -72,7 +72,7 @@ def test_without_a_daemon_it_looks_by_itself(tmp_path, monkeypatch):
     assert "warning   daemon   swarmletd does not answer; init and join need it" in done.out
 
 
-def test_a_daemon_that_hangs_is_not_waited_for(tmp_path, monkeypatch):
+def test_doctor_does_not_wait_for_a_hung_daemon(tmp_path, monkeypatch):
     monkeypatch.setenv("SWARMLET_ENGINE_SOCKET", str(tmp_path / "none.sock"))
     monkeypatch.setenv("SWARMLET_STATE_DIR", str(tmp_path))
     monkeypatch.setattr("swarmlet.cli.system.doctor.ALIVE_WITHIN", 0.01)
@@ -83,7 +83,7 @@ def test_a_daemon_that_hangs_is_not_waited_for(tmp_path, monkeypatch):
     assert "swarmletd does not answer" in done.out
 
 
-def test_a_fix_says_what_it_did_and_what_is_well_is_left_alone(api, cli, monkeypatch):
+def test_doctor_fix_repairs_only_failed_checks_and_reports_each(api, cli, monkeypatch):
     def mend() -> str:
         api.on("GET /swarmlet/host", shaped(HERE))
         return "it is on now"
@@ -100,7 +100,7 @@ def test_a_fix_says_what_it_did_and_what_is_well_is_left_alone(api, cli, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         (("--only", "moon"), "there is no check moon"),
         (("--fix", "moon"), "there is no check moon"),
@@ -108,15 +108,14 @@ def test_a_fix_says_what_it_did_and_what_is_well_is_left_alone(api, cli, monkeyp
         (("--fix", "clock", "--cluster"), "--fix changes only this machine"),
     ],
 )
-def test_what_cannot_be_done_is_said_before_anything_is(api, cli, args, said):
+def test_invalid_doctor_options_are_usage_errors(api, cli, args, message):
     api.on("GET /swarmlet/host", shaped(HERE))
     done = cli("doctor", *args)
     assert done.status == 2
-    assert said in done.err
+    assert message in done.err
 
 
-def test_a_whole_cluster(api, cli):
-    """Each node for itself, what managers say only once, and the networks between them."""
+def test_doctor_cluster_checks_each_node_the_cluster_once_and_the_networks(api, cli):
     full = replace(HERE, hostname="wrk-1", clock_synchronized=False, suspects=("ufw",))
     few = replace(HERE, member=replace(HERE.member, reachable=2))
     api.on(f"GET /swarmlet/nodes/{M}/swarmlet/host", shaped(few))
@@ -135,33 +134,31 @@ def test_a_whole_cluster(api, cli):
     assert only.out.splitlines() == ["mgr-1 names", "wrk-1 names"]
 
 
-def test_volumes_that_keep_their_former_options_are_named(api, cli):
+def test_doctor_warns_of_volumes_that_keep_their_old_options(api, cli):
     for node in (M, W):
         api.on(f"GET /swarmlet/nodes/{node}/swarmlet/host", shaped(HERE))
     api.on("GET /swarmlet/network/check", report())
-    told = "volume data already exists with other options (device)"
-    task = swarm.task(swarm.service("web"), 1, err=told)
+    message = "volume data already exists with other options (device)"
+    task = swarm.task(swarm.service("web"), 1, err=message)
     failing = task | {"Status": {"State": "running", "FailedCheck": "no volume's fault"}}
     api.on("GET /tasks", [task | {"NodeID": W}, failing])
     done = cli("doctor", "--cluster", "--only", "volumes", "--format", "json")
     assert done.status == 0
-    found = json.loads(done.out)
-    assert (found["Where"], found["Result"], found["Detail"]) == ("wrk-1", "warning", told)
+    finding = json.loads(done.out)
+    assert (finding["Where"], finding["Result"], finding["Detail"]) == ("wrk-1", "warning", message)
 
 
-def test_a_copy_of_a_node_is_named(api, cli):
-    """The leader wrote down where it was refused."""
-    worker, told = swarm.node("wrk-1"), "refused a copy of this node at 10.0.0.9"
-    api.on("GET /nodes", [worker | {"Status": worker["Status"] | {"Message": told}}])
+def test_doctor_warns_of_a_second_machine_with_a_nodes_identity(api, cli):
+    worker, message = swarm.node("wrk-1"), "refused a copy of this node at 10.0.0.9"
+    api.on("GET /nodes", [worker | {"Status": worker["Status"] | {"Message": message}}])
     api.on(f"GET /swarmlet/nodes/{W}/swarmlet/host", shaped(HERE))
     api.on("GET /swarmlet/network/check", report())
     done = cli("doctor", "--cluster", "--only", "identity")
-    assert told in done.out
+    assert message in done.out
     assert "swarmlet leave --force" in done.out
 
 
-def test_a_manager_whose_state_differs_is_named(api, cli):
-    """The leader compares them."""
+def test_doctor_reports_a_manager_whose_state_differs(api, cli):
     worker = swarm.node("wrk-1")
     api.on("GET /nodes", [worker | {"Status": worker["Status"] | {"Message": STATE_DIFFERS}}])
     api.on(f"GET /swarmlet/nodes/{W}/swarmlet/host", shaped(HERE))
@@ -173,8 +170,8 @@ def test_a_manager_whose_state_differs_is_named(api, cli):
     assert "identity" not in cli("doctor", "--cluster").out
 
 
-def test_a_program_that_lost_its_port_to_a_service_is_named(api, cli):
-    """With the service; a warning, since it may be meant."""
+def test_doctor_warns_of_a_host_program_whose_port_a_service_publishes(api, cli):
+    """It is only a warning, because this may be intended."""
     api.on(f"GET /swarmlet/nodes/{M}/swarmlet/host", shaped(HERE))
     api.on(f"GET /swarmlet/nodes/{W}/swarmlet/host", shaped(HERE))
     api.on("GET /swarmlet/network/check", report())
@@ -186,11 +183,13 @@ def test_a_program_that_lost_its_port_to_a_service_is_named(api, cli):
     assert "swarmlet.publish.override=true git" in done.out
 
 
-def test_an_older_node_is_named_and_its_networks_are_looked_at(api, cli):
+def test_doctor_warns_of_an_older_node_and_still_checks_its_networks(api, cli):
     api.on(f"GET /swarmlet/nodes/{M}/swarmlet/host", shaped(HERE))
     api.refuse(f"GET /swarmlet/nodes/{W}/swarmlet/host", 403, "managers may not ask this")
     api.on("GET /swarmlet/network/check", report())
     done = cli("doctor", "--cluster", "--format", "json")
-    found = [json.loads(line) for line in done.out.splitlines()]
-    of_node = {one["Check"]: one["Result"] for one in found if one["Where"] == "wrk-1"}
+    findings = [json.loads(line) for line in done.out.splitlines()]
+    of_node = {
+        finding["Check"]: finding["Result"] for finding in findings if finding["Where"] == "wrk-1"
+    }
     assert (done.status, of_node["daemon"], of_node["names"]) == (0, "warning", "ok")

@@ -1,4 +1,4 @@
-"""events: Docker's lines, JSON and templates of what the API tells."""
+"""``events``: the API's events as Docker's lines, as JSON, or through a template."""
 
 import datetime as dt
 import json
@@ -21,13 +21,13 @@ EVENT: Json = {
 
 
 @pytest.fixture(autouse=True)
-def told(api):
-    """Two events in three pieces."""
+def _events(api):
+    """Serve two events, split across three chunks."""
     text = json.dumps(EVENT).encode() + b"\n"
     api.on("GET /events", Pieces([text[:20], text[20:] + text[:5], text[5:]]))
 
 
-def test_a_line_an_event(cli):
+def test_events_prints_one_line_per_event(cli):
     result = cli("events")
     first, second = result.out.splitlines()
     time, _, words = first.partition(" ")
@@ -37,7 +37,7 @@ def test_a_line_an_event(cli):
     assert (second, result.status) == (first, 0)
 
 
-def test_for_programs(cli):
+def test_events_supports_json_and_templates(cli):
     assert [json.loads(line) for line in cli("events", "--format", "json").out.splitlines()] == [
         EVENT,
         EVENT,
@@ -45,16 +45,16 @@ def test_for_programs(cli):
     assert cli("events", "--format", "{{.Actor.Attributes.name}}").out == "web\nweb\n"
 
 
-def test_what_is_asked(api, cli):
+def test_events_sends_its_filters_and_times(api, cli):
     cli("events", "--since", "2026-01-01T00:00Z", "-f", "type=node", "-f", "type=service")
-    [asked] = api.sent("GET /events")
-    assert asked.filters == {"type": ["node", "service"]}
-    assert float(asked.query["since"]) == EVENT["time"]
-    assert "until" not in asked.query
+    [request] = api.sent("GET /events")
+    assert request.filters == {"type": ["node", "service"]}
+    assert float(request.query["since"]) == EVENT["time"]
+    assert "until" not in request.query
     assert cli("events", "-f", "colour=red").status == 2
 
 
-def test_a_stream_that_breaks_off_is_an_error(api, cli):
-    """A script that watches must not take it for quiet."""
+def test_interrupted_event_stream_is_an_error(api, cli):
+    """A script must not mistake it for a lack of events."""
     api.on("GET /events", Pieces([], cut=True))
     assert cli("events").status == 6

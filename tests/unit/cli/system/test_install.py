@@ -1,4 +1,4 @@
-"""install: what it makes, what it leaves alone, and that uninstall takes all of it away."""
+"""``install``: what it creates, what it leaves alone, and that ``uninstall`` reverts it."""
 
 import os
 
@@ -11,7 +11,7 @@ from swarmlet.runtime import systemd
 
 @pytest.fixture(autouse=True)
 def booted(tmp_path, monkeypatch):
-    """Whether systemd runs; its program is there."""
+    """Pretend that systemd runs, and put ``systemctl`` and ``bash`` on the PATH."""
     monkeypatch.setattr(install, "_BOOTED", tmp_path)
     for program in ("systemctl", "bash"):
         (tmp_path / program).touch(mode=0o755)
@@ -45,7 +45,7 @@ def test_uninstall_takes_away_what_install_has_made(cli, machine):
 
 
 def test_an_upgrade_restarts_no_daemon(cli, machine):
-    """Whoever upgrades all machines at once would have no quorum."""
+    """Upgrading all machines at once would otherwise lose the quorum."""
     cli("install")
     old = machine.places.manual.parent / "swarmlet-of-yesterday.1"
     old.touch()
@@ -86,15 +86,15 @@ def test_the_service_uses_and_starts_the_engine_of_the_machine(
 
 
 @pytest.mark.usefixtures("no_docker_socket")
-def test_a_member_keeps_its_engine(cli, machine, booted):
-    """Also while its Docker is being replaced."""
+def test_install_keeps_the_engine_of_a_cluster_member(cli, machine, booted):
+    """Docker may be missing only because it is being upgraded."""
     (booted / "podman").touch(mode=0o755)
     machine.install(member=True, running=False)
     assert cli("install").status == 0
     assert not machine.places.config.exists()
 
 
-def test_a_program_of_that_name_is_not_replaced(cli, machine):
+def test_install_does_not_replace_another_program_named_swarmlet(cli, machine):
     machine.places.links[0].write_text("#!/bin/sh")
     result = cli("install")
     assert result.status == 1
@@ -102,14 +102,14 @@ def test_a_program_of_that_name_is_not_replaced(cli, machine):
     assert not machine.places.unit.exists()
 
 
-def test_the_link_is_where_sudo_looks(cli, machine, monkeypatch, booted):
+def test_install_links_the_program_into_roots_path(cli, machine, monkeypatch, booted):
     elsewhere = machine.places.links[1]
     elsewhere.parent.mkdir()
     monkeypatch.setenv("PATH", f"{booted}:{elsewhere.parent}")
     assert cli("install").status == 0
     assert elsewhere.is_symlink()
     assert not machine.places.links[0].exists()
-    # Root's own PATH may be another one: no link is left that leads to an earlier program.
+    # With another PATH, no link may be left that points to an earlier program.
     elsewhere.unlink()
     elsewhere.symlink_to("/opt/earlier/bin/swarmlet")
     monkeypatch.setenv("PATH", f"{booted}:{machine.places.links[0].parent}")
@@ -117,14 +117,14 @@ def test_the_link_is_where_sudo_looks(cli, machine, monkeypatch, booted):
     assert {link.readlink() for link in machine.places.links} == {systemd.program_path()}
 
 
-def test_what_cannot_be_written_is_named(cli, machine):
+def test_install_names_a_file_that_it_cannot_write(cli, machine):
     machine.places.unit.mkdir()
     result = cli("install")
     assert result.status == 1
     assert f"{machine.places.unit} cannot be written" in result.err
 
 
-def test_a_daemon_that_runs_by_itself_is_named(cli, machine):
+def test_install_refuses_while_a_daemon_runs_outside_systemd(cli, machine):
     machine.places.socket.parent.mkdir()
     machine.start()
     result = cli("install")
@@ -133,8 +133,7 @@ def test_a_daemon_that_runs_by_itself_is_named(cli, machine):
     assert not machine.places.unit.exists()
 
 
-def test_a_machine_that_is_being_prepared_starts_it_later(cli, machine, monkeypatch, booted):
-    """In the image of a machine no systemd runs."""
+def test_install_into_a_disk_image_only_enables_the_service(cli, machine, monkeypatch, booted):
     monkeypatch.setattr(install, "_BOOTED", booted / "no")
     result = cli("install")
     assert (result.status, machine.managed[-1]) == (0, "enable swarmletd.service")
@@ -152,16 +151,15 @@ def test_without_systemd_or_root_nothing_is_changed(cli, machine, monkeypatch):
     assert list(machine.places.unit.parent.iterdir()) == []
 
 
-def test_the_service_manager_is_told_only_what_it_can_do(booted, monkeypatch):
-    """Before the boot it can enable and disable, and no more."""
-    told = booted / "told"
-    (booted / "systemctl").write_text(f'#!/bin/sh\necho "$*" >>{told}\n[ "$1" != stop ]\n')
+def test_systemctl_only_enables_and_disables_units_while_systemd_does_not_run(booted, monkeypatch):
+    calls = booted / "told"
+    (booted / "systemctl").write_text(f'#!/bin/sh\necho "$*" >>{calls}\n[ "$1" != stop ]\n')
     install.systemctl("start", "one")
     with pytest.raises(CliError, match="systemctl stop one failed"):
         install.systemctl("stop", "one")
     monkeypatch.setattr(install, "_BOOTED", booted / "no")
     install.systemctl("start", "two")
     install.systemctl("disable", "--now", "two")
-    assert told.read_text().splitlines() == ["start one", "stop one", "disable two"]
+    assert calls.read_text().splitlines() == ["start one", "stop one", "disable two"]
     monkeypatch.setenv("PATH", "/nowhere")
     install.systemctl("disable", "three")  # a unit without a service manager does nothing

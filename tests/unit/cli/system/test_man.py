@@ -1,4 +1,4 @@
-"""Man pages are made of what help shows, and roff reads them as they are meant."""
+"""Man pages are generated from the help texts, and are valid roff."""
 
 import shutil
 import subprocess
@@ -16,13 +16,13 @@ def pages(cli, tmp_path):
     return folder
 
 
-def test_every_command_has_a_page(pages):
+def test_every_command_has_a_man_page(pages):
     seen = ["-".join(("swarmlet", *path)) for path in paths() if path[0] != "swarm"]
     assert set(seen) - {"swarmlet-dial-stdio"} <= {page.stem for page in pages.iterdir()}
     assert not list(pages.glob("swarmlet-swarm*"))
 
 
-def test_a_page_says_what_help_says(pages):
+def test_man_page_has_the_summary_usage_and_examples_of_the_help(pages):
     source = (pages / "swarmlet-stack-rm.1").read_text()
     assert source.startswith(
         f'.TH SWARMLET-STACK-RM 1 "" "swarmlet {__version__}" "swarmlet"\n'
@@ -35,7 +35,7 @@ def test_a_page_says_what_help_says(pages):
     assert ".EX\nswarmlet stack rm shop\n" in source
 
 
-def test_roff_has_no_complaint(pages):
+def test_groff_renders_all_man_pages_without_warnings(pages):
     if shutil.which("groff") is None:
         pytest.skip("needs groff")
     sources = sorted(map(str, pages.iterdir()))

@@ -1,4 +1,4 @@
-"""system support-bundle: what helpers need is in it, and nothing that is secret."""
+"""``system support-bundle`` contains the diagnostics, and no secrets."""
 
 import json
 import tarfile
@@ -16,7 +16,7 @@ TOKEN = "SWMTKN-1-49nj1cmql0jkz5s954yi3oex3nedyz0fb0xx14ie39trti4wxv-8vxv8rssmk7
 KEY = "SWMKEY-1-" + "k" * 43
 PEM = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEEplanted\n-----END EC PRIVATE KEY-----"
 
-#: Where users write what nobody else shall know; each value begins with "planted".
+#: A container spec with a confidential value, beginning with "planted", in every possible place.
 CONTAINER = {
     "Image": "app:1",
     "Env": ["DB_PASSWORD=planted env", "URL=postgres://joe:planted-url@db/x"],
@@ -30,7 +30,7 @@ CONTAINER = {
 
 
 def quoting(text: str) -> str:
-    """An engine's error."""
+    """Return an engine error that quotes a text."""
     return f'exec: "{text}": executable file not found in $PATH'
 
 
@@ -63,7 +63,7 @@ def planted(api):
 
 @pytest.fixture
 def collect(cli, tmp_path):
-    """Make a bundle, and read it."""
+    """Create a support bundle, and return its files by name."""
     log = tmp_path / "log"
     log.write_text(
         f"ready\njoined with {TOKEN}\nunlocked by {KEY}\n{PEM}\n{quoting('planted-local')}"
@@ -76,30 +76,30 @@ def collect(cli, tmp_path):
         assert file.stat().st_mode & 0o777 == 0o600
         with tarfile.open(file) as archive:
             read = {m.name.rpartition("/")[2]: archive.extractfile(m) for m in archive}
-            return {name: found.read().decode() for name, found in read.items() if found}
+            return {name: member.read().decode() for name, member in read.items() if member}
 
     return files
 
 
-def test_no_secret_is_in_it(planted, collect):
-    """Wherever it was written, and also where an error quotes it."""
-    found = "\n".join(collect().values())
+def test_bundle_contains_no_secret(planted, collect):
+    """Secrets are removed from every field, and from errors that quote them."""
+    text = "\n".join(collect().values())
     for secret in ("planted", TOKEN[9:], TOKEN[-25:], "k" * 43, "MHcCAQEE"):
-        assert secret not in found
+        assert secret not in text
 
 
-def test_what_helpers_need_is_in_it(planted, collect):
-    found = collect()
-    assert "executable file not found" in found["tasks.json"]
-    assert "executable file not found" in found["raft-and-events.json"]
-    [service] = json.loads(found["services.json"])
+def test_bundle_keeps_errors_names_and_the_log(planted, collect):
+    files = collect()
+    assert "executable file not found" in files["tasks.json"]
+    assert "executable file not found" in files["raft-and-events.json"]
+    [service] = json.loads(files["services.json"])
     assert service["Spec"]["Name"] == "web"
     assert service["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["DB_PASSWORD", "URL"]
-    assert found["log.txt"].startswith("ready\n")
-    assert {"version.json", "info.json", "nodes.json", "metrics.txt", "settings.json"} <= set(found)
+    assert files["log.txt"].startswith("ready\n")
+    assert {"version.json", "info.json", "nodes.json", "metrics.txt", "settings.json"} <= set(files)
 
 
-def test_what_cannot_be_had_is_said(cli, api, tmp_path):
+def test_bundle_lists_the_parts_that_it_could_not_collect(cli, api, tmp_path):
     """A bundle is made when things are broken: the log may be all there is."""
     api.routes.clear()
     log = tmp_path / "log"
@@ -112,13 +112,13 @@ def test_what_cannot_be_had_is_said(cli, api, tmp_path):
     assert names == {"README.txt", "settings.json", "log.txt"}
 
 
-def test_answers_that_make_no_sense_are_left_out(planted, collect):
-    """As of a daemon that stops meanwhile, or of another version."""
+def test_bundle_skips_malformed_responses(planted, collect):
+    """They may come from a daemon that is stopping, or from another version."""
     planted.on("GET /swarmlet/board", Pieces([]))
     planted.on("GET /swarmlet/network/plan", {"planted": "planted"})
-    found = collect()
-    assert not {"raft-and-events.json", "network-plan.txt"} & set(found)
-    assert "missing: raft-and-events.json" in found["README.txt"]
+    files = collect()
+    assert not {"raft-and-events.json", "network-plan.txt"} & set(files)
+    assert "missing: raft-and-events.json" in files["README.txt"]
 
 
 @pytest.mark.parametrize(
@@ -134,38 +134,38 @@ def test_answers_that_make_no_sense_are_left_out(planted, collect):
         ("ct mark 0x10000000 level=info", "ct mark 0x10000000 level=info"),
     ],
 )
-def test_texts_lose_what_looks_like_a_secret_and_nothing_else(text, clean):
+def test_redaction_hides_secrets_in_text_and_nothing_else(text, clean):
     usual = {"Env": ["LEVEL=info", "N=3"], "Args": ["sleep 1000"]}
     assert Redactor(private_values(usual)).redact_text(text) == clean
 
 
-def test_a_value_is_found_however_it_is_quoted():
+def test_private_value_is_redacted_in_every_quoting():
     """Logs are JSON, errors are Python's or the engine's."""
     value = 'größe"of\\it'
-    cleaner = Redactor(private_values({"Env": [f"WORD={value}"]}))
+    redactor = Redactor(private_values({"Env": [f"WORD={value}"]}))
     for text in (value, repr(value), json.dumps(value), json.dumps(value, ensure_ascii=False)):
-        assert cleaner.redact_text(f"{text} there") in {
+        assert redactor.redact_text(f"{text} there") in {
             f"{q}{HIDDEN}{q} there" for q in ("", "'", '"')
         }
 
 
-def test_a_field_that_nobody_has_looked_at_is_hidden():
+def test_unknown_fields_are_redacted():
     """A later version of the API may have secrets where this one knows of none."""
     assert redact({"ID": "x", "New": "y", "News": ["z"], "Flag": True, "None": ""}) == {
         "ID": "x", "New": HIDDEN, "News": HIDDEN, "Flag": True, "None": "",
     }  # fmt: skip
 
 
-def test_a_journal_without_a_word_of_the_daemon_is_said(planted, cli, tmp_path, monkeypatch):
-    """A daemon that no unit runs writes elsewhere; an empty log would hide that."""
+def test_bundle_reports_a_journal_without_lines_of_the_daemon(planted, cli, tmp_path, monkeypatch):
+    """A daemon outside systemd logs elsewhere, and an empty log.txt would hide that."""
     journalctl = tmp_path / "journalctl"
     journalctl.write_text('#!/bin/sh\ncase "$*" in *-q*) ;; *) echo "-- No entries --" ;; esac\n')
     journalctl.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
-    found = cli("system", "support-bundle", str(tmp_path / "b.tar.gz"))
-    assert "log.txt: the journal has no lines of swarmletd" in found.err
+    result = cli("system", "support-bundle", str(tmp_path / "b.tar.gz"))
+    assert "log.txt: the journal has no lines of swarmletd" in result.err
 
 
 def test_values_that_overlap_or_contain_each_other_are_hidden_as_a_whole():
-    cleaner = Redactor(["abcdef", "defghi", "abcd", "bcde", "abcdefghij"])
-    assert cleaner.redact_text("1 abcdefghi 2 abcdabcd") == "1 (hidden) 2 (hidden)(hidden)"
+    redactor = Redactor(["abcdef", "defghi", "abcd", "bcde", "abcdefghij"])
+    assert redactor.redact_text("1 abcdefghi 2 abcdabcd") == "1 (hidden) 2 (hidden)(hidden)"

@@ -1,4 +1,4 @@
-"""uninstall: what goes, what stays, and what is refused."""
+"""``uninstall``: what it removes, what it keeps, and when it refuses."""
 
 import pytest
 
@@ -9,7 +9,7 @@ def left(machine: Machine) -> list[str]:
     return sorted(path.name for path in machine.places.unit.parent.iterdir())
 
 
-def test_a_node_that_has_left_loses_all_and_again_nothing(cli, machine):
+def test_uninstall_removes_everything_and_can_be_repeated(cli, machine):
     machine.install(member=False)
     result = cli("uninstall", "--yes")
     assert result.status == 0, result.err
@@ -24,8 +24,8 @@ def test_a_node_that_has_left_loses_all_and_again_nothing(cli, machine):
 
 
 @pytest.mark.parametrize("running", [True, False])
-def test_a_member_goes_only_by_force(cli, machine, running):
-    """Its daemon is started for that if need be: nobody else knows what is in the kernel."""
+def test_uninstall_of_a_cluster_member_needs_force(cli, machine, running):
+    """The daemon is started if necessary, because only it can undo its kernel changes."""
     machine.install(member=True, running=running)
     refused = cli("uninstall", "--yes")
     assert refused.status == 7
@@ -36,7 +36,7 @@ def test_a_member_goes_only_by_force(cli, machine, running):
     assert left(machine) == []
 
 
-def test_on_a_pipe_nothing_goes_without_a_word(cli, machine):
+def test_uninstall_needs_yes_on_a_pipe(cli, machine):
     machine.install(member=False)
     result = cli("uninstall")
     assert result.status == 7
@@ -45,8 +45,7 @@ def test_on_a_pipe_nothing_goes_without_a_word(cli, machine):
     assert machine.managed == []
 
 
-def test_what_is_not_ours_stays(cli, machine):
-    """Another program of that name, and a file that somebody has put there."""
+def test_uninstall_keeps_foreign_links_and_files(cli, machine):
     machine.install(member=False)
     machine.places.links[0].unlink()
     machine.places.links[0].symlink_to("/usr/bin/true")
@@ -57,7 +56,7 @@ def test_what_is_not_ours_stays(cli, machine):
     assert left(machine) == ["bin-swarmlet", "run", "state"]
 
 
-def test_a_daemon_of_no_unit_is_named(cli, machine):
+def test_uninstall_refuses_while_a_daemon_runs_outside_systemd(cli, machine):
     machine.install(member=False)
     machine.places.unit.unlink()
     result = cli("uninstall", "--yes")
@@ -65,8 +64,8 @@ def test_a_daemon_of_no_unit_is_named(cli, machine):
     assert "that systemd did not start" in result.err
 
 
-def test_who_is_at_work_elsewhere_does_not_mean_this_machine(cli, machine, monkeypatch):
-    """In a playground's host, say, whose files are those of the machine."""
+def test_uninstall_refuses_while_another_host_is_selected(cli, machine, monkeypatch):
+    """That host may be a playground's, while the files to remove are the real machine's."""
     machine.install(member=False)
     monkeypatch.setenv("SWARMLET_HOST", "unix:///run/swarmlet-playground/playground/m1/s.sock")
     refused = cli("uninstall", "--yes")

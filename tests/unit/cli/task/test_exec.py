@@ -1,4 +1,4 @@
-"""exec: its streams, its terminal, its exit status, and which task is meant."""
+"""``exec``: its streams, its terminal, its exit status, and the choice of the task."""
 
 import os
 import signal
@@ -46,7 +46,7 @@ def test_output_errors_and_exit_status_are_those_of_the_command(commands, tmp_pa
     assert commands.wish["Tty"] is False
 
 
-def test_one_task_is_restarted_and_a_service_is_not_by_mistake(api, web, cli):
+def test_task_restart_takes_a_task_and_refuses_a_service_name(api, web, cli):
     route = f"POST /swarmlet/tasks/{web['ID']}/restart"
     api.on(route, None)
     assert cli("task", "restart", "web.2").out == "web.2\n"
@@ -57,17 +57,16 @@ def test_one_task_is_restarted_and_a_service_is_not_by_mistake(api, web, cli):
     assert len(api.sent(route)) == 1
 
 
-def test_bytes_go_through_as_they_are_and_stdin_ends(commands, tmp_path):
+def test_exec_passes_binary_data_and_the_end_of_stdin(commands, tmp_path):
     data = os.urandom(3_000_000)
     assert _run(tmp_path, "-i", "web", "cat", stdin=data) == (0, data, b"")
 
 
-def test_a_command_need_not_read_what_it_is_sent(commands, tmp_path):
+def test_exec_succeeds_if_the_command_ignores_its_stdin(commands, tmp_path):
     assert _run(tmp_path, "-i", "web", "true", stdin=bytes(3_000_000)) == (0, b"", b"")
 
 
-def test_a_connection_that_breaks_is_not_the_end_of_the_command(api, commands, tmp_path):
-    """Its output may be cut: that must not look like success."""
+def test_exec_fails_if_the_connection_breaks_while_the_command_runs(api, commands, tmp_path):
     api.on("POST /exec/1/start", Upgraded(lambda client: client.sendall(b"\1\0\0\0\0\0\0\2hi")))
     api.on("GET /exec/1/json", {"Running": True, "ExitCode": None})
     status, out, err = _run(tmp_path, "web", "sleep", "9")
@@ -87,17 +86,17 @@ class Terminal:
         self.process = subprocess.Popen(
             [*line, *args], stdin=self.far, stdout=self.far, stderr=self.far
         )
-        self.said = b""
+        self.output = b""
 
     def type(self, text: bytes) -> None:
         os.write(self.near, text)
 
     def until(self, text: bytes) -> None:
-        while text not in self.said:
-            self.said += os.read(self.near, 4096)
+        while text not in self.output:
+            self.output += os.read(self.near, 4096)
 
     def end(self) -> int:
-        """Its exit status; the terminal must be as it was."""
+        """Wait for the exit status, and check that the terminal was restored."""
         status = self.process.wait(timeout=30)
         assert termios.tcgetattr(self.far) == self.before
         os.close(self.near)
@@ -105,17 +104,16 @@ class Terminal:
         return status
 
 
-def test_a_shell_on_a_terminal(commands, tmp_path):
-    """It is the default; every key goes there, and the size of the window too."""
+def test_exec_on_a_terminal_runs_a_shell_and_forwards_keys_and_resizes(commands, tmp_path):
     user = Terminal(tmp_path, "web")
     user.type(
         b"until stty size | grep '33 77'; do sleep 0.05; done\n"
-    )  # it is told after the start
+    )  # the size is sent after the start
     user.until(b"33 77\r\n")
     user.type(b"test -t 0 && echo is-$((40+2))\n")
     user.until(b"is-42")
     termios.tcsetwinsize(user.far, (20, 50))
-    user.process.send_signal(signal.SIGWINCH)  # the kernel tells foreground processes only
+    user.process.send_signal(signal.SIGWINCH)  # the kernel signals foreground processes only
     user.type(b"until stty size | grep '20 50'; do sleep 0.05; done\n")
     user.until(b"20 50\r\n")
     user.type(b"exit 5\n")
@@ -124,7 +122,7 @@ def test_a_shell_on_a_terminal(commands, tmp_path):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_the_terminal_is_given_back_when_we_are_ended(commands, tmp_path, number):
+def test_exec_restores_the_terminal_after_a_signal(commands, tmp_path, number):
     user = Terminal(tmp_path, "web")
     user.type(b"echo is-$((40+2))\n")
     user.until(b"is-42")
@@ -135,7 +133,7 @@ def test_the_terminal_is_given_back_when_we_are_ended(commands, tmp_path, number
     commands.process.kill()
 
 
-def test_the_terminal_is_given_back_when_the_connection_breaks(api, commands, tmp_path):
+def test_exec_restores_the_terminal_when_the_connection_breaks(api, commands, tmp_path):
     api.on("POST /exec/1/start", Upgraded(lambda client: client.sendall(b"hello")))
     api.on("POST /exec/1/resize", None)
     api.on("GET /exec/1/json", (503, {"message": "no such node"}))

@@ -1,4 +1,4 @@
-"""stats: a table of what tasks use, from the lines of a board."""
+"""``stats``: the table of task usage, built from the stream of ``/swarmlet/board``."""
 
 import json
 from typing import Any
@@ -17,7 +17,7 @@ def task(ident: str, service: str, **more: Json) -> Json:
 
 
 def used(*tasks: tuple[str, int]) -> Json:
-    """Tasks that use so many thousandths of a core."""
+    """A usage sample from (task ID, thousandths of a core) pairs."""
     return {"tasks": {ident: [cpu * 10**6, 3 * MIB, 2048, 0, 0, 5] for ident, cpu in tasks}}
 
 
@@ -41,12 +41,12 @@ SECOND: Json = {"samples": [used(("t1", 1000))], "doubt": "no quorum"}
 
 @pytest.fixture(autouse=True)
 def board(api):
-    """Three lines, cut anywhere."""
+    """Serve three messages, split at arbitrary bytes."""
     text = b"".join(json.dumps(line).encode() + b"\n" for line in (FIRST, CHANGE, SECOND))
     api.on("GET /swarmlet/board", Pieces([text[:50], text[50:700], text[700:]]))
 
 
-def test_who_works_most_comes_first(cli):
+def test_stats_sorts_tasks_by_cpu_usage(cli):
     assert cli("stats", "--no-stream").out.splitlines() == [
         "TASK       NODE   CPU     MEMORY         NET IN / OUT    READ / WRITTEN",
         "agent.w1   w1     40.0%   3MiB           2KiB/s / 0B/s   0B/s / 5B/s",
@@ -55,7 +55,7 @@ def test_who_works_most_comes_first(cli):
     ]
 
 
-def test_it_goes_on_with_what_changes(cli):
+def test_stats_prints_a_table_for_each_sample(cli):
     result = cli("stats", "--format", "{{.Name}} {{.CPUPerc}}")
     first = ["agent.w1 40.0%", "web.1 1.5%", "web.2 -"]
     assert result.out.splitlines() == [*first, "web.1 100.0%", "web.2 -"]
@@ -66,11 +66,11 @@ def test_it_goes_on_with_what_changes(cli):
     ("name", "shown"),
     [("web", ["web.1", "web.2"]), ("web.2", ["web.2"]), ("t2", ["agent.w1"]), ("s2", ["agent.w1"])],
 )
-def test_services_and_tasks_can_be_named(cli, name, shown):
+def test_stats_filters_by_service_or_task(cli, name, shown):
     assert cli("stats", "--no-stream", "--format", "{{.Name}}", name).out.splitlines() == shown
 
 
-def test_a_name_that_nothing_has(cli):
+def test_stats_fails_for_an_unknown_name(cli):
     result = cli("stats", "--no-stream", "wbe")
     assert result.status == 3
     assert "wbe has no tasks" in result.err
@@ -80,5 +80,5 @@ def test_a_name_that_nothing_has(cli):
     ("size", "text"),
     [(0, "0B"), (1023, "1023B"), (1536, "1.5KiB"), (200 * MIB, "200MiB"), (5 << 50, "5120TiB")],
 )
-def test_bytes_are_for_people(size, text):
+def test_sizes_are_formatted_in_binary_units(size, text):
     assert format_bytes(size) == text
