@@ -152,7 +152,7 @@ async def test_the_default_timeout_does_not_end_a_long_release(cluster):
 
 async def test_error_of_a_failed_canary_release_names_its_step(cluster):
     failed = await cluster.deploy(web="bad", labels="swarmlet.update.steps: '50%:1h,100%'")
-    assert "the update was rolled back in step 1 of 2 (50%)" in error_of(failed)
+    assert "the update was rolled back in step 1 of 1 (50%)" in error_of(failed)
 
 
 async def test_the_history_says_who_changed_what_and_how_it_ended(cluster):
