@@ -165,7 +165,7 @@ class App:
         return console.style(text, colour) if colour and self.uses_color(err=err) else text
 
     def uses_color(self, *, err: bool = False) -> bool:
-        """Whether to colour what goes to stdout (or to stderr)."""
+        """Whether output to stdout (or with ``err`` to stderr) is coloured."""
         return wants_color(self.color, terminal=self.is_terminal(err=err))
 
     def is_terminal(self, *, err: bool = False) -> bool:
@@ -204,7 +204,7 @@ pass_app: Final = click.make_pass_decorator(App, ensure=True)
 
 
 def wants_color(choice: str, *, terminal: bool) -> bool:
-    """Resolve ``--color`` with NO_COLOR, FORCE_COLOR and TERM."""
+    """Decide whether to use colours, from ``--color``, NO_COLOR, FORCE_COLOR and TERM."""
     if choice != "auto":
         return choice == "always"
     if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":

@@ -32,7 +32,7 @@ class UsageError(CliError):
 
 
 class BadValue(CliError):
-    """The value of an option makes no sense."""
+    """The value of an option is invalid."""
 
     code, exit_status = "usage", 2
 
@@ -44,7 +44,7 @@ class UnsupportedCommand(CliError):
 
 
 class NoSuchObject(CliError):
-    """No object of that name."""
+    """No object has the given name."""
 
     code, exit_status = "not-found", 3
 

@@ -90,7 +90,7 @@ def update_spec(before: Json, options: FlagValues) -> Json:
 
 
 def _remove_superseded(spec: Json, options: FlagValues) -> None:
-    """Remove old values that would defeat the new ones."""
+    """Remove old capabilities and log options that conflict with the new options."""
     container = _ensure_path(spec, CONTAINER)
     for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
         names = {

@@ -66,7 +66,7 @@ class PlainProgress:
         self._monitoring = False
 
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
-        """Print what changed since last time."""
+        """Print the progress lines and problems that changed since the last call."""
         for status in statuses:
             if self._last_lines.get(status.name) != status.line:
                 self._last_lines[status.name] = status.line
@@ -91,7 +91,7 @@ class PlainProgress:
             self.print_line(f"  {problem}")
 
     def print_line(self, text: str) -> None:
-        """Print one line."""
+        """Print a message to stderr."""
         self._app.note(one_line(text))
 
 
@@ -302,7 +302,7 @@ class _ConvergenceWatcher:
             self.app.sleep(POLL)
 
     def _run_check(self, check: Callable[[], None], statuses: Sequence[ServiceProgress]) -> None:
-        """Add the known reason to an error that begins with the name of a service."""
+        """Call ``check``; if its error blames a service, add that service's known problem."""
         try:
             check()
         except DidNotConverge as error:

@@ -210,7 +210,7 @@ class RecordedDeployment:
         )
 
     def _explain_rollback(self, error: SwarmletError, version: int) -> None:
-        """Wait until the cluster has taken the deployment back."""
+        """Wait for the rollback of a failed atomic deployment, and add its outcome to the error."""
         app, stack = self._app, self.stack
         app.note(f"{stack}: version {version} failed; taking it back")
         if isinstance(error, DidNotConverge):  # its advice is for a service that stays as it is

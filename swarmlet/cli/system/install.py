@@ -156,7 +156,7 @@ class Installer:
         self._manage = manage
 
     def run(self) -> None:
-        """See :func:`install`."""
+        """Check the machine, write the unit, links, man pages and completions, and start."""
         links = self._links()
         self._refuse_without_systemd()
         running = self._runs()
@@ -207,7 +207,7 @@ class Installer:
             )
 
     def _runs(self) -> bool:
-        """Whether the service runs. Raises CliError if a daemon runs without it."""
+        """Whether the systemd unit is active. Raises CliError if a daemon runs outside it."""
         try:
             self._manage("is-active", "--quiet", self._paths.unit.name)
         except CliError:
@@ -305,7 +305,7 @@ class Uninstaller:
         self._manage = manage
 
     def run(self, *, force: bool, assume_yes: bool) -> None:
-        """See :func:`uninstall`."""
+        """Leave the cluster if ``force`` allows it, stop the daemon, and remove the files."""
         paths = self._paths
         installed = [str(path) for path in paths.existing()]
         if not installed:

@@ -26,8 +26,6 @@ VXLAN: Final = "vxlan"
 ENCRYPTED: Final = "encrypted networks"
 TUNNEL: Final = "tunnel"
 
-NODE_DOWN: Final = "the node is down"
-
 _LOG: Final = "the log of swarmletd on {} says why (of a service: journalctl -u swarmletd)"
 _FIX: Final = "swarmlet network doctor --fix"
 
@@ -40,11 +38,6 @@ class CheckResult(NamedTuple):
     result: str = OK
     detail: str = ""
     fix: str = ""
-
-    @property
-    def is_of_pair(self) -> bool:
-        """Whether the result is about the path between two nodes."""
-        return " <-> " in self.where
 
 
 class CheckTarget(NamedTuple):
@@ -120,7 +113,7 @@ def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
     if node.manager:  # its removal is refused otherwise
         lost = f"swarmlet node demote {reference} && {lost}"
     fix = f"run sudo swarmlet doctor on {node.name}; if the node is permanently lost: {lost}"
-    return CheckResult(node.name, CONTROL, PROBLEM, NODE_DOWN, fix)
+    return CheckResult(node.name, CONTROL, PROBLEM, "the node is down", fix)
 
 
 def _describe_reachability(

@@ -14,6 +14,7 @@ from swarmlet.tui.core.text import Span, sparkline
 UPDATING: Final = frozenset({"updating", "rollback_started"})
 HALTED: Final = frozenset({"paused", "rollback_paused"})
 BAR: Final = 8
+#: The board has ports only as text, also from daemons of swarmlet 0.1 and 0.2.
 _PORT: Final = re.compile(r"\*:(\d+)->(\d+)/(\w+)")
 _MODES: Final = {"replicated-job": "job", "global-job": "global job"}
 #: Cells of the small chart, three periods each: five minutes.
