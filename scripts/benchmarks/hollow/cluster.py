@@ -138,7 +138,7 @@ class HollowCluster:
 
     @property
     def api(self) -> Client:
-        """Calls to the leader; after :meth:`kill_leader` to any manager that is left."""
+        """A client of the leader; after :meth:`kill_leader`, of any remaining manager."""
         return self._clients[self.leader]
 
     def find_leader(self) -> None:

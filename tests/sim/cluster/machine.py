@@ -30,7 +30,7 @@ PROCESS: contextvars.ContextVar["Process"] = contextvars.ContextVar("process")
 
 
 class Answer(NamedTuple):
-    """``status`` is 0 if there was none. ``is_stale``: it is marked as possibly old."""
+    """An API response. ``status`` is 0 if none came; ``is_stale`` marks possibly old data."""
 
     status: int
     body: object = None

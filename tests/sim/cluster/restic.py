@@ -26,7 +26,7 @@ class Restic:
         self.snapshots = None
 
     def latest(self, volume: str) -> list[int]:
-        """Return the writes in a volume's last backup, as a user would find it with restic alone."""
+        """Return the writes in a volume's last backup, as a user finds it with plain restic."""
         listed = list((self.snapshots or {}).values())
         tags = {tag for snapshot in listed for tag in snapshot["tags"]}
         backups = [
