@@ -30,7 +30,7 @@ from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.firewall import find_firewall_blocks, required_packets
 from swarmlet.net.kernel.iptables import operator_refuses
-from swarmlet.net.kernel.nft import LIBRARY, open_nft
+from swarmlet.net.kernel.nft import LIBRARY, Nft
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.planner import build_plan
 from swarmlet.net.plan.relay import unlimited_ports
@@ -233,7 +233,7 @@ async def _firewalls(
     """The firewall rules that do or may block other nodes; empty if they cannot be read."""
     samples = required_packets(data_port=data_port, control_port=control_port, underlay="")
     try:
-        return await find_firewall_blocks(open_nft(CommandRunner()), samples)
+        return await find_firewall_blocks(Nft(CommandRunner()), samples)
     except ForwardingFailed:
         return (), ()
 

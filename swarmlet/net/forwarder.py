@@ -36,27 +36,31 @@ from swarmlet.net.kernel.monitor import (
     watch_links,
     watch_rules,
 )
-from swarmlet.net.kernel.nft import open_nft
+from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.port_owners import PortOwners, Sandbox, unowned_ports
 from swarmlet.net.plan.constants import ENGINE_CHAIN, bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.links import LinkChanges, LinkState, diff_links
-from swarmlet.net.plan.planner import MANY_TASKS, ForwardingPlan, build_plan, empty_plan, is_large
+from swarmlet.net.plan.planner import MANY_TASKS, ForwardingPlan, build_plan, is_large
 from swarmlet.net.plan.report import ObservedHost, find_drift, without_pending
 from swarmlet.net.plan.routing import bridge_sysctls
 from swarmlet.net.plan.ruleset import (
+    BRIDGE_TABLE,
+    IP_TABLE,
     ObservedTable,
     delete_script,
+    diff_tables,
     expected_listing,
     parse_listing,
     replace_script,
-    update_script,
 )
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
+from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.pacing import compute
 from swarmlet.runtime.polling import poll_until
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger()
 
@@ -91,15 +95,15 @@ class Forwarder:
 
     def __init__(self, directory: Path) -> None:
         self._commands = CommandRunner()
-        self._nft = open_nft(self._commands)
+        self._nft = Nft(self._commands)
         self._kernel = Kernel(self._commands, directory)
         self._tables = ForwardingTables()
         #: Those of the current step: newer ones may be set while it runs.
         self._target = self._tables
         self._generation = 0
         self._applied = 0
-        self._wake = trio.Event()
-        self._progress = trio.Event()
+        self._wake = Wakeup()
+        self._progress = Wakeup()
         # One thing at a time: the loop, and who clears.
         self._lock = trio.Lock()
         self._plan = ForwardingPlan()
@@ -120,7 +124,7 @@ class Forwarder:
         #: Interfaces of ports whose owner gets what is its.
         self._repaired_ports: frozenset[int] = frozenset()
         #: Other ports, or other owners, than before.
-        self._ports_changed = trio.Event()
+        self._ports_changed = Wakeup()
         self._journal = ForwardingLogger()
         #: Called after each change with the services in the kernel, and the number of nodes.
         self.on_applied: Callable[[ServicePlan, int], None] = lambda _services, _nodes: None
@@ -229,8 +233,7 @@ class Forwarder:
         changed = facts.ports != self._facts.ports
         self._facts = facts
         if changed:
-            self._ports_changed.set()
-            self._ports_changed = trio.Event()
+            self._ports_changed.notify()
 
     async def wait_applied(self) -> None:
         """Return once the kernel forwards by what was set last, or by something newer."""
@@ -266,7 +269,7 @@ class Forwarder:
         async with self._lock:
             if self._kernel.has_device(bridge.name):
                 return False
-            await self._kernel.apply(LinkChanges(ip=new_bridge(bridge)))
+            await self._kernel.apply(LinkChanges(ip=[*new_bridge(bridge)]))
             return True
 
     async def remove_bridge(self, network_id: str) -> None:
@@ -395,7 +398,7 @@ class Forwarder:
             self._indexes = InterfaceIndexes()
             failures: list[str] = []
             for step in (
-                functools.partial(self._nft.run, delete_script(empty_plan().rules.values())),
+                functools.partial(self._nft.run, delete_script((IP_TABLE, BRIDGE_TABLE))),
                 self._unlink,
                 # Without our rules they lead nowhere.
                 functools.partial(
@@ -447,7 +450,7 @@ class Forwarder:
         )
 
     async def _loop(self) -> None:
-        pause = FIRST_RETRY
+        backoff = Backoff(FIRST_RETRY, LAST_RETRY)
         while True:
             await self._wait()
             async with self._lock:
@@ -462,22 +465,20 @@ class Forwarder:
                     if self._can_log is None and any(s.on_demand for s in tables.services.values()):
                         await self._probe_log()
                 else:
-                    self._journal.failure, pause = "", FIRST_RETRY
+                    self._journal.failure = ""
+                    backoff.reset()
                     self._mark_applied(number)
                     continue
             # The kernel holds something between two plans: only a look can tell what.
             await trio.sleep(FIRST_RETRY)
-            with trio.move_on_after(pause - FIRST_RETRY):
-                await self._wake.wait()
-            pause = min(pause * 2, LAST_RETRY)
+            await self._wake.wait_until(trio.current_time() + backoff.delay() - FIRST_RETRY)
             self._wake.set()
 
     async def _wait(self) -> None:
         """Until there is something to do."""
         deadline = min(self._resync.next_resync, self._encryption.retry_at)
-        with trio.move_on_at(max(deadline, 0.0) if self._tables.me else math.inf):
-            await self._wake.wait()
-        self._wake = trio.Event()
+        await self._wake.wait_until(max(deadline, 0.0) if self._tables.me else math.inf)
+        self._wake.clear()
 
     async def _step(self, tables: ForwardingTables) -> None:
         """Make the kernel what these records want."""
@@ -518,17 +519,16 @@ class Forwarder:
     async def _advance(self, new: ForwardingPlan, facts: HostNetworkFacts) -> None:
         """From the plan that the kernel holds to a new one, which was made by these facts."""
         todo = await self._compute(diff_links, self._plan.links, new.links)
-        script = await self._compute(update_script, self._plan.rules, new.rules)
+        commands = await self._compute(diff_tables, self._plan.rules, new.rules)
         await self._encryption.ensure_tunnels(self._kernel, todo, planned=facts)
         await self._kernel.apply(todo)
-        full_reload = script is None
-        if script != "":
+        full_reload = commands is None
+        if commands is None:
+            await self._replace_rules(new)
+        elif commands:
             try:
-                await (self._replace_rules(new) if script is None else self._nft.run(script))
-            except ForwardingFailed:
-                if full_reload:
-                    raise
-                # Somebody changed what the script builds on, and what the tables noted is gone.
+                await self._nft.apply(commands)
+            except ForwardingFailed:  # another program changed our tables
                 await self._replace_rules(new)
                 self._repaired_ports, full_reload = frozenset(), True
         await self._end_flows(new, full_reload=full_reload)
@@ -557,15 +557,15 @@ class Forwarder:
         await self._kernel.apply(todo)
         full_reload = not in_sync or listings is not None
         if listings is None:
-            script = await self._compute(update_script, old.rules, new.rules)
+            commands = await self._compute(diff_tables, old.rules, new.rules)
         else:
-            script = "" if listings == await self._compute(_expected_rules, new) else None
-        if script is None:
+            commands = [] if listings == await self._compute(_expected_rules, new) else None
+        if commands is None:
             await self._replace_rules(new)
             # While they were others, anybody may have spoken in anybody's name.
             self._repaired_ports, full_reload = frozenset(), True
-        elif script:
-            await self._nft.run(script)
+        elif commands:
+            await self._nft.apply(commands)
         await self._end_flows(new, full_reload=full_reload)
         await self._repair_neighbours()
         await self._kernel.finish(todo)
@@ -622,8 +622,7 @@ class Forwarder:
     def _mark_applied(self, number: int) -> None:
         self._applied = number
         self.on_applied(self._plan.parts.whole, len(self._plan.tables.peers))
-        self._progress.set()
-        self._progress = trio.Event()
+        self._progress.notify()
 
     def _on_foreign_change(self, changed: KernelChange) -> None:
         """Somebody changed something: look at it soon."""

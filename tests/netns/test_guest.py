@@ -99,7 +99,7 @@ COMMIT
         host.space.run("iptables-restore", "-n", stdin=rules)
     for host in lan.hosts.values():
         eventually(lambda: host.order("differences") == [])  # noqa: B023 - called at once
-        assert "out of order" not in host.log()
+        assert "iptables chain FORWARD" not in host.log()
     assert tcp(lan.client, ENTRY, 8082) == f"far1 {CLIENT}"
     assert tcp(lan.containers["near1"].space, VIP, 80) == "far1 10.10.9.11"
     assert not served(lan.client, ENTRY, 8081)

@@ -47,6 +47,16 @@ def test_who_is_not_known_speaks_for_itself_only(fresh, three):
     assert tcp(fresh.hosts[1].space, "10.10.9.15", 80) == "web5 10.10.9.1"
 
 
+def test_identifying_a_port_does_not_reload_the_rules(fresh, three):
+    """A reload would hide that the kernel refused the netlink messages for the port's sets."""
+    host = fresh.hosts[1]
+    listing = ("nft", "-a", "list", "table", "bridge", "swarmlet")
+    table_handle = host.space.run(*listing).splitlines()[0]
+    host.identify(list(three))
+    assert host.space.run(*listing).splitlines()[0] == table_handle
+    assert host.order("differences") == []
+
+
 def test_who_becomes_known_gets_what_is_its(fresh, three):
     """Though another one, not known either, took it before; the node believes nobody else."""
     _, thief, victim = three

@@ -17,11 +17,16 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.rtnetlink import SOCKET_TIMEOUT
 from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.netlink import (
-    HEADER,
+    ERROR,
+    MAX_DATAGRAM,
+    NETFILTER,
     NetlinkMessage,
     encode_attribute,
+    encode_request,
+    encode_string,
     parse_attributes,
     parse_messages,
 )
@@ -29,12 +34,9 @@ from swarmlet.net.plan.netlink import (
 # --- flows --------------------------------------------------------------------------------------
 
 # linux/netfilter/nfnetlink_conntrack.h, linux/netlink.h
-_NETLINK_NETFILTER: Final = 12
 _GET: Final = 1 << 8 | 1
 _DELETE: Final = 1 << 8 | 2
-_ERROR: Final = 2
 _DONE: Final = 3
-_REQUEST: Final = 1
 _ACK: Final = 4
 _DUMP: Final = 0x300
 _ORIGINAL: Final = 1
@@ -57,9 +59,6 @@ _GENERAL: Final = struct.Struct("!BBH")
 GET_ELEMENT: Final = 10 << 8 | 13
 
 _FLOW_COUNT: Final = Path("/proc/sys/net/netfilter/nf_conntrack_count")
-
-#: Seconds: the kernel answers at once.
-_SOCKET_TIMEOUT: Final = 10.0
 
 
 class Flow(NamedTuple):
@@ -98,8 +97,8 @@ async def delete_flows(commands: CommandRunner, stale: Callable[[Flow], bool]) -
 def conntrack_socket(purpose: str = "connection tracking") -> Iterator[socket.socket]:
     """A socket to the kernel's netfilter; what fails there is a ForwardingFailed."""
     try:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as sock:
-            sock.settimeout(_SOCKET_TIMEOUT)
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETFILTER) as sock:
+            sock.settimeout(SOCKET_TIMEOUT)
             yield sock
     except OSError as exc:
         raise ForwardingFailed(purpose, str(exc)) from exc
@@ -113,7 +112,7 @@ async def set_members(commands: CommandRunner, name: str, addresses: Collection[
 
 
 def _members(name: str, addresses: Collection[str]) -> set[str]:
-    subject = encode_attribute(1, f"{TABLE}\0".encode()) + encode_attribute(2, f"{name}\0".encode())
+    subject = encode_string(1, TABLE) + encode_string(2, name)
     with conntrack_socket() as sock:
         return {address for address in addresses if _is_in_set(sock, subject, address)}
 
@@ -121,9 +120,9 @@ def _members(name: str, addresses: Collection[str]) -> set[str]:
 def _is_in_set(sock: socket.socket, subject: bytes, address: str) -> bool:
     key = encode_attribute(1, encode_attribute(1, socket.inet_aton(address)), nested=True)
     elements = encode_attribute(3, encode_attribute(1, key, nested=True), nested=True)
-    _send_request(sock, GET_ELEMENT, _REQUEST, subject + elements)
-    (answer,) = parse_messages(sock.recv(65_536))
-    if answer.kind != _ERROR:
+    _send_request(sock, GET_ELEMENT, 0, subject + elements)
+    (answer,) = parse_messages(sock.recv(MAX_DATAGRAM))
+    if answer.kind != ERROR:
         return True
     _raise_unless_missing(answer)
     return False
@@ -139,14 +138,13 @@ def dump_flows(sock: socket.socket, containing: bytes = b"") -> Iterator[dict[in
 
 def dump(sock: socket.socket, kind: int, subject: bytes = b"") -> Iterator[bytes]:
     """The encoded attributes of each message of a dump. Raises OSError."""
-    _send_request(sock, kind, _REQUEST | _DUMP, subject)
+    _send_request(sock, kind, _DUMP, subject)
     while True:
-        for message in parse_messages(sock.recv(65_536)):
+        for message in parse_messages(sock.recv(MAX_DATAGRAM)):
             if message.kind == _DONE:
                 return
-            if message.kind == _ERROR:
-                code = -int.from_bytes(message.body[:4], "little", signed=True)
-                raise OSError(code, os.strerror(code))
+            if message.kind == ERROR:
+                raise OSError(message.errno, os.strerror(message.errno))
             yield message.body[_GENERAL.size :]
 
 
@@ -182,24 +180,21 @@ def _forget(stale: Callable[[Flow], bool]) -> int:
 def _send_request(
     sock: socket.socket, kind: int, flags: int, body: bytes, resource: int = 0
 ) -> None:
-    body = _GENERAL.pack(socket.AF_INET, 0, resource) + body
-    sock.send(HEADER.pack(HEADER.size + len(body), kind, flags, 0, 0) + body)
+    sock.send(encode_request(kind, flags, _GENERAL.pack(socket.AF_INET, 0, resource) + body))
 
 
 def request(sock: socket.socket, kind: int, body: bytes, *, resource: int = 0) -> None:
     """Send a request and read its acknowledgement. Raises OSError."""
-    _send_request(sock, kind, _REQUEST | _ACK, body, resource)
-    for message in parse_messages(sock.recv(65_536)):
-        if message.kind == _ERROR:
+    _send_request(sock, kind, _ACK, body, resource)
+    for message in parse_messages(sock.recv(MAX_DATAGRAM)):
+        if message.kind == ERROR:
             # It may have ended by itself meanwhile.
             _raise_unless_missing(message)
 
 
-def _raise_unless_missing(refusal: NetlinkMessage) -> None:
-    """Raise what the kernel says, but for that something is not there."""
-    code = -int.from_bytes(refusal.body[:4], "little", signed=True)
-    if code not in {0, errno.ENOENT}:
-        raise OSError(code, os.strerror(code))
+def _raise_unless_missing(message: NetlinkMessage) -> None:
+    if message.errno not in {0, errno.ENOENT}:
+        raise OSError(message.errno, os.strerror(message.errno))
 
 
 def _flow(entry: dict[int, bytes]) -> Flow | None:

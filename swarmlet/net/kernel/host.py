@@ -4,9 +4,10 @@ By the programs ip, bridge and iptables (one ``-batch`` each), and by files belo
 """
 
 import contextlib
+import errno
 import json
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,7 +25,18 @@ from swarmlet.net.kernel.rtnetlink import UNKNOWN_NAMESPACE
 from swarmlet.net.kernel.wireguard import WireGuard
 from swarmlet.net.plan.constants import BRIDGE_PREFIX, LANE_DEVICES, OUR_DEVICES, PROTOCOL
 from swarmlet.net.plan.facts import DEFAULT_MTU, BridgePort, HostNetworkFacts
-from swarmlet.net.plan.links import LinkChanges, LinkState, Vxlan
+from swarmlet.net.plan.links import (
+    Destination,
+    LinkChanges,
+    LinkCommand,
+    LinkState,
+    NextHop,
+    OnDevice,
+    PinMac,
+    RuleMatch,
+    SetNeighbour,
+    Vxlan,
+)
 from swarmlet.net.plan.policy_rules import first_priority
 from swarmlet.net.plan.routing import host_sysctls
 from swarmlet.runtime.checkpoints import checkpoint, paced
@@ -48,8 +60,9 @@ _QUESTIONS: Final = (
     f"address show\nroute show table all proto {PROTOCOL}\nrule show\nneigh show nud permanent\n"
 )
 
-#: Bytes of answers that take some 5 ms to parse.
+#: Output (in bytes) and commands that take about 5 ms to parse or format.
 _LONG_ANSWER: Final = 200_000
+_MANY_COMMANDS: Final = 2000
 
 
 class KernelState(msgspec.Struct, frozen=True):
@@ -70,11 +83,10 @@ class BridgeState(msgspec.Struct, frozen=True):
     gateways: frozenset[str]
 
 
-#: How ip says that what it shall change is not there (ESRCH, ENOENT, ENODEV, and its own words).
-_ABSENCE: Final = (
-    "No such process",
-    "No such file or directory",
-    "No such device",
+#: The error numbers, and the messages of ``ip``, for an object that does not exist.
+_MISSING_ERRORS: Final = (errno.ESRCH, errno.ENOENT, errno.ENODEV, errno.ENXIO)
+_MISSING_TEXTS: Final = (
+    *map(os.strerror, _MISSING_ERRORS),
     "FIB table does not exist",
     "Cannot find device",
     "unknown ifindex",
@@ -140,21 +152,11 @@ class Kernel:
         It stays so as long as nobody else may speak in their names.
         """
         owners = [(name, port.bridge, port.owner) for name, port in ports.items() if port.owner]
-        failures = [
-            *await self._batch(
-                "ip",
-                [
-                    f"neigh replace {o.address} lladdr {o.mac} dev {b} nud stale"
-                    for _, b, o in owners
-                ],
-            ),
-            *await self._batch(
-                # For good: what is for somebody whom the bridge forgot goes to all ports.
-                "bridge",
-                [f"fdb replace {o.mac} dev {n} master static" for n, _, o in owners],
-            ),
-        ]
-        _raise(_without_not_found(failures))
+        neighbours = [SetNeighbour(owner.address, owner.mac, bridge) for _, bridge, owner in owners]
+        failures = await self._batch("ip", neighbours, missing_ok=True)
+        # Static entries: a bridge floods frames for an expired entry to all ports.
+        macs = [PinMac(owner.mac, name) for name, _, owner in owners]
+        _raise(failures + await self._batch("bridge", macs, missing_ok=True))
 
     async def ensure_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
         """Do what comes first of all. ``private`` keys are by public ones. Raises TunnelFailed."""
@@ -175,7 +177,7 @@ class Kernel:
 
     async def finish(self, changes: LinkChanges) -> None:
         """Do what comes after the rules: nothing leads to it any more."""
-        failures = _without_not_found(await self._batch("ip", changes.removals))
+        failures = await self._batch("ip", changes.removals, missing_ok=True)
         for change in changes.gone_tunnels:
             await self.wireguard.remove(change.name)
         for chain in changes.no_accept:
@@ -235,15 +237,28 @@ class Kernel:
         self._switched_on_path.unlink(missing_ok=True)
         self._may_block_path.unlink(missing_ok=True)
 
-    async def _batch(self, program: str, lines: list[str]) -> list[str]:
-        if not lines:
+    async def _batch(
+        self, program: str, commands: Sequence[LinkCommand], *, missing_ok: bool = False
+    ) -> list[str]:
+        """Execute all commands, by netlink if possible; return the failures."""
+        if not commands:
             return []
-        if (failures := await rtnetlink.apply_routes(self._commands, lines)) is not None:
-            return failures  # the frequent lines need no program
-        # -force: go on after a line that fails; what is right need not wait for what is not.
-        argv = (program, "-force", "-batch", "-")
-        output = await self._commands.run(*argv, stdin="\n".join(lines) + "\n")
-        return [f"{program}: {output.stderr.decode(errors='replace')}"] if output.status else []
+        if (errors := await rtnetlink.apply(self._commands, commands)) is not None:
+            return [
+                f"{commands[index]}: {os.strerror(code)}"
+                for index, code in errors
+                if not (missing_ok and code in _MISSING_ERRORS)
+            ]
+        script = await compute(
+            lambda: "".join(f"{command}\n" for command in paced(commands)),
+            is_long=len(commands) > _MANY_COMMANDS,
+        )
+        # -force: continue after a line that fails.
+        output = await self._commands.run(program, "-force", "-batch", "-", stdin=script)
+        stderr = output.stderr.decode(errors="replace")
+        if not output.status or (missing_ok and _reports_only_missing(stderr)):
+            return []
+        return [f"{program}: {stderr}"]
 
     def _remember(self, keys: list[str]) -> None:
         memory = self._memory()
@@ -266,19 +281,10 @@ class Kernel:
             return {}
 
 
-def _without_not_found(failures: list[str]) -> list[str]:
-    """What failed for another reason than that it is not there: somebody else removed it."""
-    return [
-        text
-        for text in failures
-        if not all(
-            line.startswith("Command failed") or _is_absence(line) for line in text.splitlines()
-        )
-    ]
-
-
-def _is_absence(line: str) -> bool:
-    return any(word in line for word in _ABSENCE)
+def _reports_only_missing(stderr: str) -> bool:
+    """Whether all errors of ``ip`` are about objects that another program has removed."""
+    errors = [line for line in stderr.splitlines() if not line.startswith("Command failed")]
+    return bool(errors) and all(any(text in line for text in _MISSING_TEXTS) for line in errors)
 
 
 def _coupled_sysctls() -> list[str]:
@@ -314,17 +320,17 @@ def _parse_state(
                 if name not in LANE_DEVICES
             },
             addresses=frozenset(
-                f"{address['local']}/{address['prefixlen']} dev {name}"
+                OnDevice(f"{address['local']}/{address['prefixlen']}", name)
                 for name, device in own_devices.items()
                 for address in _addresses(device)
             ),
             fdb={
-                f"{entry['mac']} dev {entry['ifname']}": entry["dst"]
+                OnDevice(entry["mac"], entry["ifname"]): entry["dst"]
                 for entry in fdb
                 if entry.get("ifname") in own_devices and "dst" in entry
             },
             neighbours={
-                f"{entry['dst']} dev {entry['dev']}": entry.get("lladdr", "")
+                OnDevice(entry["dst"], entry["dev"]): entry.get("lladdr", "")
                 for entry in neighbours
                 if entry.get("dev") in own_devices and ":" not in entry["dst"]
             },
@@ -332,6 +338,7 @@ def _parse_state(
             routes=dict(map(_route, _drain(routes))),
             sysctls=_settings(sysctls),
             accept=chains.accept,
+            misplaced=chains.misplaced,
             hairpin=_hairpin(devices),
         ),
         bridges,
@@ -448,30 +455,34 @@ def _is_own_rule(rule: dict[str, Any]) -> bool:
     return rule.get("protocol") == str(PROTOCOL)
 
 
-def _rule(rule: dict[str, Any]) -> tuple[str, str]:
+def _rule(rule: dict[str, Any]) -> tuple[RuleMatch, str]:
     if "nop" in rule:
-        return str(rule["priority"]), "nop"
+        return RuleMatch(rule["priority"]), "nop"
     action = f"goto {rule['goto']}" if "goto" in rule else f"lookup {rule.get('table', '')}"
     action = rule.get("action", action)
+    selector = f"fwmark {rule.get('fwmark', 0)}/{rule.get('fwmask', 0)}"
     if "dst" in rule:
         action += f" suppress_prefixlength {rule.get('suppress_prefixlen')}"
-        return f"{rule['priority']} to {rule['dst']}/{rule.get('dstlen', 32)}", action
-    return f"{rule['priority']} fwmark {rule.get('fwmark', 0)}/{rule.get('fwmask', 0)}", action
+        selector = f"to {rule['dst']}/{rule.get('dstlen', 32)}"
+    return RuleMatch(rule["priority"], selector), action
 
 
-def _route(route: dict[str, Any]) -> tuple[str, str]:
-    dst, table = route["dst"], route.get("table", "main")
-    key = dst if dst == "default" or "/" in dst else f"{dst}/32"
-    if table != "main":
-        key += f" table {table}"
-    if route.get("type", "unicast") != "unicast":
-        return f"{route['type']} {key}", ""
-    parts = [f"via {route['gateway']}"] if "gateway" in route else []
-    parts.append(f"dev {route.get('dev', '')}")
-    parts += ["onlink"] if "onlink" in route.get("flags", ()) else []
-    parts += [f"src {route['prefsrc']}"] if "prefsrc" in route else []
-    parts += [f"mtu {metric['mtu']}" for metric in route.get("metrics", ()) if "mtu" in metric]
-    return key, " ".join(parts)
+def _route(route: dict[str, Any]) -> tuple[str | Destination, NextHop]:
+    dst, table, kind = route["dst"], route.get("table", "main"), route.get("type", "unicast")
+    table, kind = "" if table == "main" else str(table), "" if kind == "unicast" else kind
+    is_address = dst != "default" and "/" not in dst
+    key = dst
+    if table or kind or not is_address:
+        key = Destination(f"{dst}/32" if is_address else dst, table, kind)
+    if kind:
+        return key, NextHop()
+    mtu = next((metric["mtu"] for metric in route.get("metrics", ()) if "mtu" in metric), 0)
+    device, gateway, source = (
+        route.get("dev", ""),
+        route.get("gateway", ""),
+        route.get("prefsrc", ""),
+    )
+    return key, NextHop(device, gateway, source, mtu, "onlink" in route.get("flags", ()))
 
 
 def _settings(keys: Iterable[str]) -> dict[str, str]:

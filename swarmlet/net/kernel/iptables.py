@@ -22,7 +22,6 @@ from swarmlet.net.plan.constants import (
     FORWARD_CHAIN,
     INPUT_CHAIN,
     ISOLATION_CHAIN,
-    OUT_OF_ORDER,
     PUBLISHED,
     RAW_CHAIN,
     TAILSCALE_CHAIN,
@@ -80,6 +79,7 @@ class IptablesChains(msgspec.Struct, frozen=True):
     """
 
     accept: frozenset[str] = frozenset()
+    misplaced: frozenset[str] = frozenset()
     accept_chain: str = ""
     guarded: frozenset[str] = frozenset()
     drops_forwarded: bool = False
@@ -134,7 +134,7 @@ def has_legacy_tables() -> bool:
 def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
     """What the rules of these chains mean for us."""
     installed = {
-        place if _is_in_order(place, rules) else place + OUT_OF_ORDER
+        place: _is_in_order(place, rules)
         for place, rule in _RULES.items()
         if rule.line in (rules := rules_by_chain.get(rule.chain, []))
     }
@@ -142,6 +142,7 @@ def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
     without_engine = FORWARD_CHAIN if drops else ""
     return IptablesChains(
         accept=frozenset(installed),
+        misplaced=frozenset(place for place, in_order in installed.items() if not in_order),
         accept_chain=ENGINE_CHAIN if ENGINE_CHAIN in rules_by_chain else without_engine,
         guarded=frozenset(
             chain
@@ -189,13 +190,10 @@ async def place_rule(commands: CommandRunner, place: str) -> list[str]:
 
 
 async def remove_rule(commands: CommandRunner, place: str) -> list[str]:
-    """Delete our rule, unless it was misplaced and is in order now; returns what failed."""
-    proper_place = place.removesuffix(OUT_OF_ORDER)
-    rule = _RULES[proper_place]
-    rules = await _list_chain(commands, rule.chain)
-    if rule.line not in rules or (place != proper_place and _is_in_order(proper_place, rules)):
-        return []
-    return await _commit(commands, rule.chain, _deletions(rule, rules))
+    """Delete our rule from a place; return the failures."""
+    rule = _RULES[place]
+    deletions = _deletions(rule, await _list_chain(commands, rule.chain))
+    return await _commit(commands, rule.chain, deletions) if deletions else []
 
 
 def _deletions(rule: _Rule, rules: list[str]) -> list[str]:
@@ -213,4 +211,4 @@ def _table(chain: str) -> str:
 
 
 def _name(chain: str) -> str:
-    return chain.rpartition(" ")[2]
+    return "PREROUTING" if chain == RAW_CHAIN else chain

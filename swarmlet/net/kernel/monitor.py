@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from swarmlet.net.kernel.rtnetlink import SO_RCVBUFFORCE
 from swarmlet.net.plan.constants import (
     BRIDGE_PREFIX,
     ENGINE_CHAIN,
@@ -32,16 +33,20 @@ from swarmlet.net.plan.constants import (
     TABLE,
     TAILSCALE_CHAIN,
 )
-from swarmlet.net.plan.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
+from swarmlet.net.plan.netlink import (
+    HEADER,
+    MAX_DATAGRAM,
+    NETFILTER,
+    encode_string,
+    parse_attributes,
+    parse_messages,
+)
 
 # --- monitor ------------------------------------------------------------------------------------
 
 # linux/netlink.h, linux/rtnetlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h
-_AF_NETLINK: Final = 16
-_SO_RCVBUFFORCE: Final = 33
 _SO_ATTACH_FILTER: Final = 26
 _NETLINK_ROUTE: Final = 0
-_NETLINK_NETFILTER: Final = 12
 _GROUP_NFTABLES: Final = 7
 #: RTNLGRP_LINK, NEIGH, IPV4_IFADDR, IPV4_ROUTE, IPV4_RULE, IPV4_NETCONF.
 _ROUTE_GROUPS: Final = (1, 3, 5, 7, 8, 24)
@@ -67,9 +72,6 @@ _LOAD: Final = 0x20
 _IF_EQUAL: Final = 0x15
 _RETURN: Final = 0x06
 
-#: One datagram of the kernel: it makes them no longer than that.
-_DATAGRAM: Final = 65_536
-
 #: Bytes that may wait to be read: enough for what we change ourselves with 5,000 tasks.
 _BUFFER: Final = 8 << 20
 
@@ -77,14 +79,14 @@ _BUFFER: Final = 8 << 20
 _READ_BATCH: Final = 256
 
 #: The table is the first attribute of every message about nftables.
-_OUR_TABLE: Final = encode_attribute(1, TABLE.encode() + b"\0")
+_OUR_TABLE: Final = encode_string(1, TABLE)
 #: What concerns our rules in chains of iptables: these chains, and in table raw our bridges.
 _IPTABLES: Final = (
     *(
-        (encode_attribute(1, b"filter\0"), chain.encode() + b"\0")
+        (encode_string(1, "filter"), chain.encode() + b"\0")
         for chain in (FORWARD_CHAIN, ENGINE_CHAIN, ISOLATION_CHAIN, INPUT_CHAIN, TAILSCALE_CHAIN)
     ),
-    (encode_attribute(1, b"raw\0"), BRIDGE_PREFIX.encode()),
+    (encode_string(1, "raw"), BRIDGE_PREFIX.encode()),
 )
 
 
@@ -103,7 +105,7 @@ async def watch_rules(
 ) -> None:
     """Tell of changes to our nft tables, and to the iptables chain that lets our packets pass."""
     reader = RuleChangeDecoder(is_own_pid)
-    with _subscribe(_NETLINK_NETFILTER, _GROUP_NFTABLES) as sock:
+    with _subscribe(NETFILTER, _GROUP_NFTABLES) as sock:
         while True:
             for datagram in await read_datagrams(sock):
                 notify(
@@ -144,8 +146,8 @@ async def watch_ipv6_addresses(
 
 
 def _subscribe(protocol: int, *groups: int) -> socket.socket:
-    sock = socket.socket(_AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
-    sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER)
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
+    sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, _BUFFER)
     sock.bind((0, sum(1 << (group - 1) for group in groups)))
     return sock
 
@@ -177,7 +179,7 @@ async def read_datagrams(sock: socket.socket) -> list[bytes]:
     datagrams: list[bytes] = []
     while len(datagrams) < _READ_BATCH:
         try:
-            datagrams.append(sock.recv(_DATAGRAM))
+            datagrams.append(sock.recv(MAX_DATAGRAM))
         except BlockingIOError:
             break
         except OSError as exc:

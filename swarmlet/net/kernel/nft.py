@@ -1,8 +1,7 @@
-"""nftables: text in, one transaction a call.
+"""Changes and lists nftables. Each call is one transaction.
 
-The usual changes are put to the kernel as they are (:mod:`swarmlet.net.plan.nft_messages`). All
-others are by libnftables, in a worker thread, which is ten times faster than a process; by ``nft -f
--`` where the library is missing.
+Typed commands are sent by netlink (:mod:`swarmlet.net.plan.nft_messages`). Text goes to
+libnftables, which is ten times faster than a process, or to ``nft`` if the library is missing.
 """
 
 import contextlib
@@ -10,149 +9,103 @@ import ctypes
 import functools
 import os
 import socket
-import sys
 import weakref
-from typing import Final, Protocol
+from collections.abc import Sequence
+from typing import Final
 
 import trio
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.kernel.commands import CommandRunner
-from swarmlet.net.plan.netlink import parse_messages
-from swarmlet.net.plan.nft_messages import LONG, encode_transaction
+from swarmlet.net.kernel.commands import CommandOutput, CommandRunner
+from swarmlet.net.kernel.rtnetlink import send_batch
+from swarmlet.net.plan.netlink import NETFILTER
+from swarmlet.net.plan.nft_messages import encode_transaction, is_long
+from swarmlet.net.plan.ruleset import NftCommand, to_script
 from swarmlet.runtime.pacing import compute
-
-# linux/netlink.h, asm-generic/socket.h
-_NETFILTER: Final = 12
-_SO_SNDBUFFORCE: Final = 32
-_ERROR: Final = 2
-_DATAGRAM: Final = 65_536
 
 LIBRARY: Final = "libnftables.so.1"
 
 #: nft_ctx_output_set_flags(3).
 _OUTPUT_JSON: Final = 1 << 4
 
-_MISSING: Final = "No such file or directory"
+_MISSING: Final = b"No such file or directory"
 
 
-class Nft(Protocol):
-    """What talks to nftables."""
+class Nft:
+    """A client for nftables. Its methods raise ForwardingFailed, and then have changed nothing."""
 
-    async def run(self, script: str) -> None:
-        """Do all of ``script``, or nothing of it and raise :class:`ForwardingFailed`."""
-        ...
-
-    async def list_json(self, subject: str) -> bytes | None:
-        """List ``subject`` ("table ip swarmlet") as JSON; None if there is none."""
-        ...
-
-
-def open_nft(commands: CommandRunner) -> Nft:
-    """Whichever is here."""
-    try:
-        return NetlinkNft(commands, LibNft(commands))
-    except OSError:
-        return NetlinkNft(commands, NftProgram(commands))
-
-
-class NetlinkNft:
-    """Says itself what is usual, and leaves the rest to ``other``."""
-
-    def __init__(self, commands: CommandRunner, other: Nft) -> None:
-        self._commands = commands
-        self._other = other
+    def __init__(self, runner: CommandRunner) -> None:
+        self._runner = runner
+        self._in_thread = functools.partial(trio.to_thread.run_sync, limiter=runner.limiter)
+        self._lib: ctypes.CDLL | None = None
+        with contextlib.suppress(OSError):
+            self._lib = _library()
+        # Both are opened by the worker thread, in its network namespace.
+        self._context: ctypes.c_void_p | None = None
         self._socket: socket.socket | None = None
 
+    async def apply(self, commands: Sequence[NftCommand]) -> None:
+        """Execute commands: by netlink if all can be encoded, otherwise as a script."""
+        payload = await compute(
+            lambda: encode_transaction(commands) or to_script(commands), is_long=is_long(commands)
+        )
+        await (
+            self.run(payload) if isinstance(payload, str) else self._in_thread(self._send, payload)
+        )
+
     async def run(self, script: str) -> None:
-        """Do all of ``script``, or nothing of it."""
-        batch = await compute(lambda: encode_transaction(script), is_long=len(script) > LONG)
-        if batch is None:
-            await self._other.run(script)
+        """Execute a script."""
+        if self._lib is None:
+            await self._runner.check_output("nft", "-f", "-", stdin=script)
         else:
-            await trio.to_thread.run_sync(self._run, batch, limiter=self._commands.limiter)
+            _checked(await self._in_thread(self._call_library, self._lib, script, 0))
 
     async def list_json(self, subject: str) -> bytes | None:
-        """List something as JSON; None if there is none."""
-        return await self._other.list_json(subject)
+        """List ``subject``, such as "table ip swarmlet", as JSON; None if it does not exist."""
+        if self._lib is None:
+            output = await self._runner.run("nft", "-j", "list", *subject.split())
+        else:
+            command = f"list {subject}"
+            output = await self._in_thread(self._call_library, self._lib, command, _OUTPUT_JSON)
+        return None if output.status and _MISSING in output.stderr else _checked(output)
 
-    def _run(self, batch: bytes) -> None:
-        self._commands.register_thread()
+    def _send(self, batch: bytes) -> None:
+        self._runner.register_thread()
         try:
-            if self._socket is None:
-                # Made here: in the network namespace of the thread.
-                self._socket = _nftables()
-            self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(batch))
-            self._socket.send(batch)
-            refusals = _refusals(self._socket)
+            self._socket = self._socket or _open_socket()
+            errors = dict.fromkeys(code for _, code in send_batch(self._socket, batch))
         except OSError as exc:
             if self._socket is not None:
-                # What it still holds would be taken for the answer to the next script.
+                # Its unread errors would be taken for those of the next transaction.
                 self._socket.close()
                 self._socket = None
             raise ForwardingFailed("nft", str(exc)) from exc
-        if refusals:
-            raise ForwardingFailed("nft", "; ".join(refusals))
+        if errors:
+            raise ForwardingFailed("nft", "; ".join(map(os.strerror, errors)))
 
-
-def _nftables() -> socket.socket:
-    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, _NETFILTER)
-
-
-def _refusals(sock: socket.socket) -> list[str]:
-    """Why the kernel did not do what it was just told: it has answered when sending returns."""
-    errors: dict[str, None] = {}
-    with contextlib.suppress(BlockingIOError):
-        while True:
-            for message in parse_messages(sock.recv(_DATAGRAM)):
-                if message.kind == _ERROR:
-                    code = -int.from_bytes(message.body[:4], sys.byteorder, signed=True)
-                    errors[os.strerror(code)] = None
-    return list(errors)
-
-
-class LibNft:
-    """libnftables. Raises OSError where there is none."""
-
-    def __init__(self, commands: CommandRunner) -> None:
-        self._commands = commands
-        self._lib = _library()
-        self._context: ctypes.c_void_p | None = None
-
-    async def run(self, script: str) -> None:
-        """Do all of ``script``, or nothing of it."""
-        await trio.to_thread.run_sync(self._run, script, limiter=self._commands.limiter)
-
-    async def list_json(self, subject: str) -> bytes | None:
-        """List something as JSON; None if there is none."""
-        command = f"list {subject}"
-        run = functools.partial(self._run, command, flags=_OUTPUT_JSON)
-        try:
-            return await trio.to_thread.run_sync(run, limiter=self._commands.limiter)
-        except ForwardingFailed as exc:
-            if _MISSING in exc.message:
-                return None
-            raise
-
-    def _run(self, script: str, flags: int = 0) -> bytes:
-        self._commands.register_thread()
-        lib = self._lib
+    def _call_library(self, lib: ctypes.CDLL, script: str, flags: int) -> CommandOutput:
+        self._runner.register_thread()
         if self._context is None:
-            # Made here: it opens a socket, in the network namespace of the thread.
             self._context = ctypes.c_void_p(lib.nft_ctx_new(0))
-            # It has a socket, and a doctor's look at a machine makes one of these each time.
+            # A context has a socket, and each run of ``doctor`` creates a context.
             weakref.finalize(self, lib.nft_ctx_free, self._context).atexit = False
             lib.nft_ctx_buffer_output(self._context)
             lib.nft_ctx_buffer_error(self._context)
-        context = self._context
-        lib.nft_ctx_output_set_flags(context, flags)
-        status = lib.nft_run_cmd_from_buffer(context, script.encode())
-        # Reading also empties them.
-        output: bytes = lib.nft_ctx_get_output_buffer(context) or b""
-        error: bytes = lib.nft_ctx_get_error_buffer(context) or b""
-        if status:
-            raise ForwardingFailed("nft", error.decode(errors="replace"))
-        return output
+        lib.nft_ctx_output_set_flags(self._context, flags)
+        status = lib.nft_run_cmd_from_buffer(self._context, script.encode())
+        # Reading also empties the buffers.
+        output: bytes = lib.nft_ctx_get_output_buffer(self._context) or b""
+        return CommandOutput(status, output, lib.nft_ctx_get_error_buffer(self._context) or b"")
+
+
+def _checked(output: CommandOutput) -> bytes:
+    if output.status:
+        raise ForwardingFailed("nft", output.stderr.decode(errors="replace"))
+    return output.stdout
+
+
+def _open_socket() -> socket.socket:
+    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETFILTER)
 
 
 @functools.cache
@@ -162,24 +115,3 @@ def _library() -> ctypes.CDLL:
     lib.nft_ctx_get_output_buffer.restype = ctypes.c_char_p
     lib.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
     return lib
-
-
-class NftProgram:
-    """The program ``nft``."""
-
-    def __init__(self, commands: CommandRunner) -> None:
-        self._commands = commands
-
-    async def run(self, script: str) -> None:
-        """Do all of ``script``, or nothing of it."""
-        await self._commands.check_output("nft", "-f", "-", stdin=script)
-
-    async def list_json(self, subject: str) -> bytes | None:
-        """List something as JSON; None if there is none."""
-        output = await self._commands.run("nft", "-j", "list", *subject.split())
-        if output.status == 0:
-            return output.stdout
-        error = output.stderr.decode(errors="replace")
-        if _MISSING in error:
-            return None
-        raise ForwardingFailed("nft", error)

@@ -1,10 +1,9 @@
-"""Requests by the routing socket: many routes at once, route lookups, numbers of namespaces."""
+"""Requests on the netlink routing socket: batches of routes, route lookups, namespace ids."""
 
+import contextlib
 import functools
-import os
 import socket
 import struct
-import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -12,123 +11,113 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.plan.links import LinkCommand
 from swarmlet.net.plan.netlink import (
+    ERROR,
     HEADER,
+    MAX_DATAGRAM,
     RouteType,
     encode_attribute,
+    encode_link_commands,
+    encode_request,
     encode_route_query,
-    encode_routes,
     parse_attributes,
     parse_messages,
     parse_route_type,
 )
 from swarmlet.runtime.pacing import run_paced
 
-# --- routes -------------------------------------------------------------------------------------
-
-# linux/netlink.h, asm-generic/socket.h
+# asm-generic/socket.h
 _SO_SNDBUFFORCE: Final = 32
-_SO_RCVBUFFORCE: Final = 33
-_ERROR: Final = 2
-_DATAGRAM: Final = 65_536
+SO_RCVBUFFORCE: Final = 33
 
-#: Bytes that the kernel may need for a refusal.
-_REFUSAL: Final = 1024
-
-
-async def apply_routes(commands: CommandRunner, lines: Sequence[str]) -> list[str] | None:
-    """Do what lines for ``ip`` or ``bridge`` say, each whatever becomes of the others.
-
-    Returns those that failed, and why; None, and nothing is done, if some need the program.
-    """
-    change = functools.partial(_change, commands.port, lines)
-    return await trio.to_thread.run_sync(run_paced, change, limiter=commands.limiter)
-
-
-def _change(port: int, lines: Sequence[str]) -> list[str] | None:
-    try:
-        requests = encode_routes(lines, socket.if_nametoindex)
-        if requests is None:
-            return None
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK) as sock:
-            sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(requests))
-            sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _REFUSAL * len(lines))
-            sock.bind((port, 0))
-            sock.send(requests)
-            return [f"{lines[number]}: {reason}" for number, reason in _refusals(sock)]
-    except OSError:
-        # All of it may be said again, and ``ip`` has better words for what is wrong.
-        return None
-
-
-def lookup_route_type(address: str) -> RouteType:
-    """What an address is to this host, as its routes say. Raises OSError."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as sock:
-        sock.send(encode_route_query(address))
-        return parse_route_type(sock.recv(_DATAGRAM))
-
-
-def _refusals(sock: socket.socket) -> list[tuple[int, str]]:
-    """Which messages the kernel refused, by number: it has answered when sending returns."""
-    errors: list[tuple[int, str]] = []
-    while True:
-        try:
-            datagram = sock.recv(_DATAGRAM)
-        except BlockingIOError:
-            return errors
-        for message in parse_messages(datagram):
-            if message.kind == _ERROR:
-                code = -int.from_bytes(message.body[:4], sys.byteorder, signed=True)
-                _, _, _, number, _ = HEADER.unpack_from(message.body, 4)
-                errors.append((number, os.strerror(code)))
-
-
-# --- namespaces ---------------------------------------------------------------------------------
-# The numbers by which this network namespace knows others, asked of the kernel.
-#
-# The end of a veth pair that is here bears the number of the namespace that the other one is in.
+#: The bytes of receive buffer that one error message may need.
+_ERROR_SIZE: Final = 1024
 
 # linux/rtnetlink.h, linux/net_namespace.h
-_NETLINK_ROUTE: Final = 0
-_NEW_NUMBER: Final = 88
-_GET_NUMBER: Final = 90
-_REQUEST: Final = 1
-_NUMBER: Final = 1
+_NEW_NSID: Final = 88
+_GET_NSID: Final = 90
+_NSID: Final = 1
 _DESCRIPTOR: Final = 3
-#: struct rtgenmsg, padded to where attributes begin.
+#: struct rtgenmsg, padded to the first attribute.
 _GENERAL: Final = struct.pack("=Bxxx", socket.AF_UNSPEC)
 _SIGNED: Final = struct.Struct("=i")
 
-_SOCKET_TIMEOUT: Final = 10.0
+SOCKET_TIMEOUT: Final = 10.0
 
-#: Of a namespace to which no link of this one leads.
+#: The id of a namespace that has no link to this one.
 UNKNOWN_NAMESPACE: Final = -1
 
 
-async def namespace_ids(commands: CommandRunner, descriptors: Sequence[int]) -> list[int]:
-    """The number of each namespace, of which an open file is given, or :data:`UNKNOWN_NAMESPACE`.
+def send_batch(sock: socket.socket, batch: bytes) -> list[tuple[int, int]]:
+    """Send messages on a non-blocking socket; return each error's sequence and error number.
 
-    It means that namespace for as long as the file is open. Raises ForwardingFailed.
+    The kernel has answered all messages when ``send`` returns. Raises OSError.
     """
-    return await trio.to_thread.run_sync(_query_ids, descriptors, limiter=commands.reading)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(batch))
+    sock.send(batch)
+    errors: list[tuple[int, int]] = []
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            errors += (
+                (HEADER.unpack_from(message.body, 4)[3], message.errno)
+                for message in parse_messages(sock.recv(MAX_DATAGRAM))
+                if message.kind == ERROR
+            )
+    return errors
+
+
+async def apply(
+    runner: CommandRunner, commands: Sequence[LinkCommand]
+) -> list[tuple[int, int]] | None:
+    """Execute commands, also after one fails; return the index and error number of each failure.
+
+    Returns None if the commands must be given to ``ip`` or ``bridge`` instead.
+    """
+    send = functools.partial(_send_commands, runner.port, commands)
+    return await trio.to_thread.run_sync(run_paced, send, limiter=runner.limiter)
+
+
+def _send_commands(port: int, commands: Sequence[LinkCommand]) -> list[tuple[int, int]] | None:
+    # Commands may be repeated, and ``ip`` has better error messages.
+    with contextlib.suppress(OSError):
+        if batch := encode_link_commands(commands, socket.if_nametoindex):
+            with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK) as sock:
+                sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, _ERROR_SIZE * len(commands))
+                sock.bind((port, 0))
+                return send_batch(sock, batch)
+    return None
+
+
+def lookup_route_type(address: str) -> RouteType:
+    """Look up in the routing table whether an address is local or remote. Raises OSError."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as sock:
+        sock.send(encode_route_query(address))
+        return parse_route_type(sock.recv(MAX_DATAGRAM))
+
+
+async def namespace_ids(runner: CommandRunner, descriptors: Sequence[int]) -> list[int]:
+    """The id of each open network namespace, as a veth's ``link_netnsid`` has it.
+
+    An id is valid while its file is open, and may be UNKNOWN_NAMESPACE. Raises ForwardingFailed.
+    """
+    return await trio.to_thread.run_sync(_query_ids, descriptors, limiter=runner.reading)
 
 
 def _query_ids(descriptors: Sequence[int]) -> list[int]:
     try:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_ROUTE) as sock:
-            sock.settimeout(_SOCKET_TIMEOUT)
-            return [_number(sock, descriptor) for descriptor in descriptors]
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as sock:
+            sock.settimeout(SOCKET_TIMEOUT)
+            return [_query_id(sock, descriptor) for descriptor in descriptors]
     except OSError as exc:
         raise ForwardingFailed("numbers of network namespaces", str(exc)) from exc
 
 
-def _number(sock: socket.socket, descriptor: int) -> int:
+def _query_id(sock: socket.socket, descriptor: int) -> int:
     body = _GENERAL + encode_attribute(_DESCRIPTOR, _SIGNED.pack(descriptor))
-    sock.send(HEADER.pack(HEADER.size + len(body), _GET_NUMBER, _REQUEST, 0, 0) + body)
-    for kind, _, payload in parse_messages(sock.recv(65_536)):
-        if kind == _NEW_NUMBER:
-            number = dict(parse_attributes(payload[len(_GENERAL) :])).get(_NUMBER, b"")
-            return (
-                int(_SIGNED.unpack(number)[0]) if len(number) == _SIGNED.size else UNKNOWN_NAMESPACE
-            )
+    sock.send(encode_request(_GET_NSID, 0, body))
+    for kind, _, payload in parse_messages(sock.recv(MAX_DATAGRAM)):
+        nsid = dict(parse_attributes(payload[len(_GENERAL) :])).get(_NSID, b"")
+        if kind == _NEW_NSID and len(nsid) == _SIGNED.size:
+            return int(_SIGNED.unpack(nsid)[0])
     return UNKNOWN_NAMESPACE

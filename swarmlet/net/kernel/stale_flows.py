@@ -12,9 +12,10 @@ from bisect import bisect
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from socket import IPPROTO_UDP
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import Reachability
@@ -36,9 +37,9 @@ from swarmlet.net.plan.client_limits import ClientLimit
 from swarmlet.net.plan.constants import (
     FLOW_TARGETS,
     PROMPT,
+    PROTOCOL_NUMBERS,
     PUBLISHED,
     REDIRECTED_PORTS,
-    TABLE,
     UDP_TARGETS,
 )
 from swarmlet.net.plan.icmp import checksum
@@ -51,13 +52,13 @@ from swarmlet.net.plan.planner import (
     removed_backends,
     udp_mappings,
 )
+from swarmlet.net.plan.ruleset import ElementCommand
 from swarmlet.runtime.checkpoints import paced
 from swarmlet.runtime.pacing import compute
 
 # --- stale flows --------------------------------------------------------------------------------
 
 _DNS = 53
-_PROTOCOL_NUMBERS: Final = {"tcp": socket.IPPROTO_TCP, "udp": IPPROTO_UDP, "sctp": 132}
 
 
 async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPlan) -> None:
@@ -66,7 +67,7 @@ async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPl
     The other flows are recorded again: a new table has empty sets.
     """
     paths, live = await _udp_routes(new), new.live
-    targets, udp_targets, tcp_ports = set[str](), set[str](), set[str]()
+    targets, udp_targets, tcp_ports = set[str](), set[str](), set[tuple[str, int]]()
     is_refused = _refused_clients(new.limits)
 
     def stale(flow: Flow) -> bool:
@@ -78,20 +79,20 @@ async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPl
         if flow.redirected:
             (udp_targets if is_udp else targets).add(flow.reply_address)
             if flow.protocol == socket.IPPROTO_TCP and not paths.overlay(flow.server):
-                tcp_ports.add(f"{flow.server} . {flow.port}")
+                tcp_ports.add((flow.server, flow.port))
         return False
 
     await delete_flows(commands, stale)
     with suppress(ForwardingFailed):  # a set is full; then flows end at the next full comparison
-        await _change_set(nft, "add", FLOW_TARGETS, targets)
-        await _change_set(nft, "add", UDP_TARGETS, udp_targets)
-        await _change_set(nft, "add", REDIRECTED_PORTS, tcp_ports)
+        await _change_set(nft, new, "add", FLOW_TARGETS, targets)
+        await _change_set(nft, new, "add", UDP_TARGETS, udp_targets)
+        await _change_set(nft, new, "add", REDIRECTED_PORTS, tcp_ports)
 
 
 def _refused_clients(limits: Iterable[ClientLimit]) -> Callable[[Flow], bool]:
     """Whether a flow came through a published port from a client that may not use it."""
     allowed = {
-        (_PROTOCOL_NUMBERS[limit.protocol], limit.port): _subnet_matcher(limit.ranges)
+        (PROTOCOL_NUMBERS[limit.protocol], limit.port): _subnet_matcher(limit.ranges)
         for limit in limits
     }
     route_type = functools.cache(lookup_route_type)
@@ -115,7 +116,7 @@ async def flush_changed_flows(
     )
     active = await set_members(commands, UDP_TARGETS, removed)
     dead_targets = await set_members(commands, FLOW_TARGETS, died)
-    await _change_set(nft, "delete", FLOW_TARGETS, dead_targets)
+    await _change_set(nft, new, "delete", FLOW_TARGETS, dead_targets)
     # What was redirected inside a bridge cannot be refused in the name of the address that was
     # asked; by its next packet it is a new flow, which can. Elsewhere rules do without this.
     dead = dead_targets if bridge_nf else set[str]()
@@ -133,16 +134,23 @@ async def flush_changed_flows(
 
     await delete_flows(commands, stale)
     # An address that is still a backend of something may get its next flow at this moment.
-    await _change_set(nft, "delete", UDP_TARGETS, active - retained - paths.backends)
+    await _change_set(nft, new, "delete", UDP_TARGETS, active - retained - paths.backends)
 
 
 async def _udp_routes(plan: ForwardingPlan) -> "UdpRoutes":
     return await compute(lambda: UdpRoutes(plan, lookup_route_type), is_long=is_large(plan.tables))
 
 
-async def _change_set(nft: Nft, verb: str, name: str, addresses: Collection[str]) -> None:
-    if addresses:
-        await nft.run(f"{verb} element ip {TABLE} {name} {{ {', '.join(addresses)} }}")
+async def _change_set(
+    nft: Nft,
+    plan: ForwardingPlan,
+    verb: Literal["add", "delete"],
+    name: str,
+    keys: Iterable[object],
+) -> None:
+    if items := dict.fromkeys(keys, ""):
+        table = plan.rules["ip"]
+        await nft.apply([ElementCommand(verb, table, name, replace(table.sets[name], items=items))])
 
 
 class UdpRoutes:

@@ -11,7 +11,12 @@ from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import GET_ELEMENT, conntrack_socket, dump, request
 from swarmlet.net.kernel.monitor import read_datagrams
 from swarmlet.net.plan.constants import LOG_GROUP, TABLE
-from swarmlet.net.plan.netlink import encode_attribute, parse_attributes, parse_messages
+from swarmlet.net.plan.netlink import (
+    encode_attribute,
+    encode_string,
+    parse_attributes,
+    parse_messages,
+)
 from swarmlet.net.plan.traffic import PacketCounts
 
 # linux/netfilter/nf_tables.h: paths of nested attributes.
@@ -43,7 +48,7 @@ def _read_counters() -> dict[str, PacketCounts]:
 
 
 def _packets(sock: socket.socket, name: str) -> Iterator[tuple[str, int]]:
-    subject = encode_attribute(1, f"{TABLE}\0".encode()) + encode_attribute(2, f"{name}\0".encode())
+    subject = encode_string(1, TABLE) + encode_string(2, name)
     for body in dump(sock, GET_ELEMENT, subject):
         for _, element in parse_attributes(_nested(body, _ELEMENTS)):
             packets = int.from_bytes(_nested(element, *_PACKETS), "big")

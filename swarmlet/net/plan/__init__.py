@@ -1,1 +1,1 @@
-"""Pure code: the kernel's desired state, netlink messages, DNS names. Start with :mod:`.planner`."""
+"""Pure code: the desired kernel state, netlink messages, DNS names. Start with :mod:`.planner`."""

@@ -1,4 +1,4 @@
-"""Which backend a new connection gets: nft statements for weighted and for sticky balancing."""
+"""Which backend a new connection gets: weighted and sticky load balancing."""
 
 import functools
 import hashlib
@@ -6,9 +6,11 @@ import math
 import struct
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
+from swarmlet.net.plan.ruleset import Choice, Dnat
 from swarmlet.runtime.checkpoints import checkpoint, paced
 
 #: Slots of sticky balancing. A backend's share is exact to about half a slot. Another size moves
@@ -17,16 +19,13 @@ SLOTS: Final = 251
 MANY_SLOTS: Final = 2039
 FEW_BACKENDS: Final = 50
 
-#: The same on all nodes: a client meets the same backend whichever node it comes in by.
-SEED: Final = 0x5A5A
-
 #: Addresses that differ only in their last byte.
 _BLOCK: Final = 256
 
 #: The most weight that stands for one percent: the kernel draws numbers of 32 bits.
 _PERCENT: Final = 10_000_000
 
-#: Backends in the cached statements of services of similar size, about 150 bytes each.
+#: The number of backends in each cache of rules, about 150 bytes each.
 CACHED_BACKENDS: Final = 1 << 15
 
 
@@ -38,65 +37,40 @@ class WeightedBackend(NamedTuple):
     canary: bool = False
 
 
-def dnat_statement(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int = 0) -> str:
-    """The nft statement that sends a connection to one of ``backends``; ``port`` 0 keeps its port.
-
-    Cached: of many services only few change at a time.
-    """
-    return _statement_cache(len(backends).bit_length())(backends, sticky=sticky, port=port)
+def dnat_rule(
+    backends: tuple[WeightedBackend, ...], *, sticky: bool, protocol: str = "", port: int = 0
+) -> Dnat:
+    """The rule that sends a connection to one of ``backends``. Cached, with its text."""
+    return _rule_cache(len(backends).bit_length())(backends, protocol, port, sticky=sticky)
 
 
 @functools.cache
-def _statement_cache(size_class: int) -> Callable[..., str]:
-    """The larger the services, the fewer entries: each step of an update adds one."""
+def _rule_cache(size_class: int) -> Callable[..., Dnat]:
+    """A cache for services of similar size. Larger ones get fewer entries, to limit memory."""
     entries = min(max(CACHED_BACKENDS >> size_class, 4), 4096)
-    return functools.lru_cache(maxsize=entries)(_dnat_statement)
+    return functools.lru_cache(maxsize=entries)(_dnat_rule)
 
 
-def _dnat_statement(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int) -> str:
+def _dnat_rule(
+    backends: tuple[WeightedBackend, ...], protocol: str, port: int, *, sticky: bool
+) -> Dnat:
     if len(backends) == 1:
-        return f"dnat to {backends[0].address}" + (f":{port}" if port else "")
-    if sticky:
-        slots = sticky_slots(backends)
-        choice = f"jhash ip saddr mod {len(slots)} seed {SEED:#x}"
-        ranges = slot_ranges(slots)
-    else:
-        backends = reduce_weights(backends)
-        choice = f"numgen random mod {sum(b.weight for b in backends)}"
-        ranges = weight_ranges(backends)
-    suffix = f" . {port}" if port else ""
-    family = "ip " if port else ""
-    return f"dnat {family}to {choice} map {{ {_elements(ranges, suffix=suffix)} }}"
+        return Dnat(backends[0].address, protocol, port)
+    return Dnat(_sticky_choice(backends) if sticky else random_choice(backends), protocol, port)
 
 
-def goto_statement(chains: Sequence[WeightedBackend]) -> str:
-    """The nft statement that goes to one of ``chains``, which have names in place of addresses."""
-    chains = reduce_weights(chains)
-    elements = _elements(weight_ranges(chains), prefix="goto ")
-    return f"numgen random mod {sum(chain.weight for chain in chains)} vmap {{ {elements} }}"
+def random_choice(backends: Sequence[WeightedBackend]) -> Choice:
+    """A random choice among backends, with their weights reduced to the smallest integers."""
+    addresses, weights, _ = zip(*backends, strict=True)
+    divisor = math.gcd(*weights)
+    return Choice(addresses, weights if divisor == 1 else tuple(w // divisor for w in weights))
 
 
-def _elements(ranges: Iterable[tuple[int, int, str]], prefix: str = "", suffix: str = "") -> str:
-    return ", ".join(
-        f"{first if first == last else f'{first}-{last}'} : {prefix}{target}{suffix}"
-        for first, last, target in ranges
-    )
-
-
-def reduce_weights(backends: Sequence[WeightedBackend]) -> tuple[WeightedBackend, ...]:
-    """The same shares in the smallest whole numbers."""
-    divisor = math.gcd(*(b.weight for b in backends))
-    if divisor == 1:
-        return tuple(backends)
-    return tuple(WeightedBackend(b.address, b.weight // divisor) for b in backends)
-
-
-def weight_ranges(backends: Sequence[WeightedBackend]) -> Iterator[tuple[int, int, str]]:
-    """Ranges of numbers, as long as each backend's weight: first, last, address."""
-    start = 0
-    for backend in paced(backends):
-        yield start, start + backend.weight - 1, backend.address
-        start += backend.weight
+@functools.lru_cache(maxsize=2)  # all ports of a service have the same backends
+def _sticky_choice(backends: tuple[WeightedBackend, ...]) -> Choice:
+    runs = ((address, len(list(run))) for address, run in groupby(sticky_slots(backends)))
+    addresses, lengths = zip(*runs, strict=True)
+    return Choice(addresses, lengths, sticky=True)
 
 
 def split_traffic(backends: tuple[WeightedBackend, ...], share: int) -> tuple[WeightedBackend, ...]:
@@ -179,12 +153,3 @@ def _slot_scores(address: str, count: int) -> Sequence[float]:
     digest = hashlib.shake_128(f"{address}/{count}".encode()).digest(4 * count)
     draws = struct.unpack(f"!{count}I", digest)
     return array("d", [-math.log((draw + 0.5) / 2**32) for draw in draws])  # a quarter of a tuple
-
-
-def slot_ranges(slots: Sequence[str]) -> Iterator[tuple[int, int, str]]:
-    """Neighbouring slots of the same address as one range: first, last, address."""
-    first = 0
-    for index in range(1, len(slots) + 1):
-        if index == len(slots) or slots[index] != slots[first]:
-            yield first, index - 1, slots[first]
-            first = index

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.networks import is_address
-from swarmlet.net.plan.constants import EMPTY
-from swarmlet.net.plan.frontends import PROTOCOLS
+from swarmlet.net.plan.constants import EMPTY, PROTOCOL_NUMBERS
 from swarmlet.net.plan.ruleset import NftChain
 
 LIMIT_CLIENTS: Final = "limit_clients"
@@ -36,7 +35,7 @@ def client_limits(services: Iterable[ServiceRecord]) -> tuple[ClientLimit, ...]:
         for service in services
         for port in service.ports
         if port.allowed is not None
-        and port.protocol in PROTOCOLS
+        and port.protocol in PROTOCOL_NUMBERS
         and (not service.publish_address or is_address(service.publish_address))
     )
     return tuple(sorted(limits))

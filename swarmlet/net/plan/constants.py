@@ -15,6 +15,9 @@ ENCRYPTED_DEVICE: Final = "swl1"
 LANE_DEVICES: Final = ("swlw0", "swlw1")
 OUR_DEVICES: Final = frozenset({DEVICE, ENCRYPTED_DEVICE, *LANE_DEVICES})
 
+#: The protocols that ports can be published for.
+PROTOCOL_NUMBERS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
+
 #: VXLAN network identifiers.
 VNI: Final = 7001
 ENCRYPTED_VNI: Final = 7002
@@ -70,9 +73,6 @@ ENGINE_CHAIN: Final = "DOCKER-USER"
 #: The place of the rule for connections within the cluster, which the operator's rules do not see.
 BEFORE_ENGINE_CHAIN: Final = f"{FORWARD_CHAIN}, before {ENGINE_CHAIN}"
 
-#: Follows the name of a place whose rule is there, but was moved.
-OUT_OF_ORDER: Final = " (out of order)"
-
 #: The chain in which engines before 28 drop packets from one bridge to another. For each new
 #: network they move it in front of our rule in FORWARD.
 ISOLATION_CHAIN: Final = "DOCKER-ISOLATION-STAGE-1"
@@ -94,6 +94,9 @@ FLOW_TARGETS: Final = "targets"
 
 #: The set of this host's addresses and TCP ports from which connections were redirected to tasks.
 REDIRECTED_PORTS: Final = "redirected_ports"
+
+#: The seed of the hash for sticky balancing, so that every node gives a client the same backend.
+STICKY_SEED: Final = 0x5A5A
 
 
 def vtep_mac(number: int) -> str:

@@ -6,8 +6,10 @@ are set only while the cluster has a node of an older release.
 
 from typing import Final
 
-from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE, TABLE
-from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable
+from msgspec.structs import replace
+
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
+from swarmlet.net.plan.ruleset import IP_TABLE, NftChain, NftSet, NftTable, NftType
 from swarmlet.net.plan.topology import Topology
 
 _ENTRY_SHIFT: Final = 16
@@ -29,11 +31,7 @@ def entry_marks(topology: Topology) -> NftTable:
     A node that is still joining has no hostname, and has not told its release yet.
     """
     if all(peer.network_version or not peer.hostname for peer in topology.peers.values()):
-        return NftTable(family="ip", name=TABLE)
-    marks = {str(n): f"{n << _ENTRY_SHIFT:#x}" for n in topology.peers if n != topology.me}
-    return NftTable(
-        family="ip",
-        name=TABLE,
-        sets={"old_entries": NftSet("typeof ct original zone : ct mark", marks)},
-        chains={"old_entry": _MARK},
-    )
+        return IP_TABLE
+    marks = {n: n << _ENTRY_SHIFT for n in topology.peers if n != topology.me}
+    entries = NftSet((NftType.ZONE,), marks, NftType.CONNECTION_MARK)
+    return replace(IP_TABLE, sets={"old_entries": entries}, chains={"old_entry": _MARK})

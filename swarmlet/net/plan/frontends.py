@@ -1,23 +1,22 @@
 """Virtual addresses and published ports of a service: the chains that they lead to."""
 
 from collections.abc import Collection
-from typing import Final
 
 import msgspec
 
 from swarmlet.model.forwarding import PublishedPort, ServiceRecord, TaskRecord
 from swarmlet.model.networks import is_address
-from swarmlet.net.plan.balancing import WeightedBackend, dnat_statement, split_traffic
-from swarmlet.net.plan.constants import EMPTY, PUBLISHED
-from swarmlet.net.plan.ruleset import NftChain
+from swarmlet.net.plan.balancing import WeightedBackend, dnat_rule, split_traffic
+from swarmlet.net.plan.constants import EMPTY, PROTOCOL_NUMBERS, PUBLISHED
+from swarmlet.net.plan.ruleset import Goto, MarkConnection, NftChain, key_text
 from swarmlet.net.plan.topology import Topology
 from swarmlet.net.plan.traffic import holding_chain
 from swarmlet.runtime.checkpoints import paced
 
 Backends = tuple[WeightedBackend, ...]
 
-PROTOCOLS: Final = frozenset({"tcp", "udp", "sctp"})
-
+#: The protocol and number of a published port, after the host's address if it has only one.
+PortKey = tuple[str | int, ...]
 
 #: A task, and its addresses by network: one at least.
 TaskAddresses = tuple[TaskRecord, dict[str, str]]
@@ -34,9 +33,9 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
 
     balanced: dict[str, Backends] = msgspec.field(default_factory=dict[str, Backends])
     chains: dict[str, NftChain] = msgspec.field(default_factory=dict[str, NftChain])
-    vips: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    ports: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    ports_at: dict[str, str] = msgspec.field(default_factory=dict[str, str])
+    vips: dict[str, Goto] = msgspec.field(default_factory=dict[str, Goto])
+    ports: dict[PortKey, Goto] = msgspec.field(default_factory=dict[PortKey, Goto])
+    ports_at: dict[PortKey, Goto] = msgspec.field(default_factory=dict[PortKey, Goto])
     udp_targets: dict[str, int] = msgspec.field(default_factory=dict[str, int])
     held: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     problems: list[str] = msgspec.field(default_factory=list[str])
@@ -46,9 +45,9 @@ def build_frontends(
     topology: Topology, service: ServiceRecord | None, tasks: Collection[TaskAddresses]
 ) -> Frontends:
     """Those of a service, for which these of its tasks may answer."""
-    service_frontends = Frontends()
+    frontends = Frontends()
     if service is None or not service.id.isalnum():
-        return service_frontends
+        return frontends
     serving = [
         (task, addresses)
         for task, addresses in paced(tasks)
@@ -59,48 +58,47 @@ def build_frontends(
         if network in topology.networks and is_address(vip):
             name = f"v_{service.id}_{network}"
             backends = split_traffic(_backends(topology, serving, network), service.canary_share)
-            service_frontends.vips[vip] = f"goto {name}"
-            service_frontends.balanced[vip] = backends
-            service_frontends.chains[name] = _vip_chain(backends, sticky=service.sticky)
+            frontends.vips[vip] = Goto(name)
+            frontends.balanced[vip] = backends
+            frontends.chains[name] = _vip_chain(backends, sticky=service.sticky)
             if service.on_demand and not backends:
-                _hold(service_frontends, service, name, published=False)
+                _hold(frontends, service, name, published=False)
     outlet = _published_backends(topology, service, serving) if service.ports else ()
     outlet = split_traffic(outlet, service.canary_share)
     for port in service.ports:
         for address in service.ipv4_addresses:
-            _publish(service_frontends, service, address, port, outlet)
-    return service_frontends
+            _publish(frontends, service, address, port, outlet)
+    return frontends
 
 
 def _publish(
-    service_frontends: Frontends,
+    frontends: Frontends,
     service: ServiceRecord,
     address: str,
     port: PublishedPort,
     backends: Backends,
 ) -> None:
-    frontend = f"{port.protocol} . {port.published}"
-    if port.protocol not in PROTOCOLS or (address and not is_address(address)):
-        service_frontends.problems.append(
-            f"port {frontend} at {address or 'all addresses'}: not valid"
+    key: PortKey = (port.protocol, port.published)
+    if port.protocol not in PROTOCOL_NUMBERS or (address and not is_address(address)):
+        frontends.problems.append(
+            f"port {key_text(key)} at {address or 'all addresses'}: not valid"
         )
         return
-    port_map = service_frontends.ports
+    port_map = frontends.ports
     if address:
-        port_map, frontend = service_frontends.ports_at, f"{address} . {frontend}"
-    if frontend in port_map:
-        service_frontends.problems.append(
-            f"port {frontend}: service {service.name} publishes it twice"
-        )
+        port_map, key = frontends.ports_at, (address, *key)
+    frontend = key_text(key)
+    if key in port_map:
+        frontends.problems.append(f"port {frontend}: service {service.name} publishes it twice")
         return
-    name = "p_" + frontend.replace(" . ", "_").replace(".", "_")
-    port_map[frontend] = f"goto {name}"
-    service_frontends.balanced[frontend] = backends
-    service_frontends.chains[name] = _port_chain(port, backends, sticky=service.sticky)
+    name = "_".join(map(str, ("p", *key))).replace(".", "_")
+    port_map[key] = Goto(name)
+    frontends.balanced[frontend] = backends
+    frontends.chains[name] = _port_chain(port, backends, sticky=service.sticky)
     if service.on_demand and not backends:
-        _hold(service_frontends, service, name, published=True)
+        _hold(frontends, service, name, published=True)
     if port.protocol == "udp":
-        service_frontends.udp_targets[frontend] = port.target
+        frontends.udp_targets[frontend] = port.target
 
 
 def _hold(frontends: Frontends, service: ServiceRecord, chain: str, *, published: bool) -> None:
@@ -144,14 +142,12 @@ def _published_backends(
 
 
 def _vip_chain(backends: Backends, *, sticky: bool) -> NftChain:
-    """Without backends a virtual address stays what it was sent to, and is refused as not live."""
-    return NftChain((dnat_statement(backends, sticky=sticky),) if backends else ())
+    """The chain of a virtual address. Without backends it is empty, and later rules refuse."""
+    return NftChain((dnat_rule(backends, sticky=sticky),) if backends else ())
 
 
 def _port_chain(port: PublishedPort, backends: Backends, *, sticky: bool) -> NftChain:
     if not backends:
-        return NftChain((f"ct mark set ct mark or {EMPTY:#x}",))
-    dnat = dnat_statement(backends, sticky=sticky, port=port.target)
-    return NftChain(
-        (f"ct mark set ct mark or {PUBLISHED:#x}", f"meta l4proto {port.protocol} {dnat}")
-    )
+        return NftChain((MarkConnection(EMPTY),))
+    dnat = dnat_rule(backends, sticky=sticky, protocol=port.protocol, port=port.target)
+    return NftChain((MarkConnection(PUBLISHED), dnat))

@@ -1,11 +1,11 @@
-"""What a node's kernel holds beside the nft tables, as a value; and the commands between two.
+"""A node's links, addresses and routes as a value, and the commands that turn one into another.
 
-The same type holds what is wanted and what was observed. Commands are lines for ``ip -batch``
-and ``bridge -batch``; every one of them may be repeated.
+The same type holds the desired and the observed state. Every command may be repeated.
 """
 
 from collections.abc import Mapping
-from typing import TypeVar
+from itertools import starmap
+from typing import NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +15,65 @@ from swarmlet.net.plan.revisions import diff
 from swarmlet.runtime.checkpoints import paced
 
 K = TypeVar("K")
+
+
+class OnDevice(NamedTuple):
+    """An IP or MAC address on a device."""
+
+    address: str
+    device: str
+
+    def __str__(self) -> str:
+        return f"{self.address} dev {self.device}"
+
+
+class RuleMatch(NamedTuple):
+    """The priority of a policy routing rule, and its selector in the syntax of ``ip rule``."""
+
+    priority: int
+    selector: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.priority} {self.selector}".rstrip()
+
+
+class Destination(NamedTuple):
+    """The destination of a route. "" is the main ``table``, and the unicast ``kind``."""
+
+    prefix: str
+    table: str = ""
+    kind: str = ""
+
+
+class NextHop(msgspec.Struct, frozen=True, gc=False):
+    """Where a route leads. All fields are empty for an unreachable route."""
+
+    device: str = ""
+    gateway: str = ""
+    source: str = ""
+    mtu: int = 0
+    onlink: bool = False
+
+    def __str__(self) -> str:
+        parts = (
+            self.gateway and f"via {self.gateway}",
+            self.device and f"dev {self.device}",
+            "onlink" if self.onlink else "",
+            self.source and f"src {self.source}",
+            f"mtu {self.mtu}" if self.mtu else "",
+        )
+        return " ".join(filter(None, parts))
+
+
+#: Routes by destination. The many routes to one address in the main table have it as their key.
+Routes = dict[str | Destination, NextHop]
+
+
+def destination_text(key: str | Destination) -> str:
+    """The key of a route in the syntax of ``ip route``."""
+    if isinstance(key, str):
+        return f"{key}/32"
+    return f"{key.kind} {key.prefix} {key.table and 'table'} {key.table}".strip()
 
 
 class Vxlan(msgspec.Struct, frozen=True):
@@ -51,27 +110,72 @@ class Tunnel(msgspec.Struct, frozen=True):
 
 
 class LinkState(msgspec.Struct, frozen=True, kw_only=True):
-    """Links, addresses, routes and settings.
+    """The part of a node's kernel state that is not in the nft tables.
 
-    ``devices`` are VXLAN, ``tunnels`` WireGuard, by name. Keys of the others are as ``ip`` takes
-    them: ``addresses`` have their device behind them; so have the peers' MACs of ``fdb``, which
-    leads to their hosts, and the peers' overlay addresses of ``neighbours``, which leads to MACs.
-    Keys of ``routes`` are a destination, with its table if that is not the main one; keys of
-    ``rules`` are a preference and whom it is about; values are the rest. ``accept`` are the
-    iptables chains that hold our rule, ``hairpin`` the bridge ports that may send a packet back
-    where it came from.
+    ``devices`` are VXLAN devices and ``tunnels`` WireGuard interfaces, by name. ``fdb`` maps peers'
+    MACs to their hosts, ``neighbours`` their overlay addresses to MACs, and ``rules`` has the
+    action of each policy rule. ``accept`` are the places in iptables that have our rule; at the
+    ``misplaced`` ones another program has changed the order. ``hairpin`` are the bridge ports that
+    may send a packet back to its sender.
     """
 
     devices: dict[str, Vxlan] = msgspec.field(default_factory=dict[str, Vxlan])
     tunnels: dict[str, Tunnel] = msgspec.field(default_factory=dict[str, Tunnel])
-    addresses: frozenset[str] = frozenset()
-    fdb: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    neighbours: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    rules: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    routes: dict[str, str] = msgspec.field(default_factory=dict[str, str])
+    addresses: frozenset[OnDevice] = frozenset()
+    fdb: dict[OnDevice, str] = msgspec.field(default_factory=dict[OnDevice, str])
+    neighbours: dict[OnDevice, str] = msgspec.field(default_factory=dict[OnDevice, str])
+    rules: dict[RuleMatch, str] = msgspec.field(default_factory=dict[RuleMatch, str])
+    routes: Routes = msgspec.field(default_factory=Routes)
     sysctls: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     accept: frozenset[str] = frozenset()
+    misplaced: frozenset[str] = frozenset()
     hairpin: frozenset[str] = frozenset()
+
+
+class RouteCommand(msgspec.Struct, frozen=True, gc=False):
+    """A command that sets a route, or deletes it if there is no ``next_hop``."""
+
+    destination: str | Destination
+    next_hop: NextHop | None = None
+
+    def __str__(self) -> str:
+        verb, next_hop = ("replace", f" {self.next_hop}") if self.next_hop else ("del", "")
+        return f"route {verb} {destination_text(self.destination)}{next_hop} proto {PROTOCOL}"
+
+
+class EnableHairpin(NamedTuple):
+    """A command that puts a bridge port into hairpin mode."""
+
+    port: str
+
+    def __str__(self) -> str:
+        return f"link set {self.port} type bridge_slave hairpin on"
+
+
+class SetNeighbour(NamedTuple):
+    """A command that sets the ARP entry of a container on its bridge."""
+
+    address: str
+    mac: str
+    bridge: str
+
+    def __str__(self) -> str:
+        return f"neigh replace {self.address} lladdr {self.mac} dev {self.bridge} nud stale"
+
+
+class PinMac(NamedTuple):
+    """A command that ties a container's MAC address to its bridge port."""
+
+    mac: str
+    port: str
+
+    def __str__(self) -> str:
+        return f"fdb replace {self.mac} dev {self.port} master static"
+
+
+#: Commands that come with each task are typed, and are sent by netlink. Text is a line for
+#: ``ip -batch`` or ``bridge -batch``.
+LinkCommand = str | RouteCommand | EnableHairpin | SetNeighbour | PinMac
 
 
 class TunnelChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,11 +199,11 @@ class LinkChanges(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     tunnels: list[TunnelChange] = msgspec.field(default_factory=list[TunnelChange])
-    ip: list[str] = msgspec.field(default_factory=list[str])
+    ip: list[LinkCommand] = msgspec.field(default_factory=list[LinkCommand])
     bridge: list[str] = msgspec.field(default_factory=list[str])
     sysctls: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     accept: list[str] = msgspec.field(default_factory=list[str])
-    removals: list[str] = msgspec.field(default_factory=list[str])
+    removals: list[LinkCommand] = msgspec.field(default_factory=list[LinkCommand])
     gone_tunnels: list[TunnelChange] = msgspec.field(default_factory=list[TunnelChange])
     no_accept: list[str] = msgspec.field(default_factory=list[str])
 
@@ -109,26 +213,23 @@ def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
     if actual is desired or actual == desired:
         return LinkChanges()
     tunnels, actual = _tunnels(actual, desired)
-    ip: list[str] = []
+    ip: list[LinkCommand] = []
     for name, device in desired.devices.items():
         commands, actual = _device(name, actual, device)
         ip += commands
     ip += [f"address replace {address}" for address in desired.addresses - actual.addresses]
     ip += [
         f"neigh replace {address} lladdr {mac} dev {device} nud permanent"
-        for key, mac in _new(actual.neighbours, desired.neighbours)
-        for address, device in (key.split(" dev "),)
+        for (address, device), mac in _new(actual.neighbours, desired.neighbours)
     ]
     gone_routes, routes = diff(actual.routes, desired.routes)
-    ip += [f"route replace {dst} {routes[dst]} proto {PROTOCOL}" for dst in paced(routes)]
+    ip += starmap(RouteCommand, paced(routes.items()))
     # From the last: the first one's "goto" needs its target.
-    for rule, action in sorted(_new(actual.rules, desired.rules), key=_preference, reverse=True):
+    for rule, action in sorted(_new(actual.rules, desired.rules), reverse=True):
         ip += [_delete_rule(rule, actual.rules[rule])] if rule in actual.rules else []
         ip.append(f"rule add pref {rule} {action} protocol {PROTOCOL}")
-    ip += [
-        f"link set {port} type bridge_slave hairpin on" for port in desired.hairpin - actual.hairpin
-    ]
-    retained = [key for key in actual.fdb if _device_of(key) in desired.devices]
+    ip += map(EnableHairpin, desired.hairpin - actual.hairpin)
+    retained = [key for key in actual.fdb if key.device in desired.devices]
     return LinkChanges(
         tunnels=tunnels,
         ip=ip,
@@ -138,8 +239,8 @@ def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
         ]
         + [f"fdb del {key} self" for key in retained if key not in desired.fdb],
         sysctls=dict(_new(actual.sysctls, desired.sysctls)),
-        accept=sorted(desired.accept - actual.accept),
-        removals=_removals(actual, desired, gone_routes),
+        accept=sorted(desired.accept - (actual.accept - actual.misplaced)),
+        removals=[*map(RouteCommand, paced(gone_routes)), *_removals(actual, desired)],
         gone_tunnels=[
             TunnelChange(name=name, wanted=None, exists=True)
             for name in actual.tunnels
@@ -149,21 +250,16 @@ def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
     )
 
 
-def _preference(rule: tuple[str, str]) -> int:
-    return int(rule[0].split()[0])
-
-
-def _delete_rule(rule: str, action: str) -> str:
-    # All of it: by its preference alone somebody else's might be meant.
+def _delete_rule(rule: RuleMatch, action: str) -> str:
+    # The priority alone might match another program's rule.
     return f"rule del pref {rule} {action} protocol {PROTOCOL}"
 
 
-def _removals(actual: LinkState, desired: LinkState, routes: list[str]) -> list[str]:
-    lines = [f"route del {dst} proto {PROTOCOL}" for dst in paced(routes)]
+def _removals(actual: LinkState, desired: LinkState) -> list[str]:
     # From the first: once the skip is gone, nothing points at its target.
-    lines += [
+    lines = [
         _delete_rule(rule, action)
-        for rule, action in sorted(actual.rules.items(), key=_preference)
+        for rule, action in sorted(actual.rules.items())
         if rule not in desired.rules
     ]
     lines += [f"link del {name}" for name in actual.devices if name not in desired.devices]
@@ -172,12 +268,12 @@ def _removals(actual: LinkState, desired: LinkState, routes: list[str]) -> list[
     lines += [
         f"neigh del {key}"
         for key in actual.neighbours
-        if key not in desired.neighbours and _device_of(key) in retained
+        if key not in desired.neighbours and key.device in retained
     ]
     lines += [
         f"address del {address}"
         for address in actual.addresses - desired.addresses
-        if _device_of(address) in retained
+        if address.device in retained
     ]
     return lines
 
@@ -231,16 +327,12 @@ def without_device(links: LinkState, device: str) -> LinkState:
     """What is left when a device goes: a new one in its place starts with nothing."""
     return replace(
         links,
-        addresses=frozenset(a for a in links.addresses if _device_of(a) != device),
-        fdb={k: v for k, v in links.fdb.items() if _device_of(k) != device},
-        neighbours={k: v for k, v in links.neighbours.items() if _device_of(k) != device},
-        routes={k: v for k, v in paced(links.routes.items()) if f"dev {device} " not in f"{v} "},
+        addresses=frozenset(a for a in links.addresses if a.device != device),
+        fdb={k: v for k, v in links.fdb.items() if k.device != device},
+        neighbours={k: v for k, v in links.neighbours.items() if k.device != device},
+        routes={k: v for k, v in paced(links.routes.items()) if v.device != device},
         sysctls={k: v for k, v in links.sysctls.items() if f"/{device}/" not in k},
     )
-
-
-def _device_of(key: str) -> str:
-    return key.rpartition(" dev ")[2]
 
 
 def _new(actual: Mapping[K, str], desired: Mapping[K, str]) -> list[tuple[K, str]]:

@@ -1,15 +1,33 @@
-"""Netlink as bytes: messages, attributes, and frequent requests of ``ip`` and ``bridge``."""
+"""Encodes and parses netlink messages and attributes, and the frequent requests about links."""
 
 import enum
-import re
+import functools
 import struct
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.net.plan.constants import PROTOCOL
+from swarmlet.net.plan.links import (
+    EnableHairpin,
+    LinkCommand,
+    NextHop,
+    PinMac,
+    RouteCommand,
+    SetNeighbour,
+)
 from swarmlet.runtime.checkpoints import paced
 
 # --- netlink ------------------------------------------------------------------------------------
+
+# linux/netlink.h
+NETFILTER: Final = 12
+ERROR: Final = 2
+CREATE: Final = 0x400
+_REQUEST: Final = 1
+
+#: The kernel's longest datagram.
+MAX_DATAGRAM: Final = 65_536
 
 #: struct nlmsghdr: length, kind, flags, sequence, port of who asked.
 HEADER: Final = struct.Struct("=IHHII")
@@ -27,6 +45,11 @@ class NetlinkMessage(NamedTuple):
     kind: int
     port_id: int
     body: bytes
+
+    @property
+    def errno(self) -> int:
+        """The error number in a message of kind ERROR; 0 for an acknowledgement."""
+        return -int.from_bytes(self.body[:4], sys.byteorder, signed=True)
 
 
 def parse_messages(datagram: bytes) -> Iterator[NetlinkMessage]:
@@ -58,22 +81,38 @@ def encode_attribute(kind: int, value: bytes, *, nested: bool = False) -> bytes:
     return head + value + _PADDING[length & 3]
 
 
+def encode_string(kind: int, text: str) -> bytes:
+    """Encode an attribute that is a C string."""
+    return encode_attribute(kind, text.encode() + b"\0")
+
+
+def encode_request(kind: int, flags: int, body: bytes, sequence: int = 0) -> bytes:
+    """Encode a message to the kernel."""
+    return HEADER.pack(HEADER.size + len(body), kind, _REQUEST | flags, sequence, 0) + body
+
+
+def pack_address(address: str) -> bytes:
+    """The four bytes of an IPv4 address."""
+    return bytes(map(int, address.split(".")))
+
+
+def pack_mac(mac: str) -> bytes:
+    """The six bytes of a MAC address."""
+    return bytes.fromhex(mac.replace(":", ""))
+
+
 def _align(length: int) -> int:
     return (length + 3) & ~3
 
 
-# --- routes -------------------------------------------------------------------------------------
-# Routes to tasks as netlink messages, the same that the program ``ip`` sends.
-#
-# A program costs milliseconds before it does anything, and then two calls of the kernel a route.
+# --- routes and bridge ports --------------------------------------------------------------------
+# The same messages that ``ip`` and ``bridge`` send, which take milliseconds to start.
 
 # linux/netlink.h, linux/rtnetlink.h
 _NEW_ROUTE: Final = 24
 _DELETE_ROUTE: Final = 25
 _GET_ROUTE: Final = 26
-_REQUEST: Final = 1
 _REPLACE: Final = 0x100
-_CREATE: Final = 0x400
 _DESTINATION: Final = 1
 _DEVICE: Final = 4
 _GATEWAY: Final = 5
@@ -110,11 +149,6 @@ _HAIRPIN: Final = encode_attribute(18, encode_attribute(5, encode_attribute(4, b
 #: Where a message has the route's type.
 _TYPE: Final = 7
 
-_LINE: Final = re.compile(
-    rf"route (?:replace (?P<new>[0-9.]+)/32 (?P<way>.+)|del (?P<old>[0-9.]+)/32) proto {PROTOCOL}"
-)
-_NEXTHOP: Final = re.compile(r"via ([0-9.]+) dev (\S+) onlink src ([0-9.]+)(?: mtu (\d+))?")
-
 
 class RouteType(enum.Enum):
     """What an address is to a host: its own, that of another one, or neither (a broadcast)."""
@@ -124,59 +158,52 @@ class RouteType(enum.Enum):
     OTHER = enum.auto()
 
 
-def encode_routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | None:
-    """A message for each line, numbered from 0; None if some are not about the way to a task.
+def encode_link_commands(
+    commands: Sequence[LinkCommand], index_of: Callable[[str], int]
+) -> bytes | None:
+    """A message for each command, numbered from 0; None if any command needs ``ip`` or ``bridge``.
 
-    ``index`` knows the numbers of devices.
+    ``index_of`` returns the interface index of a device.
     """
+    encode_next_hop = functools.cache(functools.partial(_encode_next_hop, index_of))
     requests: list[bytes] = []
-    nexthops: dict[str, bytes] = {}
-    for number, line in enumerate(paced(lines)):
-        match = _LINE.fullmatch(line)
-        if match is None:
-            if (request := _port_request(line, number, index)) is None:
+    for number, command in enumerate(paced(commands)):
+        kind, flags = _NEW_NEIGHBOUR, CREATE | _REPLACE
+        if isinstance(command, RouteCommand) and isinstance(command.destination, str):
+            body = _address(_DESTINATION, command.destination)
+            if command.next_hop is None:
+                kind, flags, body = _DELETE_ROUTE, 0, _OLD + body
+            elif command.next_hop.onlink:
+                kind, body = _NEW_ROUTE, _NEW + body + encode_next_hop(command.next_hop)
+            else:
                 return None
-            requests.append(request)
-            continue
-        new, nexthop, old = match.groups()
-        if old:
-            requests.append(_message(_DELETE_ROUTE, 0, number, _OLD + _address(_DESTINATION, old)))
-            continue
-        if nexthop not in nexthops:
-            nexthop_match = _NEXTHOP.fullmatch(nexthop)
-            if nexthop_match is None:
-                return None
-            gateway, device, source, mtu = nexthop_match.groups()
-            nexthops[nexthop] = (
-                _address(_GATEWAY, gateway)
-                + encode_attribute(_DEVICE, struct.pack("=I", index(device)))
-                + _address(_SOURCE, source)
-                + (_largest(int(mtu)) if mtu else b"")
-            )
-        body = _NEW + _address(_DESTINATION, new) + nexthops[nexthop]
-        requests.append(_message(_NEW_ROUTE, _CREATE | _REPLACE, number, body))
+        elif isinstance(command, EnableHairpin):
+            kind, flags, body = _NEW_LINK, 0, _LINK.pack(index_of(command.port)) + _HAIRPIN
+        elif isinstance(command, SetNeighbour):
+            body = _NEIGHBOUR.pack(_INET, index_of(command.bridge), _STALE, 0)
+            body += _address(_DESTINATION, command.address) + _mac(command.mac)
+        elif isinstance(command, PinMac):
+            body = _NEIGHBOUR.pack(_BRIDGE, index_of(command.port), _STATIC, _MASTER)
+            body += _mac(command.mac)
+        else:
+            return None
+        requests.append(encode_request(kind, flags, body, number))
     return b"".join(requests)
 
 
-def _port_request(line: str, number: int, index: Callable[[str], int]) -> bytes | None:
-    """The message for a line about the bridge port of a local task."""
-    match line.split():
-        case ["link", "set", port, "type", "bridge_slave", "hairpin", "on"]:
-            return _message(_NEW_LINK, 0, number, _LINK.pack(index(port)) + _HAIRPIN)
-        case ["neigh", "replace", address, "lladdr", mac, "dev", bridge, "nud", "stale"]:
-            body = _NEIGHBOUR.pack(_INET, index(bridge), _STALE, 0)
-            body += _address(_DESTINATION, address)
-        case ["fdb", "replace", mac, "dev", port, "master", "static"]:
-            body = _NEIGHBOUR.pack(_BRIDGE, index(port), _STATIC, _MASTER)
-        case _:
-            return None
-    body += encode_attribute(_LLADDR, bytes.fromhex(mac.replace(":", "")))
-    return _message(_NEW_NEIGHBOUR, _CREATE | _REPLACE, number, body)
+def _encode_next_hop(index_of: Callable[[str], int], hop: NextHop) -> bytes:
+    mtu = encode_attribute(_MTU, struct.pack("=I", hop.mtu))
+    return (
+        _address(_GATEWAY, hop.gateway)
+        + encode_attribute(_DEVICE, struct.pack("=I", index_of(hop.device)))
+        + _address(_SOURCE, hop.source)
+        + (encode_attribute(_METRICS, mtu, nested=True) if hop.mtu else b"")
+    )
 
 
 def encode_route_query(address: str) -> bytes:
-    """Ask which route packets to an address take."""
-    return _message(_GET_ROUTE, 0, 0, _ANY + _address(_DESTINATION, address))
+    """Encode a lookup of the route to an address."""
+    return encode_request(_GET_ROUTE, 0, _ANY + _address(_DESTINATION, address))
 
 
 def parse_route_type(answer: bytes) -> RouteType:
@@ -187,13 +214,9 @@ def parse_route_type(answer: bytes) -> RouteType:
     return {1: RouteType.ELSEWHERE, 2: RouteType.LOCAL}.get(next(kinds, 0), RouteType.OTHER)
 
 
-def _largest(mtu: int) -> bytes:
-    return encode_attribute(_METRICS, encode_attribute(_MTU, struct.pack("=I", mtu)), nested=True)
+def _mac(mac: str) -> bytes:
+    return encode_attribute(_LLADDR, pack_mac(mac))
 
 
-def _address(kind: int, text: str) -> bytes:
-    return encode_attribute(kind, bytes(map(int, text.split("."))))
-
-
-def _message(kind: int, flags: int, number: int, body: bytes) -> bytes:
-    return HEADER.pack(HEADER.size + len(body), kind, _REQUEST | flags, number, 0) + body
+def _address(kind: int, address: str) -> bytes:
+    return encode_attribute(kind, pack_address(address))

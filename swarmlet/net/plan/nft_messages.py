@@ -1,340 +1,129 @@
-"""The usual changes of our nft tables as netlink messages, the same that libnftables sends: pure.
+"""Encodes the frequent nft commands as netlink messages, the same that libnftables would send.
 
-libnftables lists all chains and sets of the host before each change, whatever that is about. These
-few forms of text mean what they mean without that.
+libnftables lists all chains and sets of the host before each change, which costs more than a small
+change itself.
 """
 
-import re
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import islice
-from typing import Final, NamedTuple
+from itertools import accumulate, islice
+from typing import Any, Final
 
-from swarmlet.net.plan.netlink import HEADER, encode_attribute
+from swarmlet.net.plan.constants import PROTOCOL_NUMBERS, STICKY_SEED
+from swarmlet.net.plan.netlink import (
+    CREATE,
+    encode_attribute,
+    encode_request,
+    encode_string,
+    pack_address,
+    pack_mac,
+)
+from swarmlet.net.plan.ruleset import (
+    AddRule,
+    ChainCommand,
+    Choice,
+    Dnat,
+    ElementCommand,
+    Goto,
+    GotoPool,
+    MarkConnection,
+    NftCommand,
+    NftTable,
+    NftType,
+    rule_digest,
+)
 from swarmlet.runtime.checkpoints import checkpoint
 
 # linux/netlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h
-_REQUEST: Final = 1
-_CREATE: Final = 0x400
 _APPEND: Final = 0x800
 _BATCH_BEGIN: Final = 16
 _BATCH_END: Final = 17
 _NFTABLES: Final = 10
-_NEW_CHAIN: Final = 3
-_DELETE_CHAIN: Final = 5
 _NEW_RULE: Final = 6
-_DELETE_RULE: Final = 8
 _NEW_SET: Final = 9
-_NEW_ELEMENTS: Final = 12
-_DELETE_ELEMENTS: Final = 14
 _FAMILIES: Final = {"ip": 2, "bridge": 7}
 _GOTO: Final = encode_attribute(1, struct.pack("!i", -4))
 
-#: An anonymous map from ranges: anonymous, constant, interval, map.
-_RANGES: Final = 0x0F
+#: For each verb: the kind of message, its flags, and the attribute that names the chain.
+_CHAIN_MESSAGES: Final = {"add": (3, CREATE, 3), "delete": (5, 0, 3), "flush": (8, 0, 2)}
+_ELEMENT_MESSAGES: Final = {"add": (12, CREATE), "delete": (14, 0)}
 
-#: The kernel puts a number in its place.
-_ANY_MAP: Final = b"__map%d\0"
+#: The flags of a rule's own map: anonymous, constant, interval, map.
+_RULE_MAP_FLAGS: Final = 0x0F
 
-#: libnftables' own numbers for what a map holds, by which it lists it.
+#: The name of a rule's own map. The kernel fills in the number.
+_RULE_MAP: Final = b"__map%d\0"
+
+#: libnftables' numbers for the types in a map. It needs them to list the map.
 _INTEGER: Final = 4
 _ADDRESS: Final = 7
 _ADDRESS_AND_PORT: Final = _ADDRESS << 6 | 13
 _VERDICT: Final = 0xFFFF_FF00
 
-#: Characters of a script that libnftables reads about as fast as it looks at a host before that.
-LONG: Final = 16_384
-
-#: Elements of one message: an attribute has less than 64 KiB.
+#: An attribute must be shorter than 64 KiB.
 _ELEMENTS_PER_MESSAGE: Final = 1000
 
-_PROTOCOLS: Final = {"tcp": b"\6", "udp": b"\21", "sctp": b"\204"}
+#: Commands and elements that take a few milliseconds to encode.
+_MANY_ENTRIES: Final = 1000
 
-_RULE: Final = re.compile(
-    r"(?:ct mark set ct mark or (?P<mark>0x[0-9a-f]+)"
-    r"|(?:meta l4proto (?P<protocol>[a-z]+) )?dnat (?:ip )?to "
-    r"(?:(?P<address>[0-9.]+)(?::(?P<port>[0-9]+))?"
-    r"|(?:numgen random mod (?P<among>[0-9]+)"
-    r"|jhash ip saddr mod (?P<slots>[0-9]+) seed (?P<seed>0x[0-9a-f]+)) map { (?P<map>[^}]+) })"
-    r"|numgen random mod (?P<pools>[0-9]+) vmap { (?P<vmap>[^}]+) })"
-    r' comment "(?P<comment>[0-9a-f]+)"'
-)
-_RANGE: Final = re.compile(r"([0-9]+)(?:-([0-9]+))? : ([0-9.]+(?: \. [0-9]+)?|goto \w+)(?:, |$)")
+_PACKERS: Final[dict[NftType, Callable[[Any], bytes]]] = {
+    NftType.ADDRESS: pack_address,
+    NftType.INTERFACE: lambda name: struct.pack("16s", name.encode()),
+    NftType.MAC: pack_mac,
+    NftType.PROTOCOL: lambda name: bytes([PROTOCOL_NUMBERS[name]]),
+    NftType.PORT: struct.Struct("!H").pack,
+}
 
 
-class _UnsupportedStatement(ValueError):
-    """Something that only libnftables understands."""
-
-
-class _Table(NamedTuple):
-    """Where a message belongs."""
-
-    family: str
-    name: str
-
-    def message(self, kind: int, flags: int, *attrs: bytes) -> bytes:
-        body = struct.pack("!BBH", _FAMILIES[self.family], 0, 0) + _text(1, self.name)
-        return _message(_NFTABLES << 8 | kind, flags, body + b"".join(attrs))
-
-    def elements(
-        self, kind: int, flags: int, set_attrs: bytes, encoded: Iterable[bytes]
-    ) -> Iterator[bytes]:
-        """Messages about elements of a set, which the attributes ``set_attrs`` name."""
-        rest = iter(encoded)
-        while chunk := b"".join(islice(rest, _ELEMENTS_PER_MESSAGE)):
-            yield self.message(kind, flags, set_attrs, encode_attribute(3, chunk, nested=True))
-            checkpoint()
-
-
-def encode_transaction(script: str) -> bytes | None:
-    """Everything that a script says, to be done or refused as one.
-
-    None if some of it is not usual, or if it is so long that libnftables reads it faster. That is
-    not so with the pools of a large service: libnftables would list all their maps first.
-    """
-    if len(script) > LONG and " vmap { " not in script:
+def encode_transaction(commands: Sequence[NftCommand]) -> bytes | None:
+    """Encode commands as one transaction; None if any of them needs libnftables."""
+    if not all(map(_is_encodable, commands)):
         return None
+    body = struct.pack("!BBH", 0, 0, _NFTABLES)
+    begin, end = (encode_request(kind, 0, body) for kind in (_BATCH_BEGIN, _BATCH_END))
     try:
-        payload = b"".join(
-            message
-            for number, line in enumerate(script.splitlines(), start=1)
-            for message in _command(number, line)
-        )
-    except (ValueError, KeyError, TypeError, struct.error):
+        return b"".join((begin, *_messages(commands), end))
+    except struct.error:  # libnftables reports which number is out of range
         return None
-    edge = struct.pack("!BBH", 0, 0, _NFTABLES)
-    return _message(_BATCH_BEGIN, 0, edge) + payload + _message(_BATCH_END, 0, edge)
 
 
-def _command(number: int, line: str) -> Iterator[bytes]:
-    checkpoint()
-    verb, noun, family, table, name, *tail = line.split(" ", 5)
-    target, rest = _Table(family, table), "".join(tail)
-    match verb, noun:
-        case "add", "chain":
-            yield target.message(_NEW_CHAIN, _CREATE, _text(3, name))
-        case "delete", "chain":
-            yield target.message(_DELETE_CHAIN, 0, _text(3, name))
-        case "flush", "chain":
-            yield target.message(_DELETE_RULE, 0, _text(2, name))
-        case "add", "rule":
-            yield from _rule(target, name, rest, number)
-        case "add", "element":
-            elements = (_element(*element.split(" : ")) for element in _split_elements(rest))
-            yield from target.elements(_NEW_ELEMENTS, _CREATE, _text(2, name), elements)
-        case "delete", "element":
-            elements = (_element(element.partition(" : ")[0]) for element in _split_elements(rest))
-            yield from target.elements(_DELETE_ELEMENTS, 0, _text(2, name), elements)
-        case _:
-            raise _UnsupportedStatement(verb, noun)
+def is_long(commands: Sequence[NftCommand]) -> bool:
+    """Whether encoding these commands may take too long for one step of the event loop."""
+    return len(commands) + sum(map(_entries, commands)) > _MANY_ENTRIES
 
 
-# --- elements of sets ---------------------------------------------------------------------------
+def _entries(command: NftCommand) -> int:
+    if isinstance(command, ElementCommand):
+        return len(command.elements.items)
+    rule = command.rule if isinstance(command, AddRule) else None
+    choice = rule.backend if isinstance(rule, Dnat) else None
+    return len(choice.targets) if isinstance(choice, Choice) else 0
 
 
-def _split_elements(braced: str) -> list[str]:
-    return braced.removeprefix("{ ").removesuffix(" }").split(", ")
-
-
-def _element(key: str, target: str = "") -> bytes:
-    """An element of a set, or of a map to chains."""
-    value = _value(key)
-    if not target:
-        return _heads(len(value)) + value
-    payload = encode_attribute(1, encode_attribute(1, value), nested=True) + _verdict(target)
-    return encode_attribute(1, payload, nested=True)
-
-
-def _verdict(target: str) -> bytes:
-    word, _, chain = target.partition(" ")
-    if word != "goto":
-        raise _UnsupportedStatement(target)
-    verdict = encode_attribute(2, _GOTO + _text(2, chain), nested=True)
-    return encode_attribute(2, verdict, nested=True)
-
-
-@lru_cache
-def _heads(length: int) -> bytes:
-    """What comes before the key in an element that is only a key: it ends where the key does."""
-    if length % 4:
-        raise _UnsupportedStatement(length)
-    value = encode_attribute(1, bytes(length))
-    return encode_attribute(1, encode_attribute(1, value, nested=True), nested=True)[:-length]
-
-
-def _value(text: str) -> bytes:
-    parts = text.split(" . ")
-    if len(parts) == 1:
-        return _pack_scalar(text)
-    # Each part of several begins at a multiple of four bytes.
-    return b"".join(packed + bytes(-len(packed) % 4) for packed in map(_pack_scalar, parts))
-
-
-def _pack_scalar(text: str) -> bytes:
-    """An interface's name, a protocol, a port, or an address of hardware or IPv4."""
-    if text[0] == '"':
-        return struct.pack("16s", text.strip('"').encode())
-    if text in _PROTOCOLS:
-        return _PROTOCOLS[text]
-    if text.isdecimal():
-        return struct.pack("!H", int(text))
-    if len(text) == 17 and text.count(":") == 5:
-        return bytes.fromhex(text.replace(":", ""))
-    return struct.pack("4B", *map(int, text.split(".")))
-
-
-# --- rules --------------------------------------------------------------------------------------
-
-
-def _rule(table: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
-    """A rule, and before it the map that is its own; ``number`` is the map's in this transaction.
-
-    Values are in registers: the first one, of 16 bytes, has number 1, and its second four bytes 9.
-    """
-    match = _RULE.fullmatch(text)
-    if match is None:
-        raise _UnsupportedStatement(text)
-    steps: tuple[bytes, ...]
-    if mark := match["mark"]:
-        steps = _set_ct_mark(int(mark, 16))
-    elif modulus := match["pools"]:
-        yield from _ranges(table, number, _RANGE.findall(match["vmap"]), holds=(_VERDICT, 0))
-        steps = (*_choice(modulus, None, None), *_lookup(number, register=0))
-    else:
-        steps = _match_protocol(match["protocol"]) if match["protocol"] else ()
-        if address := match["address"]:
-            steps += _redirect(address, match["port"])
+def _messages(commands: Iterable[NftCommand]) -> Iterator[bytes]:
+    for number, command in enumerate(commands, start=1):
+        checkpoint()
+        if isinstance(command, ChainCommand):
+            kind, flags, name = _CHAIN_MESSAGES[command.verb]
+            yield _message(command.table, kind, flags, encode_string(name, command.chain))
+        elif isinstance(command, AddRule):
+            yield from _rule(command, number)
         else:
-            ranges = _RANGE.findall(match["map"])
-            has_ports = " . " in ranges[0][2]
-            holds = (_ADDRESS_AND_PORT, 8) if has_ports else (_ADDRESS, 4)
-            yield from _ranges(table, number, ranges, holds=holds)
-            steps += _choice(match["among"], match["slots"], match["seed"])
-            steps += (
-                *_lookup(number, register=1),
-                _step("nat", (1, 1), (2, 2), (3, 1), *(((5, 9),) if has_ports else ())),
-            )
-    yield table.message(
-        _NEW_RULE,
-        _CREATE | _APPEND,
-        _text(2, chain),
-        encode_attribute(4, b"".join(steps), nested=True),
-        # A comment, as libnftables keeps it: its kind, its length, itself.
-        encode_attribute(
-            7, bytes([0, len(match["comment"]) + 1]) + match["comment"].encode() + b"\0"
-        ),
-    )
+            set_name = encode_string(2, command.name)
+            yield from _element_messages(command.table, command.verb, set_name, _elements(command))
 
 
-def _lookup(number: int, *, register: int) -> tuple[bytes, ...]:
-    """Look the chosen number up in a rule's own map. Register 0 takes a verdict."""
-    return (
-        _step("byteorder", (1, 1), (2, 1), (3, 1), (4, 4), (5, 4)),
-        _step("lookup", (2, 1), (3, register), (1, _ANY_MAP), (4, number)),
-    )
+def _is_encodable(command: NftCommand) -> bool:
+    """False for a rule in text, and for a map to anything but chains."""
+    if isinstance(command, ElementCommand) and command.elements.value_type:
+        return all(isinstance(value, Goto) for value in command.elements.items.values())
+    return not (isinstance(command, AddRule) and isinstance(command.rule, str))
 
 
-def _set_ct_mark(mark: int) -> tuple[bytes, ...]:
-    """Of the connection; the kernel takes marks in the processor's order."""
-    keep, put = (
-        encode_attribute(1, struct.pack("=I", bits)) for bits in (~mark & 0xFFFF_FFFF, mark)
-    )
-    return (
-        _step("ct", (2, 3), (1, 1)),
-        _step("bitwise", (1, 1), (2, 1), (6, 0), (3, 4), (4, keep), (5, put)),
-        _step("ct", (2, 3), (4, 1)),
-    )
-
-
-@lru_cache(maxsize=8)
-def _match_protocol(protocol: str) -> tuple[bytes, ...]:
-    number = encode_attribute(1, _PROTOCOLS[protocol])
-    return _step("meta", (2, 16), (1, 1)), _step("cmp", (1, 1), (2, 0), (3, number))
-
-
-def _redirect(address: str, port: str | None) -> tuple[bytes, ...]:
-    """To one place."""
-    load = _step("immediate", (1, 1), (2, encode_attribute(1, _pack_scalar(address))))
-    if port is None:
-        return load, _step("nat", (1, 1), (2, 2), (3, 1))
-    return (
-        load,
-        _step("immediate", (1, 2), (2, encode_attribute(1, _pack_scalar(port)))),
-        _step("nat", (1, 1), (2, 2), (3, 1), (5, 2), (7, 2)),
-    )
-
-
-def _choice(modulus: str | None, slots: str | None, seed: str | None) -> tuple[bytes, ...]:
-    """A number: random, or by the client's address."""
-    if modulus:
-        return (_step("numgen", (1, 1), (2, int(modulus)), (3, 1), (4, 0)),)
-    return (
-        _step("payload", (1, 2), (2, 1), (3, 12), (4, 4)),
-        _step(
-            "hash",
-            (1, 2),
-            (2, 1),
-            (3, 4),
-            (4, int(slots or "")),
-            (5, int(seed or "", 16)),
-            (6, 0),
-            (7, 0),
-        ),
-    )
-
-
-@lru_cache(maxsize=4096)
-def _step(name: str, *attrs: tuple[int, int | bytes]) -> bytes:
-    """One expression of a rule, with its attributes: numbers, names, or nested ones."""
-    body = b"".join(
-        encode_attribute(kind, struct.pack("!I", value))
-        if isinstance(value, int)
-        else encode_attribute(kind, value, nested=value is not _ANY_MAP)
-        for kind, value in attrs
-    )
-    return encode_attribute(1, _text(1, name) + encode_attribute(2, body, nested=True), nested=True)
-
-
-def _ranges(
-    table: _Table, number: int, ranges: list[tuple[str, str, str]], *, holds: tuple[int, int]
-) -> Iterator[bytes]:
-    """The map of a rule: numbers from 0 on, without a gap, to what it ``holds`` (type, length)."""
-    # How libnftables shall list it: its own notes of byte orders.
-    notes = struct.pack("=BBIBBIBBI", 0, 4, 1, 1, 4, 2 if holds[0] == _ADDRESS else 0, 6, 4, 0)
-    ident = _number(4, number)
-    yield table.message(
-        _NEW_SET,
-        _CREATE,
-        encode_attribute(2, _ANY_MAP),
-        *map(_number, (3, 4, 5, 6, 7, 10), (_RANGES, _INTEGER, 4, *holds, number)),
-        encode_attribute(9, _number(1, 2 * len(ranges)), nested=True),
-        encode_attribute(13, notes),
-    )
-    end = int(ranges[-1][1] or ranges[-1][0]) + 1
-    elements = [
-        encode_attribute(1, _range_key(int(first)) + _range_target(target), nested=True)
-        for first, _, target in ranges
-    ]
-    elements.append(encode_attribute(1, _number(3, 1) + _range_key(end), nested=True))
-    yield from table.elements(
-        _NEW_ELEMENTS, _CREATE, encode_attribute(2, _ANY_MAP) + ident, elements
-    )
-
-
-@lru_cache(maxsize=4096)
-def _range_key(first: int) -> bytes:
-    return encode_attribute(1, _number(1, first), nested=True)
-
-
-@lru_cache(maxsize=4096)
-def _range_target(target: str) -> bytes:
-    if target.startswith("goto "):
-        return _verdict(target)
-    return encode_attribute(2, encode_attribute(1, _value(target)), nested=True)
-
-
-# --- netlink ------------------------------------------------------------------------------------
+def _message(table: NftTable, kind: int, flags: int, *attrs: bytes) -> bytes:
+    body = struct.pack("!BBH", _FAMILIES[table.family], 0, 0) + encode_string(1, table.name)
+    return encode_request(_NFTABLES << 8 | kind, flags, body + b"".join(attrs))
 
 
 @lru_cache(maxsize=4096)
@@ -342,9 +131,149 @@ def _number(kind: int, value: int) -> bytes:
     return encode_attribute(kind, struct.pack("!I", value))
 
 
-def _text(kind: int, value: str) -> bytes:
-    return encode_attribute(kind, value.encode() + b"\0")
+# --- elements of sets ---------------------------------------------------------------------------
 
 
-def _message(kind: int, flags: int, body: bytes) -> bytes:
-    return HEADER.pack(HEADER.size + len(body), kind, _REQUEST | flags, 0, 0) + body
+def _element_messages(
+    table: NftTable, verb: str, set_attrs: bytes, elements: Iterable[bytes]
+) -> Iterator[bytes]:
+    rest = iter(elements)
+    while chunk := b"".join(islice(rest, _ELEMENTS_PER_MESSAGE)):
+        listed = encode_attribute(3, chunk, nested=True)
+        yield _message(table, *_ELEMENT_MESSAGES[verb], set_attrs, listed)
+        checkpoint()
+
+
+def _elements(command: ElementCommand) -> Iterator[bytes]:
+    types = command.elements.key_types
+    for key, value in command.elements.items.items():
+        element = _data(1, _PACKERS[types[0]](key) if len(types) == 1 else _concat(types, key))
+        if isinstance(value, Goto) and command.verb == "add":
+            element += _goto(value.chain)
+        yield encode_attribute(1, element, nested=True)
+
+
+def _concat(types: Iterable[NftType], parts: Iterable[object]) -> bytes:
+    """Pack a value of several parts. Each part is padded to a multiple of four bytes."""
+    packed = (_PACKERS[kind](part) for kind, part in zip(types, parts, strict=True))
+    return b"".join(part + bytes(-len(part) % 4) for part in packed)
+
+
+def _data(kind: int, value: bytes) -> bytes:
+    return encode_attribute(kind, encode_attribute(1, value), nested=True)
+
+
+@lru_cache(maxsize=4096)
+def _goto(chain: str) -> bytes:
+    verdict = encode_attribute(2, _GOTO + encode_string(2, chain), nested=True)
+    return encode_attribute(2, verdict, nested=True)
+
+
+# --- rules --------------------------------------------------------------------------------------
+
+
+def _rule(command: AddRule, map_id: int) -> Iterator[bytes]:
+    """The messages for a rule's own map, if it has one, and for the rule.
+
+    Expressions pass values in registers. Register 1 has 16 bytes; register 9 is its bytes 4 to 7.
+    """
+    table, rule = command.table, command.rule
+    assert not isinstance(rule, str)
+    if isinstance(rule, MarkConnection):
+        expressions = _mark_connection(rule.bits)
+    elif isinstance(rule, GotoPool):
+        values = (_goto(chain) for chain in rule.chains.targets)
+        yield from _rule_map(table, map_id, rule.chains, values, (_VERDICT, 0))
+        expressions = _choose(rule.chains, map_id, register=0)
+    elif isinstance(rule.backend, Choice):
+        values = (_backend(address, rule.port) for address in rule.backend.targets)
+        value_type = (_ADDRESS_AND_PORT, 8) if rule.port else (_ADDRESS, 4)
+        yield from _rule_map(table, map_id, rule.backend, values, value_type)
+        expressions = _match_protocol(rule) + _choose(rule.backend, map_id, register=1)
+        expressions += _expression("nat", (1, 1), (2, 2), (3, 1), *([(5, 9)] if rule.port else []))
+    else:
+        expressions = _match_protocol(rule) + _redirect(rule.backend, rule.port)
+    listed = encode_attribute(4, expressions, nested=True)
+    comment = encode_attribute(7, b"\0\15%b\0" % rule_digest(rule).encode())  # type 0, 13 bytes
+    chain = encode_string(2, command.chain)
+    yield _message(table, _NEW_RULE, CREATE | _APPEND, chain, listed, comment)
+
+
+def _mark_connection(bits: int) -> bytes:
+    # The kernel takes marks in host byte order.
+    mask, xor = (encode_attribute(1, struct.pack("=I", n)) for n in (~bits & 0xFFFF_FFFF, bits))
+    return (
+        _expression("ct", (2, 3), (1, 1))
+        + _expression("bitwise", (1, 1), (2, 1), (6, 0), (3, 4), (4, mask), (5, xor))
+        + _expression("ct", (2, 3), (4, 1))
+    )
+
+
+def _match_protocol(rule: Dnat) -> bytes:
+    if not rule.protocol:
+        return b""
+    number = encode_attribute(1, _PACKERS[NftType.PROTOCOL](rule.protocol))
+    return _expression("meta", (2, 16), (1, 1)) + _expression("cmp", (1, 1), (2, 0), (3, number))
+
+
+def _redirect(address: str, port: int) -> bytes:
+    load = _expression("immediate", (1, 1), (2, encode_attribute(1, pack_address(address))))
+    if not port:
+        return load + _expression("nat", (1, 1), (2, 2), (3, 1))
+    load += _expression("immediate", (1, 2), (2, encode_attribute(1, struct.pack("!H", port))))
+    return load + _expression("nat", (1, 1), (2, 2), (3, 1), (5, 2), (7, 2))
+
+
+def _choose(choice: Choice, map_id: int, *, register: int) -> bytes:
+    """Draw or hash a number, and look it up in the rule's map. Register 0 takes a verdict."""
+    total = sum(choice.weights)
+    if choice.sticky:
+        number = _expression("payload", (1, 2), (2, 1), (3, 12), (4, 4)) + _expression(
+            "hash", (1, 2), (2, 1), (3, 4), (4, total), (5, STICKY_SEED), (6, 0), (7, 0)
+        )
+    else:
+        number = _expression("numgen", (1, 1), (2, total), (3, 1), (4, 0))
+    return (
+        number
+        + _expression("byteorder", (1, 1), (2, 1), (3, 1), (4, 4), (5, 4))
+        + _expression("lookup", (2, 1), (3, register), (1, _RULE_MAP), (4, map_id))
+    )
+
+
+@lru_cache(maxsize=4096)
+def _expression(name: str, *attrs: tuple[int, int | bytes]) -> bytes:
+    """Encode one expression of a rule. Attributes are numbers, nested, or the map's name."""
+    body = b"".join(
+        _number(kind, value)
+        if isinstance(value, int)
+        else encode_attribute(kind, value, nested=value is not _RULE_MAP)
+        for kind, value in attrs
+    )
+    data = encode_attribute(2, body, nested=True)
+    return encode_attribute(1, encode_string(1, name) + data, nested=True)
+
+
+def _rule_map(
+    table: NftTable, map_id: int, choice: Choice, values: Iterable[bytes], kind: tuple[int, int]
+) -> Iterator[bytes]:
+    """The messages for a map from ranges to ``values``. ``kind`` is their type and length."""
+    name = encode_attribute(2, _RULE_MAP)
+    # libnftables' own record of the byte orders, which it needs to list the map.
+    user_data = struct.pack("=BBIBBIBBI", 0, 4, 1, 1, 4, 2 if kind[0] == _ADDRESS else 0, 6, 4, 0)
+    types = map(_number, (3, 4, 5, 6, 7, 10), (_RULE_MAP_FLAGS, _INTEGER, 4, *kind, map_id))
+    size = encode_attribute(9, _number(1, 2 * len(choice.targets)), nested=True)
+    yield _message(table, _NEW_SET, CREATE, name, *types, size, encode_attribute(13, user_data))
+    *starts, end = map(_range_start, accumulate(choice.weights, initial=0))
+    elements = [*map(bytes.__add__, starts, values), _number(3, 1) + end]
+    encoded = (encode_attribute(1, element, nested=True) for element in elements)
+    yield from _element_messages(table, "add", name + _number(4, map_id), encoded)
+
+
+@lru_cache(maxsize=4096)
+def _range_start(number: int) -> bytes:
+    return _data(1, struct.pack("!I", number))
+
+
+@lru_cache(maxsize=4096)
+def _backend(address: str, port: int) -> bytes:
+    return _data(2, pack_address(address) + (struct.pack("!H2x", port) if port else b""))

@@ -19,12 +19,11 @@ from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.plan import bridge_filtering, downgrade, filtering, sets, traffic, tunnels
 from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
 from swarmlet.net.plan.client_limits import ClientLimit, client_limits, limit_chains
-from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts
-from swarmlet.net.plan.links import LinkState
+from swarmlet.net.plan.links import LinkState, Routes
 from swarmlet.net.plan.revisions import DictRevision, diff
 from swarmlet.net.plan.routing import plan_links
-from swarmlet.net.plan.ruleset import NftTable
+from swarmlet.net.plan.ruleset import BRIDGE_TABLE, IP_TABLE, NftTable
 from swarmlet.net.plan.services import ServicePlans, plan_services
 from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, checked
 from swarmlet.runtime.checkpoints import paced
@@ -45,8 +44,8 @@ class BasePlan(msgspec.Struct, frozen=True, kw_only=True):
 
     basis: BasePlanInputs | None = None
     links: LinkState = LinkState()
-    ip: NftTable = NftTable(family="ip", name=TABLE)
-    bridge: NftTable = NftTable(family="bridge", name=TABLE)
+    ip: NftTable = IP_TABLE
+    bridge: NftTable = BRIDGE_TABLE
     bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
 
 
@@ -72,8 +71,7 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def live(self) -> Mapping[str, str]:
         """Addresses of the tasks that are not known to be dead, as keys."""
-        table = self.rules.get("ip")
-        return table.sets["live"].items if table and "live" in table.sets else {}
+        return self.parts.whole.live
 
 
 _NO_PLAN: Final = ForwardingPlan()
@@ -120,7 +118,7 @@ def build_plan(
         rules={
             "ip": replace(
                 ip,
-                sets=ip.sets | sets.live_set(tasks.live) | sets.frontend_maps(clients),
+                sets=ip.sets | sets.service_sets(tasks.live, clients),
                 chains=ip.chains | limit_chains(limits) | chains,
             ),
             "bridge": frame.bridge,
@@ -140,7 +138,7 @@ def build_plan(
     )
 
 
-def _links(frame: BasePlan, routes: dict[str, str], before: ForwardingPlan) -> LinkState:
+def _links(frame: BasePlan, routes: Routes, before: ForwardingPlan) -> LinkState:
     """The links of a frame, with the routes to tasks."""
     fixed = frame.links.routes
     if fixed != before.frame.links.routes:
@@ -165,9 +163,8 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
     return BasePlan(
         basis=basis,
         links=plan_links(topology, host, bridges.values(), encrypted),
-        ip=NftTable(
-            family="ip",
-            name=TABLE,
+        ip=replace(
+            IP_TABLE,
             sets=sets.ip_sets(topology, bridges.values(), local) | old_marks.sets,
             chains=filtering.ip_chains(
                 topology.data_port,
@@ -185,9 +182,8 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
             | {"published": filtering.published_ports_chain(host.ports.values())}
             | old_marks.chains,
         ),
-        bridge=NftTable(
-            family="bridge",
-            name=TABLE,
+        bridge=replace(
+            BRIDGE_TABLE,
             sets=sets.bridge_sets(host, local),
             chains=bridge_filtering.bridge_chains(sorted(b.subnet for b in bridges.values())),
         ),
@@ -198,13 +194,6 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
 def _local_networks(local: sets.LocalAddresses) -> list[str]:
     """The networks that tasks of this node are in."""
     return sorted({network for addresses in local.values() for network in addresses})
-
-
-def empty_plan() -> ForwardingPlan:
-    """The plan of a host that is no node: it names the tables, so that they can be taken away."""
-    return ForwardingPlan(
-        rules={family: NftTable(family=family, name=TABLE) for family in ("ip", "bridge")}
-    )
 
 
 def newly_dead_addresses(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:

@@ -17,6 +17,7 @@ from swarmlet.net.plan.constants import (
     REPLY,
     RULE_PRIORITIES,
 )
+from swarmlet.net.plan.links import RuleMatch
 
 #: We do not go before rules below this priority. A rule that is added without one goes before the
 #: first of the host, and wg-quick's two rules need two free numbers there to keep their order.
@@ -31,17 +32,17 @@ def first_priority(foreign: Iterable[int]) -> int:
 
 def policy_rules(
     first: int, peers: Collection[int], encrypted_peers: Iterable[int], subnets: Iterable[str]
-) -> dict[str, str]:
+) -> dict[RuleMatch, str]:
     """Our rules from priority ``first`` on. Unmarked packets skip those for peers."""
     rules = _main_table_rules(first + 4, subnets) if first < FIRST_RULE else {}
     if not peers:
         return rules
     sealed = REPLY | ENCRYPTED
     rules |= {
-        f"{first} fwmark 0/{REPLY:#x}": f"goto {first + 3}",
+        RuleMatch(first, f"fwmark 0/{REPLY:#x}"): f"goto {first + 3}",
         # What is encrypted must not fall through to the main table.
-        f"{first + 2} fwmark {sealed:#x}/{sealed:#x}": "unreachable",
-        f"{first + 3}": "nop",
+        RuleMatch(first + 2, f"fwmark {sealed:#x}/{sealed:#x}"): "unreachable",
+        RuleMatch(first + 3): "nop",
     }
     rules |= {return_path_rule(first, n): f"lookup {FIRST_TABLE + n}" for n in peers}
     return rules | {
@@ -50,18 +51,18 @@ def policy_rules(
     }
 
 
-def return_path_rule(first: int, number: int) -> str:
+def return_path_rule(first: int, number: int) -> RuleMatch:
     """The rule for replies to clients that came in by a node."""
-    return f"{first + 1} fwmark {REPLY | number:#x}/{REPLY | ENCRYPTED | ENTRY:#x}"
+    return RuleMatch(first + 1, f"fwmark {REPLY | number:#x}/{REPLY | ENCRYPTED | ENTRY:#x}")
 
 
-def _main_table_rules(priority: int, subnets: Iterable[str]) -> dict[str, str]:
+def _main_table_rules(priority: int, subnets: Iterable[str]) -> dict[RuleMatch, str]:
     """Our routes to tasks and nodes count before a VPN's. Wider routes of main do not."""
     ranges = ipaddress.collapse_addresses(map(ipaddress.IPv4Network, subnets))
     suppressed = {str(block): max(block.prefixlen - 1, 0) for block in ranges}
     # Only routes to single nodes: a tailnet may have other addresses of that range.
     suppressed[NODE_ADDRESSES] = 31
     return {
-        f"{priority} to {block}": f"lookup main suppress_prefixlength {length}"
+        RuleMatch(priority, f"to {block}"): f"lookup main suppress_prefixlength {length}"
         for block, length in suppressed.items()
     }

@@ -1,23 +1,24 @@
 """Formats a forwarding plan, and finds the kernel's drift from it. Pure."""
 
-from collections.abc import Iterator, Mapping
+import functools
+from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import node_address
-from swarmlet.net.plan.constants import FIRST_RULE, FIRST_TABLE, OUT_OF_ORDER, vtep_mac
-from swarmlet.net.plan.links import LinkState, Tunnel
-from swarmlet.net.plan.planner import BasePlan, ForwardingPlan
+from swarmlet.net.plan.constants import FIRST_RULE, FIRST_TABLE, vtep_mac
+from swarmlet.net.plan.links import LinkState, Tunnel, destination_text
+from swarmlet.net.plan.planner import ForwardingPlan
 from swarmlet.net.plan.policy_rules import return_path_rule
 from swarmlet.net.plan.revisions import diff
 from swarmlet.net.plan.ruleset import ObservedTable, expected_listing
-from swarmlet.net.plan.services import ServicePlans
 from swarmlet.runtime.checkpoints import paced
 
+K = TypeVar("K")
 Json = dict[str, Any]
 
 
@@ -29,18 +30,42 @@ class ObservedHost(msgspec.Struct, frozen=True):
     bridges: frozenset[str]
 
 
+class _SetJson(msgspec.Struct):
+    kind: str
+    items: dict[str, str]
+
+
 def format_plan(plan: ForwardingPlan) -> str:
     """The whole plan as text: the same plan gives the same text."""
     return "\n".join(_dump(plan)) + "\n"
 
 
 def plan_to_json(plan: ForwardingPlan) -> Json:
-    """The whole plan for programs; the records that it was made from are left out."""
+    """The whole plan as JSON, without its records. Rules and routes are in their tools' syntax."""
+    links = replace(
+        plan.links,
+        addresses=frozenset(map(str, plan.links.addresses)),
+        **{name: _texts(getattr(plan.links, name)) for name in ("fdb", "neighbours", "rules")},
+        routes=_texts(plan.links.routes, destination_text),
+    )
+    rules = {
+        key: replace(
+            table,
+            sets={name: _SetJson(s.declaration, s.item_texts()) for name, s in table.sets.items()},
+            chains={n: replace(c, rules=tuple(map(str, c.rules))) for n, c in table.chains.items()},
+        )
+        for key, table in plan.rules.items()
+    }
     tables = ForwardingTables(me=plan.tables.me, data_port=plan.tables.data_port)
-    stripped = replace(plan, tables=tables, frame=BasePlan(), parts=ServicePlans())
+    stripped = replace(plan, links=links, rules=rules, tables=tables, frame=None, parts=None)
     document: Json = msgspec.to_builtins(stripped, str_keys=True, order="deterministic")
-    del document["frame"], document["parts"]
+    del document["frame"], document["parts"], document["links"]["misplaced"]
     return document
+
+
+def _texts(items: Mapping[K, object], key_text: Callable[[K], str] = str) -> dict[str, str]:
+    value_text = functools.cache(str)  # many routes have the same next hop
+    return {key_text(key): value_text(value) for key, value in paced(items.items())}
 
 
 def find_drift(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
@@ -76,8 +101,7 @@ def _dump(plan: ForwardingPlan) -> Iterator[str]:
     names = _names(plan)
     links = plan.links
     yield f"node {plan.tables.me}"
-    for problem in plan.problems:
-        yield f"  left out: {problem}"
+    yield from (f"  left out: {problem}" for problem in plan.problems)
     yield "\nbridges"
     for bridge in plan.bridges.values():
         network = plan.tables.networks[bridge.network_id].name
@@ -96,20 +120,14 @@ def _dump(plan: ForwardingPlan) -> Iterator[str]:
         for key, peer in sorted(tunnel.peers.items(), key=lambda item: item[1].address):
             alive = f", keepalive {peer.keepalive} s" if peer.keepalive else ""
             yield f"    peer {key} at {peer.endpoint}, {peer.address}{alive}"
-    yield from (f"  address {address}" for address in sorted(links.addresses))
-    yield from (
-        f"  fdb {m} at {host}{_name_suffix(names, m)}" for m, host in sorted(links.fdb.items())
-    )
-    yield from (
-        f"  neighbour {a} is {m}{_name_suffix(names, a)}"
-        for a, m in sorted(links.neighbours.items())
-    )
-    rules = sorted(links.rules.items())
-    yield from (f"  rule {rule}: {action}{_name_suffix(names, rule)}" for rule, action in rules)
-    yield from (
-        f"  route {d} {nexthop}{_name_suffix(names, d)}"
-        for d, nexthop in sorted(links.routes.items())
-    )
+    yield from sorted(f"  address {address}" for address in links.addresses)
+    for line, entries in (
+        ("  fdb {} at {}", _texts(links.fdb)),
+        ("  neighbour {} is {}", _texts(links.neighbours)),
+        ("  rule {}: {}", _texts(links.rules)),
+        ("  route {} {}", _texts(links.routes, destination_text)),
+    ):
+        yield from (line.format(k, v) + _name_suffix(names, k) for k, v in sorted(entries.items()))
     yield from (
         f"  iptables {chain}: accept connections that swarmlet allows"
         for chain in sorted(links.accept)
@@ -126,8 +144,7 @@ def _dump(plan: ForwardingPlan) -> Iterator[str]:
     for key, table in plan.rules.items():
         yield f"\ntable {key} {table.name}"
         for name, elements in table.sets.items():
-            items = sorted(f"{k} : {v}" if v else k for k, v in elements.items.items())
-            yield f"  {name} = {{ {', '.join(items)} }}"
+            yield f"  {name} = {{ {', '.join(sorted(elements.element_texts()))} }}"
         for name, chain in table.chains.items():
             yield f"  chain {name}{f' ({chain.hook})' if chain.hook else ''}"
             yield from (f"    {rule}" for rule in chain.rules)
@@ -153,15 +170,13 @@ def _link_differences(
     yield from _map_differences("fdb entry", actual.fdb, desired.fdb, names)
     yield from _map_differences("neighbour", actual.neighbours, desired.neighbours, names)
     yield from _map_differences("rule", actual.rules, desired.rules, names)
-    yield from _map_differences("route", actual.routes, desired.routes, names)
-    # A setting that does not exist is that of a device which is missing, and named as such.
-    desired_sysctls = {
-        key: value for key, value in desired.sysctls.items() if key in actual.sysctls
-    }
-    yield from _map_differences("setting", actual.sysctls, desired_sysctls, names, extra=False)
-    # Engines before 28 change the order for each new network. It is restored, and is no harm.
-    accept = frozenset(place.removesuffix(OUT_OF_ORDER) for place in actual.accept)
-    yield from _set_differences("accepting rule in iptables chain", accept, desired.accept)
+    yield from _map_differences("route", actual.routes, desired.routes, names, destination_text)
+    # A setting that does not exist belongs to a missing device, which is reported already.
+    keys = actual.sysctls.keys() & desired.sysctls.keys()
+    current, planned = ({key: links.sysctls[key] for key in keys} for links in (actual, desired))
+    yield from _map_differences("setting", current, planned, names)
+    # Misplaced rules are not reported: engines before 28 move them for each new network.
+    yield from _set_differences("accepting rule in iptables chain", actual.accept, desired.accept)
     yield from (f"port {port} has no hairpin" for port in sorted(desired.hairpin - actual.hairpin))
 
 
@@ -194,12 +209,8 @@ def _rule_differences(
             yield f"nft table {table.ref} is missing"
             continue
         actual, desired = listings[key], expected_listing(table)
-        yield from _set_differences(
-            f"nft {key} set", frozenset(actual.sets), frozenset(desired.sets)
-        )
-        yield from _set_differences(
-            f"nft {key} chain", frozenset(actual.chains), frozenset(desired.chains)
-        )
+        yield from _set_differences(f"nft {key} set", actual.sets.keys(), desired.sets.keys())
+        yield from _set_differences(f"nft {key} chain", actual.chains.keys(), desired.chains.keys())
         for name in desired.sets.keys() & actual.sets.keys():
             yield from _map_differences(
                 f"nft {key} {name}:", actual.sets[name], desired.sets[name], names
@@ -219,32 +230,27 @@ def _field_differences(actual: msgspec.Struct, desired: msgspec.Struct) -> str:
     return ", ".join(f"{k} is {a}, not {b}" for (k, a), (_, b) in pairs if a != b)
 
 
-def _set_differences(kind: str, actual: frozenset[str], desired: frozenset[str]) -> Iterator[str]:
-    yield from (f"{kind} {item} is missing" for item in sorted(desired - actual))
-    yield from (f"{kind} {item} should not be there" for item in sorted(actual - desired))
+def _set_differences(kind: str, actual: AbstractSet[K], desired: AbstractSet[K]) -> Iterator[str]:
+    yield from (f"{kind} {item} is missing" for item in sorted(map(str, desired - actual)))
+    yield from (f"{kind} {item} should not be there" for item in sorted(map(str, actual - desired)))
 
 
 def _map_differences(
     kind: str,
-    actual: Mapping[str, str],
-    desired: Mapping[str, str],
+    actual: Mapping[K, object],
+    desired: Mapping[K, object],
     names: Mapping[str, str],
-    *,
-    extra: bool = True,
+    key_text: Callable[[K], str] = str,
 ) -> Iterator[str]:
-    unwanted, wanted = diff(actual, desired)
-    keys = sorted(wanted)
-    for key in paced(keys):
-        if key not in actual:
-            yield f"{kind} {key}{_name_suffix(names, key)} is missing"
-    for key in paced(sorted(unwanted)) if extra else ():
-        yield f"{kind} {key}{_name_suffix(names, key)} should not be there"
-    for key in paced(keys):
+    def label(key: K) -> str:
+        return f"{kind} {key_text(key)}{_name_suffix(names, key_text(key))}"
+
+    extra, changed = (sorted(keys, key=key_text) for keys in diff(actual, desired))
+    yield from (f"{label(key)} is missing" for key in paced(changed) if key not in actual)
+    yield from (f"{label(key)} should not be there" for key in paced(extra))
+    for key in paced(changed):
         if key in actual:
-            yield (
-                f"{kind} {key}{_name_suffix(names, key)} is {actual[key] or 'empty'}, not "
-                f"{desired[key]}"
-            )
+            yield f"{label(key)} is {str(actual[key]) or 'empty'}, not {desired[key]}"
 
 
 def _name_suffix(names: Mapping[str, str], key: str) -> str:
@@ -262,7 +268,7 @@ def _names(plan: ForwardingPlan) -> dict[str, str]:
         names |= {vtep_mac(peer.number): node, node_address(peer.number): node}
         reply_label = f"replies by {node}"
         names |= {
-            return_path_rule(first_rule, peer.number): reply_label,
+            str(return_path_rule(first_rule, peer.number)): reply_label,
             f"default table {FIRST_TABLE + peer.number}": reply_label,
         }
     for task in paced(tables.tasks.values()):

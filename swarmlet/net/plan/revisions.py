@@ -5,15 +5,14 @@ from typing import TypeVar
 
 from swarmlet.runtime.checkpoints import paced
 
+K = TypeVar("K")
 V = TypeVar("V")
 
 
-class DictRevision(dict[str, V]):
+class DictRevision(dict[K, V]):
     """``base`` without ``removed`` and with ``updated``. Neither may change afterwards."""
 
-    def __init__(
-        self, base: Mapping[str, V], removed: Collection[str], updated: Mapping[str, V]
-    ) -> None:
+    def __init__(self, base: Mapping[K, V], removed: Collection[K], updated: Mapping[K, V]) -> None:
         super().__init__(base)
         for key in paced(removed):
             del self[key]
@@ -24,12 +23,12 @@ class DictRevision(dict[str, V]):
         self.touched = (*removed, *updated)
 
 
-def diff(old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[str], dict[str, V]]:
+def diff(old: Mapping[K, V], new: Mapping[K, V]) -> tuple[list[K], dict[K, V]]:
     """The keys that are gone, and the items that are new or have another value."""
     if old is new:
         return [], {}
-    old_keys: Collection[str] = old
-    new_keys: Collection[str] = new
+    old_keys: Collection[K] = old
+    new_keys: Collection[K] = new
     if (
         isinstance(old, DictRevision)
         and isinstance(new, DictRevision)

@@ -3,6 +3,8 @@
 import functools
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from swarmlet.model.forwarding import Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.plan.constants import (
@@ -19,7 +21,15 @@ from swarmlet.net.plan.constants import (
     vtep_mac,
 )
 from swarmlet.net.plan.facts import HostNetworkFacts
-from swarmlet.net.plan.links import LinkState, Vxlan
+from swarmlet.net.plan.links import (
+    Destination,
+    LinkState,
+    NextHop,
+    OnDevice,
+    Routes,
+    RuleMatch,
+    Vxlan,
+)
 from swarmlet.net.plan.policy_rules import policy_rules
 from swarmlet.net.plan.topology import Bridge, Topology, path_mtu, reply_mtu
 
@@ -39,7 +49,9 @@ def plan_links(
         mac=vtep_mac(topology.me),
         mtu=host.underlay_mtu - VXLAN_OVERHEAD,
     )
-    sysctls = host_sysctls() | _bridges_sysctls(bridges)
+    sysctls = host_sysctls()
+    for bridge in bridges:
+        sysctls |= bridge_sysctls(bridge.name)
     for name in (DEVICE, *encrypted.devices, *encrypted.tunnels):
         sysctls |= _device_sysctls(name)
     peers = _peer_links(topology)
@@ -68,7 +80,7 @@ def _accept(host: HostNetworkFacts, *, has_tunnels: bool) -> frozenset[str]:
 
 
 @functools.lru_cache(maxsize=8)
-def _rules(topology: Topology, first: int, *, encrypts: bool) -> dict[str, str]:
+def _rules(topology: Topology, first: int, *, encrypts: bool) -> dict[RuleMatch, str]:
     return policy_rules(
         first,
         [n for n in topology.peers if n != topology.me],
@@ -83,63 +95,58 @@ def _peer_links(topology: Topology) -> LinkState:
     vtep = node_address(topology.me)
     peers = {n: peer for n, peer in topology.peers.items() if n != topology.me}
     vteps = {n: node_address(n) for n in peers}
-    routes = {f"{a}/32": f"dev {DEVICE} src {vtep}" for a in vteps.values()}
-    limit = reply_mtu(topology, encrypted=False)
-    routes |= {
-        f"default table {FIRST_TABLE + n}": f"via {a} dev {DEVICE} onlink{limit}"
-        for n, a in vteps.items()
-    }
-    limit = reply_mtu(topology, encrypted=False, tunnelled=True)
+    routes: Routes = dict.fromkeys(vteps.values(), NextHop(DEVICE, source=vtep))
+    mtu = reply_mtu(topology, encrypted=False)
+    routes |= {reply_route(FIRST_TABLE + n): via_node(n, DEVICE, mtu=mtu) for n in peers}
+    mtu = reply_mtu(topology, encrypted=False, tunnelled=True)
     for n in sorted(topology.tunnelled):
-        via = _through_tunnel(n)
-        routes[f"{vteps[n]}/32"] = f"{via} src {vtep}"
-        routes[f"default table {FIRST_TABLE + n}"] = f"{via}{limit}"
+        routes[vteps[n]] = via_node(n, ENCRYPTED_DEVICE, source=vtep)
+        routes[reply_route(FIRST_TABLE + n)] = via_node(n, ENCRYPTED_DEVICE, mtu=mtu)
     return LinkState(
-        addresses=frozenset([f"{vtep}/32 dev {DEVICE}"]),
-        # The device drops what is for any other node.
-        fdb={f"{vtep_mac(n)} dev {DEVICE}": peers[n].addr for n in peers if n in topology.plain},
-        neighbours={f"{a} dev {DEVICE}": vtep_mac(n) for n, a in vteps.items()},
+        addresses=frozenset([OnDevice(f"{vtep}/32", DEVICE)]),
+        # The device drops packets for all other nodes.
+        fdb={OnDevice(vtep_mac(n), DEVICE): peers[n].addr for n in peers if n in topology.plain},
+        neighbours={OnDevice(a, DEVICE): vtep_mac(n) for n, a in vteps.items()},
         routes=routes,
     )
 
 
-def _through_tunnel(node: int) -> str:
-    return f"via {node_address(node, NodeAddressKind.ENCRYPTED)} dev {ENCRYPTED_DEVICE} onlink"
+def reply_route(table: int) -> Destination:
+    """The default route of a peer's table, which replies to that peer's clients take."""
+    return Destination("default", str(table))
+
+
+def via_node(node: int, device: str, *, source: str = "", mtu: int = 0) -> NextHop:
+    """The next hop that is a node's address on one of the two VXLAN devices."""
+    kind = NodeAddressKind.OVERLAY if device == DEVICE else NodeAddressKind.ENCRYPTED
+    return NextHop(device, node_address(node, kind), source, mtu, onlink=True)
 
 
 @functools.lru_cache(maxsize=8)
-def next_hops(topology: Topology) -> dict[str, dict[int, str]]:
-    """How packets of each network get to the nodes whose tasks can be reached, "" to this one.
+def next_hops(topology: Topology) -> dict[str, dict[int, NextHop | None]]:
+    """For each network, the next hop to each reachable node; None for this node.
 
-    There is none to a node that is lost: its tasks are refused at once.
+    A lost node is left out, so connections to its tasks are refused at once.
     """
     reachable = [n for n in topology.peers if topology.reachability(n) is not Reachability.LOST]
-    unencrypted = _nexthops(topology.me, reachable, NodeAddressKind.OVERLAY, DEVICE)
-    unencrypted |= {
-        n: f"{_through_tunnel(n)} src {node_address(topology.me)}"
-        for n in topology.tunnelled.intersection(reachable)
-    }
-    keyed = topology.keyed.keys() & reachable
-    sealed = _nexthops(topology.me, keyed, NodeAddressKind.ENCRYPTED, ENCRYPTED_DEVICE)
-    by_network = {n: sealed if n in topology.encrypted else unencrypted for n in topology.networks}
+    source = node_address(topology.me)
+    plain = {
+        n: via_node(n, ENCRYPTED_DEVICE if n in topology.tunnelled else DEVICE, source=source)
+        for n in reachable
+    } | {topology.me: None}
+    source = node_address(topology.me, NodeAddressKind.ENCRYPTED)
+    encrypted = {
+        n: via_node(n, ENCRYPTED_DEVICE, source=source) for n in topology.keyed.keys() & reachable
+    } | {topology.me: None}
+    by_network = {n: encrypted if n in topology.encrypted else plain for n in topology.networks}
     for n, network in topology.networks.items():
         if network.mtu:
             mtu = functools.partial(path_mtu, network, topology.underlay_mtu)
             by_network[n] = {
-                node: nexthop and f"{nexthop} mtu {mtu(tunnelled=node in topology.tunnelled)}"
-                for node, nexthop in by_network[n].items()
+                node: hop and replace(hop, mtu=mtu(tunnelled=node in topology.tunnelled))
+                for node, hop in by_network[n].items()
             }
     return by_network
-
-
-def _nexthops(
-    own_number: int, nodes: Iterable[int], location: NodeAddressKind, device: str
-) -> dict[int, str]:
-    source = node_address(own_number, location)
-    by_node = {
-        n: f"via {node_address(n, location)} dev {device} onlink src {source}" for n in nodes
-    }
-    return by_node | {own_number: ""}
 
 
 def host_sysctls() -> dict[str, str]:
@@ -169,10 +176,3 @@ def bridge_sysctls(device: str) -> dict[str, str]:
         f"{conf}/proxy_arp_pvlan": "1",
         f"net/ipv4/neigh/{device}/proxy_delay": "0",
     }
-
-
-def _bridges_sysctls(bridges: Iterable[Bridge]) -> dict[str, str]:
-    settings: dict[str, str] = {}
-    for bridge in bridges:
-        settings |= bridge_sysctls(bridge.name)
-    return settings

@@ -1,52 +1,175 @@
-"""nft tables as values: their text, the smallest change between two, and what the kernel lists.
+"""nft tables as values: their text, the commands between two, and the kernel's listing of one.
 
-Each rule bears a digest of its own text as its comment. So the kernel's listing can be compared
-with what was asked for, although nft prints rules in other words than it was given.
+Each rule has a digest of its text as its comment. So the kernel's listing can be compared with the
+plan, although nft prints a rule differently from how it was written.
 """
 
+import enum
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from functools import cached_property
+from itertools import accumulate
+from typing import Any, Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
+from swarmlet.net.plan.constants import STICKY_SEED, TABLE
 from swarmlet.net.plan.revisions import diff
 from swarmlet.runtime.checkpoints import checkpoint, paced
 
-# --- ruleset ------------------------------------------------------------------------------------
+# --- sets ---------------------------------------------------------------------------------------
+
+
+class NftType(enum.StrEnum):
+    """The type of a set's key or a map's value. The last four are expressions for ``typeof``."""
+
+    ADDRESS = "ipv4_addr"
+    INTERFACE = "ifname"
+    MAC = "ether_addr"
+    PROTOCOL = "inet_proto"
+    PORT = "inet_service"
+    VERDICT = "verdict"
+    SOURCE_MAC = "ether saddr"
+    ZONE = "ct original zone"
+    PACKET_MARK = "meta mark"
+    CONNECTION_MARK = "ct mark"
+
+
+class SetOption(enum.StrEnum):
+    """A set may hold ranges, be filled by rules instead of the plan, or count packets."""
+
+    INTERVAL = "flags interval"
+    DYNAMIC = "flags dynamic"
+    COUNTER = "counter"
+
+
+class Goto(msgspec.Struct, frozen=True, gc=False):
+    """The verdict that continues in another chain."""
+
+    chain: str
+
+    def __str__(self) -> str:
+        return f"goto {self.chain}"
 
 
 class NftSet(msgspec.Struct, frozen=True):
-    """A set, or a map from text to text (a set's values are ""). ``kind`` is its declaration."""
+    """A set, whose ``items`` have the value "", or a map. A key of several types is a tuple."""
 
-    kind: str
-    items: Mapping[str, str]
-
-    @property
-    def is_map(self) -> bool:
-        """Whether it is a map."""
-        return " : " in self.kind
+    key_types: tuple[NftType, ...]
+    items: Mapping[Any, str | int | Goto]
+    value_type: NftType | None = None
+    option: SetOption | None = None
 
     @property
-    def is_dynamic(self) -> bool:
-        """Whether what it holds is none of ours to say."""
-        return "dynamic" in self.kind
+    def declaration(self) -> str:
+        """The types and the option in nft's syntax."""
+        keyword = "type" if self.value_type in {None, NftType.VERDICT} else "typeof"
+        types = _pair(key_text(self.key_types), self.value_type or "")
+        return f"{keyword} {types}" + (f"; {self.option}" if self.option else "")
 
-    @property
-    def has_intervals(self) -> bool:
-        """Whether elements are ranges: nft 1.0.6 is not to be trusted to change those in place."""
-        return "interval" in self.kind
+    def item_texts(self) -> dict[str, str]:
+        """The keys and values in nft's syntax."""
+        key_format = key_text(
+            tuple('"%s"' if t is NftType.INTERFACE else "%s" for t in self.key_types)
+        )
+        is_mark = self.value_type in {NftType.PACKET_MARK, NftType.CONNECTION_MARK}
+        value_format = "%#x" if is_mark else "%s"
+        return {key_format % k: value_format % v for k, v in paced(self.items.items())}
+
+    def element_texts(self) -> Iterable[str]:
+        """The elements in nft's syntax."""
+        if self.key_types == (NftType.ADDRESS,) and not self.value_type:
+            return self.items  # the only sets that are large
+        return (_pair(key, value) for key, value in self.item_texts().items())
+
+
+def key_text(key: object) -> str:
+    """A set's key as ``nft -j list`` has it: its parts, joined by dots and without quotes."""
+    return " . ".join(map(str, key)) if isinstance(key, tuple) else str(key)  # pyright: ignore[reportUnknownArgumentType]
+
+
+def _pair(key: str, value: str) -> str:
+    return f"{key} : {value}" if value else key
+
+
+# --- rules --------------------------------------------------------------------------------------
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """A weighted choice of an address or a chain: random, or if ``sticky`` by client address."""
+
+    targets: tuple[str, ...]
+    weights: tuple[int, ...]
+    sticky: bool = False
+
+    def text(self, keyword: str, prefix: str = "", suffix: str = "") -> str:
+        """A number, and a map that has a range of numbers for each target, in nft's syntax."""
+        ranges = (
+            f"{end - 1 if weight == 1 else f'{end - weight}-{end - 1}'} : {prefix}{target}{suffix}"
+            for target, weight, end in zip(
+                paced(self.targets), self.weights, accumulate(self.weights), strict=True
+            )
+        )
+        number = f"numgen random mod {sum(self.weights)}"
+        if self.sticky:
+            number = f"jhash ip saddr mod {sum(self.weights)} seed {STICKY_SEED:#x}"
+        return f"{number} {keyword} {{ {', '.join(ranges)} }}"
+
+
+class MarkConnection(msgspec.Struct, frozen=True):
+    """The rule that sets bits of the connection mark."""
+
+    bits: int
+
+    def __str__(self) -> str:
+        return f"ct mark set ct mark or {self.bits:#x}"
+
+
+class Dnat(msgspec.Struct, frozen=True, dict=True):
+    """The rule that redirects a connection to a backend. ``port`` 0 keeps the port."""
+
+    backend: str | Choice
+    protocol: str = ""
+    port: int = 0
+
+    def __str__(self) -> str:
+        return self._text
+
+    @cached_property
+    def _text(self) -> str:
+        match = f"meta l4proto {self.protocol} " if self.protocol else ""
+        if isinstance(self.backend, str):
+            return f"{match}dnat to {self.backend}" + (f":{self.port}" if self.port else "")
+        family, suffix = ("ip ", f" . {self.port}") if self.port else ("", "")
+        return f"{match}dnat {family}to {self.backend.text('map', suffix=suffix)}"
+
+
+class GotoPool(msgspec.Struct, frozen=True):
+    """The rule that chooses one of the chains of a large service."""
+
+    chains: Choice
+
+    def __str__(self) -> str:
+        return self.chains.text("vmap", prefix="goto ")
+
+
+#: Rules that change with tasks are typed, and are sent by netlink. Text needs libnftables.
+Rule = str | MarkConnection | Dnat | GotoPool
 
 
 class NftChain(msgspec.Struct, frozen=True):
-    """Rules; with a ``hook`` if packets come here by themselves."""
+    """A chain of rules. A base chain has a ``hook``."""
 
-    rules: tuple[str, ...]
+    rules: tuple[Rule, ...]
     hook: str = ""
 
 
+# --- tables and commands ------------------------------------------------------------------------
+
+
 class NftTable(msgspec.Struct, frozen=True):
-    """A table of one family."""
+    """An nftables table, with its sets and chains."""
 
     family: str
     name: str
@@ -55,126 +178,150 @@ class NftTable(msgspec.Struct, frozen=True):
 
     @property
     def ref(self) -> str:
-        """How commands name it."""
+        """The family and the name, as commands have them."""
         return f"{self.family} {self.name}"
 
 
-def rule_digest(rule: str) -> str:
-    """The comment that a rule bears."""
-    return hashlib.blake2b(rule.encode(), digest_size=6).hexdigest()
+#: Our two tables, empty.
+IP_TABLE: Final = NftTable("ip", TABLE)
+BRIDGE_TABLE: Final = NftTable("bridge", TABLE)
+
+
+class ChainCommand(msgspec.Struct, frozen=True):
+    """A command that adds, empties or deletes a chain."""
+
+    verb: Literal["add", "flush", "delete"]
+    table: NftTable
+    chain: str
+
+    def __str__(self) -> str:
+        return f"{self.verb} chain {self.table.ref} {self.chain}"
+
+
+class AddRule(msgspec.Struct, frozen=True):
+    """A command that appends a rule to a chain."""
+
+    table: NftTable
+    chain: str
+    rule: Rule
+
+    def __str__(self) -> str:
+        return f"add rule {self.table.ref} {self.chain} {_commented(self.rule)}"
+
+
+class ElementCommand(msgspec.Struct, frozen=True):
+    """A command that adds ``elements`` to the set ``name``, or deletes them."""
+
+    verb: Literal["add", "delete"]
+    table: NftTable
+    name: str
+    elements: NftSet
+
+    def __str__(self) -> str:
+        elements = ", ".join(self.elements.element_texts())
+        return f"{self.verb} element {self.table.ref} {self.name} {{ {elements} }}"
+
+
+NftCommand = ChainCommand | AddRule | ElementCommand
+
+
+def rule_digest(rule: Rule) -> str:
+    """The digest of a rule's text, which is the rule's comment in the kernel."""
+    return hashlib.blake2b(str(rule).encode(), digest_size=6).hexdigest()
+
+
+def _commented(rule: Rule) -> str:
+    checkpoint()
+    text = str(rule)
+    return f'{text} comment "{rule_digest(text)}"'
+
+
+def to_script(commands: Iterable[NftCommand]) -> str:
+    """Commands as a script for libnftables."""
+    return "".join(f"{command}\n" for command in commands)
 
 
 def replace_script(tables: Mapping[str, NftTable]) -> str:
-    """One transaction that puts these tables in place of any of the same name."""
-    lines = list(delete_script(tables.values()).splitlines())
+    """A script that creates these tables, and replaces any of the same name."""
+    lines: list[str] = []
     for table in tables.values():
         lines.append(f"table {table.ref} {{")
-        for name, elements in table.sets.items():
-            lines.append(_declaration(name, elements))
+        for name, nft_set in table.sets.items():
+            keyword = "map" if nft_set.value_type else "set"
+            items = ", ".join(nft_set.element_texts())
+            elements = f"elements = {{ {items} }}; " if items else ""
+            lines.append(f"{keyword} {name} {{ {nft_set.declaration}; {elements}}}")
         for name, chain in table.chains.items():
-            lines += [f"chain {name} {{", *_body(chain), "}"]
+            hook = [f"{chain.hook}; policy accept;"] if chain.hook else []
+            lines += [f"chain {name} {{", *hook, *map(_commented, chain.rules), "}"]
         lines.append("}")
-    return "\n".join(lines) + "\n"
+    return delete_script(tables.values()) + "\n".join(lines) + "\n"
 
 
 def delete_script(tables: Iterable[NftTable]) -> str:
-    """One transaction that removes these tables, whether they are there or not."""
-    # Adding first: deleting what is not there is an error.
-    lines = [f"add table {table.ref}\ndelete table {table.ref}" for table in tables]
-    return "\n".join(lines) + "\n"
+    """A script that deletes these tables. It adds each first, so a missing one is no error."""
+    return "".join(f"add table {table.ref}\ndelete table {table.ref}\n" for table in tables)
 
 
-def update_script(old: Mapping[str, NftTable], new: Mapping[str, NftTable]) -> str | None:
-    """One transaction that makes ``new`` of ``old``, "" if they are equal.
-
-    None if that is not safe or not worth it: then :func:`replace_script` is.
-    """
+def diff_tables(
+    old: Mapping[str, NftTable], new: Mapping[str, NftTable]
+) -> list[NftCommand] | None:
+    """The commands that turn ``old`` into ``new``; None if only :func:`replace_script` can."""
     if old.keys() != new.keys():
         return None
-    before: list[str] = []
-    after: list[str] = []
+    changes: list[NftCommand] = []
+    removals: list[NftCommand] = []
     for key, table in new.items():
         if table is old[key]:
             continue
-        if not _has_same_structure(old[key], table):
+        if _structure(old[key]) != _structure(table):
             return None
-        new_chains, dead_chains = _chains(old[key], table)
-        before += new_chains
-        before += _elements(old[key], table)
-        after += dead_chains
-    lines = before + after
-    return "\n".join(lines) + "\n" if lines else ""
+        changes += (*_chain_changes(old[key], table), *_element_changes(old[key], table))
+        unused = [name for name in old[key].chains if name not in table.chains]
+        # All flushes first: a chain cannot be deleted while a rule refers to it.
+        removals += (ChainCommand("flush", table, name) for name in unused)
+        removals += (ChainCommand("delete", table, name) for name in unused)
+    return changes + removals
 
 
-def _has_same_structure(old: NftTable, new: NftTable) -> bool:
-    """Whether sets and base chains are the same ones, and no ranges changed."""
-    if {n: s.kind for n, s in old.sets.items()} != {n: s.kind for n, s in new.sets.items()}:
-        return False
-    if any(s.has_intervals and s.items != old.sets[n].items for n, s in new.sets.items()):
-        return False
-    return _hooks(old) == _hooks(new)
+def _structure(table: NftTable) -> object:
+    """The parts that are not changed in place: set types, hooks, and (for nft 1.0.6) ranges."""
+    interval = SetOption.INTERVAL
+    sets = {
+        name: (s.key_types, s.value_type, s.option, s.option is interval and s.items)
+        for name, s in table.sets.items()
+    }
+    return sets, {name: chain.hook for name, chain in table.chains.items() if chain.hook}
 
 
-def _hooks(table: NftTable) -> dict[str, str]:
-    return {name: chain.hook for name, chain in table.chains.items() if chain.hook}
-
-
-def _chains(old: NftTable, new: NftTable) -> tuple[list[str], list[str]]:
-    """Commands for new and changed chains, and those that remove dead ones."""
-    fresh: list[str] = []
-    rules: list[str] = []
+def _chain_changes(old: NftTable, new: NftTable) -> list[NftCommand]:
+    """Commands for new and changed chains. Rules come last, since they may refer to new chains."""
+    chains: list[NftCommand] = []
+    rules: list[NftCommand] = []
     for name, chain in new.chains.items():
         old_chain = old.chains.get(name)
-        if old_chain is chain or old_chain == chain:
-            continue
-        fresh.append(f"{'flush' if old_chain else 'add'} chain {new.ref} {name}")
-        rules += [f"add rule {new.ref} {name} {line}" for line in _rules(chain)]
-    dead = [name for name in old.chains if name not in new.chains]
-    # All flushes first: a chain cannot go while another one's rule names it.
-    removals = [f"flush chain {new.ref} {name}" for name in dead]
-    removals += [f"delete chain {new.ref} {name}" for name in dead]
-    return fresh + rules, removals
+        if old_chain is not chain and old_chain != chain:
+            checkpoint()
+            chains.append(ChainCommand("flush" if old_chain else "add", new, name))
+            rules += (AddRule(new, name, rule) for rule in chain.rules)
+    return chains + rules
 
 
-def _elements(old: NftTable, new: NftTable) -> Iterator[str]:
-    for name, elements in new.sets.items():
-        previous, current = old.sets[name].items, elements.items
-        if previous is current:
+def _element_changes(old: NftTable, new: NftTable) -> Iterator[ElementCommand]:
+    for name, nft_set in new.sets.items():
+        previous = old.sets[name].items
+        if previous is nft_set.items:
             continue
-        gone, updated = diff(previous, current)
-        gone += (key for key in paced(updated) if key in previous)
-        removed = [_element(key, previous[key]) for key in paced(gone)]
-        added = [_element(key, value) for key, value in paced(updated.items())]
-        if removed:
-            yield f"delete element {new.ref} {name} {{ {', '.join(removed)} }}"
+        gone, added = diff(previous, nft_set.items)
+        gone += (key for key in paced(added) if key in previous)
+        if gone:
+            removed = {key: previous[key] for key in paced(gone)}
+            yield ElementCommand("delete", new, name, replace(nft_set, items=removed))
         if added:
-            yield f"add element {new.ref} {name} {{ {', '.join(added)} }}"
-
-
-def _element(key: str, value: str) -> str:
-    return f"{key} : {value}" if value else key
-
-
-def _declaration(name: str, elements: NftSet) -> str:
-    word = "map" if elements.is_map else "set"
-    items = ", ".join(_element(k, v) for k, v in paced(elements.items.items()))
-    return f"{word} {name} {{ {elements.kind}; {f'elements = {{ {items} }}; ' if items else ''}}}"
-
-
-def _body(chain: NftChain) -> Iterator[str]:
-    if chain.hook:
-        yield f"{chain.hook}; policy accept;"
-    yield from _rules(chain)
-
-
-def _rules(chain: NftChain) -> Iterator[str]:
-    checkpoint()
-    for rule in chain.rules:
-        yield f'{rule} comment "{rule_digest(rule)}"'
+            yield ElementCommand("add", new, name, replace(nft_set, items=added))
 
 
 # --- the kernel's listing -----------------------------------------------------------------------
-# What ``nft -j list table`` says, as values that can be compared with a planned table.
 
 
 class ObservedTable(msgspec.Struct, frozen=True):
@@ -186,7 +333,7 @@ class ObservedTable(msgspec.Struct, frozen=True):
 
 
 class _Listed(msgspec.Struct, gc=False):
-    """What is compared of a set, a chain or a rule. The maps of rules are long, and are skipped."""
+    """The compared fields of a listed set, chain or rule. Rules' long maps are not decoded."""
 
     name: str = ""
     chain: str = ""
@@ -199,8 +346,8 @@ _LISTING: Final = msgspec.json.Decoder(dict[str, list[dict[str, _Listed]]])
 
 
 def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
-    """Read the listing of a table; what packets filled is none of the plan's business."""
-    dynamic_sets = {name for name, elements in planned.sets.items() if elements.is_dynamic}
+    """Parse the output of ``nft -j list table``. The elements of dynamic sets are ignored."""
+    dynamic_sets = {name for name, s in planned.sets.items() if s.option is SetOption.DYNAMIC}
     sets: dict[str, dict[str, str]] = {}
     chains: dict[str, list[str]] = {}
     hooks: set[str] = set()
@@ -222,25 +369,19 @@ def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
 
 
 def expected_listing(table: NftTable) -> ObservedTable:
-    """What the listing of a planned table says once it is in the kernel."""
+    """The listing that the kernel should return for a planned table."""
     return ObservedTable(
-        {name: _planned_elements(elements) for name, elements in table.sets.items()},
+        {name: _expected_items(nft_set) for name, nft_set in table.sets.items()},
         {name: tuple(map(rule_digest, chain.rules)) for name, chain in paced(table.chains.items())},
         frozenset(name for name, chain in table.chains.items() if chain.hook),
     )
 
 
-def _planned_elements(elements: NftSet) -> dict[str, str]:
-    return {_normalize(key): _normalize(value) for key, value in paced(elements.items.items())}
-
-
-def _normalize(text: str) -> str:
-    """As :func:`_text` spells it."""
-    if " . " in text:
-        return " . ".join(map(_normalize, text.split(" . ")))
-    if text.startswith("0x"):
-        return str(int(text, 16))
-    return text.strip('"').removesuffix("/32")
+def _expected_items(nft_set: NftSet) -> dict[str, str]:
+    items = {key_text(key): str(value) for key, value in paced(nft_set.items.items())}
+    if nft_set.option is SetOption.INTERVAL:  # nft lists a subnet of one address as the address
+        return {key.replace("/32", ""): value for key, value in items.items()}
+    return items
 
 
 def _item(element: object) -> tuple[str, str]:

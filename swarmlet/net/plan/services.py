@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables, ServiceRecord, TaskRecord
 from swarmlet.net.plan.frontends import Frontends, TaskAddresses, build_frontends
+from swarmlet.net.plan.links import Routes
 from swarmlet.net.plan.revisions import DictRevision
 from swarmlet.net.plan.routing import next_hops
 from swarmlet.net.plan.shards import Pool, build_pools, join_pools, shard_count
@@ -22,6 +23,7 @@ from swarmlet.net.plan.topology import Topology
 from swarmlet.net.plan.traffic import MeteredService
 from swarmlet.runtime.checkpoints import checkpoint, paced
 
+K = TypeVar("K")
 V = TypeVar("V")
 R = TypeVar("R", bound=ForwardingRecord)
 
@@ -42,7 +44,7 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
     addresses: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     local: dict[str, dict[str, str]] = msgspec.field(default_factory=dict[str, dict[str, str]])
     live: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    routes: dict[str, str] = msgspec.field(default_factory=dict[str, str])
+    routes: Routes = msgspec.field(default_factory=Routes)
     sealed: frozenset[int] = frozenset()
     frontends: Frontends = Frontends()
     metered: dict[str, MeteredService] = msgspec.field(default_factory=dict[str, MeteredService])
@@ -242,7 +244,7 @@ def _replace_parts(
 ) -> ServicePlan:
     """The whole of ``all_parts``: it was ``merged`` when some of them were others."""
 
-    def maps(field_of: Callable[[ServicePlan], dict[str, V]]) -> dict[str, V]:
+    def maps(field_of: Callable[[ServicePlan], dict[K, V]]) -> dict[K, V]:
         previous, current = _merge(map(field_of, removed)), _merge(map(field_of, added))
         if previous == current:
             return field_of(merged)
@@ -270,8 +272,8 @@ def _replace_parts(
     )
 
 
-def _merge(maps: Iterable[Mapping[str, V]]) -> dict[str, V]:
-    merged: dict[str, V] = {}
+def _merge(maps: Iterable[Mapping[K, V]]) -> dict[K, V]:
+    merged: dict[K, V] = {}
     for mapping in filter(None, maps):
         merged.update(mapping)
         checkpoint()
@@ -318,7 +320,7 @@ def _part(
             if task.node in nexthops[network]
         },
         routes={
-            f"{address}/32": nexthop
+            address: nexthop
             for task, addresses in paced(attached)
             for network, address in addresses.items()
             if (nexthop := nexthops[network].get(task.node))

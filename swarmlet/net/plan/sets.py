@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
 
 from swarmlet.model.encryption import Encryption
 from swarmlet.net.plan.constants import (
@@ -18,19 +19,25 @@ from swarmlet.net.plan.constants import (
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.filtering import FROM_PEER, FROM_PLAIN, FROM_TASK, FROM_TUNNEL
 from swarmlet.net.plan.frontends import Frontends
-from swarmlet.net.plan.ruleset import NftSet
+from swarmlet.net.plan.ruleset import Goto, NftSet, NftType, SetOption
 from swarmlet.net.plan.topology import Bridge, Topology
 
 #: Addresses of this node's tasks, by task and network.
 LocalAddresses = Mapping[str, Mapping[str, str]]
 
 
-def _set(kind: str, items: Iterable[str]) -> NftSet:
-    return NftSet(f"type {kind}", dict.fromkeys(items, ""))
+_ADDRESS: Final = (NftType.ADDRESS,)
+_ADDRESS_PAIR: Final = (NftType.ADDRESS, NftType.ADDRESS)
+_INTERFACE: Final = (NftType.INTERFACE,)
+_PORT: Final = (NftType.PROTOCOL, NftType.PORT)
 
 
-def _ranges(kind: str, items: Iterable[str]) -> NftSet:
-    return NftSet(f"type {kind}; flags interval", dict.fromkeys(items, ""))
+def _set(types: tuple[NftType, ...], keys: Iterable[object]) -> NftSet:
+    return NftSet(types, dict.fromkeys(keys, ""))
+
+
+def _ranges(types: tuple[NftType, ...], keys: Iterable[object]) -> NftSet:
+    return NftSet(types, dict.fromkeys(keys, ""), option=SetOption.INTERVAL)
 
 
 def allowed_sources(local: LocalAddresses) -> dict[str, frozenset[str]]:
@@ -50,25 +57,25 @@ def ip_sets(
     topology: Topology, bridges: Collection[Bridge], local: LocalAddresses
 ) -> dict[str, NftSet]:
     """Those of table ``ip swarmlet`` that are the same whatever runs on other nodes."""
-    names = [f'"{bridge.name}"' for bridge in bridges]
-    input_verdicts = _overlay_inputs(topology) | dict.fromkeys(names, f"goto {FROM_TASK}")
-    hairpins = (f"{a} . {b}" for a, all_ in allowed_sources(local).items() for b in all_)
+    names = [bridge.name for bridge in bridges]
+    input_verdicts = _overlay_inputs(topology) | dict.fromkeys(names, Goto(FROM_TASK))
+    hairpins = ((a, b) for a, all_ in allowed_sources(local).items() for b in all_)
     sets = _topology_sets(topology) | {
-        "bridges": _set("ifname", names),
-        "gateways": _set("ipv4_addr", (bridge.gateway for bridge in bridges)),
-        "doors": NftSet("type ifname : verdict", input_verdicts),
-        "selves": _set("ipv4_addr . ipv4_addr", hairpins),
+        "bridges": _set(_INTERFACE, names),
+        "gateways": _set(_ADDRESS, (bridge.gateway for bridge in bridges)),
+        "doors": NftSet(_INTERFACE, input_verdicts, NftType.VERDICT),
+        "selves": _set(_ADDRESS_PAIR, hairpins),
         # Rules add the targets of redirected flows. The kernel limits each set to 65,535 elements;
         # with a stated size it would allocate all buckets at once, and scan them every second.
-        UDP_TARGETS: NftSet("type ipv4_addr; flags dynamic", {}),
-        FLOW_TARGETS: NftSet("type ipv4_addr; flags dynamic", {}),
-        REDIRECTED_PORTS: NftSet("type ipv4_addr . inet_service; flags dynamic", {}),
-        "sources": _set("ifname . ipv4_addr", _sources(local)),
-        "egress": _set("ipv4_addr", _egress(topology, local)),
+        UDP_TARGETS: NftSet(_ADDRESS, {}, option=SetOption.DYNAMIC),
+        FLOW_TARGETS: NftSet(_ADDRESS, {}, option=SetOption.DYNAMIC),
+        REDIRECTED_PORTS: NftSet((NftType.ADDRESS, NftType.PORT), {}, option=SetOption.DYNAMIC),
+        "sources": _set((NftType.INTERFACE, NftType.ADDRESS), _sources(local)),
+        "egress": _set(_ADDRESS, _egress(topology, local)),
     }
     if topology.has_tunnels:
         # By which links may leave what is encrypted.
-        sets["inside"] = _set("ifname", ('"lo"', f'"{ENCRYPTED_DEVICE}"', *names))
+        sets["inside"] = _set(_INTERFACE, ("lo", ENCRYPTED_DEVICE, *names))
     return sets
 
 
@@ -77,50 +84,40 @@ def _topology_sets(topology: Topology) -> dict[str, NftSet]:
     """Networks and nodes."""
     networks = topology.networks.values()
     subnets = [network.subnet for network in networks]
-    macs = [n for n in topology.peers if n != topology.me]
+    others = [n for n in topology.peers if n != topology.me]
     sets = {
-        "overlay": _ranges("ipv4_addr", subnets),
-        "pairs": _ranges("ipv4_addr . ipv4_addr", (f"{s} . {s}" for s in subnets)),
-        "internal": _ranges("ipv4_addr", (n.subnet for n in networks if n.internal)),
+        "overlay": _ranges(_ADDRESS, subnets),
+        "pairs": _ranges(_ADDRESS_PAIR, ((s, s) for s in subnets)),
+        "internal": _ranges(_ADDRESS, (n.subnet for n in networks if n.internal)),
         # Everybody behind a node's router has that router's address.
-        "peers": _set("ipv4_addr", (p.addr for p in topology.peers.values() if not p.behind_nat)),
-        "zones": NftSet(
-            "typeof ether saddr : ct original zone", {vtep_mac(n): str(n) for n in macs}
-        ),
-        "entries": NftSet(
-            "typeof ct original zone : meta mark", {str(n): f"{REPLY | n:#x}" for n in macs}
-        ),
+        "peers": _set(_ADDRESS, (p.addr for p in topology.peers.values() if not p.behind_nat)),
+        "zones": NftSet((NftType.SOURCE_MAC,), {vtep_mac(n): n for n in others}, NftType.ZONE),
+        "entries": NftSet((NftType.ZONE,), {n: REPLY | n for n in others}, NftType.PACKET_MARK),
     }
     if topology.has_tunnels:
-        sets["encrypted"] = _ranges("ipv4_addr", (n.subnet for n in networks if n.encrypted))
+        sets["encrypted"] = _ranges(_ADDRESS, (n.subnet for n in networks if n.encrypted))
     return sets
 
 
-def live_set(addresses: Mapping[str, str]) -> dict[str, NftSet]:
-    """Who is not dead."""
-    return {"live": NftSet("type ipv4_addr", addresses)}
-
-
-def frontend_maps(frontends: Frontends) -> dict[str, NftSet]:
-    """Which chain each virtual address and port goes to."""
+def service_sets(live: Mapping[str, str], frontends: Frontends) -> dict[str, NftSet]:
+    """The set of live tasks, and the maps from virtual addresses and ports to their chains."""
     return {
-        "vips": NftSet("type ipv4_addr : verdict", frontends.vips),
-        "pub": NftSet("type inet_proto . inet_service : verdict", frontends.ports),
-        "pub_at": NftSet(
-            "type ipv4_addr . inet_proto . inet_service : verdict", frontends.ports_at
-        ),
+        "live": NftSet(_ADDRESS, live),
+        "vips": NftSet(_ADDRESS, frontends.vips, NftType.VERDICT),
+        "pub": NftSet(_PORT, frontends.ports, NftType.VERDICT),
+        "pub_at": NftSet((NftType.ADDRESS, *_PORT), frontends.ports_at, NftType.VERDICT),
     }
 
 
-def _overlay_inputs(topology: Topology) -> dict[str, str]:
-    """Where packets of other nodes come in."""
+def _overlay_inputs(topology: Topology) -> dict[str, str | Goto]:
+    """The verdict for each device that receives packets from other nodes."""
     if not topology.has_tunnels:
-        return {f'"{DEVICE}"': f"goto {FROM_PEER}"}
-    tunnels = {f'"{name}"': f"goto {FROM_TUNNEL}" for name in LANE_DEVICES}
+        return {DEVICE: Goto(FROM_PEER)}
     accepts_plain = topology.encryption is not Encryption.ON and not topology.behind_nat
-    return tunnels | {
-        f'"{DEVICE}"': f"goto {FROM_PLAIN}" if accepts_plain else "drop",
-        f'"{ENCRYPTED_DEVICE}"': f"goto {FROM_PEER}",
+    return {
+        **dict.fromkeys(LANE_DEVICES, Goto(FROM_TUNNEL)),
+        DEVICE: Goto(FROM_PLAIN) if accepts_plain else "drop",
+        ENCRYPTED_DEVICE: Goto(FROM_PEER),
     }
 
 
@@ -137,12 +134,12 @@ def _egress(topology: Topology, local: LocalAddresses) -> Iterator[str]:
             yield from internal
 
 
-def _sources(local: LocalAddresses) -> Iterator[str]:
+def _sources(local: LocalAddresses) -> Iterator[tuple[str, str]]:
     """Which source addresses a bridge may bring: all of every task that is plugged into it."""
     for addresses in local.values():
         for network in addresses:
             for address in addresses.values():
-                yield f'"{bridge_name(network)}" . {address}'
+                yield bridge_name(network), address
 
 
 def bridge_sets(host: HostNetworkFacts, local: LocalAddresses) -> dict[str, NftSet]:
@@ -150,20 +147,16 @@ def bridge_sets(host: HostNetworkFacts, local: LocalAddresses) -> dict[str, NftS
     task_sources = allowed_sources(local)
     owners = {name: port.owner for name, port in sorted(host.ports.items()) if port.owner}
     owned = {owner.address for owner in owners.values()}
+    pins = (
+        (name, address)
+        for name, owner in owners.items()
+        for address in sorted(task_sources.get(owner.address, {owner.address}))
+    )
     return {
-        "owned": _set("ifname", (f'"{name}"' for name in owners)),
-        "pins": _set(
-            "ifname . ipv4_addr",
-            (
-                f'"{name}" . {address}'
-                for name, owner in owners.items()
-                for address in sorted(task_sources.get(owner.address, {owner.address}))
-            ),
-        ),
-        "macs": _set("ifname . ether_addr", (f'"{n}" . {o.mac}' for n, o in owners.items())),
-        "taken": _set("ether_addr", (owner.mac for owner in owners.values())),
-        "gateways": _set("ether_addr", sorted(host.gateways)),
-        "unclaimed": _set(
-            "ipv4_addr", (address for address in task_sources if address not in owned)
-        ),
+        "owned": _set(_INTERFACE, owners),
+        "pins": _set((NftType.INTERFACE, NftType.ADDRESS), pins),
+        "macs": _set((NftType.INTERFACE, NftType.MAC), ((n, o.mac) for n, o in owners.items())),
+        "taken": _set((NftType.MAC,), (owner.mac for owner in owners.values())),
+        "gateways": _set((NftType.MAC,), sorted(host.gateways)),
+        "unclaimed": _set(_ADDRESS, (address for address in task_sources if address not in owned)),
     }

@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ServiceRecord
-from swarmlet.net.plan.balancing import WeightedBackend, goto_statement, split_traffic
+from swarmlet.net.plan.balancing import WeightedBackend, random_choice, split_traffic
 from swarmlet.net.plan.frontends import Backends, Frontends, TaskAddresses, build_frontends
-from swarmlet.net.plan.ruleset import NftChain
+from swarmlet.net.plan.ruleset import GotoPool, NftChain, key_text
 from swarmlet.net.plan.topology import Topology
 
 #: The most tasks of a service that has no shards, and of an average shard.
@@ -78,12 +78,12 @@ def join_pools(
         if targets := split_traffic(tuple(p.target for p in own.values()), service.canary_share):
             used = [own[target.address] for target in targets]
             balanced[frontend] = tuple(chain.from_iterable(pool.backends for pool in used))
-            chains[name] = NftChain((goto_statement(targets),))
+            chains[name] = NftChain((GotoPool(random_choice(targets)),))
             chains |= {pool.target.address: pool.rules for pool in used}
     held = {} if all(balanced.values()) else empty.held
     return replace(empty, balanced=balanced, chains=chains, held=held)
 
 
 def _chain_names(frontends: Frontends) -> dict[str, str]:
-    verdicts = frontends.vips | frontends.ports | frontends.ports_at
-    return {frontend: verdict.removeprefix("goto ") for frontend, verdict in verdicts.items()}
+    maps = (frontends.vips, frontends.ports, frontends.ports_at)
+    return {key_text(key): goto.chain for verdicts in maps for key, goto in verdicts.items()}

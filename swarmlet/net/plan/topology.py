@@ -54,14 +54,14 @@ def path_mtu(network: NetworkRecord, underlay_mtu: int, *, tunnelled: bool = Fal
     return min(network.mtu or underlay_mtu, underlay_mtu) - overhead
 
 
-def reply_mtu(topology: "Topology", *, encrypted: bool, tunnelled: bool = False) -> str:
+def reply_mtu(topology: "Topology", *, encrypted: bool, tunnelled: bool = False) -> int:
     """As a route has it: the largest packet to a client that came in by another node, if limited.
 
     One route serves all networks, so the smallest MTU that somebody has set counts.
     """
     networks = [n for n in topology.networks.values() if n.mtu and n.encrypted is encrypted]
     limits = [path_mtu(network, topology.underlay_mtu, tunnelled=tunnelled) for network in networks]
-    return f" mtu {min(limits)}" if limits else ""
+    return min(limits, default=0)
 
 
 def bridge_of(network: NetworkRecord, underlay_mtu: int, encryption: Encryption) -> Bridge:
@@ -76,7 +76,7 @@ def bridge_of(network: NetworkRecord, underlay_mtu: int, encryption: Encryption)
     )
 
 
-def new_bridge(bridge: Bridge) -> list[str]:
+def new_bridge(bridge: Bridge) -> tuple[str, ...]:
     """Make a bridge as an engine does, in lines for ``ip``.
 
     Its hardware address is given, as rules name it: else it follows those of the ports.
@@ -84,11 +84,11 @@ def new_bridge(bridge: Bridge) -> list[str]:
     gateway = ipaddress.IPv4Address(bridge.gateway)
     mac = gateway.packed.hex(":")
     length = ipaddress.IPv4Network(bridge.subnet).prefixlen
-    return [
+    return (
         f"link add {bridge.name} address 02:42:{mac} mtu {bridge.mtu} type bridge",
         f"address add {gateway}/{length} dev {bridge.name}",
         f"link set {bridge.name} up",
-    ]
+    )
 
 
 class Topology:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.net.plan.constants import EMPTY, LOG_GROUP, TABLE
-from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable
+from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable, NftType, SetOption
 
 
 class PacketCounts(NamedTuple):
@@ -28,6 +28,12 @@ class MeteredService(NamedTuple):
     on_demand: bool
     addresses: tuple[str, ...]
     serving: dict[str, tuple[str, ...]]
+
+
+class _LogRule(str):
+    """A rule that needs the kernel's log module."""
+
+    __slots__ = ()
 
 
 _LOG: Final = f"limit rate 2/second log group {LOG_GROUP} snaplen 20 queue-threshold 1"
@@ -69,8 +75,9 @@ def with_meters(table: NftTable, services: Collection[MeteredService]) -> NftTab
         return table
     addresses = {address: "" for service in services for address in service.addresses}
     on_demand = {address: "" for s in services if s.on_demand for address in s.addresses}
-    sets = dict.fromkeys(PacketCounts._fields, NftSet("type ipv4_addr; counter", addresses))
-    sets["on_demand"] = NftSet("type ipv4_addr", on_demand)
+    counted = NftSet((NftType.ADDRESS,), addresses, option=SetOption.COUNTER)
+    sets = dict.fromkeys(PacketCounts._fields, counted)
+    sets["on_demand"] = NftSet((NftType.ADDRESS,), on_demand)
     return replace(table, sets=table.sets | sets, chains=table.chains | _CHAINS)
 
 
@@ -89,14 +96,13 @@ def holding_chain(service_id: str, *, published: bool) -> NftChain:
             "meta l4proto != { tcp, udp, sctp } return",
             "ip saddr . ip daddr != @pairs fib saddr type != local return",
         )
-    return NftChain(
-        (*exceptions, "tcp flags and syn == 0 return", f'{_LOG} prefix "{service_id}"', "drop")
-    )
+    log = _LogRule(f'{_LOG} prefix "{service_id}"')
+    return NftChain((*exceptions, "tcp flags and syn == 0 return", log, "drop"))
 
 
 def without_log(chains: Mapping[str, NftChain]) -> dict[str, NftChain]:
     """The chains for a kernel that cannot log. Clients still wait, but nobody hears of them."""
     return {
-        name: NftChain(tuple(rule for rule in chain.rules if not rule.startswith(_LOG)))
+        name: NftChain(tuple(rule for rule in chain.rules if not isinstance(rule, _LogRule)))
         for name, chain in chains.items()
     }

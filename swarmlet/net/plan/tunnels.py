@@ -26,7 +26,17 @@ from swarmlet.net.plan.constants import (
     vtep_mac,
 )
 from swarmlet.net.plan.facts import LocalTunnel
-from swarmlet.net.plan.links import LinkState, Tunnel, TunnelPeer, Vxlan
+from swarmlet.net.plan.links import (
+    Destination,
+    LinkState,
+    NextHop,
+    OnDevice,
+    Routes,
+    Tunnel,
+    TunnelPeer,
+    Vxlan,
+)
+from swarmlet.net.plan.routing import reply_route, via_node
 from swarmlet.net.plan.topology import Topology, reply_mtu
 
 _LANE_PLACES: Final = (NodeAddressKind.FIRST_LANE, NodeAddressKind.SECOND_LANE)
@@ -42,7 +52,7 @@ KEEPALIVE: Final = 20
 NAT_KEEPALIVE: Final = 5
 
 #: Where a packet to another node's tunnel goes that finds no tunnel.
-_UNREACHABLE_ROUTE: Final = f"unreachable {LANE_POOL}"
+_UNREACHABLE_ROUTE: Final = Destination(LANE_POOL, kind="unreachable")
 
 
 def tunnel_problems(
@@ -79,22 +89,19 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
         return LinkState()
     own_tunnel = topology.own
     if own_tunnel is None or not (required or topology.keeps_tunnels):
-        return LinkState(routes={_UNREACHABLE_ROUTE: ""})
+        return LinkState(routes={_UNREACHABLE_ROUTE: NextHop()})
     vtep = node_address(topology.me, NodeAddressKind.ENCRYPTED)
     vteps = {n: node_address(n, NodeAddressKind.ENCRYPTED) for n in topology.keyed}
     device = ENCRYPTED_DEVICE
-    routes = {_UNREACHABLE_ROUTE: ""}
-    routes |= {f"{a}/32": f"dev {device} src {vtep}" for a in vteps.values()}
-    limit = reply_mtu(topology, encrypted=True)
-    routes |= {
-        f"default table {FIRST_ENCRYPTED_TABLE + n}": f"via {a} dev {device} onlink{limit}"
-        for n, a in vteps.items()
-    }
+    routes: Routes = {_UNREACHABLE_ROUTE: NextHop()}
+    routes |= dict.fromkeys(vteps.values(), NextHop(device, source=vtep))
+    mtu = reply_mtu(topology, encrypted=True)
+    routes |= {reply_route(FIRST_ENCRYPTED_TABLE + n): via_node(n, device, mtu=mtu) for n in vteps}
     tunnels = dict(_tunnels(topology, underlay_mtu, own_tunnel))
     own_address = node_address(topology.me, _LANE_PLACES[own_tunnel.keys.lane])
     lane_device = LANE_DEVICES[own_tunnel.keys.lane]
     for n, lane in _peer_lanes(topology):
-        routes[f"{node_address(n, _LANE_PLACES[lane])}/32"] = f"dev {lane_device} src {own_address}"
+        routes[node_address(n, _LANE_PLACES[lane])] = NextHop(lane_device, source=own_address)
     return LinkState(
         devices={
             device: Vxlan(
@@ -106,18 +113,18 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
             )
         },
         tunnels=tunnels,
-        addresses=frozenset([f"{vtep}/32 dev {device}"])
+        addresses=frozenset([OnDevice(f"{vtep}/32", device)])
         | {
-            f"{node_address(topology.me, _LANE_PLACES[lane])}/32 dev {LANE_DEVICES[lane]}"
+            OnDevice(f"{node_address(topology.me, _LANE_PLACES[lane])}/32", LANE_DEVICES[lane])
             for lane in LANES
             if LANE_DEVICES[lane] in tunnels
         },
         fdb={
-            f"{vtep_mac(n)} dev {device}": node_address(n, _LANE_PLACES[peer.tunnel.lane])
+            OnDevice(vtep_mac(n), device): node_address(n, _LANE_PLACES[peer.tunnel.lane])
             for n, peer in topology.keyed.items()
             if peer.tunnel
         },
-        neighbours={f"{a} dev {device}": vtep_mac(n) for n, a in vteps.items()},
+        neighbours={OnDevice(a, device): vtep_mac(n) for n, a in vteps.items()},
         routes=routes,
     )
 

@@ -1,7 +1,16 @@
 """A kernel that obeys the commands of :mod:`swarmlet.net.plan.links`, as far as they go."""
 
 from msgspec.structs import replace
-from swarmlet.net.plan.links import LinkChanges, LinkState, TunnelChange, Vxlan, without_device
+from swarmlet.net.plan.links import (
+    LinkChanges,
+    LinkState,
+    OnDevice,
+    RouteCommand,
+    RuleMatch,
+    TunnelChange,
+    Vxlan,
+    without_device,
+)
 
 
 class Model:
@@ -69,40 +78,36 @@ class Model:
 
     def address(self, verb: str, *words: str) -> None:
         act = self.addresses.add if verb == "replace" else self.addresses.remove
-        act(" ".join(words))
+        act(OnDevice(words[0], words[2]))
 
     def neigh(self, verb: str, address: str, *words: str) -> None:
-        key = f"{address} dev {words[words.index('dev') + 1]}"
+        key = OnDevice(address, words[words.index("dev") + 1])
         if verb == "del":
             del self.neighbours[key]
         else:
             self.neighbours[key] = words[words.index("lladdr") + 1]
 
-    def route(self, verb: str, *words: str) -> None:
-        assert words[-2] == "proto"
-        split = 3 if words[0] == "default" else 2 if words[0] == "unreachable" else 1
-        key, to = " ".join(words[:split]), " ".join(words[split:-2])
-        device = to.partition("dev ")[2].partition(" ")[0]
-        assert not device or device in self.devices or device in self.tunnels, "a route to nowhere"
-        if verb == "del":
-            del self.routes[key]
-        else:
-            self.routes[key] = to
+    def route(self, command: RouteCommand) -> None:
+        if command.next_hop is None:
+            del self.routes[command.destination]
+            return
+        assert command.next_hop.device in {"", *self.devices, *self.tunnels}, "no such device"
+        self.routes[command.destination] = command.next_hop
 
     def rule(self, verb: str, _: str, pref: str, *words: str) -> None:
         assert words[-2:] == ("protocol", "94"), "somebody else's rule"
         body = words[:-2]
         selector = 2 if body[0] in {"fwmark", "to"} else 0
-        key, to = " ".join([pref, *body[:selector]]), " ".join(body[selector:])
+        key, to = RuleMatch(int(pref), " ".join(body[:selector])), " ".join(body[selector:])
         if verb == "del":
             assert self.rules.pop(key) == to
             return
         assert key not in self.rules, "a rule twice"
-        assert "goto" not in to or to.split()[1] in self.rules, "a rule to nowhere"
+        assert "goto" not in to or RuleMatch(int(to.split()[1])) in self.rules, "a rule to nowhere"
         self.rules[key] = to
 
     def bridge(self, verb: str, mac: str, *words: str) -> None:
-        key = f"{mac} dev {words[words.index('dev') + 1]}"
+        key = OnDevice(mac, words[words.index("dev") + 1])
         if verb == "del":
             del self.fdb[key]
         else:
@@ -116,7 +121,10 @@ def obey(links: LinkState, changes: LinkChanges) -> LinkState:
         model.tunnel(tunnel)
     for lines in (changes.ip, changes.bridge, changes.removals):
         for line in lines:
-            noun, verb, *words = line.split()
+            if isinstance(line, RouteCommand):
+                model.route(line)
+                continue
+            noun, verb, *words = str(line).split()
             getattr(model, "bridge" if noun == "fdb" else noun)(verb, *words)
     for tunnel in changes.gone_tunnels:
         model.tunnel(tunnel)

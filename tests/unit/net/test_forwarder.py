@@ -26,6 +26,7 @@ from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
 from swarmlet.net.plan.links import LinkChanges, LinkState
 from swarmlet.net.plan.planner import MANY_TASKS
+from swarmlet.net.plan.ruleset import NftCommand, to_script
 
 from tests.unit.net.clusters import keys, large_service, network
 from tests.unit.net.kernel_model import obey
@@ -104,6 +105,9 @@ class FakeNft:
             raise ForwardingFailed("nft", "it is broken")
         self.scripts.append(script)
 
+    async def apply(self, commands: Sequence[NftCommand]) -> None:
+        await self.run(to_script(commands))
+
     async def list_json(self, _what: str) -> bytes | None:
         await trio.lowlevel.checkpoint()
         return None
@@ -178,7 +182,7 @@ async def test_what_is_given_is_applied_whole_and_then_by_changes(rig, nursery):
     whole, change = rig.nft.scripts
     assert "delete table ip swarmlet" in whole
     assert change.startswith("flush chain ip swarmlet v_s_net1\nadd rule ip swarmlet v_s_net1 dnat")
-    assert "10.1.0.9/32" in rig.kernel.links.routes
+    assert "10.1.0.9" in rig.kernel.links.routes
 
 
 def encrypted() -> ForwardingTables:
@@ -207,13 +211,13 @@ async def test_tunnels_come_before_what_needs_them(rig, nursery):
     rig.forwarder.set_tunnel(LocalTunnel(own), {own.lanes[0]: "private"})
     rig.forwarder.set_tables(encrypted())
     await rig.forwarder.wait_applied()
-    assert rig.kernel.links.routes["10.2.0.9/32"].startswith("via 100.64.16.2 dev swl1 ")
+    assert rig.kernel.links.routes["10.2.0.9"].gateway == "100.64.16.2"
     assert rig.kernel.links.tunnels["swlw0"].peers.keys() == {keys(2).lanes[0]}
     assert rig.kernel.private[own.lanes[0]] == "private"
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
     assert not rig.kernel.links.tunnels
-    assert "10.1.0.9/32" in rig.kernel.links.routes
+    assert "10.1.0.9" in rig.kernel.links.routes
 
 
 async def test_other_networks_do_without_tunnels_that_cannot_be_made(rig, nursery, autojump_clock):
@@ -223,14 +227,14 @@ async def test_other_networks_do_without_tunnels_that_cannot_be_made(rig, nurser
     rig.forwarder.set_tunnel(LocalTunnel(keys(1)), {})
     rig.forwarder.set_tables(encrypted())
     await rig.forwarder.wait_applied()
-    assert "10.1.0.9/32" in rig.kernel.links.routes
-    assert "10.2.0.9/32" not in rig.kernel.links.routes
+    assert "10.1.0.9" in rig.kernel.links.routes
+    assert "10.2.0.9" not in rig.kernel.links.routes
     assert "10.2.0.9" not in rig.forwarder.plan.live
     assert "wg is not installed" in rig.forwarder.plan.problems[0]
     assert "wg is not installed" in rig.forwarder.tunnel_problem()
     rig.kernel.no_tunnels = False
     await trio.sleep(TUNNEL_RETRY + 1)
-    assert "10.2.0.9/32" in rig.kernel.links.routes
+    assert "10.2.0.9" in rig.kernel.links.routes
     assert rig.forwarder.plan.problems == ()
     assert rig.forwarder.tunnel_problem() == ""
 
@@ -269,7 +273,7 @@ async def test_what_fails_is_tried_until_it_works(rig, nursery, autojump_clock, 
     rig.nft.refuse = lambda _: False
     await rig.forwarder.wait_applied()
     assert rig.forwarder.statistics().failure == ""
-    assert "10.1.0.9/32" in rig.kernel.links.routes
+    assert "10.1.0.9" in rig.kernel.links.routes
 
 
 async def test_a_change_that_the_kernel_refuses_becomes_a_replacement(rig, nursery):
@@ -296,7 +300,7 @@ async def test_foreign_changes_are_repaired(rig, nursery, autojump_clock, heard)
     if heard:
         rig.forwarder._on_foreign_change(KernelChange.LINKS)
     await trio.sleep(2 if heard else RECONCILE + 1)
-    assert "10.1.0.9/32" in rig.kernel.links.routes
+    assert "10.1.0.9" in rig.kernel.links.routes
 
 
 @pytest.mark.parametrize(("news", "walks"), [(KernelChange.LINKS, 0), (KernelChange.RULES, 1)])

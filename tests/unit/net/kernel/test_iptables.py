@@ -53,8 +53,8 @@ ENGINE = "-A FORWARD -j DOCKER-FORWARD"
     ],
 )
 def test_our_rules_in_forward_count_only_around_the_operators_chain(rules, in_order):
-    found = evaluate_chains({"FORWARD": ["-P FORWARD DROP", *rules]}).accept
-    assert {place for place in found if "out of order" not in place} == in_order
+    found = evaluate_chains({"FORWARD": ["-P FORWARD DROP", *rules]})
+    assert found.accept - found.misplaced == in_order
 
 
 @pytest.mark.parametrize(

@@ -1,17 +1,20 @@
 """Who talks to nftables: what is left of a failure, and of a question."""
 
+import ctypes.util
 import errno
 import os
 import struct
+from unittest.mock import AsyncMock
 
 import pytest
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.kernel import nft
 from swarmlet.net.kernel.commands import CommandRunner
-from swarmlet.net.kernel.nft import LibNft, NetlinkNft
+from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.plan.netlink import HEADER
+from swarmlet.net.plan.ruleset import IP_TABLE, AddRule, ChainCommand, Dnat
 
-SCRIPT = "flush chain ip swarmlet v_s_n\n"
+COMMANDS = [ChainCommand("flush", IP_TABLE, "v_s_n")]
 
 
 class Kernel:
@@ -40,32 +43,35 @@ class Kernel:
 
 
 def refusal() -> bytes:
-    body = struct.pack("=i", -errno.ENOENT)
+    body = struct.pack("=i", -errno.ENOENT) + bytes(HEADER.size)
     return HEADER.pack(HEADER.size + len(body), 2, 0, 0, 0) + body
 
 
-async def test_a_refusal_that_was_not_read_is_not_that_of_the_next_script(monkeypatch):
-    """The kernel did what that says."""
+async def test_an_unread_error_does_not_fail_the_next_transaction(monkeypatch):
     sockets = [Kernel(), Kernel()]
     sockets[1].refusals.clear()
-    monkeypatch.setattr(nft, "_nftables", lambda: sockets.pop(0))
-    commands = CommandRunner()
-    direct = NetlinkNft(commands, nft.NftProgram(commands))
+    monkeypatch.setattr(nft, "_open_socket", lambda: sockets.pop(0))
+    client = Nft(CommandRunner())
     with pytest.raises(ForwardingFailed, match="buffer space"):
-        await direct.run(SCRIPT)
-    await direct.run(SCRIPT)
+        await client.apply(COMMANDS)
+    await client.apply(COMMANDS)
 
 
-async def test_whoever_asked_once_leaves_no_socket(monkeypatch):
-    """A doctor's look at a machine asks by a connection of its own, in a daemon that runs on."""
-    try:
-        LibNft(CommandRunner())
-    except OSError:
+async def test_a_port_out_of_range_is_left_to_libnftables_to_refuse():
+    client = Nft(CommandRunner())
+    client.run = AsyncMock()
+    await client.apply([AddRule(IP_TABLE, "p", Dnat("10.1.0.9", "tcp", 70_000))])
+    assert "dnat to 10.1.0.9:70000" in client.run.call_args.args[0]
+
+
+async def test_a_discarded_client_leaks_no_socket():
+    """Each run of ``doctor`` in the daemon creates a client."""
+    if not ctypes.util.find_library("nftables"):
         pytest.skip("there is no libnftables")
 
     async def ask() -> int:
         try:
-            await LibNft(CommandRunner()).list_json("ruleset")
+            await Nft(CommandRunner()).list_json("ruleset")
         except ForwardingFailed:
             assert os.geteuid() != 0
         return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - how many

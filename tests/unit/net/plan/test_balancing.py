@@ -12,12 +12,11 @@ from hypothesis import strategies as st
 from swarmlet.net.plan.balancing import (
     SLOTS,
     WeightedBackend,
-    dnat_statement,
-    reduce_weights,
+    dnat_rule,
+    random_choice,
     rendezvous,
-    slot_ranges,
-    weight_ranges,
 )
+from swarmlet.net.plan.ruleset import Dnat
 
 backends = st.lists(st.integers(1, 1000), min_size=1, max_size=12).map(
     lambda weights: tuple(WeightedBackend(f"10.0.0.{n}", w) for n, w in enumerate(weights, 1))
@@ -25,17 +24,12 @@ backends = st.lists(st.integers(1, 1000), min_size=1, max_size=12).map(
 
 
 @given(backends)
-def test_weights_are_exact(several):
-    """Each backend has its share of the numbers, to the last; ranges touch each other."""
-    small = reduce_weights(several)
-    ranges = list(weight_ranges(small))
+def test_a_random_choice_gives_each_backend_its_exact_share(several):
+    choice = random_choice(several)
     total = sum(b.weight for b in several)
-    count = ranges[-1][1] + 1
-    assert ranges[0][0] == 0
-    assert all(a[1] + 1 == b[0] for a, b in itertools.pairwise(ranges))
-    for backend, (first, last, address) in zip(several, ranges, strict=True):
-        assert address == backend.address
-        assert Fraction(last - first + 1, count) == Fraction(backend.weight, total)
+    shares = [Fraction(weight, sum(choice.weights)) for weight in choice.weights]
+    assert choice.targets == tuple(b.address for b in several)
+    assert shares == [Fraction(b.weight, total) for b in several]
 
 
 @given(st.integers(2, 12), st.data())
@@ -54,12 +48,12 @@ def test_sticky_shares_follow_weights():
     assert slots["10.0.0.1"] > 6 * slots["10.0.0.2"] > 0
 
 
-@given(st.lists(st.sampled_from(["a", "b", "c"]), min_size=1))
-def test_runs_say_the_same_as_slots(slots):
-    """In fewer words."""
-    ranges = list(slot_ranges(slots))
-    assert [a for first, last, a in ranges for _ in range(first, last + 1)] == slots
-    assert all(a[2] != b[2] for a, b in itertools.pairwise(ranges))
+@given(backends.filter(lambda several: len(several) > 1))
+def test_a_sticky_choice_merges_neighbouring_slots_of_one_backend(several):
+    choice = dnat_rule(several, sticky=True).backend
+    runs = zip(choice.targets, choice.weights, strict=True)
+    assert [address for address, length in runs for _ in range(length)] == rendezvous(several)
+    assert all(a != b for a, b in itertools.pairwise(choice.targets))
 
 
 @pytest.mark.parametrize(
@@ -72,21 +66,18 @@ def test_runs_say_the_same_as_slots(slots):
 def test_a_canary_gets_one_of_ten(port, statement):
     """The statement that nft gets, with the weights in their smallest numbers."""
     several = (WeightedBackend("10.0.0.1", 90), WeightedBackend("10.0.0.2", 10))
-    assert dnat_statement(several, sticky=False, port=port) == statement
+    assert str(dnat_rule(several, sticky=False, port=port)) == statement
 
 
 def test_one_backend_needs_no_choice():
     """Nor does stickiness."""
-    assert (
-        dnat_statement((WeightedBackend("10.0.0.1", 7),), sticky=True, port=80)
-        == "dnat to 10.0.0.1:80"
-    )
+    assert dnat_rule((WeightedBackend("10.0.0.1", 7),), sticky=True) == Dnat("10.0.0.1")
 
 
 def test_sticky_clients_are_hashed():
     """By their address, into a fixed number of slots."""
     several = (WeightedBackend("10.0.0.1", 1), WeightedBackend("10.0.0.2", 1))
-    assert f"jhash ip saddr mod {SLOTS} seed" in dnat_statement(several, sticky=True)
+    assert f"jhash ip saddr mod {SLOTS} seed" in str(dnat_rule(several, sticky=True))
 
 
 def test_sticky_slots_of_many_backends_are_those_of_one_contest():

@@ -1,27 +1,30 @@
-"""Which lines for ``ip`` need no ``ip``; that the kernel makes the same of them is in netns."""
+"""Encoding of routes as netlink messages. tests/netns checks them against a kernel."""
 
 import struct
 
 import pytest
+from msgspec.structs import replace
+from swarmlet.net.plan.links import Destination, NextHop, RouteCommand
 from swarmlet.net.plan.netlink import (
     encode_attribute,
-    encode_routes,
+    encode_link_commands,
     parse_attributes,
     parse_messages,
 )
 
 NEW, DELETE = 24, 25
-WAY = "via 100.64.0.2 dev swl0 onlink src 100.64.0.1 proto 94"
-SMALL = WAY.replace(" proto", " mtu 1350 proto")
+HOP = NextHop("swl0", gateway="100.64.0.2", source="100.64.0.1", onlink=True)
 
 
-def test_each_line_is_a_message():
-    """That names the same things."""
-    lines = [f"route replace 10.1.0.{n}/32 {way}" for n, way in ((9, WAY), (7, SMALL))]
-    lines += ["route del 10.1.0.8/32 proto 94"]
-    said = encode_routes(lines, {"swl0": 7}.__getitem__)
-    assert said is not None
-    new, small, old = parse_messages(said)
+def test_each_route_to_a_task_becomes_one_message():
+    commands = [
+        RouteCommand("10.1.0.9", HOP),
+        RouteCommand("10.1.0.7", replace(HOP, mtu=1350)),
+        RouteCommand("10.1.0.8"),
+    ]
+    batch = encode_link_commands(commands, {"swl0": 7}.__getitem__)
+    assert batch is not None
+    new, small, old = parse_messages(batch)
     assert (new.kind, small.kind, old.kind) == (NEW, NEW, DELETE)
     assert dict(parse_attributes(small.body[12:]))[8] == encode_attribute(
         2, struct.pack("=I", 1350)
@@ -36,15 +39,16 @@ def test_each_line_is_a_message():
 
 
 @pytest.mark.parametrize(
-    "line",
+    "command",
     [
         "link set swl0 up",
-        "route replace default table 7002 via 100.64.0.2 dev swl0 onlink proto 94",
-        "route replace 100.64.0.2/32 dev swl0 src 100.64.0.1 proto 94",
-        "route del default table 7002 proto 94",
-        "route replace unreachable 100.64.32.0/19  proto 94",
+        RouteCommand(Destination("default", "7002"), replace(HOP, source="")),
+        RouteCommand("100.64.0.2", NextHop("swl0", source="100.64.0.1")),
+        RouteCommand(Destination("default", "7002")),
+        RouteCommand(Destination("100.64.32.0/19", kind="unreachable"), NextHop()),
     ],
+    ids=str,
 )
-def test_what_is_no_way_to_a_task_is_left_to_ip(line):
-    """All of it: some lines need what others make."""
-    assert encode_routes([f"route replace 10.1.0.9/32 {WAY}", line], lambda _: 7) is None
+def test_any_other_command_leaves_the_whole_batch_to_ip(command):
+    """A command may depend on an earlier one, so a batch is not split."""
+    assert encode_link_commands([RouteCommand("10.1.0.9", HOP), command], lambda _: 7) is None

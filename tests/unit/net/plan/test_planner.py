@@ -26,7 +26,7 @@ from swarmlet.net.plan.links import LinkState, diff_links
 from swarmlet.net.plan.nft_messages import encode_transaction
 from swarmlet.net.plan.planner import ForwardingPlan, build_plan, removed_backends
 from swarmlet.net.plan.report import ObservedHost, find_drift, format_plan
-from swarmlet.net.plan.ruleset import expected_listing, replace_script, update_script
+from swarmlet.net.plan.ruleset import Dnat, diff_tables, expected_listing, replace_script, to_script
 
 from tests.examples import given_shared
 from tests.unit.net.clusters import clusters, hosts, network
@@ -268,7 +268,7 @@ def test_each_live_remote_task_has_one_route(tables, host):
         for t in tables.tasks.values()
         if t.node != tables.me and reach(tables, t) != Reachability.LOST
     ]
-    to_tasks = {d.removesuffix("/32") for d in routes if d.startswith("10.")}
+    to_tasks = {d for d in routes if str(d).startswith("10.")}
     assert to_tasks == reached(tables, host, remote)
     for task in remote:
         for place in task.attachments:
@@ -279,7 +279,7 @@ def test_each_live_remote_task_has_one_route(tables, host):
                 task.node, NodeAddressKind.ENCRYPTED if sealed else NodeAddressKind.OVERLAY
             )
             device = ENCRYPTED_DEVICE if sealed else DEVICE
-            assert routes[f"{place.address}/32"].startswith(f"via {node} dev {device} ")
+            assert (routes[place.address].gateway, routes[place.address].device) == (node, device)
 
 
 @given_shared(clusters(), hosts())
@@ -394,7 +394,7 @@ def test_only_own_addresses_come_from_a_bridge(tables, host):
     rules = build_plan(tables, host).rules
     local = [t for t in tables.tasks.values() if t.node == tables.me]
     assert set(rules["ip"].sets["sources"].items) == {
-        f'"{bridge_name(a.network_id)}" . {b.address}'
+        (bridge_name(a.network_id), b.address)
         for t in local
         for a in t.attachments
         for b in t.attachments
@@ -405,13 +405,13 @@ def test_only_own_addresses_come_from_a_bridge(tables, host):
 def test_a_port_brings_what_its_container_was_given(tables, host):
     """Its hardware address, and all addresses of that task; others may have none of that."""
     sets = build_plan(tables, host).rules["bridge"].sets
-    owners = {f'"{name}"': port.owner for name, port in host.ports.items() if port.owner}
+    owners = {name: port.owner for name, port in host.ports.items() if port.owner}
     local = [t for t in tables.tasks.values() if t.node == tables.me]
     assert sets["owned"].items.keys() == owners.keys()
-    assert sets["macs"].items.keys() == {f"{port} . {o.mac}" for port, o in owners.items()}
+    assert sets["macs"].items.keys() == {(port, o.mac) for port, o in owners.items()}
     assert sets["taken"].items.keys() == {owner.mac for owner in owners.values()}
     for port, owner in owners.items():
-        pins = {i.split(" . ")[1] for i in sets["pins"].items if port in i}
+        pins = {address for name, address in sets["pins"].items if name == port}
         tasks = [addresses([task]) for task in local if owner.address in addresses([task])]
         assert pins in (tasks or [{owner.address}])
     given_out = {owner.address for owner in owners.values()}
@@ -426,7 +426,7 @@ def test_applying_twice_changes_nothing(tables, host):
     assert done == wanted.links
     again = diff_links(done, wanted.links)
     assert not any(msgspec.structs.astuple(again))
-    assert update_script(wanted.rules, wanted.rules) == ""
+    assert diff_tables(wanted.rules, wanted.rules) == []
     assert find_drift(wanted, observed(wanted)) == []
 
 
@@ -451,15 +451,15 @@ def test_one_task_changes_little(tables, host, data):
     key = data.draw(st.sampled_from(sorted(tables.tasks)))
     task = tables.tasks[key]
     new = replace(tables, tasks=tables.tasks | {key: replace(task, serving=not task.serving)})
-    script = update_script(build_plan(tables, host).rules, build_plan(new, host).rules)
-    assert script is not None
-    assert encode_transaction(script) is not None  # and needs no look at all that is there
+    commands = diff_tables(build_plan(tables, host).rules, build_plan(new, host).rules)
+    assert commands is not None
+    assert encode_transaction(commands) is not None  # and needs no look at all that is there
     if task.is_plain:  # it can be reached before it runs: nothing changes but its names
-        assert script == ""
+        assert commands == []
         return
     service = tables.services[task.service_id]
     chains = {f"v_{service.id}_{p.network_id}" for p in service.attachments}
-    for line in script.splitlines():
+    for line in to_script(commands).splitlines():
         verb, what, _, _, name, *_ = line.split()
         assert (verb, what) in {("flush", "chain"), ("add", "rule")}
         assert name in chains or name.startswith("p_")
@@ -539,7 +539,7 @@ def test_a_port_of_two_services_is_the_first_ones():
     made = build_plan(tables, HostNetworkFacts())
     assert made.problems == ("tcp . 80: two services have it",)
     assert made.balanced["tcp . 80"] == (WeightedBackend("10.1.0.5", 1),)
-    assert made.rules["ip"].chains["p_tcp_80"].rules[1].endswith("dnat to 10.1.0.5:8080")
+    assert made.rules["ip"].chains["p_tcp_80"].rules[1] == Dnat("10.1.0.5", "tcp", 8080)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def test_a_port_is_open_at_the_addresses_that_its_labels_name(labels, ipv4, ipv6
     service = published_at(ServiceRecord(id="web", name="web", ports=(WEB,)), labels)
     frontends = build_frontends(Topology(1, 4789, (), (), None), service, ())
     keys = frontends.ports | frontends.ports_at
-    assert [key.removesuffix("tcp . 80").rstrip(" .") for key in keys] == ipv4
+    assert ["".join(address) for *address, _protocol, _port in keys] == ipv4
     assert [port.address for port in relayed(service)] == ipv6
 
 

@@ -1,28 +1,37 @@
 """The kernel's listing in nft's words."""
 
 import msgspec
+from msgspec.structs import replace
 from swarmlet.net.plan.ruleset import (
+    Goto,
     NftChain,
     NftSet,
     NftTable,
+    NftType,
+    SetOption,
+    diff_tables,
     expected_listing,
     parse_listing,
     replace_script,
     rule_digest,
-    update_script,
+    to_script,
 )
 
 TABLE = NftTable(
     "ip",
     "swarmlet",
     {
-        "overlay": NftSet("type ipv4_addr; flags interval", {"10.1.0.0/16": "", "10.2.0.1/32": ""}),
-        "links": NftSet("type ifname", {'"swl0"': ""}),
-        "entries": NftSet("type ether_addr : mark", {"0a:58:64:40:00:02": "0x20000"}),
-        "pub": NftSet(
-            "type inet_proto . inet_service : verdict", {"tcp . 8080": "goto p_tcp_8080"}
+        "overlay": NftSet(
+            (NftType.ADDRESS,), {"10.1.0.0/16": "", "10.2.0.1/32": ""}, option=SetOption.INTERVAL
         ),
-        "datagrams": NftSet("type ipv4_addr; flags dynamic", {}),
+        "links": NftSet((NftType.INTERFACE,), {"swl0": ""}),
+        "entries": NftSet(
+            (NftType.SOURCE_MAC,), {"0a:58:64:40:00:02": 0x20000}, NftType.PACKET_MARK
+        ),
+        "pub": NftSet(
+            (NftType.PROTOCOL, NftType.PORT), {("tcp", 8080): Goto("p_tcp_8080")}, NftType.VERDICT
+        ),
+        "datagrams": NftSet((NftType.ADDRESS,), {}, option=SetOption.DYNAMIC),
     },
     {"forward": NftChain(("drop",), "type filter hook forward priority -5"), "p": NftChain(())},
 )
@@ -63,13 +72,13 @@ def test_ranges_and_hooks_are_not_changed_in_place():
     other = NftTable(
         "ip",
         "swarmlet",
-        TABLE.sets | {"overlay": NftSet("type ipv4_addr; flags interval", {})},
+        TABLE.sets | {"overlay": replace(TABLE.sets["overlay"], items={})},
         TABLE.chains,
     )
-    assert update_script({"ip": TABLE}, {"ip": other}) is None
+    assert diff_tables({"ip": TABLE}, {"ip": other}) is None
     hooked = NftTable("ip", "swarmlet", TABLE.sets, {"forward": NftChain(("drop",))})
-    assert update_script({"ip": TABLE}, {"ip": hooked}) is None
-    assert update_script({}, {"ip": TABLE}) is None
+    assert diff_tables({"ip": TABLE}, {"ip": hooked}) is None
+    assert diff_tables({}, {"ip": TABLE}) is None
 
 
 def test_chains_go_when_nothing_leads_to_them():
@@ -77,15 +86,15 @@ def test_chains_go_when_nothing_leads_to_them():
     bare = NftTable(
         "ip",
         "swarmlet",
-        TABLE.sets | {"pub": NftSet(TABLE.sets["pub"].kind, {})},
+        TABLE.sets | {"pub": replace(TABLE.sets["pub"], items={})},
         {"forward": TABLE.chains["forward"]},
     )
-    assert update_script({"ip": TABLE}, {"ip": bare}) == (
+    assert to_script(diff_tables({"ip": TABLE}, {"ip": bare})) == (
         "delete element ip swarmlet pub { tcp . 8080 : goto p_tcp_8080 }\n"
         "flush chain ip swarmlet p\n"
         "delete chain ip swarmlet p\n"
     )
-    assert update_script({"ip": bare}, {"ip": TABLE}) == (
+    assert to_script(diff_tables({"ip": bare}, {"ip": TABLE})) == (
         "add chain ip swarmlet p\nadd element ip swarmlet pub { tcp . 8080 : goto p_tcp_8080 }\n"
     )
     assert replace_script({"ip": TABLE}).startswith(

@@ -16,7 +16,7 @@ from swarmlet.net.plan.links import diff_links
 from swarmlet.net.plan.nft_messages import encode_transaction
 from swarmlet.net.plan.planner import build_plan, removed_backends
 from swarmlet.net.plan.report import plan_to_json
-from swarmlet.net.plan.ruleset import update_script
+from swarmlet.net.plan.ruleset import diff_tables, to_script
 
 from tests.unit.net.clusters import clusters, hosts, large_service, replicas
 from tests.unit.net.kernel_model import obey
@@ -47,7 +47,7 @@ def crowded(draw):
 
 def outcomes(chains, name):
     """The chance of each way through a chain: the rules that are met, and where they lead."""
-    *before, last = chains[name].rules or ("",)
+    *before, last = map(str, chains[name].rules or ("",))
     choice = re.fullmatch(r"(.*)numgen random mod (\d+) v?map { (.*) }", last)
     if choice is None:
         return {(*before, last): 1}
@@ -126,12 +126,12 @@ def test_a_task_that_changes_concerns_one_shard(change):
     new = build_plan(replace(tables, tasks=tasks, peers=peers), HOST, old)
     pairs = zip(old.parts.each["s0"].shards, new.parts.each["s0"].shards, strict=True)
     assert [number for number, (a, b) in enumerate(pairs) if a is not b] == [task.node]
-    script = update_script(old.rules, new.rules)
-    assert set(re.findall(r"flush chain ip swarmlet (\w+)", script)) == {
+    commands = diff_tables(old.rules, new.rules)
+    assert set(re.findall(r"flush chain ip swarmlet (\w+)", to_script(commands))) == {
         *("v_s0_net1", "v_s0_net1_s3"),
         *("p_tcp_8000", "p_tcp_8000_s3"),
     }
-    assert encode_transaction(script) is not None
+    assert encode_transaction(commands) is not None
     assert plan_to_json(new) == plan_to_json(build_plan(new.tables, HOST))
 
 

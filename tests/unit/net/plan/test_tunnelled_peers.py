@@ -15,7 +15,8 @@ from swarmlet.model.forwarding import (
 from swarmlet.net.plan.constants import FIRST_TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.planner import build_plan
-from swarmlet.net.plan.ruleset import update_script
+from swarmlet.net.plan.routing import reply_route
+from swarmlet.net.plan.ruleset import diff_tables
 
 from tests.unit.net.clusters import keys, network
 
@@ -50,18 +51,17 @@ def devices(plan) -> dict[int, str]:
     """By node, the device that its task, its own address and replies to its clients all take."""
     found = {}
     for n in (2, 3):
-        if route := plan.links.routes.get(f"10.1.0.1{n}/32"):
+        if route := plan.links.routes.get(f"10.1.0.1{n}"):
             others = (
-                plan.links.routes[key]
-                for key in (f"100.64.0.{n}/32", f"default table {FIRST_TABLE + n}")
+                plan.links.routes[key] for key in (f"100.64.0.{n}", reply_route(FIRST_TABLE + n))
             )
-            [found[n]] = {text.partition("dev ")[2].split()[0] for text in (route, *others)}
+            [found[n]] = {hop.device for hop in (route, *others)}
     assert len(plan.balanced[VIP]) == len(found) + 1
     return found
 
 
 def plain_hosts(plan) -> set[str]:
-    return {host for entry, host in plan.links.fdb.items() if entry.endswith("swl0")}
+    return {host for entry, host in plan.links.fdb.items() if entry.device == "swl0"}
 
 
 def test_only_a_peer_behind_nat_gets_a_tunnel_and_its_router_is_not_trusted():
@@ -93,7 +93,7 @@ def test_each_stage_of_encryption_accepts_what_its_neighbours_send(stage, device
     plan = build_plan(cluster(stage), HOST)
     assert devices(plan) == {2: device, 3: device}
     assert len(plan.links.tunnels["swlw0"].peers) == 2
-    assert (plan.rules["ip"].sets["doors"].items['"swl0"'] != "drop") == accepts_plain
+    assert (plan.rules["ip"].sets["doors"].items["swl0"] != "drop") == accepts_plain
 
 
 @pytest.mark.parametrize("lack", [{"tunnel": None}, {"network_version": 0}])
@@ -119,7 +119,7 @@ def test_a_plan_that_follows_another_has_the_new_paths():
 def test_a_joining_node_does_not_count_as_an_older_release(hostname, is_old):
     """The marks for older releases would come and go, each time with a reload of all rules."""
     plan = build_plan(cluster(n3={"network_version": 0, "hostname": hostname}), HOST)
-    assert (update_script(plan.rules, build_plan(cluster(), HOST).rules) is None) == is_old
+    assert (diff_tables(plan.rules, build_plan(cluster(), HOST).rules) is None) == is_old
 
 
 @pytest.mark.parametrize(("stage", "mtu"), [(Encryption.RECEIVE, 1450), (Encryption.ON, 1370)])

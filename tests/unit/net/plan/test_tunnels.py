@@ -10,7 +10,7 @@ from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE, LANE_DEVICES
 from swarmlet.net.plan.facts import HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.filtering import ip_chains
-from swarmlet.net.plan.links import diff_links
+from swarmlet.net.plan.links import Destination, NextHop, diff_links
 from swarmlet.net.plan.planner import build_plan
 from swarmlet.net.plan.report import format_plan, plan_to_json
 
@@ -42,21 +42,21 @@ def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(tables, ho
     """Nor do tunnels lead anywhere but to the node that they are for."""
     links = build_plan(tables, host).links
     hidden = {
-        f"{place.address}/32"
+        place.address
         for task in tables.tasks.values()
         for place in task.attachments
         if tables.networks[place.network_id].encrypted
     }
     for destination, to in links.routes.items():
         if destination in hidden:
-            assert f" dev {ENCRYPTED_DEVICE} " in to
-        elif destination.startswith("10."):
-            assert f" dev {DEVICE} " in to
+            assert to.device == ENCRYPTED_DEVICE
+        elif str(destination).startswith("10."):
+            assert to.device == DEVICE
     inside = {p.address for t in links.tunnels.values() for p in t.peers.values()}
     for entry, address in links.fdb.items():
-        if entry.endswith(ENCRYPTED_DEVICE):
+        if entry.device == ENCRYPTED_DEVICE:
             assert address in inside
-            assert any(f"dev {name} " in links.routes[f"{address}/32"] for name in LANE_DEVICES)
+            assert links.routes[address].device in LANE_DEVICES
         else:
             assert address not in inside
 
@@ -70,9 +70,9 @@ def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(t
     assert ("sealed" in table.chains) == bool(subnets)
     if subnets:
         assert set(table.sets["encrypted"].items) == subnets
-        assert f'"{DEVICE}"' not in table.sets["inside"].items
+        assert DEVICE not in table.sets["inside"].items
     else:
-        assert not any("@encrypted" in r for c in table.chains.values() for r in c.rules)
+        assert not any("@encrypted" in str(r) for c in table.chains.values() for r in c.rules)
         assert not made.links.tunnels
         assert made.links.devices.keys() == {DEVICE}
 
@@ -111,7 +111,7 @@ def test_a_new_lane_of_another_node_disturbs_no_tunnel(tables, host, lane):
         todo = diff_links(old, new)
         assert not any(change.anew or change.gone for change in todo.tunnels)
         assert not todo.removals
-        assert not any(line.startswith("link") for line in todo.ip)
+        assert not any(str(line).startswith("link") for line in todo.ip)
         assert replace(obey(old, todo), sysctls=new.sysctls) == new
 
 
@@ -137,7 +137,7 @@ def test_a_node_without_a_key_is_named_and_its_tasks_are_refused():
         "node n2 has no tunnel key: this node cannot reach its tasks in encrypted networks",
     )
     assert not made.live
-    assert "10.1.0.9/32" not in made.links.routes
+    assert "10.1.0.9" not in made.links.routes
 
 
 def test_a_node_that_cannot_encrypt_says_why():
@@ -146,7 +146,7 @@ def test_a_node_that_cannot_encrypt_says_why():
         "this node cannot reach other nodes in encrypted networks: wg is not installed",
     )
     assert not made.live
-    assert made.links.routes["unreachable 100.64.32.0/19"] == ""
+    assert made.links.routes[Destination("100.64.32.0/19", kind="unreachable")] == NextHop()
 
 
 def test_nobody_takes_the_tunnels_of_another():
