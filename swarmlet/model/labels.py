@@ -6,17 +6,14 @@ msgspec and :mod:`.specs` only for type checking.
 
 import enum
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from swarmlet.model.sizes import quote_input
 
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
-
 _T = TypeVar("_T")
 
-#: A check of a whole spec. It yields pairs of a label's name and a message.
-SpecCheck = Callable[["ServiceSpec"], Iterable[tuple[str, str]]]
+#: Checks a ``ServiceSpec`` and yields (label, message). ``Any``, because specs import this module.
+SpecCheck = Callable[[Any], Iterable[tuple[str, str]]]
 
 
 class Place(enum.Enum):
@@ -88,7 +85,7 @@ class LabelGroup(NamedTuple):
     labels: tuple[Label[Any], ...]
     problems: SpecCheck = lambda _: ()
     warnings: SpecCheck = lambda _: ()
-    applies: Callable[["ServiceSpec"], bool] = lambda _: False
+    applies: Callable[[Any], bool] = lambda _: False
 
     def on(self, place: Place) -> list[Label[Any]]:
         """The labels of the group that have an effect at ``place``."""
