@@ -1,7 +1,7 @@
 """``swarmlet daemon``: the composition root, the only module that builds the whole object graph.
 
-It connects settings → :class:`~swarmlet.node.node.LocalNode` (this machine in its cluster)
-→ API server. One trio event loop; SIGTERM says goodbye and leaves every container running.
+It connects settings → :class:`~swarmlet.node.node.LocalNode` (this machine in its cluster) → API
+server, on one trio event loop. SIGTERM ends the session and leaves every container running.
 """
 
 import errno
@@ -39,53 +39,47 @@ from swarmlet.runtime.backoff import Backoff
 
 log = structlog.get_logger()
 
-#: Seconds for goodbyes and a hand-over at the end; systemd's own limit is far above.
+#: Timeout in seconds for the goodbye and the leadership transfer at shutdown.
 STOP_TIMEOUT: Final = 3.0
 
-#: Seconds of these for systemctl, which hangs when systemd's bus goes first. It runs in a thread,
-#: and STOP_TIMEOUT does not end a thread.
+#: Timeout in seconds for systemctl, which can hang in a thread that STOP_TIMEOUT cannot cancel.
 SYSTEMCTL_TIMEOUT: Final = 1.0
 
-#: File descriptors that the daemon wants (the unit's LimitNOFILE). The usual soft limit of 1024 is
-#: for programs that use select(2).
+#: The limit of file descriptors that the daemon sets (the unit's LimitNOFILE).
 DESCRIPTORS: Final = 65_536
 
-#: Connections of those who collect metrics: a Prometheus has one, and there may be a few.
+#: Concurrent connections to the metrics port. Each Prometheus server needs one.
 COLLECTORS: Final = 16
 
-#: A daemon that ran for so many seconds has started; one that ended before may not be able to.
+#: A start counts as failed if the daemon exits within this many seconds.
 STARTED_AFTER: Final = 60.0
 
-#: Seconds that a daemon waits at most before it tries again what ended it: so long is a node away
-#: at most after its disk has room again.
+#: Maximum delay in seconds before a start that follows failed ones.
 LONGEST_PAUSE: Final = 20.0
 
-#: Seconds that systemd gives a start (the unit's TimeoutStartSec). A pause does not count.
+#: The unit's TimeoutStartSec. It is extended by the delay before a start.
 START_TIMEOUT: Final = 60.0
 
 
 def notify(message: str) -> None:
-    """Tell systemd (sd_notify(3)); nothing happens when nobody listens."""
+    """Send a message to systemd (sd_notify(3)). Does nothing without systemd."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
     if address.startswith("@"):
         address = "\0" + address[1:]
-    with (
-        suppress(OSError),  # a listener that is gone is systemd's affair, and no reason to stop
-        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as out,
-    ):
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as out:
         out.sendto(message.encode(), address)
 
 
 def watchdog_period() -> float | None:
-    """Seconds between two signs of life that systemd wants; None when it wants none."""
+    """Seconds between two watchdog messages to systemd; None if the watchdog is off."""
     micros = os.environ.get("WATCHDOG_USEC")
     return int(micros) / 2e6 if micros else None
 
 
 async def _watchdog() -> None:
-    """Say that the event loop turns: a daemon that hangs is restarted."""
+    """Ping systemd's watchdog, so that a daemon with a blocked event loop is restarted."""
     period = watchdog_period()
     while period is not None:
         notify("WATCHDOG=1")
@@ -93,7 +87,7 @@ async def _watchdog() -> None:
 
 
 def raise_descriptors() -> int:
-    """Take as many file descriptors as the hard limit and :data:`DESCRIPTORS` allow."""
+    """Raise the limit of file descriptors up to :data:`DESCRIPTORS`; return the new limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
     if soft >= limit:
@@ -103,7 +97,7 @@ def raise_descriptors() -> int:
 
 
 def host_is_stopping() -> bool:
-    """Whether the machine goes down, or only this daemon; only this daemon when nobody says."""
+    """Whether systemd reports that the whole machine is shutting down."""
     if not Path("/run/systemd/system").exists():
         return False
     with suppress(OSError, subprocess.TimeoutExpired):
@@ -119,45 +113,41 @@ def host_is_stopping() -> bool:
 
 
 def start_delay(failed: int) -> float:
-    """Seconds to wait after so many starts in a row that led to nothing.
+    """Seconds to wait before a start, after ``failed`` consecutive failed starts.
 
-    None at first: a node that is not heard for 3.3 s loses its tasks.
+    The first restarts are immediate: a node that is silent for 3.3 s loses its tasks.
     """
     return 0.0 if failed < 3 else min(2.0 ** (failed - 3), LONGEST_PAUSE)
 
 
 class StartCounter:
-    """The starts in a row that led to nothing, in a file that systemd removes with a stop.
+    """Counts consecutive failed starts, in a file that systemd removes when the unit stops.
 
-    systemd's own RestartSteps is no help: it never begins anew, so a daemon that crashed a few
-    times in a year would be kept waiting.
+    systemd's RestartSteps never resets, so it would delay a daemon that crashed a few times a year.
     """
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / "starts"
 
     def record(self, now: float) -> int:
-        """Note a start (``now`` counts from the boot). Return how many before it failed."""
+        """Record a start at ``now`` (seconds since boot); return how many failed before it."""
         failed = 0
-        with suppress(OSError, ValueError):  # there is none, or it is of no use
+        with suppress(OSError, ValueError):  # the file is missing or invalid
             before, timestamp = self._file.read_text().split()
-            failed = (
-                int(before) + 1
-                if now - float(timestamp) < STARTED_AFTER + start_delay(int(before))
-                else 0
-            )
-        with suppress(OSError):  # a disk that is full shall not keep the daemon from saying so
+            failed_soon = now - float(timestamp) < STARTED_AFTER + start_delay(int(before))
+            failed = int(before) + 1 if failed_soon else 0
+        with suppress(OSError):  # the daemon must start in order to report a full disk
             self._file.write_text(f"{failed} {now}")
         return failed
 
     def reset(self) -> None:
-        """Somebody stops the daemon: its next start is not held back."""
+        """Clear the count after a clean stop, so that the next start is not delayed."""
         with suppress(OSError):
             self._file.unlink(missing_ok=True)
 
 
 def delay_start(starts: StartCounter) -> None:
-    """Wait before a start if those before it led to nothing, however they ended."""
+    """Sleep before a start if the previous starts failed."""
     seconds = start_delay(starts.record(time.monotonic()))
     if not seconds:
         return
@@ -183,11 +173,11 @@ def delay_start(starts: StartCounter) -> None:
 
 
 async def run(config: DaemonConfig) -> None:
-    """Run the daemon until SIGTERM or SIGINT. Raises SwarmletError for what it cannot survive."""
+    """Run the daemon until SIGTERM or SIGINT. Raises SwarmletError for a fatal error."""
     log.info("starting", version=__version__, state_dir=config.state_dir)
     limits = HttpLimits.for_descriptor_limit(raise_descriptors())
     path = Path(config.socket)
-    # It listens before the node runs, whose tasks may mount it. Clients wait until it is served.
+    # Listen before the node runs, because its tasks may mount the socket.
     with listening(path) as listener:
         engine = Engine(Path(config.engine_socket), api=path)
         async with trio.open_nursery() as nursery:
@@ -219,21 +209,21 @@ async def run(config: DaemonConfig) -> None:
 
 
 async def listen_for_clients(config: DaemonConfig) -> list[trio.SocketListener]:
-    """Bind where clients from elsewhere find the API. Raises InvalidInput."""
-    addresses.api_hosts(config.api_names)  # now, not when the first client comes
+    """Bind the TCP address of the remote API. Raises InvalidInput."""
+    addresses.api_hosts(config.api_names)  # validate the names at start-up
     addr = config.api_addr.removeprefix("tcp://")
-    host, number = addresses.split_host_port(addr, default=addresses.API_PORT)
-    return await transport.bind(host, number, option="--api-addr")
+    host, port = addresses.split_host_port(addr, default=addresses.API_PORT)
+    return await transport.bind(host, port, option="--api-addr")
 
 
 async def listen_for_metrics(config: DaemonConfig) -> list[trio.SocketListener]:
-    """Bind where metrics are read. Raises InvalidInput."""
-    host, number = addresses.split_host_port(config.metrics_addr, default=addresses.METRICS_PORT)
-    return await transport.bind(host, number, option="--metrics-addr")
+    """Bind the TCP address of the metrics endpoint. Raises InvalidInput."""
+    host, port = addresses.split_host_port(config.metrics_addr, default=addresses.METRICS_PORT)
+    return await transport.bind(host, port, option="--metrics-addr")
 
 
 def log_settings(configured: LoadedConfig) -> None:
-    """Say which settings are not the default, and who set them: what one asks of a strange log."""
+    """Log each setting that is not the default, with its source."""
     for name, source in configured.sources.items():
         if source != "default":
             log.info("setting", name=name, value=getattr(configured.config, name), source=source)
@@ -281,7 +271,7 @@ def command(config: str, **flags: str | None) -> None:
     logs.configure(form=settings.log_format, level=settings.log_level)
     log_settings(configured)
     garbage.configure()
-    # systemd names the directory, and starts again what ended. Elsewhere nobody does.
+    # Only systemd sets this directory, and only systemd restarts the daemon.
     directory = os.environ.get("RUNTIME_DIRECTORY")
     starts = StartCounter(Path(directory)) if directory else None
     if starts is not None:
@@ -300,7 +290,7 @@ def command(config: str, **flags: str | None) -> None:
 
 
 def exhausted_resource(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
-    """What this machine had no more of, if the daemon ended for that: no defect, and no crash."""
+    """An error that names the exhausted resource (threads, memory, files) in a crash, if any."""
     exhausted = ""
     if (error := first_of(group, RuntimeError)) and "new thread" in str(error):
         exhausted = "threads"
@@ -317,6 +307,6 @@ def exhausted_resource(group: BaseExceptionGroup[BaseException]) -> SwarmletErro
 
 
 def _report_fatal(failure: SwarmletError) -> None:
-    """Say why the daemon cannot go on; systemd's restart will show it again if it lasts."""
+    """Log a fatal error and exit with its status."""
     log.error("fatal", reason=failure.message, advice=failure.advice, code=failure.code)
     sys.exit(failure.exit_status)

@@ -1,6 +1,6 @@
 """The agent's session with the leader: it sends heartbeats and statuses, and gets assignments.
 
-A session that ends is followed by the next one; nothing that happens here touches a container.
+A session that ends is followed by the next one. Nothing in this module touches a container.
 """
 
 import math
@@ -49,47 +49,47 @@ from swarmlet.rpc.core.messages import (
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.clock import Nanos, Rng, Seconds
 from swarmlet.runtime.polling import coarse_deadline
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import FORMAT
 
 log = structlog.get_logger()
 
-#: Heartbeats without any word from the manager after which the session is given up.
+#: Heartbeat periods without a message from the manager after which the session is closed.
 SILENCE: Final = 2.2
 
-#: Seconds between two rounds of tries, jittered: a whole cluster must not knock at once.
+#: Seconds between two rounds of connection attempts, before jitter.
 RETRY: Final = 0.25
 
-#: Seconds that each node of a large cluster adds to that time. A new session costs the leader
-#: about twice as much, so agents that lose their leader arrive over twice that time.
+#: Seconds that each node of a large cluster adds to the retry delay. A new session costs the leader
+#: about twice as much, so agents that lose their leader reconnect over twice that time.
 SPREAD_PER_NODE: Final = 0.004
 
 #: The longest spread in heartbeats: the last agent must be back before a new leader misses it.
 MAX_SPREAD: Final = 0.8
 
-#: Seconds, for each node of a large cluster and at most, that a report waits while it has only
-#: tasks that are on their way. The leader's cost follows messages, not statuses.
+#: Seconds per node of a large cluster, and in total, for which a report of only transient states is
+#: delayed. The leader's cost depends on the number of messages, not of statuses.
 GATHER_PER_NODE: Final = 0.001
 MAX_GATHER: Final = 0.5
 
-#: Seconds that such a report waits at least: most containers are created by then.
+#: The minimum of that delay: most containers are created by then.
 MIN_GATHER: Final = 0.1
 
 #: No decision of the leader waits for one of these states.
 _TRANSIENT: Final = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
 
-#: Seconds that a goodbye waits for a leader to say it to, and then for that to hang up.
+#: Timeout in seconds for a goodbye to get a session, and again for the leader to close it.
 GOODBYE_WAIT: Final = 1.5
 
-#: Seconds for a manager to take a connection. A host without power says nothing at all, and the
-#: next must be tried long before the leader gives this node up; the slow get more each time.
+#: First and longest connect timeout in seconds. A dead host sends nothing, and the next manager
+#: must be tried long before the leader declares this node down. Each timeout raises the next.
 DIAL_FIRST: Final = 0.75
 DIAL_MAX: Final = 5.0
 
-#: Seconds for a manager to answer hello: a commit, if what the node says is news.
+#: Timeout in seconds for the reply to Hello, which may need a commit.
 ANSWER_TIMEOUT: Final = 5.0
 
-#: Seconds until a node looks anew at what it says of itself, as in Docker: engines are upgraded and
-#: hosts renamed without a word to us.
+#: Seconds between two refreshes of the node's description, as in Docker.
 DESCRIBE_AGAIN: Final = 20.0
 
 #: Statuses in one report; a node that returns with thousands sends several.
@@ -97,13 +97,13 @@ MAX_REPORT: Final = 500
 
 
 class NodeRemoved(SwarmletError):
-    """The cluster does not know this node any more, or has another machine in its place."""
+    """This node was removed from the cluster, or another machine has its identity."""
 
     code = "node-removed"
 
 
 class StatusReporter:
-    """Statuses that the leader has not acknowledged. Only the newest of a task counts."""
+    """Queues task statuses until the leader acknowledges them. Keeps only each task's newest."""
 
     def __init__(self) -> None:
         self._pending: dict[str, TaskStatus] = {}
@@ -111,9 +111,9 @@ class StatusReporter:
         self._seq = 0
         #: Seconds for which transient statuses wait for others.
         self.delay = 0.0
-        self._urgent = trio.Event()
-        self._wake = trio.Event()
-        self._has_capacity = trio.Event()
+        self._urgent = Wakeup()
+        self._wake = Wakeup()
+        self._has_capacity = Wakeup()
 
     def put(self, task_id: str, status: TaskStatus) -> None:
         """Queue a status."""
@@ -123,20 +123,18 @@ class StatusReporter:
             self._urgent.set()
 
     def restart(self) -> None:
-        """A new session: what was not acknowledged is sent again."""
+        """Queue all unacknowledged statuses again, for a new session."""
         for seq in sorted(self._sent, reverse=True):
             self._pending = self._sent[seq] | self._pending
         self._sent.clear()
-        self._has_capacity.set()
-        self._has_capacity = trio.Event()
+        self._has_capacity.notify()
         if self._pending:
             self._wake.set()
 
     def acknowledge(self, seq: int) -> None:
-        """The leader has committed a report."""
+        """Drop a report that the leader has committed."""
         self._sent.pop(seq, None)
-        self._has_capacity.set()
-        self._has_capacity = trio.Event()
+        self._has_capacity.notify()
 
     async def next(self) -> StatusReport:
         """Wait for the next report to send."""
@@ -150,27 +148,28 @@ class StatusReporter:
         for task_id in batch:
             del self._pending[task_id]
         if not self._pending:
-            self._wake, self._urgent = trio.Event(), trio.Event()
+            self._wake.clear()
+            self._urgent.clear()
         self._seq += 1
         self._sent[self._seq] = batch
         return StatusReport(seq=self._seq, statuses=tuple(batch.items()))
 
 
 class SessionHandler(Protocol):
-    """What a session needs of its node."""
+    """The interface through which an agent's session queries and controls its node."""
 
     @property
     def listen_port(self) -> int:
-        """Where this node's daemon listens."""
+        """The TCP port on which this node's daemon listens."""
         ...
 
     def advertised_ip(self) -> str:
-        """The IP address at which other nodes reach this one, "" where others must find out."""
+        """This node's advertised IP address; "" if the leader should use the source address."""
         ...
 
     @property
     def instance(self) -> str:
-        """Tells this process from that of another machine with the same identity."""
+        """A random ID of this process, which tells apart machines with the same identity."""
         ...
 
     async def dial(self, addr: str) -> trio.abc.Stream:
@@ -182,47 +181,44 @@ class SessionHandler(Protocol):
         ...
 
     async def describe(self) -> NodeDescription:
-        """What this node says of itself. Raises EngineUnavailable or EngineError."""
+        """This node's current description. Raises EngineUnavailable or EngineError."""
         ...
 
     async def wait_engine_lost(self) -> None:
-        """Return once the engine is away for longer than its restart takes."""
+        """Wait until the engine has been unavailable for longer than a restart takes."""
         ...
 
     def statuses(self) -> dict[str, TaskStatus]:
-        """The last status of each task here."""
+        """The latest status of each task on this node."""
         ...
 
     async def running(self) -> tuple[str, ...]:
-        """The tasks that have a process; none while the engine has yet to show them."""
+        """The IDs of the tasks that have a process; empty until the engine has listed them."""
         ...
 
     def usage(self, request: UsageRequest) -> UsageResponse:
-        """What tasks use here."""
+        """Answer the leader's request for the resource usage of tasks."""
         ...
 
     def on_assignments(self, work: Payloads | Assignments) -> None:
-        """The leader assigned tasks, or gave data for those that it assigns next."""
+        """Handle the leader's task assignments, or the secrets and configs that precede them."""
         ...
 
     def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
-        """The leader said what to forward by."""
+        """Handle forwarding records from the leader."""
         ...
 
     async def wait_forwarding_applied(self) -> None:
-        """Return once the kernel forwards by all that was said so far."""
+        """Wait until the kernel has applied all forwarding records received so far."""
         ...
 
     def on_settings(self, settings: SessionSettings) -> None:
-        """The leader said how to behave: heartbeat, managers, role, certificate."""
+        """Handle the leader's settings: heartbeat, managers, role and certificate."""
         ...
 
 
 class AgentSession:
-    """Keeps one session with whichever manager leads.
-
-    ``saved_addrs`` says which addresses to try beside those that managers name: theirs may be old.
-    """
+    """Keeps a session with the current leader. ``saved_addrs`` returns more addresses to try."""
 
     def __init__(
         self,
@@ -235,7 +231,7 @@ class AgentSession:
     ) -> None:
         self._node = node
         self._last_leader = last_leader or LastLeader()
-        #: The manager that this node does not obey, while it has no session; or "".
+        #: The address of a leader that this node rejects as outdated, until the next session.
         self.older_leader = ""
         self._managers = list(managers)
         self._saved_addrs = saved_addrs
@@ -244,7 +240,7 @@ class AgentSession:
         self._rng = rng
         self._reporter = StatusReporter()
         self._traffic = TrafficReport()
-        self._traffic_changed = trio.Event()
+        self._traffic_changed = Wakeup()
         self._channel: Channel[ManagerMessage] | None = None
         self._hint: str | None = None
         self._period = HEARTBEAT
@@ -256,21 +252,22 @@ class AgentSession:
         self._leaving = False
         self._backoff_timer = trio.CancelScope()
         self._dial_timeout = DIAL_FIRST
-        self._connected = trio.Event()
-        self._disconnected = trio.Event()
+        self._session_count = 0
+        self._connected = Wakeup()
+        self._disconnected = Wakeup()
         self._disconnected.set()
-        self._changed = trio.Event()
-        self._address_changed = trio.Event()
+        self._description_changed = Wakeup()
+        self._address_changed = Wakeup()
         self._stopped = False
         self._resumed = self._copy = False
         self._digests: tuple[tuple[str, bytes], ...] = ()
-        #: Whether there is a leader, which has not said yet whether it takes this node.
+        #: Whether a leader exists and has not yet accepted or refused this node.
         self.awaits_leader = False
         self._logged_ends: set[tuple[str, str]] = set()  # manager and reason, since a session began
-        self._disconnected_since = -math.inf  # nobody knows how long: no session yet
+        self._disconnected_since = -math.inf  # no session yet
 
     def disconnected_for(self) -> Seconds:
-        """For how long there is no session; 0 while there is one."""
+        """Seconds since the last session ended; 0 during a session."""
         return Seconds(0 if self._channel else trio.current_time() - self._disconnected_since)
 
     @property
@@ -279,25 +276,25 @@ class AgentSession:
         return self._channel.peer if self._channel is not None else ""
 
     def set_managers(self, managers: Sequence[Peer]) -> None:
-        """These are the managers, as far as anybody told this node."""
+        """Replace the list of managers to dial, unless the new list is empty."""
         self._managers = list(managers) or self._managers
 
     def record_manager_address(self, manager: Peer) -> tuple[Peer, ...]:
-        """A manager says where it is. Returns all that said so since the last session began."""
+        """Store a manager's announced address; return all announced since the last session."""
         if self._channel is None and self._announced_addrs.get(manager.id) != manager.addr:
             log.info("manager-found", node=manager.id, address=manager.addr)
             self._announced_addrs[manager.id] = self._hint = manager.addr
-            self._dial_scope.cancel()  # an address of before
+            self._dial_scope.cancel()  # it may be dialling an outdated address
             self._backoff_timer.cancel()
         return tuple(Peer(*entry) for entry in self._announced_addrs.items())
 
     def reregister(self) -> None:
-        """This node is reached at another address: a session that there is began with the old."""
+        """End the current session, so that the next one registers this node's new address."""
         self._address_changed.set()
 
     def refresh_description(self) -> None:
-        """What this node says of itself has changed: tell the leader, if there is a session."""
-        self._changed.set()
+        """Send the node's changed description to the leader, if there is a session."""
+        self._description_changed.set()
 
     def report(self, task_id: str, status: TaskStatus) -> None:
         """Report a task's status, now or as soon as there is a session."""
@@ -310,11 +307,10 @@ class AgentSession:
             self._traffic_changed.set()
 
     async def send_goodbye(self, reason: GoodbyeReason) -> None:
-        """Tell the leader why the session ends, for good; silent when no leader is found.
+        """Send the leader the reason why this node stops, and start no further session.
 
-        A leader that has just handed over has no session yet with the next one. After a goodbye no
-        session follows: it would take it back. The leader hangs up when it has read the goodbye:
-        who does so before may leave it unread.
+        Waits briefly for a session, since leadership may just have moved, and gives up silently.
+        Then waits for the leader to close the connection: closing first could lose the message.
         """
         self._leaving = True
         self._backoff_timer.cancel()
@@ -334,13 +330,13 @@ class AgentSession:
         await self._disconnected.wait()
 
     async def report_clone(self) -> None:
-        """Let operators know that this machine is a copy of its node. Never fails, never hangs."""
+        """Report to the leader that this machine is a clone of its node. Never fails or hangs."""
         self._copy = True
         with trio.move_on_after(ANSWER_TIMEOUT), suppress(NodeRemoved):
             await self.run()
 
     async def run(self) -> None:
-        """Hold sessions until cancelled or goodbye was said. Raises NodeRemoved."""
+        """Reconnect to the leader until cancelled or after a goodbye. Raises NodeRemoved."""
         failed: set[str] = set()
         while not self._stopped:
             for addr in self._candidates(last=failed):
@@ -350,7 +346,7 @@ class AgentSession:
                     break
                 failed.add(addr)
                 if self._hint in failed:
-                    self._hint = None  # a follower that still believes in a dead leader
+                    self._hint = None  # a follower redirected to a dead leader
                 if self._hint is not None or self._stopped:
                     break
             else:
@@ -358,28 +354,27 @@ class AgentSession:
                 await self._back_off(trio.current_time())
 
     async def _attempt(self, addr: str) -> bool:
-        """Hold a session if this manager gives one, and say whether it did. Raises NodeRemoved."""
-        parted, refusal = self._disconnected, ""
+        """Run a session with a manager; return whether it was accepted. Raises NodeRemoved."""
+        count_before, refusal = self._session_count, ""
         try:
             await self._connect_and_run(addr)
         except* NodeRemoved as group:
             refusal = str(group.exceptions[0])
         except* SwarmletError as group:
-            # The connection broke, the manager talks rubbish, or the local engine does not
-            # answer: none of it ends the agent.
+            # A broken connection, a protocol error or an engine outage ends only the session.
             self.awaits_leader = False
             if group.subgroup(OlderLeader):
                 self.older_leader = addr
             self._log_disconnect(addr, str(group.exceptions[0]))
         if refusal:
             raise NodeRemoved(refusal)
-        return self._disconnected is not parted
+        return self._session_count != count_before
 
     async def _resume(self, addr: str) -> None:
-        """Stay with the leader of a large cluster while it leads, then wait for this node's turn.
+        """In a large cluster, reconnect to the same leader while it leads, then back off.
 
-        If only the connection broke, the leader counts the silence, and the node must hurry.
-        Otherwise all agents look for the next leader. Raises NodeRemoved.
+        If only the connection broke, the node must return before the leader declares it down.
+        Otherwise all agents look for the next leader at once. Raises NodeRemoved.
         """
         while True:
             await self._sleep_until(trio.current_time() + self._spread() * self._rng.random() / 2)
@@ -388,7 +383,7 @@ class AgentSession:
         await self._back_off(self._disconnected_since, width=2)
 
     def _spread(self) -> float:
-        """Seconds over which agents spread their tries. Managers are few, and do not wait."""
+        """Seconds over which agents spread their reconnects. Managers are few, and do not wait."""
         if self._role is Role.MANAGER or self._leaving:
             return 0.0
         return min(SPREAD_PER_NODE * self._cluster_size, MAX_SPREAD * _seconds(self._period))
@@ -402,13 +397,13 @@ class AgentSession:
             await trio.sleep_forever()
 
     def _log_disconnect(self, addr: str, reason: str) -> None:
-        """Log it once: a night without an engine must not bury what came before it."""
+        """Log each reason once, so that a long outage does not flood the log."""
         if (addr, reason) not in self._logged_ends:
             self._logged_ends.add((addr, reason))
             log.info("session-ended", manager=addr, reason=reason)
 
     def _candidates(self, *, last: Collection[str]) -> list[str]:
-        """Addresses to try: the hinted leader first, the others in an order of their own."""
+        """Addresses to try: the hinted leader first, the others from a random start."""
         addresses = [peer.addr for peer in self._managers]
         start = int(self._rng.random() * len(addresses)) if addresses else 0
         rotated = addresses[start:] + addresses[:start]
@@ -420,9 +415,10 @@ class AgentSession:
         return [hint, *(a for a in order if a != hint)] if hint else order
 
     async def _connect_and_run(self, addr: str) -> None:
-        """One session. Raises NodeRemoved, or another SwarmletError that ends only the session."""
-        # First the engine, then the manager: who has dialled must not keep it waiting.
-        self._changed, self._address_changed = trio.Event(), trio.Event()
+        """Run one session. Raises NodeRemoved, or a SwarmletError that ends only the session."""
+        # Query the engine before dialling, so that the manager does not wait for Hello.
+        self._description_changed.clear()
+        self._address_changed.clear()
         description = await self._node.describe()
         running = await self._node.running()
         stream = await self._dial(addr)
@@ -448,7 +444,8 @@ class AgentSession:
             self._logged_ends.clear()
             self._announced_addrs.clear()
             self._channel = channel
-            self._disconnected = trio.Event()
+            self._session_count += 1
+            self._disconnected.clear()
             self._connected.set()
             await self._run_session(channel, description)
         finally:
@@ -456,7 +453,7 @@ class AgentSession:
                 self._channel = None
                 self._disconnected_since = trio.current_time()
                 self._disconnected.set()
-                self._connected = trio.Event()
+                self._connected.clear()
             await channel.aclose()
 
     async def _dial(self, addr: str) -> trio.abc.Stream:
@@ -467,7 +464,7 @@ class AgentSession:
         raise ConnectionLost(f"{addr} does not answer")
 
     async def _handshake(self, channel: Channel[ManagerMessage], hello: Hello) -> bool:
-        """Say hello; whether the other side is the leader and welcomes us."""
+        """Send Hello; return whether the manager is the leader and accepts this node."""
         await channel.send(hello)
         self.awaits_leader = True
         answer = await _answer(channel)
@@ -555,7 +552,7 @@ class AgentSession:
     def _apply_settings(self, settings: SessionSettings) -> None:
         self._managers = list(settings.managers) or self._managers
         if settings.heartbeat < self._period:
-            # The leader judges by the new period from now on. All agents hear of it at once.
+            # The leader applies the new period at once. All agents get it together, so add jitter.
             soon = trio.current_time() + _seconds(settings.heartbeat) * self._rng.random()
             self._beat_timer.deadline = min(self._beat_timer.deadline, soon)
         self._period = settings.heartbeat
@@ -579,9 +576,9 @@ class AgentSession:
                 await trio.sleep_forever()
 
     async def _wait_beat_needed(self) -> bool:
-        """Wait while confirmed records stand in for a heartbeat; False if the next one is due.
+        """Wait while forwarding acks count as heartbeats; return False if the next beat is due.
 
-        The next one keeps its time, or all nodes would go on in step with the last broadcast.
+        The next beat keeps its time, or all nodes would synchronize with the last broadcast.
         """
         with self._beat_timer as timer:
             confirmed_at = trio.current_time() - _seconds(self._period)
@@ -592,7 +589,7 @@ class AgentSession:
         return not timer.cancelled_caught
 
     async def _end_without_engine(self) -> None:
-        """A node that can run nothing must fall silent, or tasks would wait on it for ever."""
+        """End the session when the engine is lost, so that the leader reschedules the tasks."""
         await self._node.wait_engine_lost()
         raise EngineUnavailable("the Docker Engine does not answer")
 
@@ -608,8 +605,7 @@ class AgentSession:
         if self._traffic != TrafficReport():
             self._traffic_changed.set()
         while True:
-            await self._traffic_changed.wait()
-            self._traffic_changed = trio.Event()
+            await self._traffic_changed.take()
             await channel.send(self._traffic)
 
     async def _send_descriptions(
@@ -617,8 +613,8 @@ class AgentSession:
     ) -> None:
         while True:
             with trio.move_on_at(coarse_deadline(DESCRIBE_AGAIN)):
-                await self._changed.wait()
-            self._changed = trio.Event()
+                await self._description_changed.wait()
+            self._description_changed.clear()
             description = await self._node.describe()
             if description != last_sent:
                 await channel.send(DescriptionUpdate(description=description))
@@ -630,14 +626,14 @@ class AgentSession:
 
 
 async def _answer(channel: Channel[ManagerMessage]) -> ManagerMessage:
-    """What the manager says to hello. Raises ConnectionLost when that takes too long."""
+    """Receive the manager's reply to Hello. Raises ConnectionLost on a timeout."""
     with trio.move_on_after(ANSWER_TIMEOUT):
         return await channel.receive()
     raise ConnectionLost(f"{channel.peer} does not answer hello")
 
 
 def _refusal(refusal: SessionRefused) -> SwarmletError:
-    """What a refusal means: who was removed, or is a copy, has to let its tasks go."""
+    """The exception for a refused session. NodeRemoved makes the node stop its tasks."""
     if refusal.code in {NodeRemoved.code, IdentityInUse.code}:
         return NodeRemoved(refusal.message)
     if refusal.code == OlderLeader.code:

@@ -34,35 +34,33 @@ from swarmlet.model.board import (
 )
 from swarmlet.rpc.core.messages import Assignment, UsageRequest, UsageResponse
 from swarmlet.runtime.clock import SECOND, Instant, Nanos, Seconds, WallClock
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
 
-# --- kernel counters ----------------------------------------------------------------------------
-# Reads counters from the kernel's files: a host's, and those of containers by their processes.
-#
-# An engine would answer the same in milliseconds a container. This takes a fifth of one, most of it
-# in the kernel, and blocks: it is for a thread.
+# The engine's stats API takes milliseconds per container. Reading the kernel's files takes a fifth
+# of one, but blocks, so it runs in a thread.
 
-#: Nanoseconds of a tick, in which /proc/stat counts.
+#: Nanoseconds per clock tick, the unit of /proc/stat.
 _TICK: Final = SECOND // os.sysconf("SC_CLK_TCK")
 
-#: What network cards are called, where nothing else tells them from what is made of software.
+#: Name prefixes of network cards, for hosts where sysfs shows no physical device.
 _CARDS: Final = ("en", "eth", "wl", "ib")
 
-#: Bytes that are read at once: the kernel gives a page of most of its files.
+#: Bytes per read: the kernel returns a page of most of its files.
 _PIECE: Final = 16_384
 
 
 class ContainerProcess(NamedTuple):
-    """A container by its first process."""
+    """A container's ID and the PID of its first process."""
 
     container_id: str
     pid: int
 
 
 class KernelCounters:
-    """``root`` is where /proc and /sys are."""
+    """Reads the usage counters of the host and its containers from /proc and /sys in ``root``."""
 
     def __init__(
         self, root: Path = Path("/"), *, clock: Callable[[], float] = time.monotonic
@@ -75,7 +73,7 @@ class KernelCounters:
     def read(
         self, processes: Mapping[str, ContainerProcess]
     ) -> tuple[UsageCounters, dict[str, UsageCounters]]:
-        """The host's, and the containers' by whatever names them; of some there may be none."""
+        """The counters of the host, and of each readable container under its given key."""
         cached = self._cgroups_by_process  # two threads may read at once
         self._cgroups_by_process = {
             process: cached[process] for process in processes.values() if process in cached
@@ -89,14 +87,14 @@ class KernelCounters:
         }
 
     def _container(self, process: ContainerProcess, host_namespace: int) -> UsageCounters | None:
-        """None: it has ended, or its control group is not to be seen from here."""
+        """A container's counters; None if it has exited or its cgroup is not visible."""
         try:
-            group = self._place(process)
+            group = self._cgroup_files(process)
             if group is None:
                 return None
-            timestamp, cpu = Seconds(self._clock()), self._group(group.cpu)
-            memory, parts = self._group(group.memory), self._group(group.memory_parts)
-            # One in its host's network has no traffic of its own.
+            timestamp, cpu = Seconds(self._clock()), self._read_cgroup(group.cpu)
+            memory, parts = self._read_cgroup(group.memory), self._read_cgroup(group.memory_parts)
+            # A container in the host's network has no traffic of its own.
             shared = self._namespace(process.pid) == host_namespace
             devices = (
                 {} if shared else counters.parse_network_io(self._read_proc(process.pid, "net/dev"))
@@ -104,7 +102,7 @@ class KernelCounters:
         except OSError:
             return None
         received, sent = counters.sum_io(devices.values())
-        read, written = self._blocks(group)
+        read, written = self._block_io(group)
         return UsageCounters(
             at=timestamp,
             cpu=counters.parse_cpu_time(cpu, unified=group.unified),
@@ -115,8 +113,8 @@ class KernelCounters:
             written=written,
         )
 
-    def _place(self, process: ContainerProcess) -> CgroupFiles | None:
-        """A container stays in its group."""
+    def _cgroup_files(self, process: ContainerProcess) -> CgroupFiles | None:
+        """The files of a container's cgroup. They never change, so they are cached."""
         group = self._cgroups_by_process.get(process)
         if group is None:
             group = counters.parse_cgroup(
@@ -126,23 +124,25 @@ class KernelCounters:
                 self._cgroups_by_process[process] = group
         return group
 
-    def _blocks(self, group: CgroupFiles) -> tuple[int, int]:
-        """Not every host counts them by group."""
+    def _block_io(self, group: CgroupFiles) -> tuple[int, int]:
+        """A cgroup's bytes read and written; zero on hosts that do not count them."""
         try:
-            return counters.parse_block_io(self._group(group.blocks), unified=group.unified)
+            return counters.parse_block_io(self._read_cgroup(group.blocks), unified=group.unified)
         except OSError:
             return 0, 0
 
     def _host(self) -> UsageCounters:
-        timestamp, processors = Seconds(self._clock()), _text(f"{self._proc}/stat")
+        timestamp, processors = Seconds(self._clock()), _read_text(f"{self._proc}/stat")
         received, sent = self._sum(
             "class/net", counters.parse_network_io(self._read_proc("self", "net/dev"))
         )
-        read, written = self._sum("block", counters.parse_disk_io(_text(f"{self._proc}/diskstats")))
+        read, written = self._sum(
+            "block", counters.parse_disk_io(_read_text(f"{self._proc}/diskstats"))
+        )
         return UsageCounters(
             at=timestamp,
             cpu=counters.parse_host_cpu_time(processors, _TICK),
-            memory=counters.parse_host_memory(_text(f"{self._proc}/meminfo")),
+            memory=counters.parse_host_memory(_read_text(f"{self._proc}/meminfo")),
             received=received,
             sent=sent,
             read=read,
@@ -150,11 +150,11 @@ class KernelCounters:
         )
 
     def _sum(self, kind: str, devices: Mapping[str, tuple[int, int]]) -> tuple[int, int]:
-        """Of real devices: what is made of them (bridges, tunnels, volumes) counts the same again.
+        """Sum the I/O of physical devices; bridges, tunnels and volumes would count it twice.
 
-        A host that is a container has none, but a network card all the same.
+        A host that is itself a container has no physical device, so its network cards go by name.
         """
-        real = [name for name in devices if _is_real(f"{self._sys}/{kind}/{name}")]
+        real = [name for name in devices if _is_physical(f"{self._sys}/{kind}/{name}")]
         cards = real or [name for name in devices if name.startswith(_CARDS)]
         return counters.sum_io(devices[name] for name in cards)
 
@@ -162,20 +162,20 @@ class KernelCounters:
         return os.stat(f"{self._proc}/{pid}/ns/net").st_ino  # noqa: PTH116 - as _text
 
     def _read_proc(self, pid: int | str, name: str) -> str:
-        return _text(f"{self._proc}/{pid}/{name}")
+        return _read_text(f"{self._proc}/{pid}/{name}")
 
-    def _group(self, name: str) -> str:
-        return _text(f"{self._sys}/fs/cgroup/{name}")
+    def _read_cgroup(self, name: str) -> str:
+        return _read_text(f"{self._sys}/fs/cgroup/{name}")
 
 
 @functools.lru_cache(maxsize=4096)
-def _is_real(device: str) -> bool:
-    """Whether it is hardware, or a hypervisor's idea of it. That never changes."""
+def _is_physical(device: str) -> bool:
+    """Whether a sysfs device is hardware, real or emulated."""
     return Path(device, "device").exists()
 
 
-def _text(path: str) -> str:
-    """A file of the kernel's; Path.read_text takes four times as long. Raises OSError."""
+def _read_text(path: str) -> str:
+    """Read a kernel file, four times as fast as Path.read_text. Raises OSError."""
     file = os.open(path, os.O_RDONLY)
     try:
         data = b""
@@ -188,14 +188,13 @@ def _text(path: str) -> str:
 
 # --- sampling -----------------------------------------------------------------------------------
 
-#: A pause is so many times as long as the look before it, at least: where the kernel's files are
-#: not to be seen, or the host is overloaded, looking must not become the load.
+#: The pause after a sample is at least this many times its duration, to bound the load.
 PAUSE_FACTOR: Final = 4
 
-#: Between two looks: processors count in hundredths of a second.
+#: Minimum time between two samples: CPU time is counted in hundredths of a second.
 SHORTEST: Final = Nanos(SECOND // 4)
 
-#: Seconds of a look for an engine to say what it counted: a few milliseconds a container.
+#: Timeout in seconds for the engine's stats of all containers in one sample.
 ENGINE_WITHIN: Final = 5.0
 
 #: Seconds after which a sample is too old for the leader's decisions.
@@ -206,28 +205,28 @@ RunningTask = tuple[Assignment, Container]
 
 
 class StatsSource(Protocol):
-    """The part of :class:`swarmlet.engine.client.Engine` that is asked here."""
+    """The engine's stats call, the fallback for containers whose cgroup is not visible."""
 
     async def stats(self, container: str) -> counters.Json:
-        """What a container has used. Raises NotFound."""
+        """A container's resource usage counters. Raises NotFound."""
         ...
 
 
-#: Reads the counters of the host, and of containers by task; of some there may be none.
+#: Reads the counters of the host, and of containers by task ID. Containers may be missing.
 CounterReader = Callable[
     [Mapping[str, ContainerProcess]], Awaitable[tuple[UsageCounters, dict[str, UsageCounters]]]
 ]
 
 
 class CounterSnapshot(NamedTuple):
-    """What was counted at one time: of the host, and of the tasks that ran."""
+    """The usage counters of the host and its running tasks at one time."""
 
     host: UsageCounters
     tasks: Mapping[str, UsageCounters]
 
 
 class UsageCollector:
-    """``running`` says what is to be looked at."""
+    """Samples the resource usage of the host and of the tasks that ``running`` returns."""
 
     def __init__(
         self,
@@ -244,28 +243,28 @@ class UsageCollector:
         self._clock = clock
         self._read = reader or _threaded_reader(KernelCounters())
         self._last: CounterSnapshot | None = None
-        self._baseline: CounterSnapshot | None = None  # where the next sample of the past begins
-        self._now: UsageSample | None = None
+        self._baseline: CounterSnapshot | None = None  # the start of the next history sample
+        self._latest: UsageSample | None = None
         self._history: deque[UsageSample] = deque(maxlen=PAST_SAMPLES)
         #: By service, the tasks that ran through all of the last step.
         self._last_step: dict[str, dict[str, TaskUsage]] = {}
         self._last_step_expires = 0.0
-        #: The sums of those for each step, encoded: as objects they take five times the memory.
+        #: Each step's sums by service, encoded: as objects they take five times the memory.
         self._hour: deque[tuple[Instant, bytes]] = deque(maxlen=HOUR_SAMPLES)
         self._step = Instant(0)
-        self._sample_count = self._samples = 0  # since the start
-        self._sampled = trio.Event()
+        self._sample_count = self._history_count = 0  # since the start
+        self._sampled = Wakeup()
         self._watchers = 0
-        self._requested = trio.Event()
+        self._requested = Wakeup()
 
     async def run(self) -> None:
-        """Look again and again, until cancelled."""
+        """Take samples periodically, until cancelled."""
         warned = False
         while True:
             started_at = trio.current_time()
             try:
                 await self.collect()
-            except Exception:  # what a host's files say ends no agent
+            except Exception:  # an unexpected kernel file must not stop the agent
                 if not warned:
                     log.exception("usage-not-counted")
                 warned = True
@@ -277,19 +276,19 @@ class UsageCollector:
                 await self._requested.wait()
 
     async def collect(self) -> None:
-        """See what is used now."""
-        running, reading = await self._count()
-        self._record(reading, {ident: task.service_id for ident, (task, _) in running.items()})
+        """Take one sample of the resource usage."""
+        running, snapshot = await self._count()
+        self._record(snapshot, {ident: task.service_id for ident, (task, _) in running.items()})
 
     async def totals(self) -> dict[str, UsageCounters]:
-        """What tasks that run have used so far, by their names without identifiers.
+        """The cumulative counters of the running tasks, by task name without the ID.
 
-        While a task is replaced, two may have a name: the one that began last counts.
+        During a replacement two tasks may share a name; the newer one counts.
         """
-        running, reading = await self._count()
-        by_start_time = sorted(reading.tasks, key=lambda ident: running[ident][1].started_at)
+        running, snapshot = await self._count()
+        by_start_time = sorted(snapshot.tasks, key=lambda ident: running[ident][1].started_at)
         return {
-            running[ident][0].name.rpartition(".")[0]: reading.tasks[ident]
+            running[ident][0].name.rpartition(".")[0]: snapshot.tasks[ident]
             for ident in by_start_time
         }
 
@@ -304,7 +303,7 @@ class UsageCollector:
     async def _fetch_engine_stats(
         self, unseen: Mapping[str, ContainerProcess], timestamp: Seconds
     ) -> dict[str, UsageCounters]:
-        """What the engine says of containers whose files are not to be seen from here."""
+        """Get counters from the engine, for containers whose cgroup is not visible."""
         by_task: dict[str, UsageCounters] = {}
         with trio.move_on_after(ENGINE_WITHIN), suppress(EngineUnavailable):
             for ident, process in unseen.items():
@@ -313,25 +312,24 @@ class UsageCollector:
                     by_task[ident] = counters.parse_engine_stats(stats, timestamp)
         return by_task
 
-    def _record(self, reading: CounterSnapshot, owners: Mapping[str, str]) -> None:
+    def _record(self, snapshot: CounterSnapshot, owners: Mapping[str, str]) -> None:
         timestamp = self._clock()
-        self._now = self._sample(timestamp, self._last, reading, owners)
-        previous, self._last = self._last, reading
-        self._baseline = self._baseline or reading
+        self._latest = self._sample(timestamp, self._last, snapshot, owners)
+        previous, self._last = self._last, snapshot
+        self._baseline = self._baseline or snapshot
         step = Instant(timestamp - timestamp % PAST_STEP)
-        if self._baseline is not reading and step != self._step:
+        if self._baseline is not snapshot and step != self._step:
             if self._baseline is previous:  # nobody watches
-                past = msgspec.structs.replace(self._now, at=step)
+                past = msgspec.structs.replace(self._latest, at=step)
             else:
-                past = self._sample(step, self._baseline, reading, owners)
+                past = self._sample(step, self._baseline, snapshot, owners)
             self._history.append(msgspec.structs.replace(past, tasks={}))
             self._record_step(past, self._baseline, owners)
-            self._samples += 1
-            self._baseline = reading
+            self._history_count += 1
+            self._baseline = snapshot
         self._step = step
         self._sample_count += 1
-        self._sampled.set()
-        self._sampled = trio.Event()
+        self._sampled.notify()
 
     def _record_step(
         self, sample: UsageSample, before: CounterSnapshot, owners: Mapping[str, str]
@@ -345,7 +343,7 @@ class UsageCollector:
         self._hour.append((sample.at, msgspec.msgpack.encode(sums)))
 
     def answer(self, request: UsageRequest) -> UsageResponse:
-        """Answer the leader from the samples that there are."""
+        """Answer the leader's usage request from the stored samples."""
         tasks: dict[str, TaskUsage] = {}
         if trio.current_time() < self._last_step_expires:
             for service_id in request.services:
@@ -380,17 +378,17 @@ class UsageCollector:
 
     @contextmanager
     def subscribe(self) -> Iterator[Callable[[], Awaitable[NodeUsage]]]:
-        """Have it look often; the result waits for what is new. The past comes first."""
+        """Sample more often, and yield a function that waits for new usage, history first."""
         seen_count = samples = 0
 
         async def next_usage() -> NodeUsage:
             nonlocal seen_count, samples
-            while self._now is None or seen_count == self._sample_count:
+            while self._latest is None or seen_count == self._sample_count:
                 await self._sampled.wait()
-            missed = min(self._samples - samples, len(self._history))
+            missed = min(self._history_count - samples, len(self._history))
             past = tuple(islice(self._history, len(self._history) - missed, None))
-            seen_count, samples = self._sample_count, self._samples
-            return NodeUsage(past=past, now=self._now)
+            seen_count, samples = self._sample_count, self._history_count
+            return NodeUsage(past=past, now=self._latest)
 
         self._watchers += 1
         self._requested.set()
@@ -399,7 +397,7 @@ class UsageCollector:
         finally:
             self._watchers -= 1
             if not self._watchers:
-                self._requested = trio.Event()
+                self._requested.clear()
 
 
 def _threaded_reader(kernel: KernelCounters) -> CounterReader:
@@ -412,6 +410,6 @@ def _threaded_reader(kernel: KernelCounters) -> CounterReader:
 
 
 def delay_until_next_step(now: Instant, step: Nanos, minimum: Nanos) -> Seconds:
-    """How long to wait for the next multiple of a step, which is ``minimum`` away or more."""
+    """Seconds until the next multiple of ``step`` that is at least ``minimum`` away."""
     earliest = now + max(minimum, SHORTEST)
     return Seconds((-(-earliest // step) * step - now) / SECOND)

@@ -27,7 +27,7 @@ from swarmlet.runtime.clock import Seconds
 
 Json = Any  # what the engine answers
 
-#: Seconds for a manager to say what it wants: it does so at once.
+#: Timeout in seconds for the head of a manager's request.
 REQUEST_TIMEOUT: Final = Seconds(10.0)
 
 #: Longest head of a request.
@@ -36,8 +36,7 @@ HEAD_BYTES: Final = 16_384
 _READ_METHODS: Final = frozenset({"GET", "HEAD"})
 _WORK: Final = frozenset({"POST"})
 
-#: What may be asked of a container, and of a command in one, by which methods: to look at it, and
-#: to work in it. Its life is its task's.
+#: The allowed methods by resource and action. Starts, stops and removals are left to the task.
 MAY_ASK: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     "containers": {
         **dict.fromkeys(("json", "logs", "top", "stats"), _READ_METHODS),
@@ -47,7 +46,7 @@ MAY_ASK: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     "exec": {"json": frozenset({"GET"}), **dict.fromkeys(("start", "resize"), _WORK)},
 }
 
-#: What this node's own API is asked for other nodes.
+#: The requests that are passed to this node's own API instead of the engine.
 OF_NODES: Final = frozenset(
     {
         ("GET", "/swarmlet/host"),
@@ -66,21 +65,21 @@ _VOLUME: Final = re.compile(r"GET /volumes|DELETE /volumes/([a-zA-Z0-9][a-zA-Z0-
 
 _PATH: Final = re.compile(f"/(containers|exec)/({ENGINE_ID.pattern})/([a-z]+)")
 
-#: What turns its connection into a raw stream.
+#: Requests that upgrade their connection to a raw stream.
 _RAW: Final = re.compile(r"/(?:attach|start)$")
 
 _VERSIONED: Final = re.compile(r"/v(\d{1,3}\.\d{1,5})(/.*)", re.DOTALL)
 
 
 class EngineInspector(Protocol):
-    """The part of :class:`swarmlet.engine.client.Engine` that is asked here."""
+    """The engine calls that the proxy needs to authorize a request."""
 
     async def inspect(self, container: str) -> Json:
         """Inspect a container. Raises NotFound."""
         ...
 
     async def inspect_exec(self, ident: str) -> Json:
-        """Inspect a command in a container. Raises NotFound."""
+        """Inspect an exec instance. Raises NotFound."""
         ...
 
     async def volume(self, name: str) -> Json:
@@ -89,21 +88,17 @@ class EngineInspector(Protocol):
 
 
 class RemoteEngineProxy:
-    """Serves the connections of managers. ``api`` connects to this node's own API."""
+    """Proxies managers' requests to the local engine. ``api`` connects to this node's own API."""
 
     def __init__(
-        self,
-        engine: EngineInspector,
-        gate: EngineHttpClient,
-        *,
-        api: Connector | None = None,
+        self, engine: EngineInspector, http: EngineHttpClient, *, api: Connector | None = None
     ) -> None:
         self._engine = engine
-        self._gate = gate
+        self._http = http
         self._api = api
 
     async def serve(self, stream: trio.abc.HalfCloseableStream) -> None:
-        """Pass one request on, and everything after it. A refusal is an answer, too."""
+        """Forward one request, then relay bytes both ways. A refusal is sent as an HTTP error."""
         try:
             head = await _head(stream)
             method, target = _request(head)
@@ -115,8 +110,8 @@ class RemoteEngineProxy:
                 engine = await self._api()
             else:
                 await self._check(method, path)
-                version = version and clamp(version, await self._gate.versions())
-                engine = await self._gate.connect()
+                version = version and clamp(version, await self._http.versions())
+                engine = await self._http.connect()
             if version is not None:
                 target = f"/v{format_version(version)}{target}"
         except SwarmletError as exc:
@@ -124,7 +119,7 @@ class RemoteEngineProxy:
             return
         try:
             _, _, rest = head.partition(b"\r\n")
-            # The first such header counts (Go, net/http): nothing after this request is one.
+            # Go's net/http uses the first such header, so no second request can follow.
             close_header = "" if _RAW.search(path) else "Connection: close\r\n"
             line = f"{method} {target} HTTP/1.1\r\n{close_header}"
             await engine.send_all(line.encode("latin-1") + rest)
@@ -133,7 +128,7 @@ class RemoteEngineProxy:
             await trio.aclose_forcefully(engine)
 
     async def _check(self, method: str, path: str) -> None:
-        """Raises NotAllowed, NotFound, EngineUnavailable."""
+        """Authorize a request. Raises NotAllowed, NotFound or EngineUnavailable."""
         if volume := _VOLUME.fullmatch(f"{method} {path}"):
             await self._check_volume(volume[1])
             return
@@ -149,7 +144,7 @@ class RemoteEngineProxy:
             raise NotFound(f"No such container: {container}")
 
     async def _check_volume(self, name: str | None) -> None:
-        """Raises NotFound, NotAllowed."""
+        """Allow only the removal of a stack's volume. Raises NotFound or NotAllowed."""
         if name is None:
             return
         labels = (await self._engine.volume(name)).get("Labels") or {}
@@ -162,7 +157,7 @@ class _ExecBody(msgspec.Struct):
 
 
 async def _head(stream: trio.abc.ReceiveStream) -> bytes:
-    """What comes first, up to the end of a request's head at least. Raises InvalidInput."""
+    """Read at least up to the end of a request's head. Raises InvalidInput."""
     head = bytearray()
     with trio.move_on_after(REQUEST_TIMEOUT):
         while b"\r\n\r\n" not in head:
@@ -176,7 +171,7 @@ async def _head(stream: trio.abc.ReceiveStream) -> bytes:
 
 
 def _request(head: bytes) -> tuple[str, str]:
-    """Method and target. Raises InvalidInput."""
+    """Parse the method and target of a request. Raises InvalidInput."""
     http = h11.Connection(h11.SERVER)
     try:
         http.receive_data(head)
@@ -189,7 +184,7 @@ def _request(head: bytes) -> tuple[str, str]:
 
 
 def _split(target: str) -> tuple[tuple[int, int] | None, str]:
-    """The API version that a target names, and the rest of it."""
+    """Split a request target into its API version, if any, and the rest."""
     match = _VERSIONED.fullmatch(target)
     return (parse_version(match[1]), match[2]) if match else (None, target)
 

@@ -17,11 +17,11 @@ from swarmlet.rpc.nodes import DIAL_BURST, DIAL_RATE, NodeCalls
 from swarmlet.runtime.clock import Seconds
 from swarmlet.runtime.pacing import RateLimiter
 
-#: Seconds for nodes to say who listens there. A service waits for it, and it takes milliseconds.
+#: Timeout in seconds for the nodes' lists of listening ports. An API request waits for them.
 LISTENERS_WITHIN: Final = Seconds(1.5)
 
-#: Seconds for which a node of a large cluster is not asked again. Each question costs a handshake,
-#: and a stack may publish a hundred ports.
+#: Seconds for which a large cluster caches a node's answer. Each call costs a handshake, and a
+#: stack may publish a hundred ports.
 ANSWER_TTL: Final = Seconds(60.0)
 
 ListenersByNode = dict[str, Collection[Listener]]
@@ -40,7 +40,7 @@ class ListenerSurvey:
         nodes.handle(LISTENERS, _list_own)
 
     async def listeners(self) -> ListenersByNode:
-        """The listeners of the nodes that say so in time, or in a large cluster did so lately."""
+        """The listeners of each node that answers in time; in a large cluster they are cached."""
         answers: ListenersByNode = {}
         with trio.move_on_after(LISTENERS_WITHIN):
             nodes = await self._nodes.directory.live_nodes()
@@ -53,7 +53,7 @@ class ListenerSurvey:
         return dict(answers)
 
     def _due(self, nodes: Sequence[Peer]) -> list[Peer]:
-        """The nodes to ask, those with the oldest answers first. Forgets nodes that are gone."""
+        """The nodes to query, oldest answer first. Drops the answers of removed nodes."""
         self._asked_at = {node.id: self._asked_at.get(node.id, -math.inf) for node in nodes}
         for node_id in self._answers.keys() - self._asked_at.keys():
             del self._answers[node_id]

@@ -1,4 +1,4 @@
-"""The addresses of a node: those that its machine has, and those that a user gave, completed."""
+"""Parses and resolves a node's addresses, and lists the addresses of this machine."""
 
 import fcntl
 import ipaddress
@@ -24,16 +24,16 @@ log = structlog.get_logger()
 
 DEFAULT_PORT: Final = 2377
 
-#: Where Docker's clients look for an API behind TLS.
+#: Docker's default port for an API with TLS.
 API_PORT: Final = 2376
 
-#: Where metrics are read, unless an operator names another port.
+#: The default port for metrics.
 METRICS_PORT: Final = 9377
 
-#: Linux's question for an interface's address.
+#: The ioctl that reads an interface's address.
 _SIOCGIFADDR: Final = 0x8915
 
-#: Its question for an interface's flags, and the one for a carrier.
+#: The ioctl that reads an interface's flags, and the flag for a carrier.
 _SIOCGIFFLAGS: Final = 0x8913
 _IFF_RUNNING: Final = 0x40
 
@@ -67,12 +67,12 @@ def parse_listen_addr(addr: str) -> tuple[str, int]:
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether who listens there listens at every address of this machine."""
+    """Whether an IP address is the wildcard, 0.0.0.0 or ``::``."""
     return ipaddress.ip_address(host).is_unspecified
 
 
 def local_dial_addr(listen_addr: str) -> str:
-    """Where this machine itself reaches what listens there."""
+    """The address at which this machine reaches its own listener: loopback for a wildcard."""
     host, port = split_host_port(listen_addr)
     if is_wildcard(host):
         host = "::1" if ":" in host else "127.0.0.1"
@@ -80,7 +80,7 @@ def local_dial_addr(listen_addr: str) -> str:
 
 
 def resolve_advertise_addr(addr: str, port: int) -> str:
-    """``host:port`` that other nodes shall use. "" means: the address of the default route."""
+    """Resolve an ``--advertise-addr`` to ``host:port``; "" means the default route's address."""
     if not addr:
         return join_host_port(_default_source(), port)
     host, own_port = split_host_port(addr) if ":" in addr else (addr, port)
@@ -94,9 +94,9 @@ def resolve_advertise_addr(addr: str, port: int) -> str:
 
 
 def has_link(addr: str) -> bool:
-    """Whether the interface with an address has a carrier: a cable, and a living end of it.
+    """Whether the interface with this address has a carrier.
 
-    The address itself may have gone with the link: then it is whether there is a way out at all.
+    If no interface has the address, which may vanish with the link: whether a default route exists.
     """
     host, _ = split_host_port(addr)
     if ":" in host:
@@ -116,17 +116,14 @@ def _is_running(name: str) -> bool:
 
 
 def normalize_advertise_setting(addr: str, port: int) -> str:
-    """What is kept of an ``--advertise-addr``: an interface as it is, of a name its address.
-
-    Raises InvalidInput.
-    """
+    """The stored form of ``--advertise-addr``: an interface or an address. Raises InvalidInput."""
     host = addr.rpartition(":")[0] if addr.count(":") == 1 else addr
     advertised = resolve_advertise_addr(addr, port)
     return addr if _is_interface(host) else advertised
 
 
 def warn_if_not_local(host: str) -> None:
-    """Say in the log that others are told an address that this machine does not have."""
+    """Log a warning that the advertised address does not belong to this machine."""
     log.warning(
         "advertised-address-not-local",
         address=host,
@@ -136,7 +133,7 @@ def warn_if_not_local(host: str) -> None:
 
 
 def resolve_data_path_addr(addr: str) -> str:
-    """The address for packets of overlay networks. "" stays that: no address of their own."""
+    """Resolve a ``--data-path-addr`` to an IPv4 address; "" stays "". Raises InvalidInput."""
     if not addr:
         return ""
     try:
@@ -152,7 +149,7 @@ def resolve_data_path_addr(addr: str) -> str:
 
 
 def _literal(host: str, kind: str) -> str:
-    """The address that an address, an interface or a name stands for. Raises InvalidInput."""
+    """Resolve an IP address, interface or hostname to an IP address. Raises InvalidInput."""
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:
@@ -183,7 +180,7 @@ def _interface_address(name: str, kind: str) -> str:
 
 
 def parse_manager_addrs(text: str) -> tuple[str, ...]:
-    """``host[:port],…`` of the settings, each as ``host:port``. Raises InvalidInput."""
+    """Parse the ``--managers`` setting into ``host:port`` addresses. Raises InvalidInput."""
     try:
         return tuple(
             join_host_port(*split_host_port(addr.strip()))
@@ -195,10 +192,7 @@ def parse_manager_addrs(text: str) -> tuple[str, ...]:
 
 
 def api_hosts(text: str) -> list[str]:
-    """By what clients reach this machine: its name, its addresses, and those given (``a,b``).
-
-    Raises InvalidInput.
-    """
+    """The names for the API's certificate: local ones, and ``text`` (a,b). Raises InvalidInput."""
     extra = [host.strip() for host in text.split(",") if host.strip()]
     for host in extra:
         if not is_host(host):
@@ -227,7 +221,7 @@ def has_default_route() -> bool:
 
 
 def _default_source() -> str:
-    """The address that packets to the outside would carry; connecting UDP sends nothing."""
+    """The source address of the default route. Connecting a UDP socket sends nothing."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(("192.0.2.1", 9))  # TEST-NET-1 (RFC 5737)
@@ -239,16 +233,13 @@ def _default_source() -> str:
         return str(probe.getsockname()[0])
 
 
-# --- interfaces ---------------------------------------------------------------------------------
-# Which addresses this machine has, and which of them other nodes may use.
-
-#: Interfaces of ours, and those that a Docker Engine makes for its containers.
+#: Interfaces that swarmlet or a Docker Engine creates.
 _VIRTUAL: Final = re.compile(
     rf"lo|docker0|docker_gwbridge|br-[0-9a-f]{{12}}|veth.*|{BRIDGE_PREFIX}.*|"
     + "|".join(map(re.escape, sorted(OUR_DEVICES)))
 )
 
-#: What an address that others cannot use for long is marked with.
+#: Flags of addresses that are temporary or unusable.
 _TRANSIENT_FLAGS: Final = ("deprecated", "tentative", "dadfailed", "temporary")
 
 
@@ -260,14 +251,14 @@ class Interface(NamedTuple):
 
 
 async def list_interfaces(commands: CommandRunner, *, version: int) -> list[Interface]:
-    """Those of this machine, with their addresses of IPv4 or IPv6. Raises ForwardingFailed."""
+    """This machine's interfaces with their IPv4 or IPv6 addresses. Raises ForwardingFailed."""
     return parse_interfaces(
         await commands.check_output("ip", "-json", "address", "show", "up"), version=version
     )
 
 
 def parse_interfaces(listing: bytes, *, version: int) -> list[Interface]:
-    """Read what ``ip -json address`` says."""
+    """Parse the output of ``ip -json address``."""
     family = "inet6" if version == 6 else "inet"
     parsed = [
         Interface(
@@ -286,11 +277,7 @@ def parse_interfaces(listing: bytes, *, version: int) -> list[Interface]:
 
 
 def usable_addresses(candidates: Sequence[Interface], sources: Collection[str]) -> tuple[str, ...]:
-    """The addresses that other nodes may use.
-
-    Where it is known by which of them this machine reaches others, only interfaces with one of
-    these ``sources`` count.
-    """
+    """The addresses of the interfaces that have one of ``sources``, or else of all interfaces."""
     routed = [
         interface for interface in candidates if not set(interface.addresses).isdisjoint(sources)
     ]
@@ -298,12 +285,12 @@ def usable_addresses(candidates: Sequence[Interface], sources: Collection[str]) 
 
 
 def source_addresses(hosts: Iterable[str]) -> set[str]:
-    """The addresses of this machine that its packets to these hosts carry."""
+    """The local source addresses of the routes to these hosts."""
     return {source_addr for host in hosts if (source_addr := source_address(host))}
 
 
 def source_address(host: str) -> str:
-    """The same for one address, "" where there is no way. Connecting UDP sends nothing."""
+    """The local source address of the route to a host; "" without a route. Sends nothing."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -314,5 +301,5 @@ def source_address(host: str) -> str:
 
 
 def has_address(host: str) -> bool:
-    """Whether an interface of this machine has an address: packets to itself carry it."""
+    """Whether an IP address belongs to an interface of this machine."""
     return source_address(host) == host

@@ -1,7 +1,7 @@
 """The advertised address, by which other nodes reach this one: its setting and its changes.
 
-A machine can get another address while its daemon runs or while it is off. This module only finds
-that out and writes it down; :mod:`.manager_role` tells the other managers.
+A machine can get another address while its daemon runs or while it is off. This module detects and
+saves the change; :mod:`.manager_addresses` announces it to the other managers.
 """
 
 import math
@@ -22,28 +22,30 @@ from swarmlet.runtime.polling import poll_until
 
 log = structlog.get_logger()
 
-#: Seconds between two looks whether this machine has its address still, and once it has not.
-IDLE_LOOK_EVERY: Final = 1.0
-LOOK_EVERY: Final = 0.4
+#: Seconds between two checks of the address: normally, and after the machine has lost it.
+IDLE_CHECK_EVERY: Final = 1.0
+CHECK_EVERY: Final = 0.4
 
-#: Looks that must find the same before another address is taken. A new lease may need a moment, in
-#: which an interface that is no substitute is the only one with an address.
+#: Consecutive checks that must agree before the address changes. While a new DHCP lease is pending,
+#: an unsuitable interface may be the only one with an address.
 STABLE_CHECKS: Final = 3
 
-#: Seconds between two tries to make an address of the setting.
-ASK_EVERY: Final = 10.0
+#: Seconds between two attempts to resolve the setting.
+RESOLVE_EVERY: Final = 10.0
 
-#: Seconds for a name to be resolved before the daemon goes on without.
+#: Timeout in seconds for resolving a name.
 RESOLVED_WITHIN: Final = 3.0
 
 
 class AddressAdvertiser:
-    """Keeps ``advertise_addr`` of ``node.json`` true. ``changed`` is called after each change."""
+    """Keeps ``advertise_addr`` in ``node.json`` current, calling ``changed`` after each change."""
 
-    def __init__(self, notes: NodeFileStore, *, setting: str, changed: Callable[[], None]) -> None:
-        #: What an operator must decide, or "".
+    def __init__(
+        self, node_file: NodeFileStore, *, setting: str, changed: Callable[[], None]
+    ) -> None:
+        #: A problem with the address that needs an operator, or "".
         self.problem = ""
-        self._notes = notes
+        self._node_file = node_file
         self._setting = setting
         self._changed = changed
         self._commands = CommandRunner()
@@ -51,14 +53,11 @@ class AddressAdvertiser:
         self._candidates: list[tuple[str, ...]] = []
 
     async def apply_setting(self) -> None:
-        """Take the address that the daemon was started with, if that is another than before.
-
-        One that is none changes nothing, and is looked at again: a name or an interface may come.
-        """
-        file, setting = self._notes.file, self._setting
+        """Apply a changed ``--advertise-addr``. If it does not resolve, it is retried later."""
+        file, setting = self._node_file.file, self._setting
         if setting in ("", file.setting_addr) or trio.current_time() < self._next_resolve_at:
             return
-        self._next_resolve_at = trio.current_time() + ASK_EVERY
+        self._next_resolve_at = trio.current_time() + RESOLVE_EVERY
         port = addresses.split_host_port(file.listen_addr)[1]
         try:
             with trio.fail_after(RESOLVED_WITHIN):
@@ -70,11 +69,11 @@ class AddressAdvertiser:
             reason = str(exc) or f"{setting} is not resolved"
             self._report_problem(f"{reason}; other nodes still use {file.advertise_addr}")
             return
-        self._notes.update(asked_addr=resolved, setting_addr=setting)
+        self._node_file.update(asked_addr=resolved, setting_addr=setting)
         self._set_address(addr, reason="--advertise-addr")
 
     async def listen_addr(self) -> str:
-        """Where to listen at a start: not at an address that this machine has lost, if it can be.
+        """The address to listen on at start-up, replacing a lost address if possible.
 
         Raises DiskFailed or ForwardingFailed.
         """
@@ -82,26 +81,26 @@ class AddressAdvertiser:
             if self._can_listen():
                 break
             await self._check_address()
-            await trio.sleep(LOOK_EVERY)
-        return self._notes.file.listen_addr
+            await trio.sleep(CHECK_EVERY)
+        return self._node_file.file.listen_addr
 
     def _can_listen(self) -> bool:
-        host = addresses.split_host_port(self._notes.file.listen_addr)[0]
+        host = addresses.split_host_port(self._node_file.file.listen_addr)[0]
         return addresses.is_wildcard(host) or addresses.has_address(host)
 
     async def run(self) -> None:
-        """Follow what becomes of this machine's addresses, until cancelled."""
+        """Follow changes of this machine's addresses, until cancelled."""
         while True:
             try:
                 await self.apply_setting()
                 await self._check_address()
             except (DiskFailed, ForwardingFailed) as exc:
                 self._report_problem(exc.message)
-            pause = LOOK_EVERY if self._candidates else IDLE_LOOK_EVERY
+            pause = CHECK_EVERY if self._candidates else IDLE_CHECK_EVERY
             await poll_until(self._needs_check, period=pause)
 
     def _needs_check(self) -> bool:
-        file = self._notes.file
+        file = self._node_file.file
         host = addresses.split_host_port(file.advertise_addr)[0]
         return (
             bool(self.problem or self._candidates or self._configured_address())
@@ -110,7 +109,7 @@ class AddressAdvertiser:
         )
 
     async def _check_address(self) -> None:
-        file = self._notes.file
+        file = self._node_file.file
         host, port = addresses.split_host_port(file.advertise_addr)
         configured = self._configured_address()
         if configured:
@@ -118,15 +117,15 @@ class AddressAdvertiser:
         elif addresses.has_address(host):
             self._candidates = []
             if not file.had_addr:
-                self._notes.update(had_addr=True)
+                self._node_file.update(had_addr=True)
             if self._setting in ("", file.setting_addr):
                 self.problem = ""
         elif file.had_addr:
             await self._replace(host, port)
 
     def _configured_address(self) -> str:
-        """A new address that ``--advertise-addr`` stands for, if this machine has it; or ""."""
-        file = self._notes.file
+        """The new address that ``--advertise-addr`` resolves to, if it is local; or ""."""
+        file = self._node_file.file
         in_use = (file.advertise_addr, file.advertise_addr.rpartition(":")[0])
         if not file.asked_addr or file.asked_addr in in_use:
             return ""
@@ -141,7 +140,7 @@ class AddressAdvertiser:
         return addr if addresses.has_address(addresses.split_host_port(addr)[0]) else ""
 
     async def _replace(self, lost_addr: str, port: int) -> None:
-        """Take another address for one that this machine had, if there is no choice."""
+        """Replace a lost address if there is exactly one candidate; else report a problem."""
         candidates = await self._find_candidates(lost_addr)
         self._candidates = [*self._candidates[-STABLE_CHECKS + 1 :], candidates]
         if self._candidates != [candidates] * STABLE_CHECKS:
@@ -163,7 +162,9 @@ class AddressAdvertiser:
 
     async def _find_candidates(self, lost_addr: str) -> tuple[str, ...]:
         version = 6 if ":" in lost_addr else 4
-        others = [addresses.split_host_port(peer.addr)[0] for peer in self._notes.other_managers()]
+        others = [
+            addresses.split_host_port(peer.addr)[0] for peer in self._node_file.other_managers()
+        ]
         external_addr = "2001:db8::1" if version == 6 else "192.0.2.1"  # RFC 3849, RFC 5737
         source_addrs = addresses.source_addresses(others) or addresses.source_addresses(
             [external_addr]
@@ -172,14 +173,14 @@ class AddressAdvertiser:
         return addresses.usable_addresses(devices, source_addrs)
 
     def _set_address(self, addr: str, *, reason: str) -> None:
-        before, own_id = self._notes.file.advertise_addr, self._notes.node_id
+        before, own_id = self._node_file.file.advertise_addr, self._node_file.node_id
         host = addresses.split_host_port(addr)[0]
-        listen_host, port = addresses.split_host_port(self._notes.file.listen_addr)
+        listen_host, port = addresses.split_host_port(self._node_file.file.listen_addr)
         is_local = addresses.has_address(host)
         self._candidates, self.problem = [], ""
         if before == addr:
             return
-        self._notes.update(
+        self._node_file.update(
             advertise_addr=addr,
             had_addr=is_local,
             listen_addr=addresses.join_host_port(
@@ -187,7 +188,7 @@ class AddressAdvertiser:
             ),
             managers=tuple(
                 Peer(own_id, addr) if peer.id == own_id else peer
-                for peer in self._notes.file.managers
+                for peer in self._node_file.file.managers
             ),
         )
         log.warning("advertised-address-changed", before=before, now=addr, why=reason)
@@ -196,7 +197,7 @@ class AddressAdvertiser:
         self._changed()
 
     def _report_problem(self, problem: str) -> None:
-        """Say it once in the log, and to whoever asks, for as long as it lasts."""
+        """Store a problem for ``doctor``, and log it if it is new."""
         if problem != self.problem:
             log.warning(
                 "advertised-address-problem",

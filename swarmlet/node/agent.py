@@ -60,61 +60,55 @@ from swarmlet.runtime.clock import Rng, WallClock
 
 log = structlog.get_logger()
 
-#: Seconds that an engine may be away, to restart or to be upgraded, before its node counts as lost.
+#: Seconds that an engine may be down, for a restart or an upgrade, before its node counts as lost.
 ENGINE_GRACE: Final = 15.0
 
-#: Seconds between two looks at an engine that is away for almost as long.
+#: Minimum seconds between two checks of the engine's downtime.
 ENGINE_CHECK: Final = 0.5
 
-#: Seconds that an engine has after the daemon's start to show its containers, before managers hear
-#: of this node without them.
-FIRST_LOOK: Final = 5.0
+#: Timeout in seconds for the engine's first list of containers, which Hello waits for.
+FIRST_LIST_TIMEOUT: Final = 5.0
 
-#: Seconds for one manager to commit what this node asks for its plain containers.
+#: Timeout in seconds for each manager in a call about plain containers.
 ATTACH_TIMEOUT: Final = 4.0
 
-#: Seconds that containers may take to stop; then the node goes without waiting for them.
+#: Timeout in seconds for containers to stop when the node leaves.
 STOP_TIMEOUT: Final = 20.0
 
-#: Silent peers that a node names to the managers.
+#: Maximum number of unreachable peers in the node's description.
 MAX_UNREACHED: Final = 50
 
 
 class Agent:
-    """This node's agent, and its side of the session.
+    """This node's agent. Implements :class:`swarmlet.agent.session.SessionHandler`."""
 
-    See :class:`swarmlet.agent.session.SessionHandler`.
-
-    ``apply_settings`` is given the leader's settings.
-    """
-
-    def __init__(  # noqa: PLR0913 - the membership wires it once
+    def __init__(  # noqa: PLR0913 - constructed in one place
         self,
         state: StateDir,
-        notes: NodeFileStore,
-        identities: CertificateRenewer,
-        port: NodeTransport,
+        node_file: NodeFileStore,
+        renewer: CertificateRenewer,
+        transport: NodeTransport,
         *,
         engine: Engine,
-        files: PayloadStore,
+        payloads: PayloadStore,
         apply_settings: Callable[[SessionSettings], None],
         now: WallClock,
         rng: Rng,
     ) -> None:
-        self._notes = notes
-        self._identities = identities
-        self._port = port
+        self._node_file = node_file
+        self._renewer = renewer
+        self._transport = transport
         self._engine = engine
-        self.payloads = files
+        self.payloads = payloads
         self._apply_settings = apply_settings
         self._description: NodeDescription | None = None
         #: Set once the leader has welcomed this node.
         self.welcomed = trio.Event()
         self.session = AgentSession(
             self,
-            managers=notes.file.managers,
-            saved_addrs=notes.manager_addrs,
-            last_leader=notes.last_leader,
+            managers=node_file.file.managers,
+            saved_addrs=node_file.manager_addrs,
+            last_leader=node_file.last_leader,
             rng=rng,
         )
         self.forwarder = forwarder = Forwarder(state.forwarding)
@@ -148,32 +142,30 @@ class Agent:
             TaskStorage(state.tasks),
             self.session.report,
             self.networking,
-            files,
+            payloads,
             clock=now,
             rng=rng,
             protected_volumes=self.volume_ledger.protected,
             pauser=self.pauser,
-            awaits_leader=lambda: self.session.awaits_leader or identities.awaits_leader,
+            awaits_leader=lambda: self.session.awaits_leader or renewer.awaits_leader,
             images=self._open_images,
             engine_back=self.session.refresh_description,  # it may be another version
         )
-        port.is_ready = lambda: self._worker.engine_downtime() < ENGINE_GRACE
+        transport.is_ready = lambda: self._worker.engine_downtime() < ENGINE_GRACE
         self.usage_collector = UsageCollector(
-            notes.node_id, self._worker.running, engine, clock=now
+            node_file.node_id, self._worker.running, engine, clock=now
         )
         self._peer_monitor = PeerMonitor(
-            self.session.disconnected_for,
-            self.networking.probe_peers,
-            self._set_unreachable,
+            self.session.disconnected_for, self.networking.probe_peers, self._set_unreachable
         )
-        port.obstacle = self._obstacle
+        transport.obstacle = self._obstacle
 
     def _set_unreachable(self, numbers: frozenset[int]) -> None:
         if self.networking.set_unreachable(numbers):
             self.session.refresh_description()
 
     def _obstacle(self, node_id: str) -> str:
-        """Why this node has no way to the daemon of a node behind NAT, or ""."""
+        """Why this node cannot reach a node behind NAT, or ""."""
         tables = self.networking.tables
         peer = tables.peers.get(node_id)
         if peer is None or not peer.behind_nat or (own_peer := tables.own_peer) in (None, peer):
@@ -182,13 +174,13 @@ class Agent:
         return reason and f"{own_peer.hostname} does not reach {peer.hostname}: {reason}"
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Do what was assigned here, until cancelled. The session is run by who holds this."""
+        """Run this node's tasks and networks until cancelled. The caller runs the session."""
         async with trio.open_nursery() as nursery:
             await self.pauser.recover()
             await nursery.start(self._keys.run)  # first: a plan without keys removes the tunnels
             await nursery.start(self.networking.run)
             await nursery.start(self._worker.run)
-            nursery.start_soon(self._notes.last_leader.run)
+            nursery.start_soon(self._node_file.last_leader.run)
             nursery.start_soon(self.attachments.run)
             nursery.start_soon(self._peer_monitor.run)
             nursery.start_soon(self._traffic.run)
@@ -206,9 +198,8 @@ class Agent:
     async def tear_down(self, *, notify_managers: bool = True) -> None:
         """Stop and remove every container of this node's tasks, then their networks.
 
-        Plain containers leave those; the cluster is told of that if it has this node still.
-
-        An engine that is away or hangs keeps what is its own, and nothing else.
+        Plain containers are detached, which is reported if ``notify_managers`` is set. If the
+        engine is down or hangs, its objects remain and everything else is removed.
         """
         self._worker.assign(Assignments(full=True))
         with trio.move_on_after(STOP_TIMEOUT) as scope:
@@ -221,10 +212,7 @@ class Agent:
         self._keys.discard_keys()
 
     async def abandon(self) -> None:
-        """Let go of everything that this node has of its cluster, without its keys: it is locked.
-
-        The cluster is not told: nobody would know who says it.
-        """
+        """Tear down without notifying managers, on a locked or cloned node that runs no agent."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self.networking.run)
             await nursery.start(self._worker.run)
@@ -232,9 +220,9 @@ class Agent:
             nursery.cancel_scope.cancel()
 
     async def require_dispensable(self) -> None:
-        """Raise FailedPrecondition if managers say that data would leave with this node.
+        """Raise FailedPrecondition if managers report that volume data would leave with the node.
 
-        Without an answer it may leave: nothing is deleted, and nobody could take a last copy.
+        Without an answer the node may leave: nothing is deleted, and no last copy could be made.
         """
         if self.volume_ledger.protected:
             try:
@@ -245,7 +233,7 @@ class Agent:
                 log.warning("volumes-not-checked", reason=exc.message)
 
     async def withdraw(self) -> None:
-        """Have the managers forget this node, whose join has failed."""
+        """Ask the managers to remove this node after a failed join."""
         try:
             await self._call_managers(WithdrawRequest())
         except SwarmletError as exc:
@@ -256,11 +244,11 @@ class Agent:
     async def _call_managers(
         self, request: AttachmentRpcRequest | CheckLeaveRequest | WithdrawRequest
     ) -> RpcResponse:
-        """Make a call to a manager, the leader first. Raises what it refused with, Unavailable."""
+        """Call a manager, the leader first. Raises the manager's refusal, or Unavailable."""
         leader = self.session.manager
-        others = [addr for addr in self._notes.manager_addrs() if addr != leader]
+        others = [addr for addr in self._node_file.manager_addrs() if addr != leader]
         try:
-            return await self._port.call_any(
+            return await self._transport.call_any(
                 [leader, *others] if leader else others,
                 request,
                 seconds=ATTACH_TIMEOUT,
@@ -270,116 +258,109 @@ class Agent:
             kind = REFUSALS.get(exc.remote_code, Unavailable)
             raise kind(exc.message, advice=exc.advice) from exc
 
-    # What the session needs.
+    # SessionHandler.
 
     @property
     def listen_port(self) -> int:
-        """Where this node's daemon listens."""
-        return addresses.split_host_port(self._notes.file.listen_addr)[1]
+        """The TCP port on which this node's daemon listens."""
+        return addresses.split_host_port(self._node_file.file.listen_addr)[1]
 
     def advertised_ip(self) -> str:
-        """The IP address at which other nodes reach this one, "" where others must find out.
+        """This node's advertised IP address; "" if the leader should use the source address.
 
-        It does not depend on who leads. Where nobody chose one, it is that which others know, for
-        as long as this machine has it: each leader may see another one.
+        Without an explicit address, the recorded one is kept while this machine has it, because
+        each leader may see another source address.
         """
-        file = self._notes.file
+        file = self._node_file.file
         if file.asked_addr:
             return addresses.split_host_port(file.advertise_addr)[0]
-        if not file.data_addr:  # else others know this node's networks by that
+        if not file.data_addr:  # otherwise the peer record has the data address
             tables = self.networking.tables
             recorded = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
             if not recorded or addresses.has_address(recorded):
                 return recorded
-        advertised = addresses.split_host_port(file.advertise_addr)[
-            0
-        ]  # of a manager it was tried by others
-        return (
-            advertised
-            if self._identities.identity.role is Role.MANAGER and addresses.has_address(advertised)
-            else ""
-        )
+        # Other managers have verified a manager's address.
+        advertised, _ = addresses.split_host_port(file.advertise_addr)
+        is_manager = self._renewer.identity.role is Role.MANAGER
+        return advertised if is_manager and addresses.has_address(advertised) else ""
 
     @property
     def instance(self) -> str:
-        """Tells this process from that of another machine with the same identity."""
-        return self._identities.instance
+        """A random ID of this process, which tells apart machines with the same identity."""
+        return self._renewer.instance
 
     async def dial(self, addr: str) -> trio.abc.Stream:
         """Connect to a manager's dispatcher. Raises ConnectionLost."""
-        return await self._port.dial_agent(addr)
+        return await self._transport.dial_agent(addr)
 
     async def probe(self, node_id: str, addr: str) -> bool:
         """Whether the daemon of another node answers at an address."""
-        return await self._port.probe(node_id, addr)
+        return await self._transport.probe(node_id, addr)
 
     async def probe_readiness(self, node_id: str, addr: str) -> bool:
-        """Whether it answers, and its node could run tasks."""
-        return bool(await self._port.probe_readiness(node_id, addr))
+        """Whether another node's daemon answers at an address, and can run tasks."""
+        return bool(await self._transport.probe_readiness(node_id, addr))
 
     async def describe(self) -> NodeDescription:
-        """What this node says of itself; while its engine restarts, what it said last.
+        """This node's description, cached while the engine restarts.
 
         Raises EngineUnavailable or EngineError.
         """
         if self._description is None:
             self._description = await describe_node(self._engine)
-        elif (
-            not self._worker.engine_downtime()
-        ):  # one that hangs would keep this node silent as well
+        elif not self._worker.engine_downtime():  # a hung engine would block the session
             with suppress(EngineUnavailable, EngineError):
                 self._description = await describe_node(self._engine)
         if self._worker.engine_downtime() >= ENGINE_GRACE:
             raise EngineUnavailable("the Docker Engine does not answer")
         return replace(
             self._description,
-            data_addr=self._notes.file.data_addr or _data_path(self.advertised_ip()),
+            data_addr=self._node_file.file.data_addr or _data_path(self.advertised_ip()),
             tunnel=self._keys.public,
             network_version=paths.NETWORK_VERSION,
             unreached=self.networking.unreached()[:MAX_UNREACHED],
             unreached_tunnels=self.networking.unreached_tunnels()[:MAX_UNREACHED],
-            credentials=self._identities.credentials(),
+            credentials=self._renewer.credentials(),
         )
 
     async def wait_engine_lost(self) -> None:
-        """Return once the engine is away for longer than its restart takes."""
-        # An outage has a length, not an event.
+        """Wait until the engine has been unavailable for longer than a restart takes."""
         while (remaining := ENGINE_GRACE - self._worker.engine_downtime()) > 0:  # noqa: ASYNC110
             await trio.sleep(max(remaining, ENGINE_CHECK))
 
     def statuses(self) -> dict[str, TaskStatus]:
-        """The last status of each task here."""
+        """The latest status of each task on this node."""
         return self._worker.statuses()
 
     async def running(self) -> tuple[str, ...]:
-        """The tasks that have a process; none while the engine has yet to show them."""
-        with trio.move_on_after(FIRST_LOOK):
+        """The IDs of the tasks that have a process; empty until the engine has listed them."""
+        with trio.move_on_after(FIRST_LIST_TIMEOUT):
             return await self._worker.alive()
         return ()
 
     def usage(self, request: UsageRequest) -> UsageResponse:
-        """What tasks use here."""
+        """Answer the leader's request for the resource usage of tasks."""
         return self.usage_collector.answer(request)
 
     def on_assignments(self, work: Payloads | Assignments) -> None:
-        """The leader assigned tasks, or gave data for those that it assigns next."""
+        """Pass the leader's task assignments, or their secrets and configs, to the worker."""
         if isinstance(work, Payloads):
             self._worker.update_payloads(work)
         else:
             self._worker.assign(work)
 
     def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
-        """The leader said what to forward by."""
+        """Apply forwarding records from the leader."""
         self.networking.apply_forwarding(forwarding)
         if forwarding.last:
             self.attachments.on_tables()
 
     async def wait_forwarding_applied(self) -> None:
-        """Return once the kernel forwards by all that was said so far."""
+        """Wait until the kernel has applied all forwarding records received so far."""
         await self.networking.wait_applied()
 
     def on_settings(self, settings: SessionSettings) -> None:
-        """The leader said where managers are, and which role and certificate shall be here."""
+        """Apply the leader's settings: managers, role and certificate."""
         self.welcomed.set()
         self._apply_settings(settings)
 
@@ -389,8 +370,5 @@ async def _no_image_store() -> TaskImages:
 
 
 def _data_path(host: str) -> str:
-    """The address for packets of networks, if it is this machine's own.
-
-    That of an address translation is a matter for the leader, who finds out whether it leads here.
-    """
+    """``host`` if it is a local IPv4 address, else "": the leader verifies a NAT's address."""
     return host if ":" not in host and addresses.has_address(host) else ""

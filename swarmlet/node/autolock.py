@@ -1,8 +1,8 @@
-"""A manager's keys follow the lock of its cluster: on, off, or with another unlock key.
+"""Applies the cluster's autolock setting and unlock key to this manager's files.
 
-The cluster's state names the unlock key. A manager that was away has the old one on its disk until
-it has learned the new one. Each step is done again if it was interrupted, and in this order: the
-keyring names new keys before a file is sealed with them, and forgets the old ones after the last.
+A manager that was offline keeps the old unlock key until it has replicated the new one. A rotation
+can be repeated after a crash: the keyring stores new keys before any file is sealed with them, and
+deletes the old keys after the last file.
 """
 
 from collections.abc import Awaitable, Callable
@@ -17,15 +17,15 @@ from swarmlet.security.keyring import Keyring
 
 log = structlog.get_logger()
 
-#: Seconds between two tries while no quorum confirms which unlock key is the present one.
+#: Seconds between two attempts while no quorum confirms the current unlock key.
 RETRY: Final = 1.0
 
 
 class AutolockManager:
-    """Keeps one manager's keyring in line.
+    """Keeps a manager's keyring in sync with the cluster's unlock key.
 
-    ``seal`` seals the node's private key anew, ``reseal`` Raft's files; ``renew`` gets the node a
-    fresh certificate, with a private key that never lay open.
+    ``seal`` encrypts the node's private key again, and ``reseal`` Raft's files. ``renew`` gets a
+    new certificate, with a private key that was never stored unencrypted.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class AutolockManager:
         self._renew = renew
 
     async def run(self) -> None:
-        """Follow the cluster until cancelled."""
+        """Apply changes of the unlock key until cancelled."""
         with self._manager.replica.watch() as watch:
             while True:
                 await watch.wait()
@@ -57,7 +57,7 @@ class AutolockManager:
                     watch.wake()
 
     def is_in_sync(self) -> bool:
-        """Whether this manager is locked as its cluster wants it, as far as is known here."""
+        """Whether the keyring has finished rotating to the unlock key in the local replica."""
         return (
             self._keyring.previous_keys is None and self._desired_key() == self._keyring.unlock_key
         )
@@ -71,7 +71,7 @@ class AutolockManager:
             await self._finish()
         if self.is_in_sync():
             return
-        # A replica that catches up shows unlock keys of long ago, which nobody may have any more.
+        # A replica that is catching up shows old unlock keys, which may be lost.
         await self._manager.proposer.barrier()
         if self.is_in_sync():
             return

@@ -1,4 +1,4 @@
-"""The first state of a cluster: of a new one, or of one that is restored from a backup."""
+"""Builds the initial state of a new cluster, or of one that is restored from a backup."""
 
 import msgspec
 from msgspec.structs import replace
@@ -30,10 +30,7 @@ from swarmlet.state.store import Store
 
 
 class ClusterBootstrap(msgspec.Struct, frozen=True):
-    """A cluster that exists on paper: the first manager's identity, and what it begins with.
-
-    That is the first commands, or the whole state at an index, if there was one before.
-    """
+    """The first manager's identity, with a new cluster's commands or a restored snapshot."""
 
     identity: Identity
     commands: tuple[AnyCommand, ...] = ()
@@ -49,9 +46,9 @@ def bootstrap_cluster(
     now: WallClock,
     rng: Rng,
 ) -> ClusterBootstrap:
-    """Make a cluster's CA and tokens, and its first manager's identity.
+    """Create a cluster's CA and tokens, and its first manager's identity.
 
-    ``subnets`` are those of this machine: the ingress network keeps clear of them if it can.
+    ``subnets`` are this machine's subnets, which the ingress network avoids if it can.
     """
     cluster_id, node_id = ids.new_id(rng), ids.new_id(rng)
     root = ca_rotation.initial_root(request.spec, now())
@@ -91,10 +88,9 @@ def bootstrap_cluster(
 
 
 def _ingress(cluster: Cluster, subnets: tuple[str, ...], rng: Rng) -> PutNetwork:
-    """The network of published ports.
+    """The command that creates the ingress network.
 
-    A host whose own subnets fill the pool does not stop a cluster from being made: its users chose
-    the pool, or will (as Docker does, the overlay then hides what it covers).
+    If the host's subnets fill the whole pool, the network overlaps them, as in Docker.
     """
     pools = cluster.address_pools or DEFAULT_POOLS
     avoid = subnets_to_avoid(pools, cluster.subnet_size, subnets)
@@ -111,13 +107,9 @@ def _with_default_name(spec: ClusterSpec) -> ClusterSpec:
     return msgspec.structs.replace(spec, name=spec.name or "default")
 
 
-# --- from a backup ------------------------------------------------------------------------------
-# A restored cluster begins with the saved state and one new manager.
-#
-# It is another cluster than the one that was backed up, under the same CA and with the same tokens:
-# its identifier is new, so no node of the old one takes orders from it, or it from them
-# (:mod:`swarmlet.node.transport`). All of them may be alive still. They join anew; until then they
-# are not in it, and what they ran runs elsewhere. See docs/design/security.md.
+# A restored cluster has the saved state, CA and tokens, one new manager, and a new ID. So its nodes
+# and those of the original, which may still run, refuse each other (node/transport.py). Old nodes
+# must join again; until then their tasks run elsewhere. See docs/design/security.md.
 
 
 def read_backup(state: bytes) -> Store:
@@ -135,10 +127,7 @@ def read_backup(state: bytes) -> Store:
 
 
 async def require_cluster_lost(store: Store) -> None:
-    """Refuse while a manager of the cluster that was backed up answers. Raises FailedPrecondition.
-
-    Both would run every service, and clients would find the one or the other.
-    """
+    """Raise FailedPrecondition if a manager of the backup's cluster still answers."""
     assert store.cluster is not None
     managers = [node.manager_addr for node in store.nodes() if node.manager_addr]
     alive = await join.find_alive(managers, store.cluster.root_ca.cert)
@@ -153,7 +142,7 @@ async def require_cluster_lost(store: Store) -> None:
 
 
 def former_nodes(store: Store) -> tuple[FormerNode, ...]:
-    """Who was in the cluster: operators let them join anew, and give them their labels."""
+    """The nodes in a backup, so that operators can join and label them again."""
     nodes = sorted(store.nodes(), key=lambda node: (node.role is not Role.MANAGER, node.hostname))
     return tuple(FormerNode(node.hostname, node.role, node.spec.labels) for node in nodes)
 
@@ -161,9 +150,9 @@ def former_nodes(store: Store) -> tuple[FormerNode, ...]:
 def restore_cluster(
     store: Store, advertise_addr: str, *, hostname: str, now: WallClock, rng: Rng
 ) -> ClusterBootstrap:
-    """Make a cluster of one manager out of the state of another; changes ``store``.
+    """Turn a backup's state into a cluster with one manager; modifies ``store``.
 
-    A machine that had a part in the old one keeps its labels.
+    The manager keeps the labels of a former node with the same hostname.
     """
     assert store.cluster is not None
     timestamp, node_id = now(), ids.new_id(rng)

@@ -1,8 +1,7 @@
-"""Who this node is, and its certificate: renewed at two thirds of its life, or when it is outdated.
+"""Renews this node's certificate at two thirds of its lifetime, or when its role or CA changes.
 
-Outdated is what the cluster gives out no more: another role, or another CA. Managers sign for
-themselves when the time has come, after a look at the clocks of other nodes; workers ask a manager
-(docs/design/security.md).
+A manager signs its own due certificate after comparing clocks with other nodes; a worker calls a
+manager (docs/design/security.md).
 """
 
 import secrets
@@ -35,6 +34,7 @@ from swarmlet.rpc.calls import (
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime import durable
+from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Instant, Rng, WallClock, format_time
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.security import ca, ca_rotation, dates
@@ -43,34 +43,33 @@ from swarmlet.security.identity import Identity, IdentityFiles
 
 log = structlog.get_logger()
 
-#: Seconds between two looks at the wall clock: it may be set, and machines sleep.
+#: Seconds between two checks of the wall clock, which can jump.
 CHECK: Final = 10.0
 
-#: Seconds between two renewals when the fresh certificate is due already, as this node's clock is
-#: not that of the managers: at first, and at most.
-FLOOR: Final = 60.0
-CEILING: Final = 3600.0
+#: First and longest pause in seconds between renewals if clock skew makes a new certificate due.
+FIRST_PAUSE: Final = 60.0
+LONGEST_PAUSE: Final = 3600.0
 
-#: Seconds between two tries to renew the certificate.
+#: Seconds between two attempts to renew the certificate.
 RETRY: Final = 0.5
 
-#: Seconds, for each node of a large cluster, over which workers spread their calls when the CA
-#: changes. All hear of it at once and call the same manager, and each call costs it a handshake.
+#: Seconds per node of a large cluster over which workers spread their renewals after a CA change.
+#: All workers call the same manager, and each call costs it a handshake.
 SPREAD_PER_NODE: Final = 0.04
 
-#: How many other nodes a manager asks for the time, and the seconds that they have to answer.
+#: How many other nodes a manager asks for the time, and the timeout in seconds.
 CLOCKS_ASKED: Final = 6
 CLOCKS_WITHIN: Final = 2.0
 
-#: Seconds for which clocks must show a time before the cluster's creation until that is believed.
-#: Machines without a battery all boot with such a time, and the network corrects it soon.
+#: Seconds until a time before the cluster's creation is accepted. Machines without a clock battery
+#: all boot with such a time, and NTP soon corrects it.
 BEFORE_CLUSTER_PATIENCE: Final = 24 * 3600.0
 
 _CHECK_CLOCKS: Final = "swarmlet doctor --cluster compares the clocks; correct those that are wrong"
 
 
 async def _is_only_node(manager: Manager) -> bool:
-    """Whether no other node has ever connected: one whose join failed has no clock to ask."""
+    """Whether no other node has ever connected. Nodes whose join failed do not count."""
 
     def is_alone() -> bool:
         others = (node for node in manager.replica.view.nodes() if node.id != manager.node_id)
@@ -78,7 +77,7 @@ async def _is_only_node(manager: Manager) -> bool:
 
     if is_alone():
         with trio.move_on_after(CLOCKS_WITHIN), suppress(SwarmletError):
-            await manager.proposer.barrier()  # a replica that catches up may not know them yet
+            await manager.proposer.barrier()  # a lagging replica may lack the other nodes
             return is_alone()
     return False
 
@@ -87,44 +86,40 @@ async def renew_when_due(
     certificate: Callable[[], str], renew: Callable[[], Awaitable[None]], *, now: WallClock
 ) -> None:
     """Call ``renew`` whenever the present certificate is due, until cancelled."""
-    pause = FLOOR
+    backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
     while True:
         if CertificateDates.of(certificate()).is_due(now()):
             await renew()
-            await trio.sleep(pause)
-            pause = min(2 * pause, CEILING)
+            await backoff.wait()
         else:
-            pause = FLOOR
+            backoff.reset()
             await trio.sleep_until(coarse_deadline(CHECK))
 
 
 class CertificateRenewer:
-    """Keeps this node's identity as the cluster wants it.
-
-    ``renewed`` is called after each renewal.
-    """
+    """Holds this node's identity and renews its certificate, calling ``renewed`` each time."""
 
     def __init__(  # noqa: PLR0913 - the membership wires it once
         self,
         identity: Identity,
-        files: IdentityFiles,
+        identity_files: IdentityFiles,
         *,
-        notes: NodeFileStore,
-        port: NodeTransport,
+        node_file: NodeFileStore,
+        transport: NodeTransport,
         renewed: Callable[[], None],
         now: WallClock,
         rng: Rng,
     ) -> None:
         self.identity = identity
-        #: Tells this process from that of another machine with the same identity.
+        #: A random ID of this process, which tells apart machines with the same identity.
         self.instance = secrets.token_hex(8)
-        self._files = files
-        self._notes = notes
-        self._port = port
+        self._identity_files = identity_files
+        self._node_file = node_file
+        self._transport = transport
         self._on_renewed = renewed
         self._now = now
         self._rng = rng
-        #: What the leader said last.
+        #: The role that the leader last assigned.
         self.desired_role = identity.role
         self._desired_credentials: Credentials | None = None
         self._cluster_size = 0
@@ -132,7 +127,7 @@ class CertificateRenewer:
         self._renewal_lock = trio.Lock()
         #: Called before a worker's certificate replaces a manager's. Raises DiskFailed.
         self.before_demotion: Callable[[], None] = lambda: None
-        #: Whether there is a leader, which has not said yet whether it renews the certificate.
+        #: Whether a leader exists and has not yet answered the renewal request.
         self.awaits_leader = False
         #: Whether :meth:`certify_manager` has lately been able to sign.
         self._signs_for_itself = False
@@ -145,10 +140,10 @@ class CertificateRenewer:
         await renew_when_due(lambda: self.identity.cert, self._renew_due, now=self._now)
 
     async def _renew_due(self) -> None:
-        """Ask a manager, unless this is one that has the state to sign for itself."""
+        """Request a renewal from a manager, unless this manager can sign its own certificate."""
         if self.identity.role is Role.MANAGER:
             self._signs_for_itself = False
-            await trio.sleep(FLOOR)
+            await trio.sleep(FIRST_PAUSE)
             if self._signs_for_itself or not self.own_dates().is_due(self._now()):
                 return
         await self.renew()
@@ -158,42 +153,41 @@ class CertificateRenewer:
         return CertificateDates.of(self.identity.cert)
 
     def credentials(self) -> Credentials:
-        """What the leader compares with those that it gives out."""
+        """The summary of this node's certificate and CA that the leader checks for rotations."""
         return ca.credentials(self.identity.ca, self.identity.cert)
 
     def set_desired(self, role: Role, credentials: Credentials | None, cluster_size: int) -> None:
-        """The leader said which role and certificate shall be here."""
+        """Store the role and credentials that the leader requires of this node."""
         self.desired_role, self._desired_credentials = role, credentials
         self._cluster_size = cluster_size
         if role is not self.identity.role:
             self._turn_timer.cancel()
 
     def is_outdated(self) -> bool:
-        """Whether the cluster gives this node another certificate than the one that it has."""
+        """Whether the certificate's role or credentials differ from the desired ones."""
         return self.desired_role is not self.identity.role or (
             self._desired_credentials not in (None, self.credentials())
         )
 
     async def update(self) -> None:
-        """Return once this node has what the cluster gives it."""
+        """Renew the certificate until it has the desired role and credentials."""
         if self.is_outdated() and self.desired_role is self.identity.role is Role.WORKER:
             delay = SPREAD_PER_NODE * self._cluster_size * self._rng.random()
             with trio.move_on_after(delay) as self._turn_timer:
                 await trio.sleep_forever()
         while self.is_outdated():
             await self.renew()
-            if self.is_outdated():  # who gave it knows more than the leader has said so far
+            if self.is_outdated():  # the signer's state is newer than the session's settings
                 await trio.sleep(RETRY)
 
     def save(self) -> None:
-        """Write the identity, sealed as the keyring says now. Raises DiskFailed."""
-        self._files.save(self.identity)
+        """Write the identity, sealed with the keyring's current key. Raises DiskFailed."""
+        self._identity_files.save(self.identity)
 
     async def certify_manager(self, manager: Manager) -> None:
-        """Sign this manager's certificate here if it is due: there may be no quorum to ask.
+        """Sign this manager's own certificate if it is due, which needs no quorum.
 
-        Whoever has the CA's key could do so. That this node is a manager still, others ask the
-        state, not the certificate.
+        This grants nothing new: managers have the CA's key, and peers check the role in the state.
         """
         self._signs_for_itself = self._signing_state(manager) is not None
         if not self._signs_for_itself or not self.own_dates().is_due(self._now()):
@@ -203,19 +197,21 @@ class CertificateRenewer:
         cluster = self._signing_state(manager)
         if cluster is None:
             return
-        own, now, lifetime = self.own_dates(), self._now(), defaults.cert_expiry(cluster.spec)
+        current, now, lifetime = self.own_dates(), self._now(), defaults.cert_expiry(cluster.spec)
         agreed = now if clocks is None else dates.agreed_time(now, clocks)
         if (
             agreed is None
             or self._distrusts(agreed, cluster)
-            or dates.would_lock_out(own, agreed, clocks or (), lifetime)
+            or dates.would_lock_out(current, agreed, clocks or (), lifetime)
         ):
             reason = f"the other nodes do not confirm that it is {format_time(now)}"
             self._warn_once("clock-not-confirmed", reason, _CHECK_CLOCKS)
-            new = dates.unconfirmed_dates(own, now, lifetime)
+            new = dates.unconfirmed_dates(current, now, lifetime)
         else:
-            new = CertificateDates.beginning(agreed, lifetime) if own.is_due(agreed) else own
-        if new != own:
+            new = (
+                CertificateDates.beginning(agreed, lifetime) if current.is_due(agreed) else current
+            )
+        if new != current:
             key = ca.new_key()
             subject = ca.CertificateSubject(
                 self.identity.node_id, Role.MANAGER, self.identity.cluster_id
@@ -232,7 +228,7 @@ class CertificateRenewer:
         return cluster if ca_rotation.may_sign_for_itself(cluster, self.credentials()) else None
 
     def _distrusts(self, agreed: Instant, cluster: Cluster) -> bool:
-        """Whether clocks that agree are probably all behind, and will be corrected."""
+        """Whether to distrust an agreed time, for now, because it precedes the cluster."""
         if not dates.is_before_cluster(self.own_dates(), agreed, cluster.created_at):
             self._before_cluster_since = None
             return False
@@ -241,18 +237,18 @@ class CertificateRenewer:
         return trio.current_time() < self._before_cluster_since + BEFORE_CLUSTER_PATIENCE
 
     async def _read_other_clocks(self, manager: Manager) -> list[Instant] | None:
-        """The times of some other nodes, as far as they answer; None if the cluster has none."""
+        """The times of some other nodes that answer; None if the cluster has no other node."""
         if await _is_only_node(manager):
             return None
         clocks = list[Instant]()
 
         async def ask(node: Peer) -> None:
             with suppress(SwarmletError):
-                check = (
-                    await self._port.nodes.call(node, legacy.CHECK, CheckRequest(quick=True))
-                ).check
-                if check.ended:
-                    clocks.append(check.ended)
+                reply = await self._transport.nodes.call(
+                    node, legacy.CHECK, CheckRequest(quick=True)
+                )
+                if reply.check.ended:
+                    clocks.append(reply.check.ended)
 
         others = [node for node in await manager.addresses() if node.id != self.identity.node_id]
         with trio.move_on_after(CLOCKS_WITHIN):
@@ -262,9 +258,9 @@ class CertificateRenewer:
         return clocks
 
     async def renew(self) -> None:
-        """Get a fresh certificate (with a fresh key) for the role that the cluster gives."""
-        async with self._renewal_lock:  # an answer that is late must not undo a newer one
-            while not await self._try_to_renew():  # noqa: ASYNC110 - a disk announces no room
+        """Get a new key and certificate for the role that the cluster assigns."""
+        async with self._renewal_lock:  # a late response must not undo a newer one
+            while not await self._try_to_renew():  # noqa: ASYNC110 - no event for free disk space
                 await trio.sleep(durable.TRY_AGAIN)
 
     async def _try_to_renew(self) -> bool:
@@ -282,17 +278,17 @@ class CertificateRenewer:
         return self._install(renewed, by="a manager")
 
     def _install(self, renewed: Identity, *, by: str) -> bool:
-        """Use a new identity if the disk takes it; else the old one stays."""
+        """Save a new identity and use it. Returns False, keeping the old one, if saving fails."""
         try:
             if self.identity.role is Role.MANAGER and renewed.role is Role.WORKER:
                 self.before_demotion()
-            self._files.save(renewed)  # first: what hangs on the role looks at the identity
+            self._identity_files.save(renewed)  # first, since role changes follow self.identity
         except DiskFailed as exc:
             self._warn_once("certificate-not-saved", exc.message, exc.advice)
             return False
         self.identity = renewed
         self._warned.clear()
-        self._port.reload()
+        self._transport.reload()
         self._on_renewed()
         provisional = self.own_dates().provisional
         log.info("certificate-renewed", role=renewed.role, by=by, provisional=provisional)
@@ -304,7 +300,7 @@ class CertificateRenewer:
             self._warned.add(event)
 
     async def _request_with_retry(self, request: RenewRequest) -> RenewResponse:
-        """Get a certificate that counts. Raises NodeRemoved where another machine has that."""
+        """Request a certificate until one is issued. Raises NodeRemoved on a cloned node."""
         last_error = ""
         while True:
             try:
@@ -322,7 +318,7 @@ class CertificateRenewer:
                 return answer
 
     async def _request_certificate(self, request: RenewRequest) -> RenewResponse:
-        last_leader = self._notes.last_leader
+        last_leader = self._node_file.last_leader
         answer = await self._call_managers(replace(request, position=last_leader.position))
         assert isinstance(answer, RenewResponse)
         last_leader.require_compared(compared=answer.compared)
@@ -334,22 +330,19 @@ class CertificateRenewer:
         return answer
 
     async def _call_managers(self, request: RenewRequest) -> RpcResponse:
-        """Only the leader renews an expired certificate, so its answer counts if it gives one."""
-        addrs = self._notes.manager_addrs()
+        """Send a renewal request, to the leader if the certificate has expired."""
+        addrs = self._node_file.manager_addrs()
         is_expired = ca.validity(self.identity.cert)[1] <= self._now()
         if is_expired and (leader_addrs := await self._find_leader(addrs)):
             self.awaits_leader = True
             with suppress(ConnectionLost):
-                return await self._port.call_any(leader_addrs, request)
-        return await self._port.call_any(addrs, request, final={IdentityInUse.code})
+                return await self._transport.call_any(leader_addrs, request)
+        return await self._transport.call_any(addrs, request, final={IdentityInUse.code})
 
     async def _find_leader(self, addrs: Sequence[str]) -> list[str]:
-        """Its address, if a manager says it: with an expired certificate no session does.
-
-        While this node was off, the leader may have got another address, or become a manager.
-        """
+        """Ask managers for the leader's address: an expired certificate gets no session."""
         try:
-            answer = await self._port.call_any(addrs, AddressesRequest())
+            answer = await self._transport.call_any(addrs, AddressesRequest())
         except SwarmletError:  # nobody answers, or older managers refuse
             return []
         assert isinstance(answer, AddressesResponse)

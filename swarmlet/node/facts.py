@@ -1,13 +1,11 @@
-"""What ``swarmlet doctor`` learns about this machine and its part in its cluster."""
+"""Gathers the facts about this machine and its membership that ``swarmlet doctor`` checks."""
 
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from swarmlet import __version__
-from swarmlet.api.backend import (
-    LocalState,
-)
+from swarmlet.api.backend import LocalState
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.host import probe
@@ -24,7 +22,7 @@ from swarmlet.security import ca
 async def gather_node_facts(
     config: DaemonConfig, membership_state: MembershipState, local: LocalState, engine: Engine
 ) -> HostFacts:
-    """Everything that a doctor asks a machine."""
+    """Gather this machine's host, network and membership facts for ``doctor``."""
     membership = membership_state.membership
     data_port = membership.agent.networking.tables.data_port if membership else DEFAULT_DATA_PORT
     listen_addr = membership.file.listen_addr if membership else config.listen_addr
@@ -73,7 +71,7 @@ def _membership(membership_state: MembershipState, local: LocalState) -> Members
 
 
 def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipFacts:
-    """What only managers know."""
+    """Add the facts that only a manager has: quorum, node count, autolock and role changes."""
     managers, view = manager_health(manager).values(), manager.replica.view
     return replace(
         facts,

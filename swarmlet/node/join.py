@@ -1,4 +1,4 @@
-"""Joining, seen from the machine that joins: find the cluster, check it, get a certificate."""
+"""The client side of a join: find a manager, verify its CA, and get a certificate."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -35,31 +35,30 @@ from swarmlet.security.identity import Identity
 from swarmlet.security.tls import joining_context
 from swarmlet.state.commands import FORMAT
 
-#: Seconds for one manager to let a machine in, consensus included.
+#: Timeout in seconds for a join through one manager, including the commit.
 JOIN_TIMEOUT = 10.0
 
-#: Seconds of these for a manager to answer at the address that it advertises.
+#: Timeout in seconds, within that, to reach a manager at its advertised address.
 MANAGER_ANSWERS_WITHIN = 4.0
 
 
 class JoinUnreachable(Unavailable):
-    """No manager answered."""
+    """No manager answered a join request."""
 
     code = "join-unreachable"
 
 
 class JoinRefused(NotAllowed):
-    """A manager answered, and refused."""
+    """A manager refused a join request."""
 
     code, http_status = "join-refused", 400
 
 
 async def is_removed(identity: Identity, managers: Sequence[Peer], last_leader: LastLeader) -> bool:
-    """Whether a manager says that the cluster does not have this node any more.
+    """Whether a manager confirms that this node was removed from the cluster.
 
-    Asked without a certificate: that of a node which was away while the CA was replaced, and
-    removed, is refused. The managers' own still lead back to the CA of before. Raises PeerUntrusted
-    when all that answer have a CA which does not.
+    The request has no client certificate, which a CA rotation may have invalidated; managers'
+    certificates still chain to the previous CA. Raises PeerUntrusted if no answering manager does.
     """
     untrusted, trusted = None, False
     for manager in managers:
@@ -71,14 +70,14 @@ async def is_removed(identity: Identity, managers: Sequence[Peer], last_leader: 
                     name=ca.MANAGER_NAME,
                     cluster_id=identity.cluster_id,
                 )
-                question = NodeKnownRequest(node_id=identity.node_id, position=last_leader.position)
-                answer = await call_once(stream, question, peer=manager.addr)
+                query = NodeKnownRequest(node_id=identity.node_id, position=last_leader.position)
+                answer = await call_once(stream, query, peer=manager.addr)
         except PeerUntrusted as exc:
             untrusted = exc
         except (SwarmletError, trio.TooSlowError):
             continue
         else:
-            # A quorum says that a node is not known; "known" may be an old story.
+            # A quorum confirms "unknown", but "known" may come from a stale replica.
             if (
                 isinstance(answer, NodeKnownResponse)
                 and not answer.known
@@ -92,7 +91,7 @@ async def is_removed(identity: Identity, managers: Sequence[Peer], last_leader: 
 
 
 async def find_alive(managers: Sequence[str], authority: str) -> str:
-    """Which of these addresses a manager of this CA, or of one after it, answers at; or ""."""
+    """The first address at which a manager of this CA or its successor answers, or ""."""
     alive_addr = ""
 
     async def ask(addr: str) -> None:
@@ -111,9 +110,9 @@ async def find_alive(managers: Sequence[str], authority: str) -> str:
 
 
 def check_clock_skew(cert: str, now: Instant) -> None:
-    """Refuse a certificate that is over already, or begins later, which older versions refuse.
+    """Raise JoinRefused if a new certificate is not valid by this machine's clock.
 
-    Certificates are dated back by an hour, so clocks may differ by that. Raises JoinRefused.
+    Certificates are backdated by an hour, so clocks may differ by that much.
     """
     leftover = "; then remove the node that this attempt left: swarmlet node ls, swarmlet node rm"
     _require_valid(ca.validity(cert), now, leftover)
@@ -131,7 +130,7 @@ def _require_valid(validity: tuple[Instant, Instant], now: Instant, more_advice:
 
 
 class JoinResult(msgspec.Struct, frozen=True):
-    """What a machine got: its identity, and where the managers are."""
+    """The result of a join: the node's identity and the addresses of the managers."""
 
     identity: Identity
     managers: tuple[Peer, ...]
@@ -146,7 +145,7 @@ async def join_cluster(
     now: WallClock,
     joiner: Joiner | None = None,
 ) -> JoinResult:
-    """Join through the first manager that answers. It tries a ``joiner`` first.
+    """Join through the first manager that answers. With ``joiner``, a dry run comes first.
 
     Raises TokenMalformed, TokenForeign, JoinRefused, FailedPrecondition or JoinUnreachable.
     """
@@ -180,16 +179,9 @@ async def join_cluster(
     raise JoinUnreachable(f"no manager answers: {'; '.join(failures)}", advice=advice)
 
 
-#: Refusals that concern the manager that was asked, not the asker.
+#: Error codes after which another manager may still accept the join.
 _RETRYABLE = frozenset(
-    {
-        "no-quorum",
-        "leader-silent",
-        "outcome-unknown",
-        "replica-behind",
-        "unavailable",
-        "not-leader",
-    }
+    {"no-quorum", "leader-silent", "outcome-unknown", "replica-behind", "unavailable", "not-leader"}
 )
 
 
@@ -218,12 +210,12 @@ async def _join_via(
         else:  # TLS also follows a cross certificate, and gives the reason of a refusal
             verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
         async with verified:
-            if joiner and (found := await _ask_check(verified, target, request, joiner)):
-                _require_valid(found.validity, now())
-                require_reachable(joiner, found, verified.local_host)
+            if joiner and (check := await _request_join_check(verified, target, request, joiner)):
+                _require_valid(check.validity, now())
+                require_reachable(joiner, check, verified.local_host)
                 if not joiner.has_manager_setting:
-                    await _require_manager_reached(target, found.managers, authority)
-            elif joiner:  # release 0.1 hangs up on a request that it does not know
+                    await _require_manager_reached(target, check.managers, authority)
+            elif joiner:  # 0.1.0 closes the connection after an unknown request
                 verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
             answer = await call_once(verified, request, peer=target)
     if not isinstance(answer, JoinClusterResponse):
@@ -239,18 +231,18 @@ async def _join_via(
     return JoinResult(identity, answer.managers)
 
 
-async def _ask_check(
+async def _request_join_check(
     stream: TlsStream, target: str, request: JoinClusterRequest, joiner: Joiner
 ) -> JoinCheckResponse | None:
-    """Have a manager try this machine; None from one of an older release."""
-    question = JoinCheckRequest(
+    """Request a dry run of the join; None if the manager's version does not support it."""
+    query = JoinCheckRequest(
         token=request.token,
         addr=request.addr,
         manager_addr=joiner.file.advertise_addr,
         nonce=joiner.nonce,
     )
     try:
-        answer = await call_on(stream, question, peer=target)
+        answer = await call_on(stream, query, peer=target)
     except CallRefused as exc:
         if exc.remote_code != NotSupported.code:
             raise
@@ -261,7 +253,7 @@ async def _ask_check(
 
 
 async def _require_manager_reached(target: str, managers: Sequence[Peer], authority: str) -> None:
-    """A node uses the addresses that managers advertise, not the one that it joined by."""
+    """Raise JoinRefused unless a manager answers at its advertised address, which nodes use."""
     advertised = [peer.addr for peer in managers]
     if target in advertised:
         return
@@ -280,7 +272,7 @@ async def _require_manager_reached(target: str, managers: Sequence[Peer], author
 
 
 async def _trusted_ca(stream: trio.abc.Stream, target: str, token: tokens.JoinToken) -> str:
-    """The cluster's CA, if it is the one that the token pins. Nothing secret was said so far."""
+    """Fetch the cluster's CA and verify it against the token's digest, before sending secrets."""
     answer = await call_on(stream, CaRequest(), peer=target)
     if not isinstance(answer, CaResponse):
         raise RemoteProtocolError(f"{target} sent an unexpected answer")

@@ -1,4 +1,4 @@
-"""Whether a join can work: tried before the cluster stores anything, and once more after it."""
+"""Network checks for a join: before the cluster stores the node, and once more afterwards."""
 
 import os
 from collections.abc import AsyncIterator
@@ -22,9 +22,9 @@ _NONCE_BYTES: Final = 16
 
 
 class Joiner(NamedTuple):
-    """A machine that wants to join. ``no_tunnel`` says why it has no WireGuard, or is "".
+    """A machine that is joining. Its port answers connections with ``nonce``.
 
-    Its port answers with ``nonce``. One that ``has_manager_setting`` knows further addresses.
+    ``no_tunnel`` is why it has no WireGuard, or "". ``has_manager_setting``: it has ``--managers``.
     """
 
     file: NodeFile
@@ -59,54 +59,54 @@ async def answering(listen_addr: str) -> AsyncIterator[bytes]:
         raise failure
 
 
-def require_reachable(joiner: Joiner, found: JoinCheckResponse, source: str) -> None:
-    """Refuse a machine that the cluster could not work with. Raises FailedPrecondition.
+def require_reachable(joiner: Joiner, check: JoinCheckResponse, source: str) -> None:
+    """Raise FailedPrecondition if a join's dry run shows that the node could not work.
 
-    ``source`` is this end's address of the connection to the manager. A worker whose port is merely
+    ``source`` is the local address of the connection to the manager. A worker whose port is merely
     closed may join: its tasks work.
     """
-    if found.encrypts and joiner.no_tunnel:
+    if check.encrypts and joiner.no_tunnel:
         raise FailedPrecondition(
             "the cluster encrypts all traffic between nodes, and this machine has no WireGuard",
             advice=f"{joiner.no_tunnel}; then join again",
         )
-    refuse_ipv6_address(found.addr, joiner.file.data_addr)
-    if found.reached:
+    refuse_ipv6_address(check.addr, joiner.file.data_addr)
+    if check.reached:
         return
-    host, port = addresses.split_host_port(found.addr)
-    failure = f"the manager cannot connect to this machine at {found.addr}"
-    is_translated = found.seen_from != source
-    if found.reached_at_source:
+    host, port = addresses.split_host_port(check.addr)
+    failure = f"the manager cannot connect to this machine at {check.addr}"
+    is_translated = check.seen_from != source
+    if check.reached_at_source:
         raise FailedPrecondition(
-            f"{failure}, but it can at {found.seen_from}",
-            advice=f"join with --advertise-addr {found.seen_from}",
+            f"{failure}, but it can at {check.seen_from}",
+            advice=f"join with --advertise-addr {check.seen_from}",
         )
-    if found.role is Role.MANAGER and is_translated:
+    if check.role is Role.MANAGER and is_translated:
         raise FailedPrecondition(
-            f"{failure}: it is behind NAT ({found.seen_from}), and all nodes must be able to "
+            f"{failure}: it is behind NAT ({check.seen_from}), and all nodes must be able to "
             "connect to a manager",
             advice=f"join as a worker; or forward {port}/tcp and the UDP ports of networks to this "
-            f"machine, and join with --advertise-addr {found.seen_from}",
+            f"machine, and join with --advertise-addr {check.seen_from}",
         )
-    if found.role is Role.MANAGER or not (host == found.seen_from or addresses.has_address(host)):
+    if check.role is Role.MANAGER or not (host == check.seen_from or addresses.has_address(host)):
         raise FailedPrecondition(
-            f"{failure}; it sees this machine as {found.seen_from}",
+            f"{failure}; it sees this machine as {check.seen_from}",
             advice=f"open {port}/tcp to the other nodes, or give the address at which they reach "
             "this machine with --advertise-addr",
         )
-    if is_translated and not joiner.file.data_addr and (lack := _lack_behind_nat(joiner, found)):
+    if is_translated and not joiner.file.data_addr and (lack := _lack_behind_nat(joiner, check)):
         raise FailedPrecondition(
             f"{failure}: it is behind NAT and needs a tunnel, but {lack[0]}",
             advice=f"{lack[1]}; or forward {port}/tcp and the UDP ports of networks to this "
-            f"machine, and join with --advertise-addr {found.seen_from}",
+            f"machine, and join with --advertise-addr {check.seen_from}",
         )
 
 
-def _lack_behind_nat(joiner: Joiner, found: JoinCheckResponse) -> tuple[str, str] | None:
-    """What keeps a worker from working through tunnels, and the way out."""
+def _lack_behind_nat(joiner: Joiner, check: JoinCheckResponse) -> tuple[str, str] | None:
+    """Why a worker behind NAT cannot use tunnels, and the remedy; None if it can."""
     if joiner.no_tunnel:
         return "it has no WireGuard", joiner.no_tunnel
-    if found.format < formats.V0_3:
+    if check.format < formats.V0_3:
         return "a manager runs an older release of swarmlet", "upgrade all managers"
     if not addresses.is_wildcard(addresses.split_host_port(joiner.file.listen_addr)[0]):
         return "it listens at one address only", "leave out --listen-addr"
@@ -120,14 +120,14 @@ def data_path_failure(
 
     None if its addresses are plausible: then a firewall is at fault, which can be opened later.
     """
-    own = tables.own_peer
-    if own is None:
+    local = tables.own_peer
+    if local is None:
         return None
-    if own.behind_nat:
+    if local.behind_nat:
         ports = " and ".join(f"{port}/udp" for port in lane_ports(tables.data_port))
-        router = "ROUTER" if addresses.has_address(own.addr) else own.addr
+        router = "ROUTER" if addresses.has_address(local.addr) else local.addr
         forward = f"or forward this machine's ports, and join with --advertise-addr {router}"
-        if reason := obstacle(own, manager):
+        if reason := obstacle(local, manager):
             return FailedPrecondition(
                 f"this machine is behind NAT and cannot reach {manager.hostname} at "
                 f"{manager.addr}: {reason}",
@@ -139,22 +139,22 @@ def data_path_failure(
             f"{manager.addr} gets no answer",
             advice=f"open {ports} on the other nodes; {forward}",
         )
-    if file.data_addr and is_public(manager.addr) and not is_public(own.addr):
+    if file.data_addr and is_public(manager.addr) and not is_public(local.addr):
         return FailedPrecondition(
-            f"packets of networks do not pass between {own.addr}, a private address of this "
+            f"packets of networks do not pass between {local.addr}, a private address of this "
             f"machine, and {manager.addr}, the public one of {manager.hostname}",
             advice="leave out --data-path-addr, and give this machine's public address with "
             f"--advertise-addr; if both addresses are right, "
             f"open {tables.data_port}/udp between them",
         )
     source = addresses.source_address(manager.addr)
-    if source == own.addr or not (file.data_addr or addresses.has_address(own.addr)):
+    if source == local.addr or not (file.data_addr or addresses.has_address(local.addr)):
         return None
     option = "--data-path-addr" if file.data_addr else "--advertise-addr"
     return FailedPrecondition(
-        f"packets of networks do not pass between {own.addr}, the address of this machine, and "
+        f"packets of networks do not pass between {local.addr}, the address of this machine, and "
         f"{manager.addr}, that of {manager.hostname}",
         advice=f"join with {option} {source or 'ADDRESS'}; or give {manager.hostname} an address "
-        f"in the network of {own.addr} with its --advertise-addr; if both addresses are right, "
+        f"in the network of {local.addr} with its --advertise-addr; if both addresses are right, "
         f"open {tables.data_port}/udp between them",
     )

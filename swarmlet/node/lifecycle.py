@@ -1,4 +1,4 @@
-"""How an operator changes this machine's part in a cluster: init, join, leave, unlock."""
+"""The operations that change this machine's membership: init, restore, join, leave, unlock."""
 
 import socket
 from collections.abc import Sequence
@@ -57,22 +57,21 @@ log = structlog.get_logger()
 
 # --- lifecycle ----------------------------------------------------------------------------------
 
-#: Seconds until a node that joined is welcomed, and a manager that joined votes.
+#: Timeout in seconds for a joining node to get its session, and for a manager its vote.
 JOIN_TIMEOUT: Final = 20.0
 
-#: Seconds that an operator with a wrong unlock key waits for the answer.
+#: Seconds by which the response to a wrong unlock key is delayed.
 WRONG_KEY_PAUSE: Final = 1.0
 
-#: Seconds until a first manager leads itself.
+#: Timeout in seconds for the first manager of a new cluster to become ready.
 INIT_TIMEOUT: Final = 10.0
 
-#: Seconds for which a stopped manager looks for a leader before it is made to continue alone: its
-#: daemon may have started a moment ago.
+#: Seconds that a halted manager looks for a leader before it may force a new cluster.
 LEADER_SEARCH: Final = 10.0
 
 
 class MembershipOperations:
-    """Carries these out, one at a time."""
+    """Runs init, restore, join, leave and unlock, one at a time."""
 
     def __init__(
         self,
@@ -93,20 +92,21 @@ class MembershipOperations:
         self._lock = trio.Lock()
 
     async def init(self, request: InitRequest) -> str:
-        """Form a new cluster of this node; returns its identifier.
+        """Create a cluster with this node as its manager; return the node's ID.
 
-        By force, a manager makes one of the cluster that it is left of.
+        With ``force_new_cluster``, a manager keeps its state and becomes the only manager.
         """
         async with self._lock:
             if request.force_new_cluster:
                 self._membership_state.require_unlocked()
-            if request.force_new_cluster and self._membership_state.membership is not None:
-                if self._membership_state.membership.role_manager.halted:
-                    await _require_may_continue(self._membership_state.membership)
+            membership = self._membership_state.membership
+            if request.force_new_cluster and membership is not None:
+                if membership.role_manager.halted:
+                    await _require_may_continue(membership)
                 else:
                     await _require_quorum_lost(self._membership_state.manager())
-                await force_new_cluster(self._membership_state.membership, request)
-                return self._membership_state.membership.identity.node_id
+                await force_new_cluster(membership, request)
+                return membership.identity.node_id
             self._require_no_cluster()
             await self._require_host_ready(data_port=request.data_port)
             if encryption_of(request.spec.labels):
@@ -114,18 +114,14 @@ class MembershipOperations:
             await refuse_ipv6_only_machine(request.advertise_addr or self._config.advertise_addr)
             file = self._addresses(request)
             founded = bootstrap.bootstrap_cluster(
-                request,
-                file.advertise_addr,
-                subnets=own_subnets(),
-                now=self._clock,
-                rng=self._rng,
+                request, file.advertise_addr, subnets=own_subnets(), now=self._clock, rng=self._rng
             )
-            return await self._form(founded, file)
+            return await self._start_cluster(founded, file)
 
     async def restore(self, request: RestoreRequest) -> RestoreResult:
-        """Form a cluster of this node from a backup.
+        """Create a cluster from a backup, with this node as its manager.
 
-        Raises InvalidInput, or FailedPrecondition while the cluster of before is there.
+        Raises InvalidInput, or FailedPrecondition while the original cluster still runs.
         """
         async with self._lock:
             self._require_no_cluster()
@@ -143,10 +139,10 @@ class MembershipOperations:
                 now=self._clock,
                 rng=self._rng,
             )
-            return RestoreResult(await self._form(founded, file), former_nodes)
+            return RestoreResult(await self._start_cluster(founded, file), former_nodes)
 
-    async def _form(self, founded: ClusterBootstrap, file: NodeFile) -> str:
-        """Be the first manager of a cluster; what fails leaves nothing."""
+    async def _start_cluster(self, founded: ClusterBootstrap, file: NodeFile) -> str:
+        """Start this node as the first manager of a cluster. A failure leaves no files behind."""
         await transport.check_port_free(*addresses.split_host_port(file.listen_addr))
         identity = founded.identity
         file = replace(file, managers=(Peer(identity.node_id, file.advertise_addr),))
@@ -163,7 +159,7 @@ class MembershipOperations:
                 )
             membership = await self._membership_state.start(identity, founded.commands)
             if not founded.state:
-                await self._settle(membership)
+                await self._wait_first_session(membership)
         except BaseException:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + INIT_TIMEOUT):
                 await self._membership_state.end()
@@ -175,12 +171,12 @@ class MembershipOperations:
             node=identity.node_id,
             restored=bool(founded.state),
         )
-        if founded.state:  # it runs services by now: better late than taken back
+        if founded.state:  # services already run, so a timeout does not undo the restore
             with trio.move_on_after(INIT_TIMEOUT):
                 await membership.wait_ready()
         return identity.node_id
 
-    async def _settle(self, membership: Membership) -> None:
+    async def _wait_first_session(self, membership: Membership) -> None:
         """Wait until this node's agent has found its manager. Raises Unavailable."""
         host, _ = addresses.split_host_port(membership.file.advertise_addr)
         if not addresses.has_address(host):
@@ -239,7 +235,7 @@ class MembershipOperations:
         log.warning("join-undone")
 
     async def leave(self, *, force: bool) -> None:
-        """Leave the cluster: tasks stop, and this node forgets all of it."""
+        """Leave the cluster: stop this node's tasks and delete its cluster state."""
         async with self._lock:
             if self._membership_state.locked is not None:
                 await self._leave_locked(self._membership_state.locked, force=force)
@@ -272,10 +268,9 @@ class MembershipOperations:
         log.info("left-cluster", locked=True)
 
     async def unlock(self, unlock_key: str) -> None:
-        """Go on as the manager that this node was before it was locked.
+        """Unlock a locked manager and resume its membership.
 
-        Raises NotLocked, NotASwarmManager, InvalidInput, or WrongUnlockKey, for which it takes its
-        time.
+        Raises NotLocked, NotASwarmManager, InvalidInput, or WrongUnlockKey after a delay.
         """
         async with self._lock:
             if self._membership_state.locked is None:
@@ -292,11 +287,7 @@ class MembershipOperations:
             log.info("unlocked")
 
     async def _require_host_ready(self, *, data_port: int = 0) -> None:
-        """A node is of no use without its engine, and needs more of its machine.
-
-        Raises EngineUnavailable, or FailedPrecondition with all that is missing: what ``swarmlet
-        doctor`` says of it.
-        """
+        """Run doctor's essential checks. Raises EngineUnavailable or FailedPrecondition."""
         facts = await probe.gather_essential_facts(
             self._engine, self._state.root, data_port=data_port
         )
@@ -310,7 +301,7 @@ class MembershipOperations:
         )
 
     def _require_no_cluster(self) -> None:
-        """Whoever enters a cluster is in none. Raises AlreadyInSwarm or Damaged (remains)."""
+        """Raise AlreadyInSwarm in a cluster, or Damaged if a former member's files remain."""
         if (
             self._membership_state.membership is not None
             or self._membership_state.locked is not None
@@ -325,9 +316,7 @@ class MembershipOperations:
         return NodeFile(
             listen_addr=addresses.join_host_port(host, port),
             advertise_addr=addresses.resolve_advertise_addr(advertised, port),
-            asked_addr=addresses.normalize_advertise_setting(advertised, port)
-            if advertised
-            else "",
+            asked_addr=advertised and addresses.normalize_advertise_setting(advertised, port),
             setting_addr=self._config.advertise_addr,
             data_addr=addresses.resolve_data_path_addr(request.data_addr),
         )
@@ -344,25 +333,19 @@ async def _require_wireguard() -> None:
         )
 
 
-# --- leave --------------------------------------------------------------------------------------
-# When a node may not leave, and the order in which it stops its parts.
-
-#: Seconds for the other managers to go on without this one.
+#: Timeout in seconds for this manager's demotion or removal from Raft.
 MEMBER_TIMEOUT: Final = 5.0
 
 
 async def wait_for_demotion(manager_role: RoleManager) -> None:
-    """Wait for a demotion that is under way: as a worker the node may go."""
+    """Wait briefly for a pending demotion, after which the node may leave as a worker."""
     if manager_role.is_demoted():
         with trio.move_on_after(MEMBER_TIMEOUT):
             await manager_role.manager_gone.wait()
 
 
 def refuse_manager(managers: Sequence[ManagerHealth]) -> NoReturn:
-    """Refuse to leave without force on a manager, one of these. Raises Unavailable.
-
-    The words are the Engine API's.
-    """
+    """Raise Unavailable, in Docker's words, for a manager that leaves without ``--force``."""
     text = messages.LEAVING_MANAGER
     if not managers:
         text += "Its promotion has not finished. Use `--force` to ignore this message."
@@ -388,10 +371,9 @@ def refuse_manager(managers: Sequence[ManagerHealth]) -> NoReturn:
 
 
 async def leave_cluster(membership: Membership, *, notify_managers: bool = True) -> None:
-    """Let the cluster go on without this node, then stop its tasks. Never fails, never hangs.
+    """Leave Raft, send a goodbye, and stop this node's tasks. Never fails or hangs.
 
-    One that it does not have, as another machine is that node, has ``notify_managers`` off: it says
-    nothing.
+    ``notify_managers`` is off for a removed or cloned node, which must not detach containers there.
     """
     with trio.move_on_after(MEMBER_TIMEOUT):
         try:
@@ -402,14 +384,10 @@ async def leave_cluster(membership: Membership, *, notify_managers: bool = True)
     await membership.agent.tear_down(notify_managers=notify_managers)
 
 
-# --- force a new cluster ------------------------------------------------------------------------
-# ``init --force-new-cluster``: one manager goes on alone when the quorum is lost for good.
-#
-# What refuses it, and the order of its steps. Its intention is on disk before anything changes, so
-# that a daemon which was killed meanwhile finishes it when it starts. See the consequences in
-# docs/design/consensus.md for what Raft makes of it.
+# One manager continues alone after a permanent loss of quorum. The intent is saved first, so a
+# daemon that is killed meanwhile finishes at its next start. See docs/design/consensus.md.
 
-#: What the stock client sends unless it was told where to listen.
+#: The Docker CLI's default for --listen-addr.
 ANYWHERE: Final = "0.0.0.0:2377"
 
 
@@ -439,7 +417,7 @@ async def force_new_cluster(membership: Membership, request: InitRequest) -> Non
         addr = addresses.resolve_advertise_addr(
             request.advertise_addr, membership.agent.listen_port
         )
-    # Behind address translation it does not: who names that address anew means it.
+    # Behind NAT the probe fails, so repeating the current address skips it.
     confirmed = bool(request.advertise_addr) and addr == file.advertise_addr
     if not confirmed and not await membership.agent.probe(node_id, addr):
         raise unreachable_reason(addr, file.listen_addr)
@@ -448,7 +426,7 @@ async def force_new_cluster(membership: Membership, request: InitRequest) -> Non
 
 
 def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
-    """What is wrong with an address at which this node does not find itself."""
+    """The error for an advertised address at which this node cannot reach itself."""
     return InvalidInput(
         f"this node cannot connect to itself at {advertised}",
         advice="set --advertise-addr to an address of this machine, with the port on which it "
@@ -457,7 +435,7 @@ def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
 
 
 async def _require_may_continue(membership: Membership) -> None:
-    """Refuse on a manager that has stopped, if it has no state or others lead the cluster."""
+    """Refuse a forced cluster on a halted manager that has no state, or that sees a leader."""
     if membership.role_manager.halted == NO_STATE:
         raise FailedPrecondition(
             f"this manager has stopped: {NO_STATE}",
@@ -474,7 +452,7 @@ async def _require_may_continue(membership: Membership) -> None:
 
 
 async def _require_quorum_lost(manager: Manager) -> None:
-    """Refuse while a quorum answers, or where this manager does not know the cluster."""
+    """Refuse a forced cluster while a quorum exists, or if this manager lacks the state."""
     if not manager.is_ready():
         raise FailedPrecondition(
             "this manager does not have the cluster's state: it had not finished joining",

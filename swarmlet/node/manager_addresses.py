@@ -1,4 +1,4 @@
-"""Where the other managers are, and how they and the nodes learn where this one is."""
+"""Finds the addresses of the other managers, and announces this manager's address."""
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -18,6 +18,7 @@ from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import AnnounceAddressRequest, CheckRequest
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import next_tick
 from swarmlet.runtime.pacing import RateLimiter
 from swarmlet.runtime.polling import poll_until
@@ -25,42 +26,41 @@ from swarmlet.state.commands import PutNode
 
 log = structlog.get_logger()
 
-#: Seconds between two looks whether this manager's address is the one that others know, and after
-#: a try to tell them.
+#: Seconds between two checks whether this manager's address changed, and after a failed update.
 ANNOUNCE_CHECK: Final = 1.0
 ANNOUNCE_RETRY: Final = 2.0
 
-#: Seconds between two rounds of telling nodes without a leader where this manager is, doubled while
-#: they are the same; for one node to take it; and how many are told at once, and in a second.
-FIRST_FIND: Final = 1.0
-LAST_FIND: Final = 16.0
-FOUND_WITHIN: Final = 2.0
-FOUND_AT_ONCE: Final = 32
+#: Announcements to nodes without a leader: first and longest pause in seconds between rounds,
+#: timeout for each node, and the limit of calls both at once and per second.
+FIRST_PAUSE: Final = 1.0
+LONGEST_PAUSE: Final = 16.0
+ANNOUNCE_TIMEOUT: Final = 2.0
+ANNOUNCE_LIMIT: Final = 32
 
-#: Seconds without a leader after which it is no mere election.
+#: Seconds without a leader after which announcements begin; an election takes less.
 ELECTED_WITHIN: Final = 3.0
 
-#: Seconds for the other managers to find out whether they reach this one.
+#: Timeout in seconds for the other managers to probe this one.
 REACHED_WITHIN: Final = 5.0
 
 
 class ManagerAddresses:
-    """What this node knows of them. Its tasks run as long as a manager part does."""
+    """Tracks and announces managers' addresses. Its tasks run while the local manager does."""
 
-    def __init__(self, notes: NodeFileStore, port: NodeTransport) -> None:
-        #: Why the cluster knows another address of this manager, or "".
+    def __init__(self, node_file: NodeFileStore, transport: NodeTransport) -> None:
+        #: Why the cluster still stores an outdated address of this manager, or "".
         self.problem = ""
-        self._notes = notes
-        self._port = port
-        #: Where managers are, as nodes said that know no leader either.
+        self._node_file = node_file
+        self._transport = transport
+        #: Managers' addresses that other leaderless nodes reported.
         self._discovered_addrs: dict[str, str] = {}
-        #: How many addresses of a manager did not answer, since one did.
+        #: For each manager, the index of the candidate address to dial next.
         self._failed = Counter[str]()
 
     async def dial(
         self, dial: Callable[[str, str], Awaitable[trio.abc.Stream]], node_id: str
     ) -> trio.abc.Stream:
-        """Dial a manager: each time at the next address it may have, until it answers at one."""
+        """Dial a manager. After a failure, the next call tries its next candidate address."""
         addrs = self._candidate_addrs(node_id)
         index = self._failed[node_id] % len(addrs)
         self._failed[node_id] = index + 1
@@ -69,28 +69,25 @@ class ManagerAddresses:
         return stream
 
     def _candidate_addrs(self, node_id: str) -> list[str]:
-        """The addresses that a manager may have: the store knows best, unless it is behind.
-
-        The settings name addresses for when all have changed; they do not say whose.
-        """
-        manager = self._port.manager
+        """A manager's possible addresses: from the store, saved, discovered, then configured."""
+        manager = self._transport.manager
         node = manager.replica.view.node(node_id) if manager else None
         addrs = [node.manager_addr] if node is not None else []
-        addrs += [peer.addr for peer in self._notes.file.managers if peer.id == node_id]
-        addrs += [self._discovered_addrs.get(node_id, ""), *self._notes.given]
+        addrs += [peer.addr for peer in self._node_file.file.managers if peer.id == node_id]
+        addrs += [self._discovered_addrs.get(node_id, ""), *self._node_file.configured_addrs]
         return [addr for addr in dict.fromkeys(addrs) if addr] or [""]
 
     def of_others(self) -> list[str]:
-        """Where another manager may answer."""
-        addrs = dict.fromkeys((*self._notes.manager_addrs(), *self._discovered_addrs.values()))
+        """All known addresses of the other managers."""
+        addrs = dict.fromkeys((*self._node_file.manager_addrs(), *self._discovered_addrs.values()))
         return [addr for addr in addrs if addr != self._own_addr]
 
     @property
     def _own_addr(self) -> str:
-        return self._notes.file.advertise_addr
+        return self._node_file.file.advertise_addr
 
     async def announce(self, manager: Manager) -> None:
-        """Tell the others when this manager has another address than they know."""
+        """Update this manager's address in the cluster's state whenever it changes."""
 
         def has_work() -> bool:
             has_moved = self._recorded_addr(manager) not in ("", self._own_addr)
@@ -115,16 +112,16 @@ class ManagerAddresses:
                 await trio.sleep(ANNOUNCE_RETRY)
 
     def _recorded_addr(self, manager: Manager) -> str:
-        """The address that the cluster has of this manager, "" where it is none."""
-        node = manager.replica.view.node(self._notes.node_id)
+        """This manager's address in the cluster's state, or ""."""
+        node = manager.replica.view.node(self._node_file.node_id)
         return node.manager_addr if node is not None else ""
 
     async def _change_addr(self, manager: Manager, addr: str) -> None:
-        """Have the cluster know this manager's new address. Raises SwarmletError."""
+        """Commit this manager's new address. Raises SwarmletError."""
         if not await self._is_reachable(addr):
             raise Unavailable(f"no other manager can connect to this one at {addr}")
         await manager.proposer.barrier()
-        node = manager.replica.view.node(self._notes.node_id)
+        node = manager.replica.view.node(self._node_file.node_id)
         if node is None or not node.manager_addr:
             return  # it was demoted meanwhile
         command = PutNode(node=replace(node, manager_addr=addr), expect=node.version)
@@ -132,34 +129,34 @@ class ManagerAddresses:
         log.info("address-announced", before=node.manager_addr, now=addr)
 
     async def _is_reachable(self, addr: str) -> bool:
-        """Whether another manager reaches this one at an address; True if none can say."""
+        """Whether another manager reaches this one at an address; True if none answers."""
         results = list[bool]()
-        request = CheckRequest(peers=(Peer(self._notes.node_id, addr),), quick=True)
+        request = CheckRequest(peers=(Peer(self._node_file.node_id, addr),), quick=True)
 
         async def ask(other: Peer) -> None:
             with suppress(SwarmletError):
-                check = (await self._port.nodes.call(other, legacy.CHECK, request)).check
+                check = (await self._transport.nodes.call(other, legacy.CHECK, request)).check
                 results.extend(probe.control is Connectivity.WELL for probe in check.peers)
             if any(results):
                 nursery.cancel_scope.cancel()
 
         with trio.move_on_after(REACHED_WITHIN):
             async with trio.open_nursery() as nursery:
-                for other in self._notes.other_managers():
+                for other in self._node_file.other_managers():
                     nursery.start_soon(ask, other)
         return any(results) or not results
 
     async def find_nodes(self, manager: Manager) -> None:
-        """Tell nodes without a leader where this manager is: all that they know may be old.
+        """Announce this manager's address to nodes without a leader, whose list may be outdated.
 
-        Managers that have moved, too, may have told them as well.
+        Their replies carry the addresses of other managers that have moved.
         """
-        limit = trio.CapacityLimiter(FOUND_AT_ONCE)
-        rate = RateLimiter(rate=FOUND_AT_ONCE, burst=FOUND_AT_ONCE)  # each costs a handshake
+        limit = trio.CapacityLimiter(ANNOUNCE_LIMIT)
+        rate = RateLimiter(rate=ANNOUNCE_LIMIT, burst=ANNOUNCE_LIMIT)  # each costs a handshake
 
         async def announce(node: Peer) -> None:
             async with limit:
-                with trio.move_on_after(FOUND_WITHIN), suppress(SwarmletError):
+                with trio.move_on_after(ANNOUNCE_TIMEOUT), suppress(SwarmletError):
                     position = await self.exchange_positions(node)
                     await manager.members.lineage.require_descent(node.id, position)
 
@@ -167,7 +164,8 @@ class ManagerAddresses:
             is_leaderless = manager.member.leadership.leader is None
             return is_leaderless or bool(manager.lost_nodes())
 
-        pause, before, leading_since = FIRST_FIND, ("", list[Peer]()), trio.current_time()
+        backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
+        pause, before, leading_since = backoff.delay(), ("", list[Peer]()), trio.current_time()
         while True:
             if before[1] or has_work():
                 await trio.sleep_until(next_tick(trio.current_time(), pause))
@@ -179,9 +177,9 @@ class ManagerAddresses:
             elif trio.current_time() < leading_since + ELECTED_WITHIN:
                 continue
             nodes = manager.lost_nodes()
-            is_retry = bool(nodes) and before == (self._own_addr, nodes)
-            pause = min(2 * pause, LAST_FIND) if is_retry else FIRST_FIND
-            before = (self._own_addr, nodes)
+            if not nodes or before != (self._own_addr, nodes):
+                backoff.reset()
+            pause, before = backoff.delay(), (self._own_addr, nodes)
             if not nodes:
                 continue
             async with trio.open_nursery() as nursery:
@@ -190,10 +188,10 @@ class ManagerAddresses:
                     nursery.start_soon(announce, node)
 
     async def exchange_positions(self, node: Peer) -> LeaderPosition | None:
-        """Tell a node where this manager is; return the last position that the node has obeyed."""
+        """Send a node this manager's address; return the node's last leader position."""
         request = AnnounceAddressRequest(
-            addr=self._own_addr, position=self._notes.last_leader.position
+            addr=self._own_addr, position=self._node_file.last_leader.position
         )
-        answer = await self._port.nodes.call(node, legacy.ANNOUNCE, request)
+        answer = await self._transport.nodes.call(node, legacy.ANNOUNCE, request)
         self._discovered_addrs.update((peer.id, peer.addr) for peer in answer.managers)
         return answer.position

@@ -38,6 +38,7 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.durable import TRY_AGAIN
 from swarmlet.runtime.polling import coarse_deadline, poll_until
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import FORMAT, AnyCommand
 
 log = structlog.get_logger()
@@ -45,53 +46,53 @@ log = structlog.get_logger()
 #: Seconds between two tries to become a Raft member.
 MEMBER_RETRY: Final = 0.25
 
-#: Seconds between two looks whether a manager that joins has caught up.
+#: Seconds between two polls of the local manager's state.
 SETTLE_CHECK: Final = 0.02
 
-#: Seconds for a manager that shall be none to hear from Raft's members why.
-VERDICT: Final = 3.0
+#: Seconds that a manager waits for the other Raft members to confirm its removal.
+CONFIRM_TIMEOUT: Final = 3.0
 
-#: Seconds for which a promotion or demotion is waited for.
+#: Timeout in seconds for a promotion or demotion.
 ROLE_COMPLETE_WITHIN: Final = 20.0
 
-#: Seconds between two looks whether Raft has let this manager go.
+#: Seconds between two checks whether this manager was removed from Raft.
 STRANDED_CHECK: Final = 1.0
 
-#: Why a manager has stopped that was a worker when its disk was copied.
+#: The reason for the halt of a manager whose disk is a copy from its time as a worker.
 NO_STATE: Final = "its state directory was replaced by a copy without the cluster's state"
 
 
 class RoleManager:
-    """Starts and ends the manager part; ``manager`` is the present one."""
+    """Starts and stops the local manager as the node's role changes."""
 
-    def __init__(  # noqa: PLR0913 - the node wires it once
+    def __init__(  # noqa: PLR0913 - constructed in one place
         self,
         state: StateDir,
-        notes: NodeFileStore,
-        identities: CertificateRenewer,
-        port: NodeTransport,
+        node_file: NodeFileStore,
+        renewer: CertificateRenewer,
+        transport: NodeTransport,
         *,
         feature_tasks: LeaderTaskFactory,
         now: WallClock,
         rng: Rng,
     ) -> None:
         self.manager: Manager | None = None
-        #: Set once a manager part has ended.
-        self.manager_gone = trio.Event()
+        #: Set when the local manager has stopped, until the next one starts.
+        self.manager_gone = Wakeup()
         self._state = state
-        self._notes = notes
-        self._identities = identities
-        self._port = port
+        self._node_file = node_file
+        self._renewer = renewer
+        self._transport = transport
         self._feature_tasks = feature_tasks
         self._now = now
         self._rng = rng
-        self._role_changed = trio.Event()
+        self._role_changed = Wakeup()
         self._scope: trio.CancelScope | None = None
-        self._switch_lock = trio.Lock()  # one start or end of the manager part at a time
+        self._switch_lock = trio.Lock()  # serializes starts and stops of the manager
         self._nursery: trio.Nursery | None = None
-        self._lock: AutolockManager | None = None
-        self.addresses = ManagerAddresses(notes, port)
-        identities.before_demotion = state.keep_manager_identity
+        self._autolock: AutolockManager | None = None
+        self.addresses = ManagerAddresses(node_file, transport)
+        renewer.before_demotion = state.keep_manager_identity
 
     async def run(
         self,
@@ -99,7 +100,7 @@ class RoleManager:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Be what the cluster wants, until cancelled. Raises Damaged or DiskFailed.
+        """Follow this node's role until cancelled. Raises Damaged or DiskFailed.
 
         ``founding`` are the first commands of a new cluster.
         """
@@ -107,7 +108,7 @@ class RoleManager:
             self._nursery = nursery
             if self.halted:
                 log.error("manager-stopped", reason=self.halted, advice=AFTER_ROLLBACK)
-            elif self._identities.identity.role is Role.MANAGER:
+            elif self._renewer.identity.role is Role.MANAGER:
                 manager = await self._start(nursery, bootstrap=bool(founding))
                 if founding:
                     await manager.proposer.adopt_format(FORMAT)
@@ -120,27 +121,27 @@ class RoleManager:
     @property
     def halted(self) -> str:
         """Why this manager has stopped until an operator decides, or ""."""
-        return self._notes.file.halted if self._identities.identity.role is Role.MANAGER else ""
+        return self._node_file.file.halted if self._renewer.identity.role is Role.MANAGER else ""
 
     def wake(self) -> None:
-        """The leader has spoken, or the certificate is new: follow with the manager part."""
+        """Check the role again, after new settings from the leader or a new certificate."""
         self._role_changed.set()
 
     async def _follow_role(self, nursery: trio.Nursery) -> None:
         while True:
-            await self._role_changed.wait()
-            self._role_changed, before = trio.Event(), self._identities.identity.role
+            await self._role_changed.take()
+            before = self._renewer.identity.role
             if await self._is_claimed():
                 continue
-            await self._identities.update()
+            await self._renewer.update()
             await self._match_role(nursery)
-            if self._identities.identity.role is not before:
-                log.info("role-changed", role=self._identities.identity.role)
+            if self._renewer.identity.role is not before:
+                log.info("role-changed", role=self._renewer.identity.role)
 
     async def _match_role(self, nursery: trio.Nursery) -> None:
         """Start or stop being a manager, to match the role in this node's certificate."""
         async with self._switch_lock:
-            if self._identities.identity.role is Role.WORKER:
+            if self._renewer.identity.role is Role.WORKER:
                 await self._end()
                 try:
                     self._finish_demotion()
@@ -148,8 +149,10 @@ class RoleManager:
                     log.warning("log-not-set-aside", reason=exc.message, advice=exc.advice)
                     nursery.start_soon(self._wake_later)
             elif self.manager is None and (not self.halted or self._was_demoted()):
-                if self._notes.file.voted:  # demoted and promoted again since its log was in use
-                    self._notes.update(resetting=True, voted=False, halted="")
+                if (
+                    self._node_file.file.voted
+                ):  # demoted and promoted again since its log was in use
+                    self._node_file.update(resetting=True, voted=False, halted="")
                 await self._start(nursery)
 
     async def _wake_later(self) -> None:
@@ -158,21 +161,19 @@ class RoleManager:
 
     def _was_demoted(self) -> bool:
         """Whether the leader's list of managers lacks this node. Each voter is on that list."""
-        return not self._notes.is_manager(self._notes.node_id)
-
-    # What others wait for, and ask of it.
+        return not self._node_file.is_manager(self._node_file.node_id)
 
     async def wait_ready(self) -> None:
-        """Wait until a manager votes, and is locked if the cluster wants that."""
+        """Wait until the local manager, if any, is a voter and has applied the autolock setting."""
         # Raft's configuration has no event to wait for, and this happens once in a node's life.
-        while self.manager is not None and not (self.manager.is_ready() and self._is_in_line()):  # noqa: ASYNC110
+        while self.manager is not None and not (self.manager.is_ready() and self._keys_in_sync()):  # noqa: ASYNC110
             await trio.sleep(SETTLE_CHECK)
 
-    def _is_in_line(self) -> bool:
-        return self._lock is None or self._lock.is_in_sync()
+    def _keys_in_sync(self) -> bool:
+        return self._autolock is None or self._autolock.is_in_sync()
 
     async def wait_cluster_known(self) -> None:
-        """Wait until a manager knows its cluster's state, and the only one has asked its nodes."""
+        """Wait until the local manager has its state; a sole voter also checks it against nodes."""
         while (manager := self.manager) is not None:
             is_compared = manager.compared.is_set() or not manager.is_sole_voter()
             if manager.replica.view.cluster is not None and is_compared:
@@ -180,7 +181,7 @@ class RoleManager:
             await trio.sleep(SETTLE_CHECK)
 
     async def wait_role(self, node_id: str, role: Role) -> None:
-        """Wait until a node has the role that it was given. Raises Unavailable after a while."""
+        """Wait until a node's role change is complete. Raises Unavailable on a timeout."""
         name = node_id
         with trio.move_on_after(ROLE_COMPLETE_WITHIN):
             while True:
@@ -194,25 +195,25 @@ class RoleManager:
                             f"node {name} did not become a {role}: another change came between",
                             advice="swarmlet node ls shows the roles",
                         )
-                elif node_id == self._notes.node_id and self._identities.identity.role is role:
+                elif node_id == self._node_file.node_id and self._renewer.identity.role is role:
                     return
                 await trio.sleep(SETTLE_CHECK)
         raise role_change_pending(name, role, ROLE_COMPLETE_WITHIN)
 
     def is_demoted(self) -> bool:
-        """Whether this node is a manager that shall be none."""
-        node = self.manager.replica.view.node(self._notes.node_id) if self.manager else None
+        """Whether this node still runs a manager although its desired role is worker."""
+        node = self.manager.replica.view.node(self._node_file.node_id) if self.manager else None
         return node is not None and node.spec.role is Role.WORKER
 
     async def _is_claimed(self) -> bool:
-        """Whether it is another cluster of two that wants this manager as its worker.
+        """Whether the demotion comes from the other half of a split cluster.
 
-        To obey would throw away what only this one has. Raft's members know it, soon after a start.
+        Obeying it would discard state that only this half has. Raft detects a split within seconds.
         """
         manager = self.manager
-        if manager is None or self._identities.desired_role is Role.MANAGER or self.is_demoted():
+        if manager is None or self._renewer.desired_role is Role.MANAGER or self.is_demoted():
             return False
-        with trio.move_on_after(VERDICT):
+        with trio.move_on_after(CONFIRM_TIMEOUT):
             while not (manager.member.removed or manager.member.split_peers()):  # noqa: ASYNC110 - as above
                 await trio.sleep(SETTLE_CHECK)
         return bool(manager.member.split_peers())
@@ -223,21 +224,21 @@ class RoleManager:
         if manager is None or manager.is_sole_voter():
             return
         await manager.step_down()
-        await self._port.call_any(
-            self.addresses.of_others(), RemoveMemberRequest(member=self._notes.node_id)
+        await self._transport.call_any(
+            self.addresses.of_others(), RemoveMemberRequest(member=self._node_file.node_id)
         )
 
     async def force_new_cluster(self, addr: str) -> None:
-        """Go on as the only manager, which others reach at ``addr``."""
+        """Restart as the cluster's only manager, advertised at ``addr``."""
         assert self._nursery is not None
-        own_peer = Peer(self._notes.node_id, addr)
-        other = addr != self._notes.file.advertise_addr
-        changes: dict[str, object] = {"asked_addr": addr, "had_addr": False} if other else {}
+        own_peer = Peer(self._node_file.node_id, addr)
+        has_moved = addr != self._node_file.file.advertise_addr
+        changes: dict[str, object] = {"asked_addr": addr, "had_addr": False} if has_moved else {}
         changes |= {"alone": True, "halted": "", "resetting": False}
-        self._notes.commit(advertise_addr=addr, managers=(own_peer,), **changes)
-        # Not here: whoever asked for it may hang up meanwhile.
+        self._node_file.commit(advertise_addr=addr, managers=(own_peer,), **changes)
+        # In the background, because the requesting client may disconnect.
         self._nursery.start_soon(self._restart, self._nursery)
-        while self._notes.file.alone:  # noqa: ASYNC110 - as in settled()
+        while self._node_file.file.alone:  # noqa: ASYNC110 - as in wait_ready()
             await trio.sleep(SETTLE_CHECK)
         if self.halted:
             raise FailedPrecondition(
@@ -246,52 +247,52 @@ class RoleManager:
                 "replace that one too",
             )
 
-    # Its start and its end.
+    # Starting and stopping the manager.
 
     async def _start(self, nursery: trio.Nursery, *, bootstrap: bool = False) -> Manager:
-        if self._notes.file.resetting and not self._notes.file.voted:
+        if self._node_file.file.resetting and not self._node_file.file.voted:
             self._set_log_aside()
-            self._notes.update(resetting=False)
-        self._state.check_raft(self._notes.file)
+            self._node_file.update(resetting=False)
+        self._state.check_raft(self._node_file.file)
         replica, keyring = Replica(), self._state.keyring
         member = SyncObjConsensus(
-            self._notes.node_id,
-            bootstrap=[self._notes.node_id] if bootstrap else None,
-            alone=self._notes.file.alone,
-            known_generation=self._notes.last_leader.generation,
+            self._node_file.node_id,
+            bootstrap=[self._node_file.node_id] if bootstrap else None,
+            alone=self._node_file.file.alone,
+            known_generation=self._node_file.last_leader.generation,
             directory=self._state.raft,
             key=keyring.keys.raft,
             former_key=keyring.previous_keys.raft if keyring.previous_keys else None,
             state_machine=replica,
-            dial=lambda peer: self.addresses.dial(self._port.dial_raft, peer),
+            dial=lambda peer: self.addresses.dial(self._transport.dial_raft, peer),
             rng=self._rng,
         )
-        self._notes.update(voted=True)  # its files exist by now, and it has not voted yet
+        self._node_file.update(voted=True)  # its files exist by now, and it has not voted yet
         manager = self.manager = Manager(
-            self._notes.node_id,
+            self._node_file.node_id,
             replica=replica,
             member=member,
-            dial=lambda peer: self.addresses.dial(self._port.dial_manager, peer),
-            probe=self._port.probe,
-            probe_health=self._finds_fit,
-            has_link=lambda: addresses.has_link(self._notes.file.advertise_addr),
+            dial=lambda peer: self.addresses.dial(self._transport.dial_manager, peer),
+            probe=self._transport.probe,
+            probe_health=self._probe_readiness,
+            has_link=lambda: addresses.has_link(self._node_file.file.advertise_addr),
             feature_tasks=self._feature_tasks,
-            answer_node_call=partial(legacy.answer_call, self._port.nodes),
+            answer_node_call=partial(legacy.answer_call, self._transport.nodes),
             read_position=self.addresses.exchange_positions,
-            is_named_manager=self._notes.is_manager,
+            is_named_manager=self._node_file.is_manager,
             now=self._now,
             rng=self._rng,
         )
-        manager.members.own_dates = self._identities.own_dates
-        self._port.manager = manager
-        self._lock = AutolockManager(
+        manager.members.own_dates = self._renewer.own_dates
+        self._transport.manager = manager
+        self._autolock = AutolockManager(
             keyring,
             manager,
-            seal=self._identities.save,
+            seal=self._renewer.save,
             reseal=member.rekey,
-            renew=self._identities.renew,
+            renew=self._renewer.renew,
         )
-        manager.takes_part = bool(member.members()) or not self._notes.last_leader.has_epoch
+        manager.takes_part = bool(member.members()) or not self._node_file.last_leader.has_epoch
         await nursery.start(self._run_manager, manager)
         nursery.start_soon(self._demote_others, manager)
         nursery.start_soon(self._renew_expired_certificate, manager)
@@ -300,13 +301,13 @@ class RoleManager:
     async def _run_manager(
         self, manager: Manager, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        self.manager_gone = trio.Event()
+        self.manager_gone.clear()
         with trio.CancelScope() as scope:
             self._scope = scope
             try:
                 async with trio.open_nursery() as nursery:
-                    if self._lock is not None:
-                        nursery.start_soon(self._lock.run)
+                    if self._autolock is not None:
+                        nursery.start_soon(self._autolock.run)
                     nursery.start_soon(self._reset_when_needed, manager)
                     nursery.start_soon(self._become_member, manager)
                     nursery.start_soon(self.addresses.announce, manager)
@@ -315,20 +316,20 @@ class RoleManager:
             except* RolledBack as group:
                 self._halt(manager, first_of(group, RolledBack))
             finally:
-                self.manager = self._port.manager = None
+                self.manager = self._transport.manager = None
                 self.addresses.problem = ""
                 manager.replica.close()
                 self.manager_gone.set()
 
     def _halt(self, manager: Manager, reason: RolledBack | None) -> None:
-        """Take no part until an operator decides, after a restart too. The log stays as it is."""
+        """Keep the manager stopped until an operator acts, even across restarts. Keeps the log."""
         assert reason is not None
         log.error("manager-stopped", reason=reason.message, advice=reason.advice)
         if isinstance(reason, LaterStateKnown):
-            self._notes.last_leader.record(reason.position, urgent=True)
+            self._node_file.last_leader.record(reason.position, urgent=True)
         has_state = manager.replica.view.cluster is not None
-        with suppress(DiskFailed):  # then the next start finds it out again
-            self._notes.update(halted=reason.message if has_state else NO_STATE, alone=False)
+        with suppress(DiskFailed):  # the next start detects the rollback again
+            self._node_file.update(halted=reason.message if has_state else NO_STATE, alone=False)
 
     async def _end(self) -> None:
         if self.manager is not None and self._scope is not None:
@@ -337,23 +338,23 @@ class RoleManager:
 
     async def _restart(self, nursery: trio.Nursery, *, empty: bool = False) -> None:
         async with self._switch_lock:
-            if self._identities.identity.role is Role.WORKER:
+            if self._renewer.identity.role is Role.WORKER:
                 return  # demoted meanwhile
             await self._end()
-            if empty and self._notes.file.resetting:
-                self._notes.update(voted=False)
+            if empty and self._node_file.file.resetting:
+                self._node_file.update(voted=False)
             await self._start(nursery)
 
     async def _reset_when_needed(self, manager: Manager) -> None:
-        """Join again with an empty log if this state differs, or Raft has let this member go.
+        """Rejoin Raft with an empty log if the state diverged or this member was removed.
 
-        The intention is on disk first, so the next start finishes it. The member votes until it
-        has left Raft: an empty disk must not vote in its place.
+        The intent is saved first, so the next start finishes it. The member votes until it has left
+        Raft: an empty disk must not vote in its place.
         """
-        if not self._notes.file.resetting:
+        if not self._node_file.file.resetting:
             reason = await self._wait_reset_needed(manager)
             log.error("manager-resyncing", reason=reason)
-            self._notes.update(resetting=True)
+            self._node_file.update(resetting=True)
         await manager.step_down()
         await self._give_up_vote()
         assert self._nursery is not None
@@ -363,29 +364,32 @@ class RoleManager:
         def is_stranded() -> bool:
             # It has joined, so its address was stored. Only a demotion takes that away again.
             is_out = manager.member.removed or (manager.joined and self._was_demoted())
-            is_wanted = self._identities.desired_role is Role.MANAGER and not self._notes.file.alone
-            return is_out and is_wanted
+            should_be_manager = (
+                self._renewer.desired_role is Role.MANAGER and not self._node_file.file.alone
+            )
+            return is_out and should_be_manager
 
         while True:
             await poll_until(lambda: manager.differs or is_stranded(), period=STRANDED_CHECK)
             if manager.differs:
                 return STATE_DIFFERS
-            await trio.sleep(VERDICT)  # the leader's word of a demotion may be on its way
+            await trio.sleep(CONFIRM_TIMEOUT)  # the leader's notice of a demotion may be in flight
             if is_stranded():
                 return "this manager is no member of Raft any more"
 
     async def _give_up_vote(self) -> None:
         """Return once the leader has confirmed that this node is no voter."""
         await self._call_until_done(
-            lambda: LeaveRaftRequest(position=self._notes.last_leader.position), "still-a-member"
+            lambda: LeaveRaftRequest(position=self._node_file.last_leader.position),
+            "still-a-member",
         )
 
     async def _call_until_done(self, request: Callable[[], RpcRequest], event: str) -> None:
-        """Repeat a call until another manager carries it out; log each new reason why none did."""
+        """Retry a call until another manager accepts it; log each new error as ``event``."""
         last_error = ""
         while True:
             try:
-                await self._port.call_any(self.addresses.of_others(), request())
+                await self._transport.call_any(self.addresses.of_others(), request())
             except SwarmletError as exc:
                 if exc.message != last_error:
                     log.info(event, reason=exc.message)
@@ -395,9 +399,9 @@ class RoleManager:
                 return
 
     def _finish_demotion(self) -> None:
-        """Set the log aside. The keyring goes last, as a sign that there may be more to do."""
-        if self._state.keyring.path.exists() or self._notes.file.voted:
-            self._notes.update(voted=False, resetting=True, halted="", alone=False)
+        """Set the log aside. The keyring is removed last, so it marks an unfinished demotion."""
+        if self._state.keyring.path.exists() or self._node_file.file.voted:
+            self._node_file.update(voted=False, resetting=True, halted="", alone=False)
             self._set_log_aside()
             self._state.keyring.remove()
 
@@ -405,13 +409,13 @@ class RoleManager:
         if folder := self._state.set_raft_aside():
             log.warning("log-set-aside", folder=str(folder))
 
-    # Its place among the managers.
+    # Raft membership.
 
-    async def _finds_fit(self, node_id: str, addr: str) -> bool | None:
+    async def _probe_readiness(self, node_id: str, addr: str) -> bool | None:
         """Whether a node, or this one, could run tasks; None if its daemon does not answer."""
-        if node_id == self._notes.node_id:
-            return self._port.is_ready()
-        return await self._port.probe_readiness(node_id, addr)
+        if node_id == self._node_file.node_id:
+            return self._transport.is_ready()
+        return await self._transport.probe_readiness(node_id, addr)
 
     async def _become_member(self, manager: Manager) -> None:
         """Ask to be made a voter, unless this member is one already."""
@@ -424,62 +428,64 @@ class RoleManager:
         manager.joined = True
         # The entry that gave it its vote may have been lost with the leader that wrote it.
         while not (manager.has_committed_vote() or manager.member.removed):
-            await trio.sleep(VERDICT)
+            await trio.sleep(CONFIRM_TIMEOUT)
             if not (manager.has_committed_vote() or manager.member.removed):
                 with suppress(SwarmletError):
-                    await self._port.call_any(self.addresses.of_others(), self._join_request())
+                    await self._transport.call_any(self.addresses.of_others(), self._join_request())
 
     def _join_request(self) -> JoinRaftRequest:
-        position = self._notes.last_leader.position
+        position = self._node_file.last_leader.position
         return JoinRaftRequest(
-            addr=self._notes.file.advertise_addr, reads=FORMAT, position=position
+            addr=self._node_file.file.advertise_addr, reads=FORMAT, position=position
         )
 
     async def _renew_expired_certificate(self, manager: Manager) -> None:
-        """Renew this manager's certificate here: without managers that have one nobody gets any."""
+        """Let this manager sign its own certificate when due, so that expiry cannot block Raft."""
         await self.wait_cluster_known()
         while self.manager is manager:
-            await self._identities.certify_manager(manager)
+            await self._renewer.certify_manager(manager)
             await trio.sleep_until(coarse_deadline(CHECK))
 
     async def _demote_others(self, manager: Manager) -> None:
-        """Make workers of the managers that this one goes on without."""
-        while self.manager is manager and self._notes.file.alone:
+        """Demote all other managers after ``init --force-new-cluster``."""
+        while self.manager is manager and self._node_file.file.alone:
             try:
                 await manager.members.demote_other_managers(
-                    self._notes.node_id, self._notes.file.advertise_addr
+                    self._node_file.node_id, self._node_file.file.advertise_addr
                 )
             except SwarmletError as exc:
                 log.info("former-managers-not-retired", reason=exc.message)
                 await trio.sleep(MEMBER_RETRY)
             else:
-                self._notes.update(alone=False)
+                self._node_file.update(alone=False)
 
 
 def manager_health(manager: Manager) -> dict[str, ManagerHealth]:
-    """All managers by node identifier, as one of them sees them."""
+    """The health of each Raft voter by node ID, as this manager sees it."""
     leader, ready = manager.member.leadership.leader, manager.members.reachable()
     voters = [status for status in manager.member.members() if status.voter]
-    # A manager that has stopped still has an agent, but no stream. Without a leader the store's
-    # word on agents is old.
-    answer = {voter.id for voter in voters if voter.reachable and (voter.id in ready or not leader)}
+    # A halted manager still has an agent, but no Raft stream. Without a leader, the stored state of
+    # agents is stale.
+    answering = {
+        voter.id for voter in voters if voter.reachable and (voter.id in ready or not leader)
+    }
     if leader == manager.node_id:
-        answer.add(manager.node_id)  # also if its own agent does not get through to it
-    missed = {voter.id for voter in voters if not voter.dialable}
+        answering.add(manager.node_id)  # also if its own agent does not get through to it
+    undialable = {voter.id for voter in voters if not voter.dialable}
     if manager.reachability.unreachable_address():
-        missed.add(manager.node_id)
+        undialable.add(manager.node_id)
     return {
         voter.id: ManagerHealth(
             leader=voter.id == leader,
-            reachable=voter.id in answer - missed,
-            answers=voter.id in answer,
+            reachable=voter.id in answering - undialable,
+            answers=voter.id in answering,
         )
         for voter in voters
     }
 
 
 def raft_status(manager: Manager) -> RaftStatus:
-    """Consensus as one manager sees it."""
+    """A manager's Raft status: leader, term, commit index and, on the leader, replication."""
     member = manager.member
     stats, leadership = member.statistics(), member.leadership
     leads = leadership.is_leader

@@ -1,6 +1,6 @@
 """This node's membership in one cluster, from init, join or boot until it leaves.
 
-It owns the node's port, identity and agent, and the manager role (:mod:`.manager_role`).
+It owns the node's transport, identity and agent, and the manager role (:mod:`.manager_role`).
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -44,18 +44,17 @@ from swarmlet.state.commands import AnyCommand
 
 log = structlog.get_logger()
 
-#: Seconds without a session after which a node asks whether it was removed, and between two tries.
+#: Seconds without a session until a node checks whether it was removed, and between two checks.
 REMOVAL_CHECK: Final = 10.0
 
 #: Seconds without a session after which doctor calls that a problem.
 NO_LEADER_AFTER: Final = 3.0
 
-#: Seconds for a leader that stops to hand over.
+#: Timeout in seconds for the leadership transfer at shutdown.
 HANDOVER_TIMEOUT: Final = 1.5
 
 
-#: A rotation of the CA waits for every member, so one that missed two is none; and a cluster that
-#: was restored from a backup is another one.
+#: A CA rotation waits for every member, so a node that missed two rotations was removed.
 _CANNOT_REJOIN: Final = (
     "this node's certificate is no longer valid: the managers that answer belong to another "
     "cluster, or have a CA that this node does not know. This node was removed while it was "
@@ -67,64 +66,70 @@ _CANNOT_REJOIN: Final = (
 class Membership:
     """This node as a member of its cluster, and its :class:`~swarmlet.rpc.nodes.NodeDirectory`."""
 
-    def __init__(  # noqa: PLR0913 - whoever stands for this machine wires it once
+    def __init__(  # noqa: PLR0913 - constructed in one place
         self,
         config: DaemonConfig,
         state: StateDir,
         identity: Identity,
         *,
-        files: PayloadStore,
+        payloads: PayloadStore,
         engine: Engine,
         now: WallClock,
         rng: Rng,
     ) -> None:
-        #: Why this node cannot come back to its cluster, though its tasks run on; or "".
+        #: Why this node cannot return to its cluster, though its tasks keep running; or "".
         self.problem = ""
         self._rebind_requested = Wakeup()
-        self._notes = notes = NodeFileStore(
+        self._node_file = node_file = NodeFileStore(
             state, identity.node_id, addresses.parse_manager_addrs(config.managers)
         )
-        saved_addrs = (peer.addr for peer in notes.file.managers if peer.id == identity.node_id)
-        #: Where others find this node, whatever address it gets from now on.
-        self._former_addrs = {notes.file.advertise_addr, *saved_addrs}
-        self._port = port = NodeTransport(
+        saved_addrs = (peer.addr for peer in node_file.file.managers if peer.id == identity.node_id)
+        #: The addresses under which other nodes knew this one before this start.
+        self._former_addrs = {node_file.file.advertise_addr, *saved_addrs}
+        self._transport = transport = NodeTransport(
             state.identity, identity.cluster_id, identity.node_id, self
         )
-        self.nodes = port.nodes
+        self.nodes = transport.nodes
         self._engine = engine
         self._update_self_route()
-        self._identities = CertificateRenewer(
+        self._renewer = CertificateRenewer(
             identity,
             state.identity,
-            notes=notes,
-            port=port,
+            node_file=node_file,
+            transport=transport,
             renewed=self._on_renewed,
             now=now,
             rng=rng,
         )
         self.agent = Agent(
             state,
-            notes,
-            self._identities,
-            port,
+            node_file,
+            self._renewer,
+            transport,
             engine=engine,
-            files=files,
+            payloads=payloads,
             apply_settings=self._apply_settings,
             now=now,
             rng=rng,
         )
         self.advertiser = AddressAdvertiser(
-            notes, setting=config.advertise_addr, changed=self._address_changed
+            node_file, setting=config.advertise_addr, changed=self._address_changed
         )
         self.role_manager = RoleManager(
-            state, notes, self._identities, port, feature_tasks=self._leader_tasks, now=now, rng=rng
+            state,
+            node_file,
+            self._renewer,
+            transport,
+            feature_tasks=self._leader_tasks,
+            now=now,
+            rng=rng,
         )
-        self.reachability = ReachabilityProbe(notes, port, self.agent.networking)
+        self.reachability = ReachabilityProbe(node_file, transport, self.agent.networking)
         self.listener_survey = ListenerSurvey(self.nodes)
         api = unix_connector(engine.api) if engine.api else None
         proxy = RemoteEngineProxy(engine, engine.http, api=api)
         self.nodes.handle_stream(legacy.ENGINE, lambda _, _caller, stream: proxy.serve(stream))
-        self.nodes.handle(legacy.ANNOUNCE, self._take_announcement)
+        self.nodes.handle(legacy.ANNOUNCE, self._handle_announcement)
         parts: list[NodePart] = []
         self.features = FeatureContext(
             nodes=self.nodes,
@@ -144,13 +149,13 @@ class Membership:
 
     @property
     def identity(self) -> Identity:
-        """Who this node is, with its present role and certificate."""
-        return self._identities.identity
+        """This node's ID, role and current certificate."""
+        return self._renewer.identity
 
     @property
     def file(self) -> NodeFile:
-        """Its addresses, and the managers that were last known."""
-        return self._notes.file
+        """The contents of ``node.json``: this node's addresses and the last known managers."""
+        return self._node_file.file
 
     async def run(
         self,
@@ -158,21 +163,21 @@ class Membership:
         founding: Sequence[AnyCommand] = (),
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Be a member until cancelled.
+        """Run the node's listener, agent, manager and features until cancelled.
 
-        ``founding`` are the first commands of a new cluster, whose first manager this is then.
+        ``founding`` are the first commands of a new cluster, of which this node is the manager.
         Raises Damaged, DiskFailed, or NodeRemoved when the cluster has removed this node.
         """
         await self.advertiser.apply_setting()
-        listeners = await self._port.listen(
+        listeners = await self._transport.listen(
             *addresses.split_host_port(await self.advertiser.listen_addr())
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._serve_port, listeners)
-            if await self._is_copy():
+            if await self._is_clone():
                 refusal = IdentityInUse(self.identity.node_id)
                 self.problem = f"{refusal.message}; {refusal.advice}"
-                self._port.own.clear()  # the other machine has that address
+                self._transport.self_routes.clear()  # the other machine has that address
                 task_status.started()
                 async with trio.open_nursery() as shutdown_nursery:
                     shutdown_nursery.start_soon(self.agent.session.report_clone)
@@ -184,27 +189,27 @@ class Membership:
             await nursery.start(self.agent.run)
             nursery.start_soon(self._until_removed, self.agent.session.run)
             nursery.start_soon(self._until_removed, self._check_removed)
-            nursery.start_soon(self._until_removed, self._identities.run)
+            nursery.start_soon(self._until_removed, self._renewer.run)
             nursery.start_soon(self.advertiser.run)
             task_status.started()
 
     def describe_problem(self) -> str:
-        """What keeps this node from its part in the cluster until an operator acts, or ""."""
+        """Describe a membership problem that needs an operator, or return ""."""
         if halted := self.role_manager.halted:
             return f"this manager has stopped: {halted}; {AFTER_ROLLBACK}"
         if older := self.agent.session.older_leader:
             return (
                 f"this node does not obey the leader at {older}, which lacks changes that the node "
                 "has already obeyed; its tasks continue. Run sudo swarmlet doctor on the managers. "
-                f"If that leader's state should count, delete {self._notes.last_leader.path} here "
-                "and restart swarmletd"
+                f"If that leader's state should count, delete {self._node_file.last_leader.path} "
+                "here and restart swarmletd"
             )
         return self.problem
 
     def seeks_leader_at(self) -> tuple[str, ...]:
-        """The managers that this node tries, if it has no session and that is no mere election."""
+        """The manager addresses being tried, if the session is lost for longer than an election."""
         is_lost = self.agent.session.disconnected_for() >= NO_LEADER_AFTER
-        return tuple(self._notes.manager_addrs()) if is_lost else ()
+        return tuple(self._node_file.manager_addrs()) if is_lost else ()
 
     def managers(self) -> Sequence[Peer]:
         """The current managers, the leader first."""
@@ -228,50 +233,55 @@ class Membership:
         node = await self.nodes.locate(node_id)
         return EngineHttpClient(partial(self.nodes.open, node, legacy.ENGINE, None))
 
-    async def _take_announcement(
+    async def _handle_announcement(
         self, request: AnnounceAddressRequest, node_id: str
     ) -> AnnounceAddressResponse:
-        """A manager says where it is, and each side shows the other its last leader's position."""
+        """Record a manager's announced address, and exchange last leader positions with it."""
         others: tuple[Peer, ...] = ()
         generation = request.position.generation if request.position else 0
-        # After a rollback, or a forced cluster, this node may know only the managers of before.
-        is_outdated = self.role_manager.halted or generation > self._notes.last_leader.generation
-        if is_outdated or self._notes.is_manager(node_id):
+        # After a rollback or a forced new cluster, this node's list of managers may be outdated.
+        is_outdated = (
+            self.role_manager.halted or generation > self._node_file.last_leader.generation
+        )
+        if is_outdated or self._node_file.is_manager(node_id):
             others = self.agent.session.record_manager_address(Peer(node_id, request.addr))
         if (manager := self.role_manager.manager) and manager.member.leadership.is_leader:
             with suppress(SwarmletError):
                 await manager.members.lineage.require_descent(node_id, request.position)
-        return AnnounceAddressResponse(managers=others, position=self._notes.last_leader.position)
+        return AnnounceAddressResponse(
+            managers=others, position=self._node_file.last_leader.position
+        )
 
     async def _serve_port(self, listeners: list[trio.SocketListener]) -> None:
-        """Serve this node's port, at another address once the one that it listened at is gone."""
+        """Serve this node's port, and bind it again whenever the listen address changes."""
         while True:
             addr = self.file.listen_addr
             async with trio.open_nursery() as nursery:
                 for listener in listeners:
-                    nursery.start_soon(self._port.serve, listener)
+                    nursery.start_soon(self._transport.serve, listener)
                 while self.file.listen_addr == addr:
                     await self._rebind_requested.wait()
                 nursery.cancel_scope.cancel()
-            listeners = await self._port.listen(*addresses.split_host_port(self.file.listen_addr))
+            listeners = await self._transport.listen(
+                *addresses.split_host_port(self.file.listen_addr)
+            )
 
-    async def _is_copy(self) -> bool:
-        """Whether this node lives on another machine: then nothing of it may start here.
+    async def _is_clone(self) -> bool:
+        """Whether another machine runs with this node's identity at one of its former addresses.
 
-        Its manager would vote twice, or lead a second cluster of the same nodes. Where that machine
-        has another address by now, the leader finds out.
+        A clone must not start: its manager would vote twice, or lead a second cluster. If the other
+        machine's address has changed, the leader detects the clone instead.
         """
         for addr in self._former_addrs:
             is_local = addresses.split_host_port(addr)[0] in own_addresses()
-            if not is_local and await self._port.has_address_conflict(self.identity.node_id, addr):
+            if not is_local and await self._transport.has_address_conflict(
+                self.identity.node_id, addr
+            ):
                 return True
         return False
 
     async def _until_removed(self, check: Callable[[], Awaitable[None]]) -> None:
-        """Serve the leader, or ask. Raises NodeRemoved once no task of this node runs any more.
-
-        Others run them by now: to go on here would be two where one was asked for.
-        """
+        """Run ``check``. If it raises NodeRemoved, stop all tasks first: they were rescheduled."""
         try:
             await check()
         except NodeRemoved:
@@ -279,7 +289,7 @@ class Membership:
             raise
 
     async def _check_removed(self) -> None:
-        """Find out what no session says once this node's certificate is refused."""
+        """Poll managers for this node's removal while it has no session. Raises NodeRemoved."""
         while True:
             await trio.sleep_until(coarse_deadline(REMOVAL_CHECK))
             disconnected_for = self.agent.session.disconnected_for()
@@ -289,7 +299,7 @@ class Membership:
                 continue
             try:
                 removed = await join.is_removed(
-                    self.identity, self._notes.other_managers(), self._notes.last_leader
+                    self.identity, self._node_file.other_managers(), self._node_file.last_leader
                 )
             except PeerUntrusted as exc:
                 self._report_cannot_rejoin(exc)
@@ -301,35 +311,34 @@ class Membership:
                 )
 
     def _report_cannot_rejoin(self, exc: PeerUntrusted) -> None:
-        """Say once that this node cannot return. Its tasks go on: anybody may show another CA."""
+        """Log once that the managers have another CA. Tasks keep running: it may be an impostor."""
         if not self.problem:
             log.warning("certificate-no-longer-trusted", reason=exc.message, advice=_CANNOT_REJOIN)
         self.problem = _CANNOT_REJOIN
 
     async def send_goodbye(self, reason: GoodbyeReason) -> None:
-        """Hand over leadership and tell the leader why this node goes."""
+        """Transfer leadership if this node leads, then send a goodbye to the leader."""
         manager = self.role_manager.manager
         if manager is not None and manager.member.leadership.is_leader:
             with trio.move_on_after(HANDOVER_TIMEOUT):
                 if await manager.step_down():
-                    # That session was with this node; the next leader must hear it.
+                    # The session was with this node; the goodbye must reach the next leader.
                     await self.agent.session.wait_disconnected()
         await self.agent.session.send_goodbye(reason)
 
     async def wait_ready(self) -> None:
-        """Wait until the leader has welcomed this node and, on a manager, its member votes.
-
-        And is locked, if the cluster wants that.
-        """
+        """Wait for the first session and, on a manager, for its Raft vote and its autolock."""
         await self.agent.welcomed.wait()
         await self.role_manager.wait_ready()
 
     def _update_self_route(self) -> None:
-        file = self._notes.file
-        self._port.own = {file.advertise_addr: addresses.local_dial_addr(file.listen_addr)}
+        file = self._node_file.file
+        self._transport.self_routes = {
+            file.advertise_addr: addresses.local_dial_addr(file.listen_addr)
+        }
 
     def _address_changed(self) -> None:
-        """Other nodes shall use another address. The managers are told by :attr:`role_manager`."""
+        """Apply a new advertised address. :attr:`role_manager` announces it to the managers."""
         self._update_self_route()
         self._rebind_requested.notify()
         self.agent.session.set_managers(self.file.managers)
@@ -340,16 +349,16 @@ class Membership:
         self.role_manager.wake()  # any renewal may bring another role
 
     def _apply_settings(self, settings: SessionSettings) -> None:
-        """The leader said where managers are, and which role and certificate shall be here."""
-        self._remember(settings.managers)
-        self._identities.set_desired(settings.role, settings.credentials, settings.cluster_size)
+        """Apply the leader's list of managers, and the desired role and credentials."""
+        self._save_managers(settings.managers)
+        self._renewer.set_desired(settings.role, settings.credentials, settings.cluster_size)
         self.role_manager.wake()
 
-    def _remember(self, managers: tuple[Peer, ...]) -> None:
+    def _save_managers(self, managers: tuple[Peer, ...]) -> None:
         if managers and managers != self.file.managers:
             try:
-                self._notes.update(managers=managers)
+                self._node_file.update(managers=managers)
             except DiskFailed as exc:
-                # Old addresses are a nuisance after the next boot; running tasks matter more.
+                # Stale addresses only slow down the next boot, so keep running the tasks.
                 log.warning("managers-not-saved", reason=exc.message)
             self.nodes.disconnect_former_managers()

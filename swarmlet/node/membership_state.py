@@ -21,8 +21,7 @@ from swarmlet.state.commands import AnyCommand
 
 log = structlog.get_logger()
 
-#: Seconds that a manager which boots takes to learn from the others what is committed, before it
-#: answers clients without.
+#: Timeout in seconds for a starting manager to load the committed state before it serves clients.
 LEARN_TIMEOUT: Final = 2.0
 
 
@@ -33,20 +32,20 @@ class MembershipState:
         self,
         config: DaemonConfig,
         state: StateDir,
-        files: PayloadStore,
+        payloads: PayloadStore,
         *,
         engine: Engine,
         now: WallClock,
         rng: Rng,
     ) -> None:
         self.membership: Membership | None = None
-        #: Who this node is while it is a manager that waits for its unlock key.
+        #: This node's identity while it is a manager that waits for its unlock key.
         self.locked: Identity | None = None
-        #: Why the membership has ended, though nobody has left the cluster here; or "".
+        #: Why the membership ended without a local ``leave``, or "".
         self.error = ""
         self._config = config
         self._state = state
-        self._files = files
+        self._payloads = payloads
         self._engine = engine
         self._clock = now
         self._rng = rng
@@ -56,9 +55,9 @@ class MembershipState:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Go on with the membership that the state directory holds, until cancelled.
+        """Resume the membership stored in the state directory, and run it until cancelled.
 
-        Raises Damaged or DiskFailed: the daemon must not go on with a broken disk.
+        Raises Damaged or DiskFailed, which must end the daemon.
         """
         self._state.prepare()
         self.locked = self._state.locked_identity()
@@ -68,7 +67,7 @@ class MembershipState:
             log.warning("locked", reason=locked.message, advice=locked.advice)
         elif identity is None:
             self._state.require_no_leftovers()
-            await self._files.clear()  # a leave may have been cut off
+            await self._payloads.clear()  # a leave may have been interrupted
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             if identity is not None:
@@ -77,37 +76,37 @@ class MembershipState:
             await trio.sleep_forever()
 
     async def resume(self, identity: Identity) -> None:
-        """Be again the member that the state directory holds."""
+        """Start the stored membership, and wait briefly for a manager's state to load."""
         membership = await self.start(identity)
         self.locked = None
         with trio.move_on_after(LEARN_TIMEOUT):
             await membership.role_manager.wait_cluster_known()
 
     async def start(self, identity: Identity, founding: Sequence[AnyCommand] = ()) -> Membership:
-        """Begin a membership; ``founding`` as for its ``run``. Raises its first error."""
+        """Start a membership; ``founding`` starts a new cluster. Raises its first error."""
         assert self._nursery is not None
         membership = self.build_membership(identity)
         self._scope, self._ended, self.error = trio.CancelScope(), trio.Event(), ""
         try:
-            await self._nursery.start(self._live, membership, founding)
+            await self._nursery.start(self._run_membership, membership, founding)
         except BaseExceptionGroup as group:
             raise first_error(group) or group from None
         self.membership = membership
         return membership
 
     def build_membership(self, identity: Identity) -> Membership:
-        """Make a membership of what the state directory holds, which does not run yet."""
+        """Create a membership from the state directory, without starting it."""
         return Membership(
             self._config,
             self._state,
             identity,
-            files=self._files,
+            payloads=self._payloads,
             engine=self._engine,
             now=self._clock,
             rng=self._rng,
         )
 
-    async def _live(
+    async def _run_membership(
         self,
         membership: Membership,
         founding: Sequence[AnyCommand],
@@ -126,7 +125,7 @@ class MembershipState:
             ended.set()
 
     async def end(self) -> None:
-        """Stop being a member and forget the cluster."""
+        """Stop the membership and delete the cluster's files from the state directory."""
         self._scope.cancel()
         await self._ended.wait()
         self.membership = self.locked = None
@@ -134,7 +133,7 @@ class MembershipState:
         self._state.wipe()
 
     def member(self) -> Membership:
-        """The present membership. Raises SwarmLocked or Unavailable."""
+        """The current membership. Raises SwarmLocked or Unavailable."""
         self.require_unlocked()
         if self.membership is None:
             raise Unavailable(
@@ -144,7 +143,7 @@ class MembershipState:
         return self.membership
 
     def manager(self) -> Manager:
-        """The present manager part. Raises SwarmLocked or NotASwarmManager."""
+        """The running local manager. Raises SwarmLocked or NotASwarmManager."""
         self.require_unlocked()
         if self.membership is None:
             raise NotASwarmManager(messages.NOT_A_MANAGER)
@@ -159,6 +158,6 @@ class MembershipState:
         return self.membership.role_manager.manager
 
     def require_unlocked(self) -> None:
-        """Raises SwarmLocked."""
+        """Raise SwarmLocked if this manager waits for its unlock key."""
         if self.locked is not None:
             raise SwarmLocked(messages.LOCKED)

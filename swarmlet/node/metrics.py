@@ -1,4 +1,4 @@
-"""Reads the metrics of each part of this node, when a collector asks for them."""
+"""Collects the metrics of each component of this node, at each scrape."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from swarmlet.state.store import StoreView, task_batches
 
 
 async def node_metrics(membership: Membership | None) -> list[MetricSample]:
-    """All of a node; None: it is in no cluster."""
+    """All metric samples of a node. ``membership`` is None outside a cluster."""
     samples = [
         MetricSample(metrics.BUILD, 1, (__version__,)),
         MetricSample(metrics.MEMBER, membership is not None),
@@ -76,7 +76,7 @@ def _raft_metrics(manager: Manager) -> Iterator[MetricSample]:
 
 
 def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
-    """Only the leader tells, so that sums over all managers are right. None is a step of work."""
+    """Yield the leader's counts of nodes and tasks; None marks a point to yield the event loop."""
     nodes = Counter(node.status.state.value for node in view.nodes())
     tasks = Counter[TaskState]()
     for batch in task_batches(view.tasks()):
@@ -87,7 +87,7 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
         MetricSample(metrics.TASKS, count, (state.api_name,)) for state, count in tasks.items()
     )
     for service in list(view.services()):
-        if service.spec.is_job or is_scheduled_job(view, service):  # to be done, not to run
+        if service.spec.is_job or is_scheduled_job(view, service):  # jobs have no steady task count
             continue
         counts = yield from health.count_tasks(view, service)
         name = (service.spec.name,)

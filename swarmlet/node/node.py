@@ -1,4 +1,4 @@
-"""The daemon as its API sees it: this machine's part in a cluster, its health and its metrics."""
+"""The API's backend: this machine's cluster membership, health and metrics."""
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -9,11 +9,7 @@ import trio
 from swarmlet.agent.host_subnets import own_addresses
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.agent.tasks.secrets import PayloadStore
-from swarmlet.api.backend import (
-    LocalState,
-    ManagerHealth,
-    Part,
-)
+from swarmlet.api.backend import LocalState, ManagerHealth, Part
 from swarmlet.api.core import messages
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.interface import OutcomeUnknown
@@ -55,28 +51,26 @@ class LocalNode:
         self._config = config
         addresses.parse_manager_addrs(config.managers)  # reject a bad setting at start-up
         state = StateDir(Path(config.state_dir))
-        files = PayloadStore(Path(config.socket).with_suffix(".files"))
+        payloads = PayloadStore(Path(config.socket).with_suffix(".files"))
         self._membership_state = MembershipState(
-            config, state, files, engine=engine, now=now, rng=rng
+            config, state, payloads, engine=engine, now=now, rng=rng
         )
         self.lifecycle = MembershipOperations(
             config, state, self._membership_state, engine=engine, now=now, rng=rng
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Go on with the membership that the state directory holds, until cancelled.
+        """Resume the membership stored in the state directory, and run it until cancelled.
 
-        Raises Damaged or DiskFailed: the daemon must not go on with a broken disk.
+        Raises Damaged or DiskFailed, which must end the daemon.
         """
         await self._membership_state.run(task_status=task_status)
 
     async def stop(self, *, host_stops: bool) -> None:
-        """Say goodbye: because the host goes down, or only this daemon. Containers go on."""
+        """Report a shutdown of the host or the daemon to the leader. Containers keep running."""
         if self._membership_state.membership is not None:
             reason = GoodbyeReason.SHUTDOWN if host_stops else GoodbyeReason.RESTART
             await self._membership_state.membership.send_goodbye(reason)
-
-    # Backend: what is known.
 
     def part(self, kind: type[Part]) -> Part:
         """This node's part of a feature, by its class. Raises Unavailable outside a cluster."""
@@ -87,7 +81,7 @@ class LocalNode:
         return self._membership_state.member().nodes
 
     def local_state(self) -> LocalState:
-        """This node's part in a cluster."""
+        """This node's membership state, role and known managers."""
         if self._membership_state.locked is not None:
             node_id = self._membership_state.locked.node_id
             return LocalState(state="locked", node_id=node_id, error=messages.LOCKED)
@@ -117,7 +111,7 @@ class LocalNode:
 
     @contextmanager
     def _use_manager(self) -> Iterator[Manager]:
-        """The manager part, which a demotion may end while it is asked. Raises NotASwarmManager."""
+        """Yield the local manager. Raises NotASwarmManager, also after a demotion in the block."""
         manager = self._membership_state.manager()
         try:
             yield manager
@@ -135,33 +129,33 @@ class LocalNode:
         return manager.replica.view
 
     def state(self) -> Callable[[], bytes]:
-        """What encodes all that is replicated. Raises NotASwarmManager, Unavailable."""
+        """A function that encodes the replicated state. Raises NotASwarmManager, Unavailable."""
         self.view()
         return self._membership_state.manager().replica.snapshot()
 
     def stale_reason(self) -> str:
-        """Why the replica may be behind, or nothing."""
+        """Why this manager's replica may be stale, or ""."""
         manager = self._membership_state.manager()
         if manager.member.leadership.leader is None:
             return manager.proposer.no_quorum_error().message
         return manager.proposer.lag_reason()
 
     def manager_health(self) -> dict[str, ManagerHealth]:
-        """Managers by node identifier."""
+        """The health of each manager, by node ID."""
         return manager_health(self._membership_state.manager())
 
     def has_lease(self) -> bool:
-        """Whether this manager leads, and a reader needs no barrier. Raises NotASwarmManager."""
+        """Whether this leader's lease allows reads without a barrier. Raises NotASwarmManager."""
         return self._membership_state.manager().member.has_lease()
 
     async def barrier(self, *, within: float | None = None) -> None:
-        """Bring the replica up to now. Raises NoQuorum, LeaderTimeout, or ReplicaBehind."""
+        """Wait until the replica is current. Raises NoQuorum, LeaderTimeout or ReplicaBehind."""
         with self._use_manager() as manager:
             await manager.proposer.barrier(within=within)
 
     @contextmanager
     def changes(self) -> Iterator[Callable[[], Awaitable[tuple[ChangeSet, bool]]]]:
-        """Wait for changes of the view. Raises NotASwarmManager."""
+        """Yield a function that waits for changes of the replica. Raises NotASwarmManager."""
         manager = self._membership_state.manager()
         with manager.replica.watch() as watch:
 
@@ -176,11 +170,8 @@ class LocalNode:
 
     def event_log(self) -> EventLog | None:
         """The latest events of the cluster; None on a node that is no manager."""
-        manager = (
-            self._membership_state.membership.role_manager.manager
-            if self._membership_state.membership
-            else None
-        )
+        membership = self._membership_state.membership
+        manager = membership.role_manager.manager if membership else None
         return manager.replica.event_log if manager else None
 
     async def service_notes(self, service: Service) -> Sequence[tuple[str, str]]:
@@ -189,34 +180,31 @@ class LocalNode:
         return [note for part in parts for note in await part.service_notes(service)]
 
     def raft_status(self) -> RaftStatus:
-        """Consensus as this manager sees it. Raises NotASwarmManager."""
+        """This manager's Raft status. Raises NotASwarmManager."""
         return raft_status(self._membership_state.manager())
 
     async def metric_samples(self) -> Sequence[MetricSample]:
-        """What this node counts."""
+        """The current values of this node's metrics."""
         return await node_metrics(self._membership_state.membership)
 
     async def host_facts(self) -> HostFacts:
-        """How this machine is, and its part in its cluster."""
+        """The facts about this machine and its membership that ``doctor`` checks."""
         return await gather_node_facts(
             self._config, self._membership_state, self.local_state(), self._engine
         )
 
     def own_events(self) -> OwnEventFilter:
-        """What swarmlet does at this node's engine for itself."""
+        """The filter for engine events that swarmlet itself caused."""
         return self._engine.own_events
 
     def live_tasks(self) -> Collection[str]:
         """Identifiers of this node's tasks that have not ended."""
-        statuses = (
-            self._membership_state.membership.agent.statuses()
-            if self._membership_state.membership
-            else {}
-        )
+        membership = self._membership_state.membership
+        statuses = membership.agent.statuses() if membership else {}
         return {ident for ident, status in statuses.items() if not status.state.ended}
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
-        """The way to a node's engine. Raises Unavailable when the node is down."""
+        """An HTTP client for a node's engine. Raises Unavailable if the node is down."""
         return await self._membership_state.member().engine_of(node_id)
 
     async def propose(self, *commands: AnyCommand) -> None:
@@ -225,7 +213,7 @@ class LocalNode:
             await manager.proposer.propose(*commands)
 
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
-        """Replace a node's spec, role included, in one entry."""
+        """Replace a node's spec, role included, in one log entry."""
         with self._use_manager() as manager:
             await manager.members.update_node(node_id, expect, spec)
 
@@ -234,12 +222,12 @@ class LocalNode:
         await self._membership_state.member().role_manager.wait_role(node_id, role)
 
     async def transfer_leadership(self, node_id: str) -> None:
-        """Have a manager lead the others."""
+        """Make the given manager the Raft leader."""
         with self._use_manager() as manager:
             await manager.transfer_leadership(node_id)
 
     async def remove_node(self, node_id: str, *, force: bool) -> None:
-        """Forget a node."""
+        """Remove a node from the cluster."""
         with self._use_manager() as manager:
             await manager.members.remove_node(node_id, force=force)
 
@@ -248,14 +236,12 @@ class LocalNode:
         with self._use_manager() as part:
             await part.members.rotate_tokens(worker=worker, manager=manager)
 
-    # Backend: this node's networks.
-
     def attachments(self) -> AttachmentManager:
         """Connects this node's plain containers to overlay networks. Raises Unavailable."""
         return self._membership_state.member().agent.attachments
 
     def publishing_services(self) -> Sequence[ServiceRecord]:
-        """The services whose published ports lead from this host's addresses to their tasks."""
+        """The services whose ports are published on this host's addresses."""
         membership = self._membership_state.membership
         if membership is None:
             return ()
@@ -264,5 +250,5 @@ class LocalNode:
         return [s for _, s in services if not s.publish_address or s.publish_address in local_addrs]
 
     async def listeners(self) -> Mapping[str, Collection[Listener]]:
-        """Which programs listen on the hosts of nodes."""
+        """The programs that listen on each node's host, by node ID."""
         return await self._membership_state.member().listener_survey.listeners()

@@ -7,10 +7,10 @@
     raft/         log and snapshots, sealed           (consensus)
     set-aside/    logs that this node once had as a manager, with their keys
     tasks/        assignments, and the last leader    (agent)
-    forwarding/   what the kernel had before, names   (net)
+    forwarding/   saved kernel settings, DNS names    (net)
     images/       blobs of the image store            (images)
     node.json     addresses, and the managers that were last known
-    unfinished    there while a cluster is being entered or forgotten
+    unfinished    exists during an init, a join or a leave
 """
 
 import shutil
@@ -31,7 +31,7 @@ from swarmlet.security.keyring import RESTORE_KEY, Keyring
 
 FORMAT = 1
 
-#: Why a manager does not take part that an operator has started from a log that was set aside.
+#: The reason for the halt of a manager that an operator started from a log that was set aside.
 FROM_SET_ASIDE = "it was started from a log that had been set aside"
 
 
@@ -41,15 +41,15 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     listen_addr: str
     advertise_addr: str
-    #: Where packets of overlay networks reach this node, an address without a port; "" as above.
+    #: The IP address for overlay traffic; "" means the advertised address.
     data_addr: str = ""
     managers: tuple[Peer, ...] = ()
-    #: What ``--advertise-addr`` of the daemon, ``init`` or ``join`` said last: an address, or an
-    #: interface; "" for nothing, None where an older version did not write it down.
+    #: The last ``--advertise-addr`` of the daemon, ``init`` or ``join``: an address or an
+    #: interface. "" if none was given, None if an older version did not store it.
     asked_addr: str | None = None
-    #: The daemon's own ``--advertise-addr`` when that was written: only another one is news.
+    #: The daemon's ``--advertise-addr`` at that time, to detect a change of the setting.
     setting_addr: str = ""
-    #: Whether this machine has had the advertised address. Behind address translation it never has.
+    #: Whether the advertised address was ever local to this machine. Behind NAT it never is.
     had_addr: bool = False
     #: Whether this node's Raft member may have voted: then its log must be there.
     voted: bool = False
@@ -81,25 +81,22 @@ class StateDir:
         self._unfinished_marker = root / "unfinished"
 
     def prepare(self) -> None:
-        """Make the directory; sweep away a cluster whose making was interrupted."""
+        """Create the directory, and clean up after an interrupted init, join or leave."""
         durable.make_directory(self.root)
         if self._unfinished_marker.exists():
             self.wipe()
         shutil.rmtree(self._former_raft, ignore_errors=True)
 
     def locked_identity(self) -> Identity | None:
-        """Who this node is, but for its private key, if it is a manager that is locked; else None.
-
-        A keyring that a worker has was a manager's once, and is of no use. Raises Damaged.
-        """
+        """The identity of a locked manager, without its private key; else None. Raises Damaged."""
         identity = self.identity.load(locked=True)
         is_manager = identity is not None and identity.role is Role.MANAGER
         return identity if is_manager and self.keyring.is_locked() else None
 
     def load_identity(self) -> Identity | None:
-        """Read the identity of a node that is not locked; None when there is none. Raises Damaged.
+        """Read the identity of an unlocked node; None if there is none. Raises Damaged.
 
-        A keyring of interrupted changes opens it with its former password, for the last time.
+        After an interrupted key rotation, the identity is sealed again with the new password.
         """
         if self.keyring.path.exists() and not self.keyring.is_locked():
             self.keyring.open()
@@ -109,9 +106,9 @@ class StateDir:
         return identity
 
     def require_no_leftovers(self) -> None:
-        """Refuse to begin anew on what a member left: another would run on its log.
+        """Raise Damaged if the directory has a former member's files but no identity.
 
-        And a beginning that fails is swept away, which may be the only copy. Raises Damaged.
+        A new member would run on the old log, and a failed init would delete perhaps the only copy.
         """
         leftovers = self._leftovers()
         if not leftovers:
@@ -129,18 +126,18 @@ class StateDir:
         )
 
     def _leftovers(self) -> list[str]:
-        """What is here of a member, whole or not."""
+        """The names of the member's files and folders that exist."""
         paths = (self.identity.directory, self._node, self.raft, self.keyring.path, self.tasks)
         return [
             path.name for path in paths if path.is_file() or (path.is_dir() and any(path.iterdir()))
         ]
 
     def mark_incomplete(self) -> None:
-        """What is here does not count (a cluster that is being made or forgotten)."""
+        """Mark an init, join or leave as running: after a crash, the directory is wiped."""
         durable.save_file(self._unfinished_marker, b"")
 
     def mark_complete(self) -> None:
-        """The cluster stands, after a power cut too."""
+        """Durably remove the marker of an unfinished init or join."""
         self._unfinished_marker.unlink()
         durable.sync_directory(self.root)
 
@@ -160,16 +157,12 @@ class StateDir:
         durable.save_file(self._node, msgspec.json.encode(node))
 
     def check_raft(self, node: NodeFile) -> None:
-        """Refuse to go on without a log that was there: an empty member could vote twice.
-
-        Raises Damaged.
-        """
+        """Raise Damaged if a voter's log or key is missing: an empty member could vote twice."""
         if not node.voted:
             return
         if not self.raft.is_dir() or not any(self.raft.iterdir()):
             raise Damaged(
-                f"the Raft log of this manager is missing from {self.raft}",
-                advice=JOIN_ANEW,
+                f"the Raft log of this manager is missing from {self.raft}", advice=JOIN_ANEW
             )
         if not self.keyring.path.exists():
             raise Damaged(
@@ -185,9 +178,9 @@ class StateDir:
         durable.save_file(self._manager_pem, self.identity.node.read_bytes())
 
     def set_raft_aside(self) -> Path | None:
-        """Move the log to a new folder, with all that starts a manager from it; return the folder.
+        """Move the Raft log and its keys to a new folder in ``set-aside``; return the folder.
 
-        The log moves last, at one stroke, so this can be repeated after a crash. Raises DiskFailed.
+        The log moves last and atomically, so this can be repeated after a crash. Raises DiskFailed.
         """
         folder = None
         with durable.write_errors(self.set_aside):
@@ -233,7 +226,7 @@ class StateDir:
         return sorted(log.parent for log in self.set_aside.glob(f"*/{self.raft.name}"))
 
     def _wipe_raft(self) -> None:
-        """Forget the replicated state at one stroke: no member may start on a part of it."""
+        """Delete the Raft log atomically, so that no member starts on a part of it."""
         with suppress(OSError):  # there is none, or a disk of its own is mounted there
             self.raft.rename(self._former_raft)
         durable.sync_directory(self.root)
@@ -241,7 +234,7 @@ class StateDir:
         shutil.rmtree(self.raft, ignore_errors=True)
 
     def wipe(self) -> None:
-        """Forget the cluster. Interrupted, it is finished at the next start (:meth:`prepare`)."""
+        """Delete all cluster files. If interrupted, :meth:`prepare` finishes at the next start."""
         if not self._unfinished_marker.exists():
             self.mark_incomplete()
         self._wipe_raft()
@@ -258,16 +251,16 @@ class StateDir:
 
 
 class NodeFileStore:
-    """``node.json`` and the last leader of a member, for all of its parts. Raises Damaged.
+    """Loads and saves ``node.json`` and the last leader's position. Raises Damaged.
 
-    ``given`` are addresses of managers that the settings name, as ``host:port``.
+    ``configured_addrs`` are the managers from the daemon's settings, as ``host:port``.
     """
 
     def __init__(self, state: StateDir, node_id: str, configured_addrs: Sequence[str] = ()) -> None:
         self.file = state.load_node()
         self.last_leader = LastLeader(state.last_leader)
         self.node_id = node_id
-        self.given = tuple(configured_addrs)
+        self.configured_addrs = tuple(configured_addrs)
         self._state = state
 
     def update(self, **changes: object) -> None:
@@ -276,7 +269,7 @@ class NodeFileStore:
         self._state.save_node(self.file)
 
     def commit(self, **changes: object) -> None:
-        """As :meth:`update`, but nothing changes if the disk refuses. Raises DiskFailed."""
+        """Change fields of :class:`NodeFile` only if they can be saved. Raises DiskFailed."""
         changed = replace(self.file, **changes)
         self._state.save_node(changed)
         self.file = changed
@@ -286,10 +279,10 @@ class NodeFileStore:
         return [peer for peer in self.file.managers if peer.id != self.node_id]
 
     def manager_addrs(self) -> list[str]:
-        """Where a manager may answer: those last known, then those of the settings."""
+        """The addresses of the last known managers, then those from the settings."""
         saved_addrs = [peer.addr for peer in self.file.managers]
-        return saved_addrs + [addr for addr in self.given if addr not in saved_addrs]
+        return saved_addrs + [addr for addr in self.configured_addrs if addr not in saved_addrs]
 
     def is_manager(self, node_id: str) -> bool:
-        """Whether a node is a manager: a certificate outlives a demotion, this does not."""
+        """Whether a node is in the list of managers. Its certificate would outlive a demotion."""
         return any(peer.id == node_id for peer in self.file.managers)

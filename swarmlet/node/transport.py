@@ -12,12 +12,7 @@ from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.host.core.checks import listen_failure
 from swarmlet.manager.manager import Manager
 from swarmlet.rpc import legacy
-from swarmlet.rpc.calls import (
-    CallRefused,
-    RpcRequest,
-    RpcResponse,
-    call_once,
-)
+from swarmlet.rpc.calls import CallRefused, RpcRequest, RpcResponse, call_once
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
@@ -28,25 +23,25 @@ from swarmlet.security.ca import MANAGER_NAME
 from swarmlet.security.identity import IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 
-#: What a daemon says to a probe: that it could run tasks, or that its engine does not answer.
+#: The replies to a probe: the node can run tasks, or its engine does not answer.
 FIT: Final = b"!"
 UNFIT: Final = b"?"
 
-#: Seconds that another node may take to answer a probe.
+#: Timeout in seconds for a probe.
 PROBE_TIMEOUT: Final = 1.0
 
-#: Seconds for one call to one manager, consensus included.
+#: Timeout in seconds for a call to one manager, including the commit.
 CALL_TIMEOUT: Final = 35.0
 
 
 async def check_port_free(host: str, port: int) -> None:
-    """Find out whether the port is free, before a cluster counts on it. Raises InvalidInput."""
+    """Raise InvalidInput unless the port can be bound."""
     for listener in await bind(host, port):
         await listener.aclose()
 
 
 async def bind(host: str, port: int, *, option: str = "--listen-addr") -> list[trio.SocketListener]:
-    """Bind a port. Raises InvalidInput when it is taken or not ours."""
+    """Bind a TCP port. Raises InvalidInput if it is in use or the address is not local."""
     try:
         return await trio.open_tcp_listeners(port, host=host or None)
     except OSError as exc:
@@ -58,11 +53,11 @@ class NodeTransport:
     """TLS contexts, inbound handlers and outbound dials of one node."""
 
     def __init__(
-        self, files: IdentityFiles, cluster_id: str, node_id: str, directory: NodeDirectory
+        self, identity_files: IdentityFiles, cluster_id: str, node_id: str, directory: NodeDirectory
     ) -> None:
         #: Calls and streams between this node and others.
         self.nodes = NodeCalls(node_id, directory, self._dial_node)
-        self._files = files
+        self._identity_files = identity_files
         self._cluster_id = cluster_id
         self._server: ssl.SSLContext | None = None
         self._clients: dict[AlpnProtocol, ssl.SSLContext] = {}
@@ -70,35 +65,35 @@ class NodeTransport:
         self._manager_scopes: set[trio.CancelScope] = set()
         #: Nodes whose probes arrived here.
         self._probed_by: set[str] = set()
-        #: Where this daemon listens, by the address that others are told. Behind address
-        #: translation, or before the address is set up, a machine does not reach itself by that.
-        self.own: dict[str, str] = {}
+        #: Maps this node's advertised address to a local one. Behind NAT, or before the address is
+        #: set up, a machine cannot reach itself at its advertised address.
+        self.self_routes: dict[str, str] = {}
         #: Whether this node could run tasks.
         self.is_ready: Callable[[], bool] = lambda: True
-        #: Why there is no way to a node (identifier), or "".
+        #: Returns why a node (by ID) is unreachable, or "".
         self.obstacle: Callable[[str], str] = lambda _: ""
 
     @property
     def manager(self) -> Manager | None:
-        """The manager part while the node is a manager."""
+        """The local manager; None on a worker."""
         return self._manager
 
     @manager.setter
     def manager(self, manager: Manager | None) -> None:
-        """Hand over: what the former part serves ends, or its callers would ask a dead one."""
+        """Replace the local manager, and close the connections that the previous one served."""
         self._manager = manager
         for scope in self._manager_scopes:
             scope.cancel()
 
     def reload(self) -> None:
-        """The certificate changed: new connections use the new one."""
+        """Drop the cached TLS contexts, so that new connections use a renewed certificate."""
         self._server = None
         self._clients.clear()
 
     # Inbound.
 
     async def listen(self, host: str, port: int) -> list[trio.SocketListener]:
-        """Bind the port. Raises InvalidInput when it is taken or not ours."""
+        """Bind the node's port. Raises InvalidInput if it is in use or not local."""
         return await bind(host, port)
 
     async def serve(self, listener: trio.SocketListener) -> None:
@@ -120,9 +115,9 @@ class NodeTransport:
     async def _admit(
         self, handler: ConnectionHandler, stream: trio.abc.Stream, caller: RemoteNode
     ) -> None:
-        """Refuse nodes of another cluster with this CA: either may be made of the other's backup.
+        """Refuse expired certificates, and nodes of another cluster with the same CA.
 
-        Each would give the other's nodes orders, and tell them that they were removed.
+        A restored cluster shares the original's CA, and would order its nodes to stop their tasks.
         """
         if caller.node_id and caller.cluster_id != self._cluster_id:
             raise NotAllowed(
@@ -134,7 +129,7 @@ class NodeTransport:
 
     def _server_context(self) -> ssl.SSLContext:
         if self._server is None:
-            self._server = server_context(self._files)
+            self._server = server_context(self._identity_files)
         return self._server
 
     def _require_manager(self) -> Manager:
@@ -165,7 +160,7 @@ class NodeTransport:
                 self._manager_scopes.discard(scope)
 
     async def _on_probe(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        """Send one byte: the daemon lives, and whether it could run tasks. Any node may probe."""
+        """Answer a probe from any node with one byte: whether this node can run tasks."""
         if not caller.node_id:
             raise NotAllowed("a probe needs a certificate")
         self._probed_by.add(caller.node_id)
@@ -177,7 +172,7 @@ class NodeTransport:
 
     def _client_context(self, protocol: AlpnProtocol) -> ssl.SSLContext:
         if protocol not in self._clients:
-            self._clients[protocol] = client_context(self._files, protocol)
+            self._clients[protocol] = client_context(self._identity_files, protocol)
         return self._clients[protocol]
 
     async def _dial(self, addr: str, protocol: AlpnProtocol, name: str) -> TlsStream:
@@ -189,17 +184,17 @@ class NodeTransport:
 
     async def dial_agent(self, addr: str) -> trio.abc.Stream:
         """Connect to the dispatcher of whichever manager is at ``addr``. Raises ConnectionLost."""
-        dial_addr = self.own.get(addr, addr)
+        dial_addr = self.self_routes.get(addr, addr)
         return await self._dial(dial_addr, AlpnProtocol.AGENT, MANAGER_NAME)
 
     async def dial_manager(self, node_id: str, addr: str) -> trio.abc.Stream:
-        """Connect to one manager's calls. Raises ConnectionLost."""
+        """Open an RPC connection to a manager. Raises ConnectionLost."""
         if not addr:
             raise ConnectionLost(f"the address of manager {node_id} is not known")
         return await self._dial(addr, AlpnProtocol.MANAGER, node_id)
 
     async def dial_raft(self, node_id: str, addr: str) -> trio.abc.Stream:
-        """Connect to one manager's Raft member. Raises OSError (the port's contract)."""
+        """Open a Raft connection to a manager. Raises OSError, as the Raft transport expects."""
         if not addr:
             raise OSError(f"the address of manager {node_id} is not known")
         try:
@@ -209,7 +204,7 @@ class NodeTransport:
 
     async def _dial_node(self, node: Peer, protocol: AlpnProtocol) -> TlsStream:
         is_self = node.id == self.nodes.node_id
-        addr = self.own.get(node.addr, node.addr) if is_self else node.addr
+        addr = self.self_routes.get(node.addr, node.addr) if is_self else node.addr
         return await self._dial(addr, protocol, node.id)
 
     async def probe(self, node_id: str, addr: str) -> bool:
@@ -218,8 +213,8 @@ class NodeTransport:
 
     async def probe_readiness(self, node_id: str, addr: str) -> bool | None:
         """Whether the node could run tasks; None if its daemon does not answer."""
-        sign = await self._send_probe(node_id, addr)
-        return sign == FIT if sign else None
+        reply = await self._send_probe(node_id, addr)
+        return reply == FIT if reply else None
 
     async def _send_probe(self, node_id: str, addr: str) -> bytes:
         with trio.move_on_after(PROBE_TIMEOUT), suppress(ConnectionLost):
@@ -232,9 +227,9 @@ class NodeTransport:
         return b""
 
     async def has_address_conflict(self, node_id: str, addr: str) -> bool:
-        """Whether another machine answers at this node's own address, with its identity.
+        """Whether another machine with this node's identity answers at an address.
 
-        Behind address translation this one may, which then hears its own question.
+        Behind NAT the probe may come back to this machine, which is no conflict.
         """
         self._probed_by.discard(node_id)
         return await self.probe(node_id, addr) and node_id not in self._probed_by
@@ -247,15 +242,15 @@ class NodeTransport:
         seconds: float = CALL_TIMEOUT,
         final: Collection[str] = (),
     ) -> RpcResponse:
-        """Make a call to the first manager that carries it out, each within ``seconds``.
+        """Call managers in turn until one succeeds, with a timeout of ``seconds`` for each.
 
-        Raises the last refusal, or the first whose code is ``final``.
+        Raises the last error, or the first whose code is in ``final``.
         """
         refusal: SwarmletError = Unavailable("no manager is known")
         for addr in addrs:
             try:
                 with trio.fail_after(seconds):
-                    dial_addr = self.own.get(addr, addr)
+                    dial_addr = self.self_routes.get(addr, addr)
                     stream = await self._dial(dial_addr, AlpnProtocol.MANAGER, MANAGER_NAME)
                     return await call_once(stream, request, peer=addr)
             except (ConnectionLost, CallRefused, RemoteProtocolError) as exc:

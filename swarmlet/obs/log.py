@@ -104,5 +104,5 @@ def _add_former_name(
 def _escape_controls(
     _logger: object, _method: str, event: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
-    """The console's renderer prints a text without spaces as it is, whoever wrote it."""
+    """Escape control characters: the console renderer prints text without spaces verbatim."""
     return {key: escape_controls(v) if isinstance(v, str) else v for key, v in event.items()}

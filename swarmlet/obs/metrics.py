@@ -1,7 +1,7 @@
 """Metrics for Prometheus: the core's names, and the only use of the library. Features add names.
 
-Parts of the daemon count for themselves; they are asked when somebody collects. Values of labels
-are names of services, nodes and the like: there are never more of them than of those.
+Each component keeps its own counters, which are read at each scrape. Label values are names of
+services, nodes and the like, so their cardinality is bounded.
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,7 +16,7 @@ CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 
 
 class Metric(NamedTuple):
-    """A metric; one whose name ends with ``_total`` only grows."""
+    """The definition of a metric. A name that ends with ``_total`` makes it a counter."""
 
     name: str
     help: str
@@ -24,7 +24,7 @@ class Metric(NamedTuple):
 
 
 class MetricSample(NamedTuple):
-    """The value of a metric now, with those of its labels."""
+    """The current value of a metric, with its label values."""
 
     metric: Metric
     value: float
@@ -107,25 +107,25 @@ TASK_SENT: Final = Metric("swarmlet_task_sent_bytes_total", "Network traffic out
 TASK_READ: Final = Metric("swarmlet_task_read_bytes_total", "Read from disks.", _TASK)
 TASK_WRITTEN: Final = Metric("swarmlet_task_written_bytes_total", "Written to disks.", _TASK)
 
-#: How long answers took; those that go on, until they began.
-_ANSWERS: Final = Metric(
+#: API latency; for a streamed response, the time until it begins.
+_LATENCY: Final = Metric(
     "swarmlet_api_answer_seconds", "Time until an answer began.", ("resource",)
 )
 
 #: Reads take about a millisecond, writes some more, and no write more than two seconds.
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
-#: Readings that are formatted in one step.
+#: Samples that are formatted in one step.
 _PART: Final = 200
 
 
 class _SampleCollector(Collector):
-    """Hands readings of one metric to the library."""
+    """Passes the samples of one metric to prometheus_client."""
 
-    def __init__(self, metric: Metric, readings: Iterable[MetricSample]) -> None:
+    def __init__(self, metric: Metric, samples: Iterable[MetricSample]) -> None:
         kind = CounterMetricFamily if metric.name.endswith("_total") else GaugeMetricFamily
         self._family = kind(metric.name, metric.help, labels=metric.labels)
-        for _, value, labels in readings:
+        for _, value, labels in samples:
             self._family.add_metric(labels, value)
 
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
@@ -134,24 +134,24 @@ class _SampleCollector(Collector):
 
 
 class MetricsRegistry:
-    """What one daemon shows."""
+    """Holds a daemon's process and latency metrics, and renders all metrics for Prometheus."""
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._registry)
-        self._answers = Histogram(
-            *_ANSWERS[:2], labelnames=_ANSWERS.labels, buckets=_BUCKETS, registry=self._registry
+        self._latency = Histogram(
+            *_LATENCY[:2], labelnames=_LATENCY.labels, buckets=_BUCKETS, registry=self._registry
         )
 
     def observe_request(self, resource: str, seconds: float) -> None:
-        """Note how long an answer took. ``resource`` is what it was about, of a few words."""
-        self._answers.labels(resource).observe(seconds)
+        """Record the latency of an API request. ``resource`` must have few distinct values."""
+        self._latency.labels(resource).observe(seconds)
 
-    def render(self, readings: Iterable[MetricSample]) -> Iterator[bytes]:
-        """Everything, as Prometheus reads it, in parts that are quick to make."""
+    def render(self, samples: Iterable[MetricSample]) -> Iterator[bytes]:
+        """Yield all metrics in Prometheus's text format, in chunks that are quick to produce."""
         families: dict[Metric, list[MetricSample]] = {}
-        for reading in readings:
-            families.setdefault(reading.metric, []).append(reading)
+        for sample in samples:
+            families.setdefault(sample.metric, []).append(sample)
         for metric, family in families.items():
             for start in range(0, len(family), _PART):
                 part = generate_latest(_SampleCollector(metric, family[start : start + _PART]))

@@ -1,7 +1,6 @@
 """Limits concurrent TLS handshakes, and admits only callers that have sent a ClientHello.
 
-Anybody may connect, and nothing is known of a caller before its handshake. A TLS object costs some
-60 KB, a socket that waits for its first bytes next to nothing.
+Callers are not authenticated yet. A TLS object costs some 60 KB, an idle socket almost nothing.
 """
 
 import select
@@ -14,24 +13,23 @@ import trio
 
 from swarmlet.rpc.channel import ConnectionLost
 
-#: Handshakes at once, some 30 MB. An honest one takes milliseconds: thousands of nodes that return
-#: at the same time wait for their turn.
+#: Concurrent handshakes (some 30 MB). Each takes milliseconds; further callers queue.
 MAX_HANDSHAKES: Final = 512
 
-#: Handshakes at once with one host, which may be the address of many behind a NAT.
-MAX_OF_A_HOST: Final = 64
+#: Concurrent handshakes per IP address, which many nodes behind a NAT may share.
+MAX_PER_HOST: Final = 64
 
-#: Seconds that a handshake keeps its place while others wait for it.
-PATIENCE: Final = 1.0
+#: Seconds after which a handshake may be evicted in favour of a waiting one.
+GRACE_PERIOD: Final = 1.0
 
-#: A TLS record: a handshake's type and version, then its length (RFC 8446, 5.1).
+#: A TLS record's header: type and version, then length (RFC 8446, 5.1).
 _HEAD: Final = 5
 _HANDSHAKE: Final = b"\x16\x03"
 _MAX_RECORD: Final = 1 << 14
 
 
 async def wait_client_hello(sock: trio.socket.SocketType) -> None:
-    """Wait until a caller's first record is there, and leave it there. Raises ConnectionLost."""
+    """Wait for the caller's first TLS record, without consuming it. Raises ConnectionLost."""
     try:
         head = await _peek(sock, _HEAD)
         size = int.from_bytes(head[3:])
@@ -61,7 +59,7 @@ async def _peek(sock: trio.socket.SocketType, size: int) -> bytes:
 
 
 class _Holder:
-    """Who has a place, since when, and when it is free again."""
+    """A task that holds a slot of an :class:`EvictingLimiter`."""
 
     def __init__(self, scope: trio.CancelScope) -> None:
         self.scope = scope
@@ -70,18 +68,18 @@ class _Holder:
 
 
 class EvictingLimiter:
-    """So many places. When all are taken, the oldest holder goes if it has had its time."""
+    """A semaphore that cancels its oldest holder after a grace period if others are waiting."""
 
     def __init__(self, capacity: int) -> None:
         self._free = trio.Semaphore(capacity)
-        #: Oldest first, without those that were sent away.
+        #: Oldest first, without evicted holders.
         self._holders: dict[_Holder, None] = {}
-        #: Those who hold a place or wait for one.
+        #: The number of tasks that hold a slot or wait for one.
         self.users = 0
 
     @asynccontextmanager
     async def acquire(self, scope: trio.CancelScope) -> AsyncIterator[None]:
-        """Hold a place; ``scope`` is cancelled when another has waited for it long enough."""
+        """Hold a slot. ``scope`` is cancelled if the holder is evicted."""
         self.users += 1
         try:
             await self._acquire()
@@ -99,8 +97,8 @@ class EvictingLimiter:
     async def _acquire(self) -> None:
         while True:
             oldest = next(iter(self._holders), None)
-            # With nobody to send away all are going just now: others will hold their places.
-            until = (oldest.since if oldest else trio.current_time()) + PATIENCE
+            # Without a holder to evict, all slots are being released right now.
+            until = (oldest.since if oldest else trio.current_time()) + GRACE_PERIOD
             if trio.current_time() < until:
                 with trio.move_on_at(until):
                     await self._free.acquire()
@@ -115,16 +113,16 @@ class EvictingLimiter:
 
 
 class HandshakeLimiter:
-    """Places for handshakes: so many in all, and few enough for each host to leave others some."""
+    """Limits concurrent TLS handshakes, both in total and per IP address."""
 
-    def __init__(self, *, capacity: int = MAX_HANDSHAKES, per_host: int = MAX_OF_A_HOST) -> None:
+    def __init__(self, *, capacity: int = MAX_HANDSHAKES, per_host: int = MAX_PER_HOST) -> None:
         self._slots = EvictingLimiter(capacity)
         self._per_host = per_host
         self._hosts: dict[str, EvictingLimiter] = {}
 
     @asynccontextmanager
     async def acquire(self, host: str, scope: trio.CancelScope) -> AsyncIterator[None]:
-        """Hold a place; ``scope`` is cancelled when another has waited for it long enough."""
+        """Hold a handshake slot. ``scope`` is cancelled if the handshake is evicted."""
         host_slots = self._hosts.setdefault(host, EvictingLimiter(self._per_host))
         try:
             async with host_slots.acquire(scope), self._slots.acquire(scope):

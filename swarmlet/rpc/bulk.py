@@ -18,7 +18,7 @@ from swarmlet.rpc.tls_stream import TlsStream
 
 T = TypeVar("T")
 
-#: Milliseconds for which the other side may take no byte. It may be waiting for its disk.
+#: Timeout in milliseconds for a peer that accepts no data. It may be waiting for its disk.
 STALL_TIMEOUT: Final = 60_000
 
 _CHUNK: Final = 256 * 1024
@@ -66,8 +66,8 @@ async def relay(stream: TlsStream, local: socket.socket) -> None:
     """
 
     def copy(remote: socket.socket) -> None:
-        with local.dup() as own:
-            _copy_both_ways(remote, own)
+        with local.dup() as duplicate:
+            _copy_both_ways(remote, duplicate)
 
     try:
         await run_blocking(detach(stream), copy)
@@ -85,7 +85,7 @@ class _Direction:
         self.ended = False
 
     def advance(self) -> bool:
-        """Move some bytes; False if that has to wait."""
+        """Copy some bytes. Returns False if that would block, or the direction has ended."""
         if self.ended:
             return False
         try:

@@ -1,4 +1,7 @@
-"""Calls over a channel: numbered requests, answers in any order, errors that keep their code."""
+"""RPC to managers: requests and responses, matched by number, and errors with their codes.
+
+"(managers)" or "(any node)" in a request's docstring names the nodes that may send it.
+"""
 
 import itertools
 from collections.abc import Awaitable, Callable
@@ -21,16 +24,16 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import ContainerReport
 from swarmlet.state.formats import FIRST
 
-#: Calls that one connection may have open; more stay unread.
+#: Concurrent calls per connection; further requests stay unread.
 MAX_OPEN_CALLS: Final = 1024
 
 
 class RpcBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Base of requests and answers."""
+    """Base of RPC requests and responses."""
 
 
 class PositionedRequest(RpcBody, frozen=True, kw_only=True):
-    """A request whose answer the node obeys. A manager whose state lacks ``position`` refuses."""
+    """A request that a manager refuses if its state lacks the caller's last leader position."""
 
     position: LeaderPosition | None = None
 
@@ -39,17 +42,17 @@ class PositionedRequest(RpcBody, frozen=True, kw_only=True):
 
 
 class CaRequest(RpcBody, frozen=True, kw_only=True, tag="AskCa"):
-    """Question for the certificate authority of the cluster."""
+    """Requests the cluster's CA certificate, before a join."""
 
 
 class CaResponse(RpcBody, frozen=True, kw_only=True, tag="CaIs"):
-    """The CA's certificate, PEM. The asker compares its digest with the token's."""
+    """The CA certificate as PEM. The caller compares its digest with that in the join token."""
 
     cert: str
 
 
 class NodeKnownRequest(PositionedRequest, frozen=True, kw_only=True, tag="AskKnown"):
-    """Question whether a node is one of the cluster's: who was away may have an old certificate."""
+    """Asks whether a node is still in the cluster. It needs no certificate, which may be stale."""
 
     node_id: str
 
@@ -62,9 +65,9 @@ class NodeKnownResponse(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
 
 
 class JoinCheckRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoinCheck"):
-    """Could I join? The asker's port answers each connection with ``nonce``. Nothing is stored.
+    """A dry run of a join: the manager connects back to the caller and expects ``nonce``.
 
-    ``addr`` is as in :class:`JoinClusterRequest`; ``manager_addr`` counts for a manager's token.
+    ``addr`` is as in :class:`JoinClusterRequest`; ``manager_addr`` is used with a manager token.
     """
 
     token: str
@@ -74,9 +77,9 @@ class JoinCheckRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoinCheck"):
 
 
 class JoinCheckResponse(RpcBody, frozen=True, kw_only=True, tag="JoinChecked"):
-    """What a manager found: whether it ``reached`` the asker at ``addr``, or at the source address.
+    """The result of a join's dry run: whether the manager reached the caller's port.
 
-    ``validity`` is that of a certificate that it would issue now, ``format`` that of its log.
+    ``validity`` is that of a certificate issued now; ``format`` is the format of the Raft log.
     """
 
     role: Role
@@ -91,10 +94,9 @@ class JoinCheckResponse(RpcBody, frozen=True, kw_only=True, tag="JoinChecked"):
 
 
 class JoinClusterRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
-    """Let me in. ``addr`` is ``host:port`` of the asker's own listener.
+    """Requests to join the cluster. ``reads`` is the newest log format that the caller supports.
 
-    The host is unspecified where nobody chose one: it is the address that the question comes from.
-    ``reads`` is the newest format that it reads, as in :class:`~swarmlet.rpc.core.messages.Hello`.
+    ``addr`` is the caller's ``host:port``. A wildcard host means the request's source address.
     """
 
     token: str
@@ -105,7 +107,7 @@ class JoinClusterRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
 
 
 class JoinClusterResponse(RpcBody, frozen=True, kw_only=True, tag="Joined"):
-    """Welcome: your name, your certificate, whom to trust, and where managers are."""
+    """A new node's ID and certificate, the cluster's CA, and the addresses of the managers."""
 
     node_id: str
     cluster_id: str
@@ -119,17 +121,14 @@ class JoinClusterResponse(RpcBody, frozen=True, kw_only=True, tag="Joined"):
 
 
 class RenewRequest(PositionedRequest, frozen=True, kw_only=True, tag="AskRenew"):
-    """A fresh certificate, please, for the role that I shall have (any node).
-
-    ``instance`` as in :class:`swarmlet.rpc.core.messages.Hello`.
-    """
+    """Requests a certificate for the caller's desired role. ``instance`` is as in ``Hello``."""
 
     csr: bytes
     instance: str = ""
 
 
 class RenewResponse(RpcBody, frozen=True, kw_only=True, tag="Renewed"):
-    """The fresh certificate. ``compared``: the position was looked at."""
+    """A renewed certificate. ``compared``: the manager checked the caller's leader position."""
 
     cert: str
     role: Role
@@ -138,48 +137,48 @@ class RenewResponse(RpcBody, frozen=True, kw_only=True, tag="Renewed"):
 
 
 class AttachRequest(RpcBody, frozen=True, kw_only=True, tag="AskAttach"):
-    """Let a plain container of mine into these networks (any node)."""
+    """Attaches a plain container of the caller to overlay networks (any node)."""
 
     container: AttachedContainer
 
 
 class DetachRequest(RpcBody, frozen=True, kw_only=True, tag="AskDetach"):
-    """Take containers of mine out of one network, or of all: "" (any node)."""
+    """Detaches the caller's containers from a network, or from all if it is "" (any node)."""
 
     ids: tuple[str, ...]
     network_id: str = ""
 
 
 class ReportContainersRequest(RpcBody, frozen=True, kw_only=True, tag="TellContainers"):
-    """What my engine shows of my attached containers (any node)."""
+    """Reports the engine's state of the caller's attached containers (any node)."""
 
     reports: tuple[ContainerReport, ...]
 
 
 class ContainersRequest(RpcBody, frozen=True, kw_only=True, tag="AskContainers"):
-    """Question which containers of mine are attached, by what a quorum knows (any node)."""
+    """Lists the caller's attached containers, with a linearizable read (any node)."""
 
 
 class ContainersResponse(RpcBody, frozen=True, kw_only=True, tag="ContainersAre"):
-    """These; in answer to an attachment, that one, with its addresses."""
+    """Attached containers with their addresses. After an attach, only that container."""
 
     containers: tuple[AttachedContainer, ...]
 
 
 class NetworkRequest(RpcBody, frozen=True, kw_only=True, tag="AskNetwork"):
-    """Question which network has this name, or this beginning of an identifier (any node)."""
+    """Looks up a network by name or ID prefix (any node)."""
 
     wanted: str
 
 
 class NetworkResponse(RpcBody, frozen=True, kw_only=True, tag="NetworkIs"):
-    """This one, by what a quorum knows; None: there is none."""
+    """The network that was looked up, with a linearizable read; None if it does not exist."""
 
     network: NetworkRecord | None
 
 
 class ProposeRequest(RpcBody, frozen=True, kw_only=True, tag="Forward"):
-    """Propose this for me; repeated with one identity until the outcome is known (managers)."""
+    """Forwards a proposal to the leader. Retries keep ``client`` and ``seq`` (managers)."""
 
     client: str
     seq: int
@@ -188,53 +187,53 @@ class ProposeRequest(RpcBody, frozen=True, kw_only=True, tag="Forward"):
 
 
 class ProposeResponse(RpcBody, frozen=True, kw_only=True, tag="Committed"):
-    """The proposal was applied at ``index`` with this answer."""
+    """A forwarded proposal was applied at ``index``, with the encoded result ``value``."""
 
     index: int
     value: bytes
 
 
 class ReadIndexRequest(RpcBody, frozen=True, kw_only=True, tag="AskReadIndex"):
-    """Question how far a replica must be to be up to date (managers).
+    """Requests Raft's read index from the leader (managers).
 
-    ``term`` is the asker's Raft term, which makes it a witness; -1: it does not say.
+    ``term`` is the caller's Raft term, which helps to confirm the leadership; -1 if not given.
     """
 
     term: int = -1
 
 
 class ReadIndexResponse(RpcBody, frozen=True, kw_only=True, tag="ReadIndexIs"):
-    """So far."""
+    """The log index that a replica must apply before a linearizable read."""
 
     index: int
 
 
 class DigestRequest(RpcBody, frozen=True, kw_only=True, tag="AskDigest"):
-    """Question for a digest of the state at an entry without commands (managers)."""
+    """Requests a digest of the replicated state at a log entry without commands (managers)."""
 
     index: int
 
 
 class DigestResponse(RpcBody, frozen=True, kw_only=True, tag="DigestIs"):
-    """This; empty: the state there is not known any more."""
+    """A digest of the replicated state; empty if the state at that index is no longer known."""
 
     digest: bytes = b""
 
 
 class ResetStateRequest(RpcBody, frozen=True, kw_only=True, tag="BeginAnew"):
-    """Your state is not that of the others: throw it away, and join them again (managers)."""
+    """Orders a manager whose state has diverged to discard it and rejoin Raft (managers)."""
 
 
 class LeaveRaftRequest(PositionedRequest, frozen=True, kw_only=True, tag="LeaveRaft"):
-    """Take my member out of the Raft configuration; it comes back, empty (managers)."""
+    """Removes the caller from Raft, so that it can rejoin with an empty log (managers)."""
 
 
 class AddressesRequest(RpcBody, frozen=True, kw_only=True, tag="AskAddresses"):
-    """Question where nodes' daemons listen: only the leader has been told (managers)."""
+    """Requests the addresses of the nodes' daemons, which only the leader has (managers)."""
 
 
 class AddressesResponse(RpcBody, frozen=True, kw_only=True, tag="AddressesAre"):
-    """There: all nodes that are not down."""
+    """The addresses of all nodes that are not down."""
 
     peers: tuple[Peer, ...] = ()
 
@@ -253,27 +252,24 @@ class ScalingResponse(RpcBody, frozen=True, kw_only=True, tag="ScalingIs"):
 
 
 class ProbeBackRequest(RpcBody, frozen=True, kw_only=True, tag="AskProbeBack"):
-    """Connect to my ``port``, at the address that the cluster has for me (any node)."""
+    """Asks a manager to connect to ``port`` at the caller's recorded address (any node)."""
 
     port: int
 
 
 class ProbeBackResponse(RpcBody, frozen=True, kw_only=True, tag="ProbedBack"):
-    """The address that was tried, and whether the asker answered there."""
+    """The address at which a manager probed the caller, and whether the caller answered."""
 
     addr: str
     reached: bool
 
 
 class WithdrawRequest(RpcBody, frozen=True, kw_only=True, tag="Withdraw"):
-    """My join has failed: remove my node (workers that have just joined)."""
+    """Removes the calling node after a failed join (workers that have just joined)."""
 
 
 class JoinRaftRequest(PositionedRequest, frozen=True, kw_only=True, tag="BecomeMember"):
-    """My Raft member listens on ``addr``: make it a voter (managers, for themselves).
-
-    ``reads``: see :class:`JoinClusterRequest`.
-    """
+    """Makes the calling manager a Raft voter at ``addr``. ``reads`` is its newest log format."""
 
     addr: str
     reads: int = FIRST
@@ -286,27 +282,27 @@ class RemoveMemberRequest(RpcBody, frozen=True, kw_only=True, tag="RemoveMember"
 
 
 class CheckRoleRequest(RpcBody, frozen=True, kw_only=True, tag="CheckRole"):
-    """Asks the leader whether a node can get a role: only it knows who answers (managers)."""
+    """Asks the leader, which tracks reachability, whether a role change is safe (managers)."""
 
     node_id: str
     role: Role
 
 
 class CheckLeaveRequest(RpcBody, frozen=True, kw_only=True, tag="CheckLeave"):
-    """Refuse if data of volumes would leave the cluster with the caller."""
+    """Checks that the caller can leave the cluster without taking volume data with it."""
 
 
 class TransferLeadershipRequest(RpcBody, frozen=True, kw_only=True, tag="HandOver"):
-    """Let this member lead in your place (managers)."""
+    """Asks the leader to transfer Raft leadership to ``member`` (managers)."""
 
     member: str
 
 
-# On PROBE, behind the sign of life.
+# On PROBE, after the byte that answers the probe.
 
 
 class CheckRequest(RpcBody, frozen=True, kw_only=True, tag="AskCheck"):
-    """Look at your networks, and at your way to these nodes; ``fix``: repair them (managers)."""
+    """Asks a node to check its networks and its paths to ``peers``; ``fix`` repairs (managers)."""
 
     peers: tuple[Peer, ...] = ()
     fix: bool = False
@@ -315,27 +311,27 @@ class CheckRequest(RpcBody, frozen=True, kw_only=True, tag="AskCheck"):
 
 
 class CheckResponse(RpcBody, frozen=True, kw_only=True, tag="Checked"):
-    """What was found."""
+    """The result of a node's network check."""
 
     check: NodeCheck = NodeCheck()
 
 
 class ConnectionsRequest(RpcBody, frozen=True, kw_only=True, tag="AskConnections"):
-    """How many connections do these tasks of yours have? (managers)."""
+    """Requests the number of TCP connections of some of a node's tasks (managers)."""
 
     tasks: tuple[str, ...] = ()
 
 
 class AnnounceAddressRequest(PositionedRequest, frozen=True, kw_only=True, tag="TellAddress"):
-    """I am at ``addr`` now (managers, to nodes that may know only where managers were)."""
+    """Announces the calling manager's address to a node that may have only old ones (managers)."""
 
     addr: str
 
 
 class AnnounceAddressResponse(RpcBody, frozen=True, kw_only=True, tag="ManagersAt"):
-    """Where managers are that said so here: two that both moved find each other by it.
+    """The manager addresses announced to this node, so that moved managers find each other.
 
-    ``position`` is the last one that this node has obeyed.
+    ``position`` is the last leader position that this node has obeyed.
     """
 
     managers: tuple[Peer, ...]
@@ -343,20 +339,20 @@ class AnnounceAddressResponse(RpcBody, frozen=True, kw_only=True, tag="ManagersA
 
 
 class ConnectionsResponse(RpcBody, frozen=True, kw_only=True, tag="ConnectionsAre"):
-    """How many TCP connections, by task."""
+    """The number of TCP connections, by task."""
 
     tasks: dict[str, int]
 
 
-# On all.
+# On all protocols.
 
 
 class EmptyResponse(RpcBody, frozen=True, kw_only=True, tag="Done"):
-    """It is done."""
+    """The response to a successful call that has no result."""
 
 
 class ErrorResponse(RpcBody, frozen=True, kw_only=True, tag="Failed"):
-    """It was refused. ``leader`` is set when another manager may do it."""
+    """The response to a failed call. ``leader`` is set if the caller should retry there."""
 
     code: str
     message: str
@@ -364,7 +360,7 @@ class ErrorResponse(RpcBody, frozen=True, kw_only=True, tag="Failed"):
     leader: str = ""
 
 
-#: What any node may ask for its plain containers.
+#: The requests that any node may send for its plain containers.
 AttachmentRpcRequest = (
     AttachRequest | DetachRequest | ReportContainersRequest | ContainersRequest | NetworkRequest
 )
@@ -417,9 +413,9 @@ RpcResponse = (
 
 
 class RpcEnvelope(msgspec.Struct, frozen=True, array_like=True):
-    """A request or an answer, and the number that they share.
+    """A request or response with its call number.
 
-    It is read by itself: one that only a later release understands fails that call, and no other.
+    The body is decoded separately, so that an unknown type fails only its own call.
     """
 
     number: int
@@ -427,17 +423,17 @@ class RpcEnvelope(msgspec.Struct, frozen=True, array_like=True):
 
 
 _requests: Final[msgspec.msgpack.Decoder[RpcRequest]] = msgspec.msgpack.Decoder(RpcRequest)
-_answers: Final[msgspec.msgpack.Decoder[RpcResponse]] = msgspec.msgpack.Decoder(RpcResponse)
+_responses: Final[msgspec.msgpack.Decoder[RpcResponse]] = msgspec.msgpack.Decoder(RpcResponse)
 
 
 def _envelope(number: int, body: RpcBody) -> RpcEnvelope:
     return RpcEnvelope(number, msgspec.Raw(msgspec.msgpack.encode(body)))
 
 
-def _request(numbered: RpcEnvelope) -> RpcRequest:
-    """The request in a message. Raises NotSupported."""
+def _decode_request(envelope: RpcEnvelope) -> RpcRequest:
+    """Decode the request in an envelope. Raises NotSupported."""
     try:
-        return _requests.decode(numbered.body)
+        return _requests.decode(envelope.body)
     except UNREADABLE as exc:
         raise NotSupported(
             f"this node does not understand the request: {str(exc)[:MAX_REASON]}",
@@ -445,10 +441,10 @@ def _request(numbered: RpcEnvelope) -> RpcRequest:
         ) from exc
 
 
-def _answer(numbered: RpcEnvelope) -> RpcResponse:
-    """The answer in a message, or that it cannot be read."""
+def _decode_response(envelope: RpcEnvelope) -> RpcResponse:
+    """Decode the response in an envelope; an ErrorResponse if that fails."""
     try:
-        return _answers.decode(numbered.body)
+        return _responses.decode(envelope.body)
     except UNREADABLE as exc:
         return ErrorResponse(
             code=RemoteProtocolError.code,
@@ -458,16 +454,16 @@ def _answer(numbered: RpcEnvelope) -> RpcResponse:
 
 
 class CallRefused(SwarmletError):
-    """The other side refused a call; it said why."""
+    """The remote node answered a call with an error."""
 
-    def __init__(self, failed: ErrorResponse) -> None:
-        super().__init__(failed.message, advice=failed.advice)
-        self.remote_code = failed.code
-        self.leader = failed.leader or None
+    def __init__(self, error: ErrorResponse) -> None:
+        super().__init__(error.message, advice=error.advice)
+        self.remote_code = error.code
+        self.leader = error.leader or None
 
 
 class RpcClient:
-    """Makes calls on one connection; many at once. ``run`` reads the answers."""
+    """Makes concurrent calls on one connection. :meth:`run` must run to receive the responses."""
 
     def __init__(self, stream: trio.abc.Stream, *, peer: str) -> None:
         self._channel: Channel[RpcEnvelope] = Channel(stream, RpcEnvelope, peer=peer)
@@ -476,13 +472,13 @@ class RpcClient:
         self.lost = False
 
     async def run(self) -> None:
-        """Deliver answers until the connection ends. Raises ConnectionLost."""
+        """Deliver responses to their callers until the connection ends. Raises ConnectionLost."""
         try:
             while True:
                 answer = await self._channel.receive()
                 waiter = self._open.pop(answer.number, None)
                 if waiter is not None:
-                    waiter[1].append(_answer(answer))
+                    waiter[1].append(_decode_response(answer))
                     waiter[0].set()
         finally:
             self.lost = True
@@ -491,7 +487,7 @@ class RpcClient:
             await self._channel.aclose()
 
     async def call(self, body: RpcRequest) -> RpcResponse:
-        """Ask and wait for the answer. Raises CallRefused or ConnectionLost."""
+        """Send a request and wait for its response. Raises CallRefused or ConnectionLost."""
         if self.lost:
             raise ConnectionLost(f"connection to {self._channel.peer} is gone")
         number = next(self._numbers)
@@ -509,7 +505,7 @@ class RpcClient:
 
 
 async def call_once(stream: trio.abc.Stream, body: RpcRequest, *, peer: str) -> RpcResponse:
-    """Make one call on a stream of its own and close it. Raises CallRefused or ConnectionLost."""
+    """Make one call on a stream, then close the stream. Raises CallRefused or ConnectionLost."""
     try:
         return await call_on(stream, body, peer=peer)
     finally:
@@ -517,10 +513,10 @@ async def call_once(stream: trio.abc.Stream, body: RpcRequest, *, peer: str) -> 
 
 
 async def call_on(stream: trio.abc.Stream, body: RpcRequest, *, peer: str) -> RpcResponse:
-    """As :func:`call_once`, but the stream stays open for the next call."""
+    """Make one call on a stream and leave it open. Raises CallRefused or ConnectionLost."""
     channel: Channel[RpcEnvelope] = Channel(stream, RpcEnvelope, peer=peer)
     await channel.send(_envelope(0, body))
-    answer = _answer(await channel.receive())
+    answer = _decode_response(await channel.receive())
     if isinstance(answer, ErrorResponse):
         raise CallRefused(answer)
     return answer
@@ -534,18 +530,17 @@ async def serve_calls(
     limit: int = MAX_FRAME,
     calls: int = MAX_OPEN_CALLS,
 ) -> None:
-    """Answer requests of at most ``limit`` bytes, ``calls`` at once, until the connection ends.
+    """Serve requests of at most ``limit`` bytes, ``calls`` at once, until the connection ends.
 
-    Raises ConnectionLost or RemoteProtocolError then.
-
-    A SwarmletError of ``handle`` is the caller's answer, not the connection's end.
+    A SwarmletError of ``handle`` becomes an error response. Raises ConnectionLost or
+    RemoteProtocolError.
     """
     channel: Channel[RpcEnvelope] = Channel(stream, RpcEnvelope, peer=peer, limit=limit)
     slots = trio.Semaphore(calls)
 
     async def answer(request: RpcEnvelope) -> None:
         try:
-            body = await handle(_request(request))
+            body = await handle(_decode_request(request))
         except SwarmletError as exc:
             leader = getattr(exc, "leader", None) or ""
             body = ErrorResponse(
@@ -558,7 +553,7 @@ async def serve_calls(
     try:
         async with trio.open_nursery() as nursery:
             while True:
-                await slots.acquire()  # what is too much stays unread: back-pressure
+                await slots.acquire()  # back-pressure: further requests stay unread
                 nursery.start_soon(answer, await channel.receive())
     finally:
         await channel.aclose()

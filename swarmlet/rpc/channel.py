@@ -1,4 +1,4 @@
-"""One stream between two nodes: typed messages out and in, and the errors that streams have."""
+"""Typed messages on a stream between two nodes, and the errors of such streams."""
 
 import os
 from collections import Counter, deque
@@ -18,7 +18,7 @@ log = structlog.get_logger()
 
 _In = TypeVar("_In")
 
-#: A peer that does not take a message within this time (seconds) is as good as gone.
+#: Timeout in seconds for a send. After it the connection counts as lost.
 SEND_TIMEOUT: Final = 5.0
 
 _READ_SIZE: Final = 1 << 16
@@ -31,15 +31,14 @@ class ConnectionLost(Unavailable):
 
 
 class PeerExpired(ConnectionLost):
-    """The other's certificate has expired, by this machine's clock."""
+    """The peer's certificate has expired, by this machine's clock."""
 
 
 class PeerUntrusted(ConnectionLost):
-    """Nothing leads from the other's certificate to the CA that this node trusts."""
+    """The peer's certificate does not chain to the CA that this node trusts."""
 
 
-#: OpenSSL's codes for that (X509_V_ERR_…): self-signed in chain, no issuer found. Others, as of a
-#: wrong clock, say nothing about the CA.
+#: OpenSSL's X509_V_ERR codes for a foreign CA: self-signed in chain, and no issuer found.
 _FOREIGN_CA_CODES: Final = frozenset({19, 20})
 
 
@@ -48,7 +47,7 @@ _BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 
 @contextmanager
 def stream_errors(peer: str) -> Iterator[None]:
-    """Map what streams raise to :class:`ConnectionLost`, or :class:`PeerUntrusted`."""
+    """Convert a stream's exceptions to :class:`ConnectionLost` or :class:`PeerUntrusted`."""
     try:
         yield
     except _BROKEN as exc:
@@ -58,7 +57,7 @@ def stream_errors(peer: str) -> Iterator[None]:
 
 
 def _connection_lost(peer: str, exc: Exception) -> ConnectionLost:
-    cause = exc.__cause__ or exc  # trio's own say nothing
+    cause = exc.__cause__ or exc  # trio's exceptions have no message
     is_foreign_ca = getattr(cause, "verify_code", 0) in _FOREIGN_CA_CODES
     kind = PeerUntrusted if is_foreign_ca else ConnectionLost
     reason = str(exc) or str(cause) or type(exc).__name__
@@ -68,17 +67,13 @@ def _connection_lost(peer: str, exc: Exception) -> ConnectionLost:
     return kind(f"connection to {peer}: {reason}")
 
 
-#: Kinds of skipped messages that are told apart, and characters of what is said of one: a peer may
-#: invent any number of them, of any length.
+#: Limits for the types of skipped messages and for their text, since the peer chooses both.
 _KINDS: Final = 16
 MAX_REASON: Final = 200
 
 
 class SkippedMessages:
-    """Counts what a peer says that this release does not understand.
-
-    A kind is logged the first time, and then at each tenfold.
-    """
+    """Counts messages that this version cannot decode. Logs the 1st, 10th, 100th… of each type."""
 
     def __init__(self, peer: str) -> None:
         self._peer = peer
@@ -101,12 +96,12 @@ class SkippedMessages:
             )
 
 
-#: What decoders raise for bytes that are no message at all.
+#: The exceptions that msgspec raises for malformed bytes.
 UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class _Tagged(msgspec.Struct):
-    """What all messages have in common."""
+    """Decodes only the type tag of a message."""
 
     type: str
 
@@ -115,15 +110,14 @@ _tagged: Final = msgspec.msgpack.Decoder(_Tagged)
 
 
 def _no_salvage(_payload: bytes) -> None:
-    """Salvage nothing of a message."""
+    return None
 
 
 class Channel(Generic[_In]):
-    """Messages over a stream. ``incoming`` is the union of types that may arrive.
+    """Sends and receives msgpack messages. ``incoming`` is the union of types that may arrive.
 
-    Any number of tasks may send; one may receive. A message with a type or a value of a later
-    release is skipped, but for what ``salvage`` makes of it: it must not end what both sides
-    understand.
+    Any number of tasks may send; one may receive. A message from a later version that cannot be
+    decoded is skipped, unless ``salvage`` returns a usable part of it.
     """
 
     def __init__(
@@ -150,10 +144,9 @@ class Channel(Generic[_In]):
         await trio.lowlevel.cancel_shielded_checkpoint()
 
     async def reply(self, *messages: object) -> None:
-        """As :meth:`send`, for a task that waits next: it yields only if the kernel is behind.
+        """Like :meth:`send`, but yield to the event loop only if the socket's buffer is full.
 
-        Every heartbeat comes here. A timeout, a lock and a turn of the loop would together take
-        longer than the write.
+        For heartbeats, where a timeout, a lock and a turn of the loop cost more than the write.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         data = b"".join([encode_frame(msgspec.msgpack.encode(message)) for message in messages])
@@ -175,7 +168,7 @@ class Channel(Generic[_In]):
         raise ConnectionLost(f"connection to {self.peer}: timed out")
 
     async def receive(self) -> _In:
-        """Wait for a message. Raises ConnectionLost at the end, RemoteProtocolError for rubbish."""
+        """Receive a message. Raises ConnectionLost, or RemoteProtocolError for malformed data."""
         while True:
             payload = await self._payload()
             try:
@@ -199,7 +192,7 @@ class Channel(Generic[_In]):
         return self._ready.popleft()
 
     def _skip(self, payload: bytes, reason: msgspec.ValidationError) -> None:
-        """Skip a message, if it is one. Raises RemoteProtocolError."""
+        """Count a message of an unknown shape. Raises RemoteProtocolError if it has no tag."""
         try:
             kind = _tagged.decode(payload).type
         except UNREADABLE:

@@ -1,4 +1,4 @@
-"""A stream whose directions can be closed one by one, on top of TLS, which cannot do that.
+"""A stream that can close each direction separately, on top of TLS, which cannot.
 
 Bytes travel in frames (:mod:`swarmlet.rpc.core.frames`); an empty frame ends its direction.
 """
@@ -9,15 +9,12 @@ import trio
 
 from swarmlet.rpc.core.frames import FrameDecoder, RemoteProtocolError, encode_frame
 
-#: Bytes in one frame at most, and taken from the stream below at once.
+#: Maximum bytes per frame, and per read from the underlying stream.
 CHUNK: Final = 65_536
 
 
 class FramedDuplexStream(trio.abc.HalfCloseableStream):
-    """A stream in frames on another one, whose directions end one by one.
-
-    What the other side may not say is a ``trio.BrokenResourceError``.
-    """
+    """Adds half-close to a stream. An invalid frame raises ``trio.BrokenResourceError``."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream

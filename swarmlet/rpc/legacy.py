@@ -34,7 +34,7 @@ from swarmlet.security.tls import AlpnProtocol
 #: Timeout in seconds for a numbered call. A network check takes a second for each 32 silent nodes.
 CALL_TIMEOUT: Final = 90.0
 
-#: The head of the answer to a made-up HTTP path. The body ends with the stream.
+#: The response head for the pseudo HTTP paths. The body ends with the stream.
 _HTTP_OK: Final = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n"
 _HTTP_GET: Final = re.compile(rb"GET (?:/v[\d.]+)?(/swarmlet/(?:usage|listeners)) ")
 

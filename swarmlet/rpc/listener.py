@@ -1,4 +1,4 @@
-"""The port of a node: accepts TLS, identifies callers, and drops those that lose their rights."""
+"""A node's TLS port: accepts and dials connections, identifies peers, and revokes connections."""
 
 import os
 import socket
@@ -25,20 +25,17 @@ from swarmlet.security.tls import AlpnProtocol, NodeContext
 log = structlog.get_logger()
 
 
-# --- listener -----------------------------------------------------------------------------------
-
-#: Seconds for TCP and TLS to stand. A LAN needs milliseconds; more is a stranger who holds a slot.
+#: Timeout in seconds for the TCP and TLS handshakes. A LAN needs milliseconds.
 HANDSHAKE_TIMEOUT: Final = 5.0
 
-#: Milliseconds that sent bytes may stay unacknowledged by the other host. TCP alone waits twice as
-#: long before each next try, so that a host that was away for ten seconds would stay silent for ten
-#: more on the connections of before.
+#: Timeout in milliseconds for unacknowledged data. Without it, TCP's exponential backoff would keep
+#: old connections silent for ten more seconds after an outage of ten.
 UNACKNOWLEDGED_FOR: Final = 3_000
 
-#: Seconds without a byte after which the other host is asked whether it is there.
+#: Idle seconds before the first TCP keepalive probe.
 KEEPALIVE_IDLE: Final = 10
 
-#: Connections at once: a session for each node, Raft, and callers. Thousands of nodes fit.
+#: Concurrent connections: a session for each node, Raft, and calls. Thousands of nodes fit.
 MAX_CONNECTIONS: Final = 16_384
 
 #: New connections in one turn of the loop; the others wait in the kernel. So their handshakes
@@ -49,9 +46,9 @@ T = TypeVar("T", bound=TlsStream | trio.SSLStream[Any])
 
 
 class RemoteNode(msgspec.Struct, frozen=True):
-    """Who is at the other end, as its certificate says; ``node_id`` is "" without a certificate.
+    """A connection's peer, as its certificate names it. ``node_id`` is "" without a certificate.
 
-    ``expired`` is when that ended, if it has: then all it is good for is to get a new one.
+    ``expired`` is the expiry time of an expired certificate, which is accepted only for renewal.
     """
 
     node_id: str
@@ -69,16 +66,16 @@ async def serve(
     context: Callable[[], ssl.SSLContext],
     handlers: Mapping[AlpnProtocol, ConnectionHandler],
 ) -> None:
-    """Serve connections until cancelled. ``context`` gives the present TLS context.
+    """Serve connections until cancelled. ``context`` returns the current TLS context.
 
-    A connection that fails, in the handshake or later, concerns nobody else.
+    An error in one connection affects no other.
     """
     limit = trio.CapacityLimiter(MAX_CONNECTIONS)
     handshakes = HandshakeLimiter()
     steps = trio.Semaphore(2 * ACCEPT_BATCH)  # a handshake has two
 
     def secured(raw: trio.SocketStream) -> TlsStream:
-        _bound_silence(raw)
+        _set_tcp_timeouts(raw)
         return TlsStream(raw, context(), handshake_steps=steps)
 
     async def handle_connection(raw: trio.SocketStream) -> None:
@@ -90,7 +87,7 @@ async def serve(
             except* SwarmletError as group:
                 log.debug("connection-ended", reason=[str(e) for e in group.exceptions])
             except* Exception:
-                # The supervised unit of this module: a bug met by one peer must not stop the rest.
+                # A bug that one peer triggers must not stop the other connections.
                 log.exception("connection-handler-failed")
             finally:
                 await trio.aclose_forcefully(raw)
@@ -110,7 +107,7 @@ class _BatchListener(trio.abc.Listener[trio.SocketStream]):
     async def accept(self) -> trio.SocketStream:
         if self._remaining:
             self._remaining -= 1
-            with suppress(OSError):  # nobody waits, or an error that trio's listener deals with
+            with suppress(OSError):  # none is pending, or trio's listener handles the error
                 return trio.SocketStream(trio.socket.from_stdlib_socket(self._socket.accept()[0]))
         self._remaining = ACCEPT_BATCH - 1
         return await self._listener.accept()
@@ -121,19 +118,17 @@ class _BatchListener(trio.abc.Listener[trio.SocketStream]):
 
 
 async def handshake(
-    raw: trio.SocketStream,
-    secured: Callable[[trio.SocketStream], T],
-    handshakes: HandshakeLimiter,
+    raw: trio.SocketStream, secured: Callable[[trio.SocketStream], T], handshakes: HandshakeLimiter
 ) -> tuple[T, str]:
-    """Find out who calls, and from where. Raises ConnectionLost.
+    """Do the server's TLS handshake; return the stream and the peer's IP. Raises ConnectionLost.
 
-    ``secured`` is called when the caller may have TLS state.
+    ``secured`` wraps the socket in TLS, and is called only once the peer has a handshake slot.
     """
     with trio.move_on_after(HANDSHAKE_TIMEOUT) as scope, stream_errors("caller"):
         host = str(raw.socket.getpeername()[0])
         await wait_client_hello(raw.socket)
         async with handshakes.acquire(host, scope):
-            if has_hung_up(raw.socket):  # an overloaded manager would never get to the living
+            if has_hung_up(raw.socket):  # under overload, skip clients that gave up
                 raise ConnectionLost("the caller hung up before its handshake")
             stream = secured(raw)
             await stream.do_handshake()
@@ -171,12 +166,11 @@ async def dial(
     cluster_id: str = "",
     accept_expired: bool = False,
 ) -> TlsStream:
-    """Connect to ``host:port`` and shake hands; ``name`` is what its certificate must say.
+    """Open a TLS connection to ``host:port``, whose certificate must have ``name``.
 
-    So is ``cluster_id``, if given: two clusters have one CA where one was made of the other's
-    backup. Raises ConnectionLost; PeerUntrusted for a node of another cluster.
-
-    A certificate that begins later counts: the clock of who issued it was ahead, or ours is behind.
+    It must also have ``cluster_id``, if given: a restored cluster shares its CA with the original.
+    A certificate that is not valid yet is accepted, since clocks may differ. Raises ConnectionLost,
+    or PeerUntrusted for a node of another cluster.
     """
     host, _, port = addr.rpartition(":")
     if not port.isdigit() or not 0 < int(port) < 65_536:
@@ -184,7 +178,7 @@ async def dial(
     with stream_errors(addr), trio.fail_after(HANDSHAKE_TIMEOUT):
         raw = await trio.open_tcp_stream(host.strip("[]"), int(port))
         with raw.socket:
-            _bound_silence(raw)
+            _set_tcp_timeouts(raw)
             stream = TlsStream(raw, context, server_name=name)
         await stream.do_handshake()
     if not stream.protocol:
@@ -193,7 +187,7 @@ async def dial(
             f"{addr} does not speak this version of the protocol",
             advice="run the same version of swarmlet on all nodes",
         )
-    if context.verify_mode is ssl.CERT_NONE:  # who asks for the CA itself
+    if context.verify_mode is ssl.CERT_NONE:  # a joining node fetches the CA
         return stream
     remote = _subject(stream, host, context)
     if remote.expired is not None and not accept_expired:
@@ -208,31 +202,27 @@ async def dial(
     return stream
 
 
-def _bound_silence(raw: trio.SocketStream) -> None:
+def _set_tcp_timeouts(raw: trio.SocketStream) -> None:
     enable_keepalive(raw)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_FOR)
 
 
 def enable_keepalive(raw: trio.SocketStream) -> None:
-    """Have the kernel ask, where nothing is to be said for hours (a log that is followed)."""
+    """Enable TCP keepalive, for connections that may idle for hours, such as a followed log."""
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
 
 
-# --- revocation ---------------------------------------------------------------------------------
-# Connections that end when the node at their other end loses its right to them.
-
-
 class ConnectionRegistry:
-    """The connections that are served now, by node."""
+    """Tracks open connections by node, to close them when a node loses its authorization."""
 
     def __init__(self) -> None:
         self._scopes: dict[str, set[trio.CancelScope]] = {}
 
     @contextmanager
     def admit(self, node_id: str) -> Iterator[None]:
-        """Serve a node inside; what is inside is cancelled when the node may not stay."""
+        """Register a node's connection. The block is cancelled if :meth:`retain` drops the node."""
         with trio.CancelScope() as scope:
             self._scopes.setdefault(node_id, set()).add(scope)
             try:
@@ -243,7 +233,7 @@ class ConnectionRegistry:
                     del self._scopes[node_id]
 
     def retain(self, may_stay: Callable[[str], bool]) -> None:
-        """End the connections of all other nodes."""
+        """Close the connections of all nodes for which ``may_stay`` is false."""
         for node_id, scopes in self._scopes.items():
             if not may_stay(node_id):
                 for scope in scopes:

@@ -65,7 +65,7 @@ class Callers(enum.Enum):
 
 @dataclass(frozen=True)
 class NodeMethod(Generic[Request, Reply]):
-    """Something that a node does for other nodes. ``request`` and ``reply`` are msgspec types.
+    """A call or stream that a node serves. ``request`` and ``reply`` are msgspec types.
 
     Methods may share a ``name`` if their requests have different tags. ``limit`` is the largest
     request in bytes. Without ``sends_errors``, a failed call only closes its connection.
@@ -130,7 +130,7 @@ async def closed_on_error(stream: trio.abc.AsyncResource) -> AsyncIterator[None]
 
 
 class NodeDirectory(Protocol):
-    """What this node knows about the other nodes."""
+    """This node's view of the other nodes of its cluster."""
 
     def managers(self) -> Sequence[Peer]:
         """The current managers, the leader first."""

@@ -20,12 +20,11 @@ _RECORD: Final = 16_384
 
 
 class TlsStream(trio.abc.Stream):
-    """Takes over the socket of ``raw``. Without ``server_name`` this is the server's side.
+    """A TLS stream that takes over the socket of ``raw``; a server without ``server_name``.
 
-    One task may send while another one receives. Closing sends no close_notify, and none is
-    expected: all protocols on top have frames, so they notice a message that was cut.
-
-    Streams that share ``handshake_steps`` take so many steps of handshakes in a turn of the loop.
+    One task may send while another one receives. No close_notify is sent or expected: all protocols
+    on top have frames, so they detect truncation. The shared semaphore ``handshake_steps`` limits
+    the handshake steps per turn of the event loop.
     """
 
     def __init__(
@@ -61,7 +60,7 @@ class TlsStream(trio.abc.Stream):
             return ""
 
     async def do_handshake(self) -> None:
-        """Shake hands; the stream is closed if that fails. Raises trio.BrokenResourceError."""
+        """Do the TLS handshake; close the stream on failure. Raises trio.BrokenResourceError."""
         try:
             await self._retry(self._socket.do_handshake, gate=self._handshake_steps)
             self.protocol = self._socket.selected_alpn_protocol() or ""
@@ -156,11 +155,11 @@ class TlsStream(trio.abc.Stream):
             try:
                 await wait(self._socket)
             except trio.BusyResourceError as exc:
-                # A receive has to send (an alert) while the peer takes nothing.
+                # A receive has to send an alert while the peer does not read.
                 raise trio.BrokenResourceError from exc
 
     def _peek(self) -> None:
-        """Raise the error of the connection, if any: ``ssl`` may report a timeout as its end."""
+        """Raise the socket's pending error, if any: ``ssl`` may report a timeout as EOF."""
         self._check_open()
         try:
             socket.socket.recv(self._socket, 1, socket.MSG_PEEK)

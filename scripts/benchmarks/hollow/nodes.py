@@ -109,15 +109,17 @@ class HollowNode:
         self._rng = random.Random(addr)
         identity, files = admission.identity, IdentityFiles(folder)
         files.save(identity)
-        self._port = NodeTransport(files, identity.cluster_id, identity.node_id, _NoOtherNodes())
+        self._transport = NodeTransport(
+            files, identity.cluster_id, identity.node_id, _NoOtherNodes()
+        )
         self._renewer = CertificateRenewer(
             identity,
             files,
-            notes=SimpleNamespace(
+            node_file=SimpleNamespace(
                 manager_addrs=lambda: [peer.addr for peer in admission.managers],
                 last_leader=LastLeader(),
             ),
-            port=self._port,
+            transport=self._transport,
             renewed=self._on_renewed,
             now=clock.wall_clock,
             rng=self._rng,
@@ -146,9 +148,9 @@ class HollowNode:
 
     async def run(self) -> None:
         """Run the node's listener, session and tasks until cancelled."""
-        (listener,) = await self._port.listen(self._addr, self.listen_port)
+        (listener,) = await self._transport.listen(self._addr, self.listen_port)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._port.serve, listener)
+            nursery.start_soon(self._transport.serve, listener)
             nursery.start_soon(self.session.run)
             nursery.start_soon(self._renew)
             while True:
@@ -197,11 +199,11 @@ class HollowNode:
 
     async def dial(self, addr: str) -> trio.abc.Stream:
         self._counters["dials"] += 1
-        return await self._port.dial_agent(addr)
+        return await self._transport.dial_agent(addr)
 
     async def probe_readiness(self, node_id: str, addr: str) -> bool:
         self._counters["probes"] += 1
-        return bool(await self._port.probe_readiness(node_id, addr))
+        return bool(await self._transport.probe_readiness(node_id, addr))
 
     async def describe(self) -> NodeDescription:
         return self._description

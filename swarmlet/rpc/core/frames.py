@@ -7,33 +7,32 @@ from swarmlet.errors import SwarmletError
 
 _LENGTH: Final = struct.Struct(">I")
 
-#: A full assignment set of a very busy node is about 5 MB; a snapshot chunk 256 KiB. What is
-#: larger than this is not ours.
+#: The frame size limit. A very busy node's assignments take about 5 MB, a snapshot chunk 256 KiB.
 MAX_FRAME: Final = 32 << 20
 
 
 class RemoteProtocolError(SwarmletError):
-    """The other side said something that the protocol does not know; the connection is closed."""
+    """The peer violated the protocol; the connection is closed."""
 
     code = "protocol"
 
 
 def encode_frame(payload: bytes) -> bytes:
-    """One frame. Raises ValueError for a payload that is too large."""
+    """Prefix a payload with its length. Raises ValueError if it is too large."""
     if len(payload) > MAX_FRAME:
         raise ValueError(f"a message of {len(payload)} bytes is larger than {MAX_FRAME}")
     return _LENGTH.pack(len(payload)) + payload
 
 
 class FrameDecoder:
-    """Cuts a stream into payloads, whatever the pieces in which it arrives."""
+    """Splits a byte stream into the payloads of its frames."""
 
     def __init__(self, *, limit: int = MAX_FRAME) -> None:
         self._limit = limit
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take bytes; return the payloads that are complete. Raises RemoteProtocolError."""
+        """Buffer bytes and return the complete payloads. Raises RemoteProtocolError."""
         self._buffer += data
         payloads: list[bytes] = []
         start = 0
@@ -53,5 +52,5 @@ class FrameDecoder:
 
     @property
     def empty(self) -> bool:
-        """Whether no half frame is waiting."""
+        """Whether no partial frame is buffered."""
         return not self._buffer

@@ -1,10 +1,10 @@
 """The messages of a session between an agent and the leader.
 
 Every message is one msgpack map in one frame (:mod:`swarmlet.rpc.core.frames`), tagged by its type.
-Neighbours may run different releases. Unknown fields are ignored, and new ones have defaults. A
-message with an unknown type or value is skipped (:mod:`swarmlet.rpc.channel`), so a release sends
-new ones only to those that say that they read them (``Hello.reads``). What changes a meaning raises
-the version in the protocol's ALPN name (:mod:`swarmlet.security.tls`).
+Peers may run different versions. Unknown fields are ignored, and new ones have defaults. A message
+with an unknown type or value is skipped (:mod:`swarmlet.rpc.channel`), so new messages go only to
+nodes that support them (``Hello.reads``). An incompatible change needs a new version in the
+protocol's ALPN name (:mod:`swarmlet.security.tls`).
 """
 
 import enum
@@ -37,7 +37,7 @@ from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
 from swarmlet.runtime.clock import Instant, Nanos
 from swarmlet.state.formats import FIRST
 
-#: Reports that an agent may have sent without an acknowledgement; newer statuses coalesce.
+#: Maximum number of unacknowledged status reports; beyond it, newer statuses coalesce.
 REPORT_WINDOW: Final = 4
 
 
@@ -45,51 +45,38 @@ class SessionMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """Base of all messages."""
 
 
-# What an agent says.
+# From the agent.
 
 
 class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
-    """First message of a session. ``listen_port`` is where the daemon answers probes.
-
-    ``reads`` is the newest format of the managers' log that it knows (:mod:`swarmlet.state.formats`
-    says what for).
-    ``addr`` is the IP address at which other nodes reach this one, "" where that is the one that
-    the session comes from. ``source`` is the address that this connection has at the node's end.
-    ``instance`` is a random name of the daemon's process: a copy of the disk has another one.
-    ``resumed``: that process had a session before, perhaps with another leader. ``copy``: it knows
-    that another machine is this node, and only wants that to be known.
-    ``running`` are the tasks that have a process now; empty as well while the node does not know.
-    ``digests`` are those of the last :class:`ForwardingUpdate` that this process received.
-
-    ``position`` is the last one that a leader named. A manager whose state lacks it refuses.
-    """
+    """The agent's first message in a session."""
 
     description: NodeDescription
-    listen_port: int
-    addr: str = ""
-    source: str = ""
+    listen_port: int  # where the daemon answers probes
+    addr: str = ""  # the advertised IP address; "" means the session's source address
+    source: str = ""  # this connection's local address on the node
     swarmlet_version: str
-    reads: int = FIRST
-    instance: str = ""
-    resumed: bool = False
-    copy: bool = False
-    running: tuple[str, ...] = ()
-    digests: tuple[tuple[str, bytes], ...] = ()
-    position: LeaderPosition | None = None
+    reads: int = FIRST  # the newest log format that the node supports (state/formats.py)
+    instance: str = ""  # a random ID of the daemon's process, which tells clones apart
+    resumed: bool = False  # this process had a session before, perhaps with another leader
+    copy: bool = False  # the node only reports that it is a clone of another machine
+    running: tuple[str, ...] = ()  # tasks with a process; also empty while that is unknown
+    digests: tuple[tuple[str, bytes], ...] = ()  # of the last ForwardingUpdate received
+    position: LeaderPosition | None = None  # the last received; a manager that lacks it refuses
 
 
 class DescriptionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Described"):
-    """What :class:`Hello` said of the node has changed."""
+    """The node's description has changed since :class:`Hello`."""
 
     description: NodeDescription
 
 
 class Heartbeat(SessionMessage, frozen=True, kw_only=True, tag="Beat"):
-    """I live. Sent every ``Welcome.heartbeat``."""
+    """The agent's heartbeat, sent at the interval ``Welcome.heartbeat``."""
 
 
 class StatusReport(SessionMessage, frozen=True, kw_only=True, tag="Report"):
-    """Statuses of own tasks, oldest first. Repeated after a reconnection until acknowledged."""
+    """Statuses of the node's tasks, oldest first. Resent after a reconnect until acknowledged."""
 
     seq: int
     statuses: tuple[tuple[str, TaskStatus], ...]
@@ -99,7 +86,7 @@ class GoodbyeReason(enum.StrEnum):
     """Why an agent ends its session on purpose."""
 
     SHUTDOWN = "shutdown"  # the host goes down: replace its tasks at once
-    RESTART = "restart"  # only the daemon stops: its containers go on, wait for it
+    RESTART = "restart"  # only the daemon stops; its containers keep running
     LEAVE = "leave"  # the node leaves the cluster
 
 
@@ -110,16 +97,16 @@ class Goodbye(SessionMessage, frozen=True, kw_only=True, tag="Goodbye"):
 
 
 class ForwardingAck(SessionMessage, frozen=True, kw_only=True, tag="Forwarded"):
-    """The node's kernel forwards by what :class:`ForwardingUpdate` said, up to ``seq``."""
+    """Confirms that the node's kernel has applied each :class:`ForwardingUpdate` up to ``seq``."""
 
     seq: int
 
 
 class TrafficReport(SessionMessage, frozen=True, kw_only=True, tag="Traffic"):
-    """The figures of all metered tasks that serve on this node. It replaces the report before.
+    """The traffic of all metered tasks on this node. It replaces the previous report.
 
     ``waiting`` has the address of one client for each service that has clients and no task.
-    ``cannot_wake``: the kernel does not tell this node of such clients.
+    ``cannot_wake``: this node's kernel cannot detect such clients.
     """
 
     tasks: dict[str, TaskTraffic] = {}
@@ -127,18 +114,18 @@ class TrafficReport(SessionMessage, frozen=True, kw_only=True, tag="Traffic"):
     cannot_wake: bool = False
 
 
-# What a manager says.
+# From the manager.
 
 
 class Peer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A manager: its node identifier and ``host:port``."""
+    """A node's ID and its ``host:port``."""
 
     id: str
     addr: str
 
 
 class Redirect(SessionMessage, frozen=True, kw_only=True, tag="Redirect"):
-    """Not the leader: go there. ``leader`` is None while there is none."""
+    """A follower's reply to ``Hello``, with the leader's address; None while there is no leader."""
 
     leader: Peer | None
     managers: tuple[Peer, ...]
@@ -146,9 +133,9 @@ class Redirect(SessionMessage, frozen=True, kw_only=True, tag="Redirect"):
 
 
 class SessionRefused(SessionMessage, frozen=True, kw_only=True, tag="Refused"):
-    """The session cannot be: the node was removed from the cluster, or speaks another protocol.
+    """Refuses a session, for example because the node was removed from the cluster.
 
-    ``compared``: the manager's state has the position that :class:`Hello` named.
+    ``compared``: the manager's state contains the leader position from :class:`Hello`.
     """
 
     code: str
@@ -157,7 +144,7 @@ class SessionRefused(SessionMessage, frozen=True, kw_only=True, tag="Refused"):
 
 
 class Welcome(SessionMessage, frozen=True, kw_only=True, tag="Welcome"):
-    """The session stands. A full :class:`Assignments` follows."""
+    """The leader accepts a session. A full :class:`Assignments` follows."""
 
     heartbeat: Nanos
     managers: tuple[Peer, ...]
@@ -175,11 +162,10 @@ class PositionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Position"):
 
 
 class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings"):
-    """Something that :class:`Welcome` said has changed.
+    """Updates the settings that the leader sent in :class:`Welcome`.
 
-    ``role`` is what the node shall become, ``credentials`` are what it shall have.
-    ``cluster_size`` is the number of nodes, rounded down: agents of a large cluster spread their
-    reconnections and gather their reports.
+    ``role`` and ``credentials`` are the desired ones. ``cluster_size`` is the number of nodes,
+    rounded down: agents of a large cluster spread their reconnects and batch their reports.
     """
 
     heartbeat: Nanos
@@ -190,10 +176,10 @@ class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings")
 
 
 class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One task for this node. Immutable but for ``desired``.
+    """A task as the leader sends it to its node. Only ``desired`` ever changes.
 
-    ``state`` is the last one that the managers know, so that an agent without memory can go on.
-    ``job``: it is to complete, rather than to run on.
+    ``state`` is the last state that the managers have, for an agent that has lost its own record.
+    ``job``: the task runs to completion.
     """
 
     task_id: str
@@ -211,7 +197,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     image_source: ImageSource | None = None
     service_labels: dict[str, str] = {}
     job: bool = False
-    #: Its managed volumes, each with the stamp that it must have at least.
+    #: The task's managed volumes, each with its minimum stamp.
     volumes: dict[str, int] = {}
 
     @property
@@ -222,10 +208,10 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Payloads(SessionMessage, frozen=True, kw_only=True, tag="Payloads"):
-    """Data of secrets and configs by their identifiers, before the tasks that need it.
+    """The data of secrets and configs by ID, sent before the tasks that need it. Never logged.
 
-    It adds to what was said before, in earlier sessions too; ``gone`` is needed no more.
-    ``templates`` are those of the data that are templates. No log shows it.
+    It adds to earlier messages, even of earlier sessions. ``gone`` lists IDs that are no longer
+    needed, and ``templates`` the IDs whose data is a template.
     """
 
     data: dict[str, bytes] = {}
@@ -237,11 +223,10 @@ class Payloads(SessionMessage, frozen=True, kw_only=True, tag="Payloads"):
 
 
 class Assignments(SessionMessage, frozen=True, kw_only=True, tag="Assignments"):
-    """Tasks of this node. ``full``: these and no others; else these changed and ``gone`` went.
+    """A node's tasks: the complete set if ``full``, else the changed ones and those ``gone``.
 
-    A task that is gone is stopped and removed. A full set that is large comes in pieces: ``others``
-    names the tasks of the set that follow in further messages, and ``payloads`` all that the node
-    may keep of what :class:`Payloads` said.
+    A task that is gone is stopped and removed. A large full set is split: ``others`` lists the
+    tasks that follow in further messages, and ``payloads`` all secrets and configs to keep.
     """
 
     full: bool
@@ -252,13 +237,12 @@ class Assignments(SessionMessage, frozen=True, kw_only=True, tag="Assignments"):
 
 
 class ForwardingUpdate(SessionMessage, frozen=True, kw_only=True, tag="Forwarding"):
-    """What the node forwards by. ``full``: forget all that was said before; else it is a change.
+    """Forwarding records for a node: the complete set if ``full``, else the changes.
 
-    ``gone`` names records of any kind. What belongs together may come in pieces: only when ``last``
-    is set it counts. Without ``confirm`` the leader needs no :class:`ForwardingAck` for it.
-    ``digests``, if any, stand for all records that the node has after this message, by topic.
-    ``compressed`` is another update (zlib) that has the records and ``gone`` of this one. The first
-    release cannot read it.
+    ``gone`` lists removed records of any kind. An update may be split, and takes effect with the
+    part that has ``last``. ``confirm`` requests a :class:`ForwardingAck`. ``digests``, if any,
+    cover the node's records after this message, by topic. ``compressed`` is a zlib-compressed
+    update with the records and ``gone``, which 0.1.0 cannot read.
     """
 
     seq: int
@@ -290,22 +274,19 @@ class ForwardingUpdate(SessionMessage, frozen=True, kw_only=True, tag="Forwardin
 
 
 class StatusAck(SessionMessage, frozen=True, kw_only=True, tag="Acknowledged"):
-    """Reports up to ``seq`` are committed."""
+    """The leader has committed the status reports up to ``seq``."""
 
     seq: int
 
 
 class HeartbeatResponse(SessionMessage, frozen=True, kw_only=True, tag="Pulse"):
-    """Answer to :class:`Heartbeat`, so that an agent notices a manager that is gone.
-
-    The next beat shall come ``shift`` seconds later than usual, or earlier if that is negative.
-    """
+    """The leader's reply to a heartbeat. It shifts the next heartbeat by ``shift`` seconds."""
 
     shift: float = 0.0
 
 
 class ProbeRequest(SessionMessage, frozen=True, kw_only=True, tag="ProbeRequest"):
-    """Does that node answer you? Asked of others before a silent node is declared down."""
+    """Asks an agent to probe a silent node, before the leader declares that node down."""
 
     seq: int
     node_id: str
@@ -320,7 +301,7 @@ class ProbeResponse(SessionMessage, frozen=True, kw_only=True, tag="ProbeAnswer"
 
 
 class UsageRequest(SessionMessage, frozen=True, kw_only=True, tag="UsageRequest"):
-    """Asks what the tasks of ``services`` use, or what one service used in the past hour."""
+    """Requests the resource usage of the tasks of ``services``, or one service's past hour."""
 
     seq: int
     services: tuple[str, ...] = ()

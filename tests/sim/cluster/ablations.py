@@ -59,7 +59,7 @@ def _by_own_clock(_own, now, lifetime) -> CertificateDates:
 
 
 def _install_or_fail(renewer, renewed, *, by: str) -> bool:
-    renewer._files.save(renewed)
+    renewer._identity_files.save(renewed)
     return _install(renewer, renewed, by=by)
 
 

@@ -138,7 +138,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (listener, "TlsStream", lambda raw, context, **more: raw.secure(context, **more)),
         (listener, "handshake", _accept_handshake),
         (listener, "_BatchListener", lambda inner: inner),
-        (listener, "_bound_silence", lambda _: None),
+        (listener, "_set_tcp_timeouts", lambda _: None),
         (transport, "select", SimpleNamespace(poll=lambda: Poller(network), POLLIN=1)),
         # The host.
         (socket, "gethostname", lambda: here().name),

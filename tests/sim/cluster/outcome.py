@@ -58,7 +58,7 @@ def _node_problem(world, nodes: list[dict]) -> str:
         signs = (node["ID"] in voters, bool(machine.manager), reachability == "reachable")
         if signs != (is_manager,) * 3:
             return f"{machine} is a {node['Spec']['Role']}; voter, part, reachable: {signs}"
-        if is_manager and not machine.membership.role_manager._is_in_line():
+        if is_manager and not machine.membership.role_manager._keys_in_sync():
             return f"{machine} is not locked as the cluster asks"
     return (
         "the CA's rotation does not end"

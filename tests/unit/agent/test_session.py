@@ -40,8 +40,8 @@ from swarmlet.rpc.core.messages import (
 MANAGER = Peer("m", "manager:2377")
 
 
-class Side:
-    """A node whose calls to managers all arrive at one place."""
+class FakeNode:
+    """A fake node whose connections to managers all arrive in the channel ``calls``."""
 
     listen_port = 2377
     instance = "a"
@@ -98,8 +98,8 @@ class Side:
         pass
 
 
-async def said(channel: Channel[AgentMessage]) -> AgentMessage:
-    """The next message that is not routine."""
+async def next_message(channel: Channel[AgentMessage]) -> AgentMessage:
+    """The agent's next message, skipping heartbeats and status reports."""
     while True:
         message = await channel.receive()
         if not isinstance(message, Heartbeat | StatusReport):
@@ -107,39 +107,39 @@ async def said(channel: Channel[AgentMessage]) -> AgentMessage:
 
 
 async def welcome(manager: Channel[AgentMessage]) -> None:
-    """Greet the agent, as a leader does."""
-    assert isinstance(await said(manager), Hello)
+    """Receive the agent's Hello and reply with Welcome."""
+    assert isinstance(await next_message(manager), Hello)
     await manager.send(Welcome(heartbeat=HEARTBEAT, managers=(MANAGER,), role=Role.WORKER))
     await trio.testing.wait_all_tasks_blocked()
 
 
 @asynccontextmanager
-async def connected() -> AsyncIterator[tuple[Side, AgentSession, Channel[AgentMessage]]]:
-    """A session that runs, and the manager's end of its first connection."""
-    side = Side()
-    session = AgentSession(side, managers=[MANAGER], rng=random.Random(1))
+async def connected() -> AsyncIterator[tuple[FakeNode, AgentSession, Channel[AgentMessage]]]:
+    """Yield a fake node, its running session, and the manager's end of the first connection."""
+    node = FakeNode()
+    session = AgentSession(node, managers=[MANAGER], rng=random.Random(1))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(session.run)
-        yield side, session, await side.calls.receive()
+        yield node, session, await node.calls.receive()
         nursery.cancel_scope.cancel()
 
 
-async def test_after_goodbye_no_session_follows(autojump_clock):
-    """A daemon that stops or leaves must not come back a moment later and take its word back."""
-    async with connected() as (side, session, manager):
+async def test_agent_does_not_reconnect_after_a_goodbye(autojump_clock):
+    """A new session would cancel the goodbye."""
+    async with connected() as (node, session, manager):
         await welcome(manager)
 
         await session.send_goodbye(GoodbyeReason.RESTART)
 
-        assert await said(manager) == Goodbye(reason=GoodbyeReason.RESTART)
+        assert await next_message(manager) == Goodbye(reason=GoodbyeReason.RESTART)
         await manager.aclose()
-        with trio.move_on_after(60) as patience:
-            await side.calls.receive()
-        assert patience.cancelled_caught
+        with trio.move_on_after(60) as timeout:
+            await node.calls.receive()
+        assert timeout.cancelled_caught
 
 
-async def test_a_goodbye_is_over_when_the_leader_hangs_up(autojump_clock):
-    """A daemon that ends before has its words thrown away by the kernel, and counts as lost."""
+async def test_goodbye_waits_until_the_leader_closes_the_connection(autojump_clock):
+    """If the daemon exits first, the kernel may drop the goodbye, and the node counts as lost."""
     async with connected() as (_, session, manager), trio.open_nursery() as nursery:
         await welcome(manager)
         done = trio.Event()
@@ -149,7 +149,7 @@ async def test_a_goodbye_is_over_when_the_leader_hangs_up(autojump_clock):
             done.set()
 
         nursery.start_soon(leave)
-        assert await said(manager) == Goodbye(reason=GoodbyeReason.RESTART)
+        assert await next_message(manager) == Goodbye(reason=GoodbyeReason.RESTART)
         await trio.testing.wait_all_tasks_blocked()
         assert not done.is_set()
         await manager.aclose()
@@ -157,69 +157,68 @@ async def test_a_goodbye_is_over_when_the_leader_hangs_up(autojump_clock):
             await done.wait()
 
 
-async def test_what_keeps_a_node_from_its_leader_is_logged_once(autojump_clock):
-    """A night without an engine must not bury in the log what came before it."""
-    side = Side()
-    side.engine_answers = False
-    session = AgentSession(side, managers=[MANAGER], rng=random.Random(1))
+async def test_repeated_session_error_is_logged_once(autojump_clock):
+    node = FakeNode()
+    node.engine_answers = False
+    session = AgentSession(node, managers=[MANAGER], rng=random.Random(1))
     with capture_logs() as logs, trio.move_on_after(60):
         await session.run()
     assert [entry["reason"] for entry in logs] == ["no engine"]
 
 
-async def test_what_changed_of_a_node_is_told_in_the_same_session(autojump_clock):
-    """And not again by the next one, which begins with it."""
-    async with connected() as (side, session, manager):
+async def test_changed_description_is_sent_in_the_current_session(autojump_clock):
+    """The next session has it in its Hello, and sends no further update."""
+    async with connected() as (node, session, manager):
         await welcome(manager)
-        side.tunnel = TunnelKeys(lanes=("key", ""))
+        node.tunnel = TunnelKeys(lanes=("key", ""))
         session.refresh_description()
-        described = await said(manager)
+        described = await next_message(manager)
         assert isinstance(described, DescriptionUpdate)
-        assert described.description.tunnel == side.tunnel
+        assert described.description.tunnel == node.tunnel
         await manager.aclose()
-        again = await side.calls.receive()
-        hello = await said(again)
+        again = await node.calls.receive()
+        hello = await next_message(again)
         assert isinstance(hello, Hello)
         assert hello.description == described.description
         await again.send(Welcome(heartbeat=HEARTBEAT, managers=(MANAGER,), role=Role.WORKER))
         await session.send_goodbye(GoodbyeReason.RESTART)
-        assert await said(again) == Goodbye(reason=GoodbyeReason.RESTART)
+        assert await next_message(again) == Goodbye(reason=GoodbyeReason.RESTART)
 
 
-async def test_what_changes_without_a_word_is_told_as_well(autojump_clock):
-    """An engine that was upgraded, a host that was renamed; and nothing while all is as it was."""
+async def test_description_is_polled_and_sent_only_when_it_changes(autojump_clock):
+    """That covers an upgraded engine or a renamed host."""
 
     async def lead(manager: Channel[AgentMessage]) -> None:
         while True:
             await manager.send(HeartbeatResponse())
             await trio.sleep(1)
 
-    async with connected() as (side, _, manager), trio.open_nursery() as nursery:
+    async with connected() as (node, _, manager), trio.open_nursery() as nursery:
         await welcome(manager)
         nursery.start_soon(lead, manager)
         with trio.move_on_after(300) as quiet:
-            await said(manager)
+            await next_message(manager)
         assert quiet.cancelled_caught
-        side.hostname = "renamed"
+        node.hostname = "renamed"
         with trio.fail_after(60):
-            described = await said(manager)
+            described = await next_message(manager)
         assert isinstance(described, DescriptionUpdate)
         assert described.description.hostname == "renamed"
         nursery.cancel_scope.cancel()
 
 
-async def test_a_goodbye_waits_for_the_session_that_is_being_made(autojump_clock):
-    """A leader that has handed over says goodbye to the next one, once it knows it."""
+async def test_goodbye_waits_for_a_session_that_is_being_established(autojump_clock):
+    """A leader that has transferred its leadership sends its goodbye to the next leader."""
     async with connected() as (_, session, manager), trio.open_nursery() as nursery:
         nursery.start_soon(session.send_goodbye, GoodbyeReason.LEAVE)
         await trio.testing.wait_all_tasks_blocked()
         await manager.send(Welcome(heartbeat=HEARTBEAT, managers=(MANAGER,), role=Role.WORKER))
-        assert isinstance(await said(manager), Hello)
-        assert await said(manager) == Goodbye(reason=GoodbyeReason.LEAVE)
+        assert isinstance(await next_message(manager), Hello)
+        assert await next_message(manager) == Goodbye(reason=GoodbyeReason.LEAVE)
 
 
-async def test_a_node_is_alone_from_the_end_of_its_session(autojump_clock):
-    """Not from the last try to get another; and before the first one for ever."""
+async def test_disconnected_time_counts_from_the_end_of_the_last_session(autojump_clock):
+    """Failed attempts do not reset it, and before the first session it is infinite."""
     async with connected() as (_, session, manager):
         assert math.isinf(session.disconnected_for())
         await welcome(manager)
@@ -230,62 +229,62 @@ async def test_a_node_is_alone_from_the_end_of_its_session(autojump_clock):
         assert 9 < session.disconnected_for() <= 10
 
 
-async def test_a_node_without_its_engine_falls_silent_and_returns_with_it(autojump_clock):
-    """The daemon lives on: a manager must not die with an engine."""
-    async with connected() as (side, _, manager):
+async def test_session_ends_when_the_engine_is_lost_and_resumes_when_it_returns(autojump_clock):
+    """The daemon keeps running: a manager must survive its engine."""
+    async with connected() as (node, _, manager):
         await welcome(manager)
 
-        side.engine_answers = False
-        side.engine_gone.set()
+        node.engine_answers = False
+        node.engine_gone.set()
 
         with pytest.raises(ConnectionLost):
-            await said(manager)
+            await next_message(manager)
         await trio.sleep(3)
-        side.engine_answers, side.engine_gone = True, trio.Event()
+        node.engine_answers, node.engine_gone = True, trio.Event()
         for _ in range(50):
             with suppress(ConnectionLost):
-                assert isinstance(await said(await side.calls.receive()), Hello)
+                assert isinstance(await next_message(await node.calls.receive()), Hello)
                 break
         else:
             pytest.fail("it did not return")
 
 
-async def test_managers_without_power_do_not_hold_an_agent_up(autojump_clock):
-    """Two of three are silent: the third is reached before it would give this node up."""
+async def test_silent_managers_do_not_delay_reaching_a_live_one(autojump_clock):
+    """With two of three silent, the third is reached before it would declare this node down."""
     for seed in range(6):
-        side = Side()
-        side.dead = {"a:2377", "b:2377"}
+        node = FakeNode()
+        node.dead = {"a:2377", "b:2377"}
         peers = [Peer(name, f"{name}:2377") for name in "abc"]
-        session = AgentSession(side, managers=peers, rng=random.Random(seed))
+        session = AgentSession(node, managers=peers, rng=random.Random(seed))
         started = trio.current_time()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(session.run)
-            manager = await side.calls.receive()
+            manager = await node.calls.receive()
             assert manager.peer == "c:2377"
             assert trio.current_time() - started < 2.5
             nursery.cancel_scope.cancel()
 
 
-async def test_a_manager_that_takes_a_connection_and_is_silent_is_given_up(autojump_clock):
-    async with connected() as (side, _, _):
+async def test_agent_redials_if_a_manager_does_not_answer_hello(autojump_clock):
+    async with connected() as (node, _, _):
         with trio.fail_after(10):
-            await side.calls.receive()
+            await node.calls.receive()
 
 
-async def test_what_the_kernel_forwards_by_is_confirmed(autojump_clock):
-    """Not before it does, and only when all pieces are there."""
-    async with connected() as (side, _, manager):
+async def test_forwarding_update_is_acknowledged_after_the_kernel_applies_it(autojump_clock):
+    """Only the last part of an update is acknowledged, and only if the leader asks for it."""
+    async with connected() as (node, _, manager):
         await welcome(manager)
         await manager.send(ForwardingUpdate(seq=1, full=True, last=False))
         await manager.send(ForwardingUpdate(seq=1))
         await trio.testing.wait_all_tasks_blocked()
-        assert [(m.full, m.last) for m in side.forwarding] == [(True, False), (False, True)]
-        side.kernel.set()
-        assert await said(manager) == ForwardingAck(seq=1)
+        assert [(m.full, m.last) for m in node.forwarding] == [(True, False), (False, True)]
+        node.kernel.set()
+        assert await next_message(manager) == ForwardingAck(seq=1)
         await manager.send(ForwardingUpdate(seq=2, confirm=False))
         await trio.testing.wait_all_tasks_blocked()
         await manager.send(ForwardingUpdate(seq=3))
-        assert await said(manager) == ForwardingAck(seq=3)
+        assert await next_message(manager) == ForwardingAck(seq=3)
 
 
 @pytest.mark.parametrize(
@@ -296,58 +295,58 @@ async def test_what_the_kernel_forwards_by_is_confirmed(autojump_clock):
         (ForwardingUpdate(seq=2, last=False), ()),
     ],
 )
-async def test_the_next_hello_names_the_records_of_the_node(following, digests, autojump_clock):
+async def test_next_hello_has_the_digests_of_the_last_forwarding_update(
+    following, digests, autojump_clock
+):
     content = zlib.compress(msgspec.msgpack.encode(ForwardingUpdate(seq=0, gone=("t1",))))
-    async with connected() as (side, _, manager):
+    async with connected() as (node, _, manager):
         await welcome(manager)
         first = ForwardingUpdate(seq=1, digests=(("net", b"1"),), compressed=content)
         await manager.send(first, following)
-        hello = await said(await side.calls.receive())
+        hello = await next_message(await node.calls.receive())
         assert isinstance(hello, Hello)
-        assert (side.forwarding[0].gone, hello.digests) == (("t1",), digests)
+        assert (node.forwarding[0].gone, hello.digests) == (("t1",), digests)
 
 
-async def test_a_node_finds_a_manager_that_says_where_it_is(autojump_clock):
-    """All managers that it knows have moved; they can dial it, and it them again."""
-    async with connected() as (side, session, manager):
-        side.dead.add(MANAGER.addr)
+async def test_agent_dials_a_manager_that_announces_a_new_address(autojump_clock):
+    async with connected() as (node, session, manager):
+        node.dead.add(MANAGER.addr)
         await manager.aclose()
         moved = Peer(MANAGER.id, "10.0.0.13:2377")
         await trio.testing.wait_all_tasks_blocked()
         assert session.record_manager_address(moved) == (moved,)
-        await welcome(await side.calls.receive())
+        await welcome(await node.calls.receive())
         assert session.manager == moved.addr
 
 
-async def test_a_node_that_moved_says_hello_anew(autojump_clock):
-    async with connected() as (side, session, manager):
+async def test_agent_starts_a_new_session_when_its_address_changes(autojump_clock):
+    async with connected() as (node, session, manager):
         await welcome(manager)
         session.reregister()
-        assert isinstance(await said(await side.calls.receive()), Hello)
+        assert isinstance(await next_message(await node.calls.receive()), Hello)
 
 
-async def test_only_the_first_hello_of_a_daemon_is_that_of_a_newcomer():
-    """By that a new leader tells a node from a copy of it that was quicker."""
-    async with connected() as (side, _, manager):
-        hello = await said(manager)
+async def test_hello_is_marked_as_resumed_after_the_first_session():
+    """A new leader uses the flag to tell a node from a clone that connected first."""
+    async with connected() as (node, _, manager):
+        hello = await next_message(manager)
         assert isinstance(hello, Hello)
         assert (hello.instance, hello.resumed) == ("a", False)
         await manager.send(Welcome(heartbeat=HEARTBEAT, managers=(MANAGER,), role=Role.WORKER))
         await trio.testing.wait_all_tasks_blocked()
         await manager.aclose()
-        hello = await said(await side.calls.receive())
+        hello = await next_message(await node.calls.receive())
         assert isinstance(hello, Hello)
         assert (hello.instance, hello.resumed) == ("a", True)
 
 
-async def test_a_copy_of_a_node_does_not_ask_again():
-    """It ends with the way out, as one that was removed does."""
-    side = Side()
-    session = AgentSession(side, managers=[MANAGER], rng=random.Random(1))
+async def test_cloned_node_stops_reconnecting_when_refused():
+    node = FakeNode()
+    session = AgentSession(node, managers=[MANAGER], rng=random.Random(1))
 
     async def refuse() -> None:
-        manager = await side.calls.receive()
-        await said(manager)
+        manager = await node.calls.receive()
+        await next_message(manager)
         await manager.send(SessionRefused(code=IdentityInUse.code, message="another machine is it"))
 
     async with trio.open_nursery() as nursery:
@@ -356,7 +355,7 @@ async def test_a_copy_of_a_node_does_not_ask_again():
             await session.run()
 
 
-async def test_a_shorter_heartbeat_counts_at_once(autojump_clock):
+async def test_shorter_heartbeat_period_applies_at_once(autojump_clock):
     async with connected() as (_, _, manager):
         await manager.receive()
         await manager.send(Welcome(heartbeat=60 * HEARTBEAT, managers=(), role=Role.WORKER))
@@ -367,18 +366,18 @@ async def test_a_shorter_heartbeat_counts_at_once(autojump_clock):
 
 
 async def reconnection(seed: int, size: int, role: Role, *, leader_lives: bool = False) -> float:
-    """Seconds from the end of a session until the agent calls a manager that lives."""
-    side, peers = Side(), (MANAGER, Peer("n", "next:2377"))
-    session = AgentSession(side, managers=peers, rng=random.Random(seed))
+    """Seconds from the end of a session until the agent dials a live manager."""
+    node, peers = FakeNode(), (MANAGER, Peer("n", "next:2377"))
+    session = AgentSession(node, managers=peers, rng=random.Random(seed))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(session.run)
-        leader = await side.calls.receive()
+        leader = await node.calls.receive()
         period = heartbeat_period(ClusterSpec(), size)
         await leader.send(Welcome(heartbeat=period, managers=peers, role=role, cluster_size=size))
         await trio.sleep(1)
         await leader.aclose()
         lost_at = trio.current_time()
-        while (call := await side.calls.receive()).peer == leader.peer and not leader_lives:
+        while (call := await node.calls.receive()).peer == leader.peer and not leader_lives:
             await call.aclose()
         assert (call.peer == leader.peer) is leader_lives
         nursery.cancel_scope.cancel()
@@ -397,7 +396,7 @@ async def test_a_broken_connection_is_replaced_before_the_node_is_suspect(autoju
 
 
 @pytest.mark.parametrize(("size", "role"), [(0, Role.WORKER), (1000, Role.MANAGER)])
-async def test_managers_and_small_clusters_do_not_wait(size, role, autojump_clock):
+async def test_managers_and_nodes_of_small_clusters_reconnect_at_once(size, role, autojump_clock):
     assert await reconnection(1, size, role) == 0
 
 
@@ -405,7 +404,7 @@ async def test_managers_and_small_clusters_do_not_wait(size, role, autojump_cloc
     ("state", "sent_after"),
     [(TaskState.STARTING, 0.5), (TaskState.RUNNING, 0.1), (TaskState.FAILED, 0.1)],
 )
-async def test_only_transient_statuses_are_gathered(state, sent_after, autojump_clock):
+async def test_only_transient_statuses_are_delayed_for_batching(state, sent_after, autojump_clock):
     reporter, status = StatusReporter(), TaskStatus(state=state, at=0)
     reporter.delay = 0.5
 
@@ -420,7 +419,7 @@ async def test_only_transient_statuses_are_gathered(state, sent_after, autojump_
         assert trio.current_time() == pytest.approx(sent_after)
 
 
-async def test_the_leader_moves_the_next_heartbeat(autojump_clock):
+async def test_heartbeat_response_shifts_the_next_heartbeat(autojump_clock):
     async with connected() as (_, _, manager):
         await welcome(manager)
         beats = []
@@ -435,7 +434,7 @@ async def test_the_leader_moves_the_next_heartbeat(autojump_clock):
     ("size", "applied", "expected"),
     [(100, True, [0, 2.3, 3, 4]), (100, False, [0, 1, 2, 3]), (0, True, [0, 1, 2, 3])],
 )
-async def test_confirmations_stand_in_for_heartbeats_in_a_large_cluster(
+async def test_forwarding_acks_replace_heartbeats_in_a_large_cluster(
     size, applied, expected, autojump_clock
 ):
     async def broadcast():
@@ -443,9 +442,9 @@ async def test_confirmations_stand_in_for_heartbeats_in_a_large_cluster(
             await trio.sleep_until(at)
             await manager.send(ForwardingUpdate(seq=seq))
 
-    async with connected() as (side, _, manager), trio.open_nursery() as nursery:
+    async with connected() as (node, _, manager), trio.open_nursery() as nursery:
         if applied:
-            side.kernel.set()
+            node.kernel.set()
         await manager.send(
             Welcome(heartbeat=HEARTBEAT, managers=(), role=Role.WORKER, cluster_size=size)
         )

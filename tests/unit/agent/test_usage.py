@@ -1,4 +1,4 @@
-"""What a node tells of its usage, and how often it looks."""
+"""Sampling and reporting of a node's resource usage."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -46,20 +46,20 @@ def running(task_id: str, service_id: str, pid: int, began: int = 0) -> RunningT
 
 
 class Bench:
-    """A node with a clock of its own, and an engine that answers what it is told."""
+    """A usage collector with a fake kernel, clock and engine."""
 
     def __init__(self, root: Path) -> None:
         self.kernel = FakeKernel(root)
         self.tasks: list[RunningTask] = []
         self.stats_of: dict[str, Any] = {}
         self.asked: list[str] = []
-        self.meter = self.meter_of(lambda: self.tasks)
+        self.collector = self.collector_of(lambda: self.tasks)
 
-    def meter_of(self, running: Callable[[], list[RunningTask]]) -> UsageCollector:
+    def collector_of(self, running: Callable[[], list[RunningTask]]) -> UsageCollector:
         async def read(
-            wanted: Mapping[str, ContainerProcess],
+            processes: Mapping[str, ContainerProcess],
         ) -> tuple[UsageCounters, dict[str, UsageCounters]]:
-            return self.kernel.counters.read(wanted)
+            return self.kernel.counters.read(processes)
 
         return UsageCollector("n1", running, self, clock=self.now, reader=read)
 
@@ -72,10 +72,10 @@ class Bench:
             raise EngineUnavailable("it is away")
         return self.stats_of[container]
 
-    async def look(self, after: float = 0) -> None:
-        """Look again, so many seconds later."""
+    async def sample(self, after: float = 0) -> None:
+        """Advance the clock by ``after`` seconds and take a sample."""
         self.kernel.now += after
-        await self.meter.collect()
+        await self.collector.collect()
 
 
 @pytest.fixture
@@ -90,105 +90,107 @@ async def test_usage_of_tasks_is_added_up_by_service(bench):
             bench.kernel.container(container.id, container.pid, cpu=cpu, memory=10)
             assert task.slot
         bench.kernel.host(cpu=cpu * 4)
-        await bench.look(after=2)
-    with bench.meter.subscribe() as news:
-        now = (await news()).now
-    one = ResourceUsage(cpu=SECOND, memory=10)
+        await bench.sample(after=2)
+    with bench.collector.subscribe() as next_usage:
+        now = (await next_usage()).now
+    task_usage = ResourceUsage(cpu=SECOND, memory=10)
     assert now.at == bench.now()
-    assert now.tasks == {"t1": one, "t2": one, "t3": one}
-    assert now.services == {"s1": one + one, "s2": one}
+    assert now.tasks == {"t1": task_usage, "t2": task_usage, "t3": task_usage}
+    assert now.services == {"s1": task_usage + task_usage, "s2": task_usage}
     assert now.nodes == {"n1": ResourceUsage(cpu=4 * SECOND)}
 
 
-async def test_the_past_comes_first_and_then_what_is_new(bench):
-    """Samples of the past are of whole tens of seconds: those of other nodes can be added."""
-    await bench.look()
+async def test_subscriber_gets_the_history_first_and_then_new_samples(bench):
+    """History samples are aligned to ten seconds, so that those of all nodes can be summed."""
+    await bench.sample()
     for second in range(1, 31):
         bench.kernel.host(cpu=second)
-        await bench.look(after=1)
-    with bench.meter.subscribe() as news:
-        first = await news()
+        await bench.sample(after=1)
+    with bench.collector.subscribe() as next_usage:
+        first = await next_usage()
         assert [sample.at - START for sample in first.past] == [
             10 * SECOND,
             20 * SECOND,
             30 * SECOND,
         ]
         assert {sample.nodes["n1"].cpu for sample in first.past} == {SECOND}
-        await bench.look(after=2)
-        assert (await news()).past == ()
-        await bench.look(after=8)
-        assert [sample.at - START for sample in (await news()).past] == [40 * SECOND]
+        await bench.sample(after=2)
+        assert (await next_usage()).past == ()
+        await bench.sample(after=8)
+        assert [sample.at - START for sample in (await next_usage()).past] == [40 * SECOND]
 
 
-async def test_the_past_has_an_end(bench):
+async def test_usage_history_is_bounded(bench):
     for _ in range(PAST_SAMPLES + 5):
-        await bench.look(after=10)
-    with bench.meter.subscribe() as news:
-        assert len((await news()).past) == PAST_SAMPLES
+        await bench.sample(after=10)
+    with bench.collector.subscribe() as next_usage:
+        assert len((await next_usage()).past) == PAST_SAMPLES
 
 
-async def test_the_engine_is_asked_where_the_kernel_shows_nothing(bench):
+async def test_engine_stats_are_used_for_containers_without_a_visible_cgroup(bench):
     bench.tasks = [running("t1", "s1", 1), running("t2", "s1", 2)]
     bench.kernel.container("t2" * 32, 2, memory=3)
     usage = {"cpu_usage": {"total_usage": 7}}
     bench.stats_of["t1" * 32] = {"cpu_stats": usage, "memory_stats": {"usage": 9}}
-    await bench.look()
+    await bench.sample()
     assert bench.asked == ["t1" * 32]
-    with bench.meter.subscribe() as news:
-        assert (await news()).now.services == {"s1": ResourceUsage(memory=12)}
+    with bench.collector.subscribe() as next_usage:
+        assert (await next_usage()).now.services == {"s1": ResourceUsage(memory=12)}
 
 
-async def test_an_engine_that_is_away_is_asked_once(bench):
+async def test_unavailable_engine_is_queried_once_per_sample(bench):
     bench.tasks = [running("t1", "s1", 1), running("t2", "s1", 2)]
-    await bench.look()
+    await bench.sample()
     assert len(bench.asked) == 1
 
 
-async def test_it_looks_often_while_somebody_watches(bench, nursery, autojump_clock):
+async def test_usage_is_sampled_more_often_while_a_client_subscribes(
+    bench, nursery, autojump_clock
+):
     began = trio.current_time()
-    looks: list[float] = []
+    sample_times: list[float] = []
 
     def note() -> list[RunningTask]:
         bench.kernel.now = 100 + trio.current_time() - began
-        looks.append(trio.current_time() - began)
+        sample_times.append(trio.current_time() - began)
         return []
 
-    bench.meter = bench.meter_of(note)
-    nursery.start_soon(bench.meter.run)
+    bench.collector = bench.collector_of(note)
+    nursery.start_soon(bench.collector.run)
     await trio.sleep(21)
-    assert looks == pytest.approx([0, 10, 20])
-    with bench.meter.subscribe():
+    assert sample_times == pytest.approx([0, 10, 20])
+    with bench.collector.subscribe():
         await trio.sleep(4)
-    assert looks[3:] == pytest.approx([21, 22, 24])
-    await trio.sleep(16)  # past the moment of the last look
-    assert looks[6:] == pytest.approx([26, 30, 40])
+    assert sample_times[3:] == pytest.approx([21, 22, 24])
+    await trio.sleep(16)  # past the last fast sample
+    assert sample_times[6:] == pytest.approx([26, 30, 40])
     assert autojump_clock.autojump_threshold == 0
 
 
 @pytest.mark.parametrize(
-    ("now", "least", "expected"), [(0, 0, 10), (9.9, 0, 10.1), (4, 0, 6), (4, 7, 16)]
+    ("now", "minimum", "expected"), [(0, 0, 10), (9.9, 0, 10.1), (4, 0, 6), (4, 7, 16)]
 )
-def test_looks_are_at_the_same_time_on_all_nodes(now, least, expected):
+def test_samples_are_aligned_to_multiples_of_the_step(now, minimum, expected):
     moment = Instant(START + round(now * SECOND))
-    waited = delay_until_next_step(moment, Nanos(10 * SECOND), Nanos(round(least * SECOND)))
+    waited = delay_until_next_step(moment, Nanos(10 * SECOND), Nanos(round(minimum * SECOND)))
     assert waited == pytest.approx(expected)
 
 
-async def test_a_host_whose_files_are_strange_goes_on(bench, nursery, autojump_clock):
+async def test_collector_survives_unparsable_kernel_files(bench, nursery, autojump_clock):
     bench.kernel.write("proc/stat", "nothing\n")
-    nursery.start_soon(bench.meter.run)
+    nursery.start_soon(bench.collector.run)
     await trio.sleep(11)
     bench.kernel.host()
-    with trio.fail_after(30), bench.meter.subscribe() as news:
-        await news()
+    with trio.fail_after(30), bench.collector.subscribe() as next_usage:
+        await next_usage()
 
 
 async def test_totals_are_of_the_newest_task_of_a_slot(bench):
-    """Two have its name while one replaces the other, and a metric has one value."""
+    """Two tasks share a name during a replacement, but a metric has one value."""
     bench.tasks = [running("t1", "web", 1, began=9), running("t2", "web", 2, began=3)]
     for cpu, (_, container) in enumerate(bench.tasks, start=1):
         bench.kernel.container(container.id, container.pid, cpu=cpu)
-    totals = await bench.meter.totals()
+    totals = await bench.collector.totals()
     assert {name: counted.cpu for name, counted in totals.items()} == {"web.1": SECOND}
 
 
@@ -198,10 +200,10 @@ async def test_the_leader_gets_fresh_figures_of_tasks_that_ran_a_whole_step(benc
         bench.tasks += new
         for _, container in bench.tasks:
             bench.kernel.container(container.id, container.pid, cpu=cpu, memory=10)
-        await bench.look(after=10)
+        await bench.sample(after=10)
     request = UsageRequest(seq=1, services=("s1",), history_of="s1")
     used = TaskUsage(SECOND // 2, 10, 1)
-    assert bench.meter.answer(request).tasks == {"t1": used}
+    assert bench.collector.answer(request).tasks == {"t1": used}
     mock_clock.jump(MAX_AGE)
-    assert bench.meter.answer(request).tasks == {}
-    assert bench.meter.answer(request).history == {bench.now(): used}
+    assert bench.collector.answer(request).tasks == {}
+    assert bench.collector.answer(request).history == {bench.now(): used}

@@ -10,20 +10,21 @@ from swarmlet.runtime.clock import SECOND, Seconds
 from tests.fakes.kernel import FakeKernel
 
 ID = "4f" * 32
-WANTED = {"t1": ContainerProcess(ID, 17)}
+PROCESSES = {"t1": ContainerProcess(ID, 17)}
 
 
 @pytest.mark.parametrize("unified", [True, False])
 def test_a_container_is_found_by_its_process(tmp_path, unified):
     kernel = FakeKernel(tmp_path, unified=unified)
     kernel.container(ID, 17, cpu=2, memory=300, traffic=40)
-    _, found = kernel.counters.read(WANTED)
+    _, counters = kernel.counters.read(PROCESSES)
     at = Seconds(kernel.now)
-    assert found == {"t1": UsageCounters(at=at, cpu=2 * SECOND, memory=300, received=40, sent=40)}
+    assert counters == {
+        "t1": UsageCounters(at=at, cpu=2 * SECOND, memory=300, received=40, sent=40)
+    }
 
 
-def test_the_host_is_counted_once(tmp_path):
-    """Not again in its bridges, partitions and volumes."""
+def test_host_counters_do_not_count_virtual_devices_twice(tmp_path):
     kernel = FakeKernel(tmp_path)
     kernel.host(cpu=3, memory=7, traffic=50, disk=2)
     host, _ = kernel.counters.read({})
@@ -43,20 +44,19 @@ def test_a_container_in_its_hosts_network_has_no_traffic_of_its_own(tmp_path):
     kernel.container(ID, 17, traffic=40)
     (tmp_path / "proc/17/ns/net").unlink()
     os.link(tmp_path / "proc/self/ns/net", tmp_path / "proc/17/ns/net")
-    _, found = kernel.counters.read(WANTED)
-    assert found["t1"].received == 0
+    _, counters = kernel.counters.read(PROCESSES)
+    assert counters["t1"].received == 0
 
 
-def test_of_one_that_has_ended_nothing_is_said(tmp_path):
-    """Also when another process has its number by now."""
+def test_exited_container_has_no_counters(tmp_path):
+    """That also holds when another process has reused its PID."""
     kernel = FakeKernel(tmp_path)
-    assert kernel.counters.read(WANTED)[1] == {}
+    assert kernel.counters.read(PROCESSES)[1] == {}
     kernel.container("5e" * 32, 17)
-    assert kernel.counters.read(WANTED)[1] == {}
+    assert kernel.counters.read(PROCESSES)[1] == {}
 
 
-def test_this_machine_can_be_read():
-    """The real files, whatever they hold."""
+def test_counters_of_the_real_host_can_be_read():
     host, _ = KernelCounters().read({})
     assert host.cpu > 0
     assert host.memory > 0

@@ -1,4 +1,4 @@
-"""What managers on other nodes may ask of an engine."""
+"""The requests that managers on other nodes may send to a node's engine."""
 
 import h11
 import msgspec
@@ -37,30 +37,30 @@ async def engine(tmp_path):
 
 
 @pytest.fixture
-def gate(engine, nursery):
-    """The engine, for a manager: through the door, over a connection of the other kind."""
+def proxied(engine, nursery):
+    """An HTTP client that reaches the fake engine through the proxy."""
     client = Engine(engine.path)
-    door = RemoteEngineProxy(client, EngineHttpClient(unix_connector(engine.path)))
+    proxy = RemoteEngineProxy(client, EngineHttpClient(unix_connector(engine.path)))
 
     async def connect() -> trio.abc.HalfCloseableStream:
         near, far = memory_stream_pair()
-        nursery.start_soon(door.serve, FramedDuplexStream(far))
+        nursery.start_soon(proxy.serve, FramedDuplexStream(far))
         return FramedDuplexStream(near)
 
     return EngineHttpClient(connect)
 
 
-async def ask(gate: EngineHttpClient, target: str, method: str = "GET") -> bytes:
-    return (await gate.request(method, target, seconds=5)).body
+async def send_request(proxied: EngineHttpClient, target: str, method: str = "GET") -> bytes:
+    return (await proxied.request(method, target, seconds=5)).body
 
 
-async def test_the_log_of_a_task_is_passed_on(gate, engine):
+async def test_log_request_for_a_task_container_is_proxied(proxied, engine):
     target = f"/v1.41/containers/{OURS}/logs?stdout=1"
-    assert await ask(gate, target) == b"what it said"
+    assert await send_request(proxied, target) == b"what it said"
     assert engine.visits[-1].target == target
 
 
-async def test_volumes_of_stacks_can_be_removed_and_no_others(gate, engine):
+async def test_volumes_of_stacks_can_be_removed_and_no_others(proxied, engine):
     async def described(visit: Visit) -> None:
         labels = {"com.docker.stack.namespace": "shop"} if "shop" in visit.target else None
         await visit.answer(200, msgspec.json.encode({"Name": "x", "Labels": labels}))
@@ -68,15 +68,15 @@ async def test_volumes_of_stacks_can_be_removed_and_no_others(gate, engine):
     for name in ("shop_data", "mine"):
         engine.scripts[f"/v1.41/volumes/{name}"] = described
         engine.scripts[f"/volumes/{name}"] = described
-    await ask(gate, "/volumes/shop_data", "DELETE")
+    await send_request(proxied, "/volumes/shop_data", "DELETE")
     assert (engine.visits[-1].method, engine.visits[-1].target) == ("DELETE", "/volumes/shop_data")
     with pytest.raises(EngineError, match="only volumes of stacks"):
-        await ask(gate, "/volumes/mine", "DELETE")
+        await send_request(proxied, "/volumes/mine", "DELETE")
 
 
-async def test_a_container_of_nobodys_is_not_there(gate):
+async def test_container_that_is_no_task_is_reported_as_not_found(proxied):
     with pytest.raises(EngineError, match="No such container") as refusal:
-        await ask(gate, f"/v1.41/containers/{THEIRS}/logs")
+        await send_request(proxied, f"/v1.41/containers/{THEIRS}/logs")
     assert refusal.value.status == 404
 
 
@@ -94,9 +94,9 @@ async def test_a_container_of_nobodys_is_not_there(gate):
         ("POST", "/v1.41/containers/create"),
     ],
 )
-async def test_nothing_else_is(gate, engine, method, target):
+async def test_requests_outside_the_allow_list_are_refused(proxied, engine, method, target):
     with pytest.raises(EngineError, match="managers may not ask this"):
-        await ask(gate, target, method)
+        await send_request(proxied, target, method)
     assert engine.visits == []
 
 
@@ -108,20 +108,19 @@ async def test_nothing_else_is(gate, engine, method, target):
         f"/containers/{OURS}/logs#/x",
     ],
 )
-async def test_a_target_that_others_may_read_otherwise_is_refused(gate, engine, target):
+async def test_ambiguous_request_target_is_refused(proxied, engine, target):
     with pytest.raises(EngineError, match="invalid path"):
-        await ask(gate, target)
+        await send_request(proxied, target)
     assert engine.visits == []
 
 
-async def test_a_connection_is_for_one_request(gate, engine):
-    """The engine is told to end it after its answer, whatever the manager wants."""
-    await ask(gate, f"/v1.41/containers/{OURS}/logs")
+async def test_proxy_sends_connection_close_to_the_engine(proxied, engine):
+    await send_request(proxied, f"/v1.41/containers/{OURS}/logs")
     assert engine.visits[-1].headers[b"connection"] == b"close"
 
 
 @pytest.mark.parametrize("head", [b"\x16\x03\x01" * 10 + b"\r\n\r\n", b"x" * (HEAD_BYTES + 1)])
-async def test_what_is_no_request_is_refused(engine, head):
+async def test_malformed_request_gets_status_400(engine, head):
     client = Engine(engine.path)
     near, far = memory_stream_pair()
     await near.send_all(head)
@@ -134,7 +133,7 @@ async def test_what_is_no_request_is_refused(engine, head):
     assert answer.status_code == 400
 
 
-async def test_an_engine_that_is_not_there_is_an_answer(tmp_path):
+async def test_unavailable_engine_gets_status_503(tmp_path):
     client = Engine(tmp_path / "none.sock")
     near, far = memory_stream_pair()
     await near.send_all(f"GET /containers/{OURS}/logs HTTP/1.1\r\nHost: x\r\n\r\n".encode())
@@ -144,18 +143,18 @@ async def test_an_engine_that_is_not_there_is_an_answer(tmp_path):
     assert b"503" in await near.receive_some()
 
 
-async def test_a_stream_that_is_refused_has_the_engines_words(gate, engine):
+async def test_refused_stream_keeps_the_engines_error_message(proxied, engine):
     async def gone(visit: Visit) -> None:
         await visit.answer(404, b'{"message":"No such container: a"}')
 
     engine.scripts[f"/v1.41/containers/{OURS}/logs"] = gone
     with pytest.raises(NotFound, match="No such container: a"):
-        async with gate.stream(f"/v1.41/containers/{OURS}/logs"):
+        async with proxied.stream(f"/v1.41/containers/{OURS}/logs"):
             pass
 
 
-async def test_about_the_node_its_own_api_is_asked(engine, tmp_path, nursery):
-    """In the version of the asker, which every daemon knows; and only once a connection."""
+async def test_prune_request_goes_to_the_nodes_own_api(engine, tmp_path, nursery):
+    """The caller's API version is kept, and the connection carries one request."""
 
     async def pruned(visit: Visit) -> None:
         await visit.read_body()
@@ -164,16 +163,18 @@ async def test_about_the_node_its_own_api_is_asked(engine, tmp_path, nursery):
     async with fake_engine(tmp_path / "api.sock") as api:
         client = Engine(engine.path)
         api.scripts["/v1.47/containers/prune"] = pruned
-        door = RemoteEngineProxy(client, client.http, api=unix_connector(api.path))
+        proxy = RemoteEngineProxy(client, client.http, api=unix_connector(api.path))
 
         async def connect() -> trio.abc.HalfCloseableStream:
             near, far = memory_stream_pair()
-            nursery.start_soon(door.serve, FramedDuplexStream(far))
+            nursery.start_soon(proxy.serve, FramedDuplexStream(far))
             return FramedDuplexStream(near)
 
-        gate = EngineHttpClient(connect)
-        assert await ask(gate, "/v1.47/containers/prune", "POST") == b"spared what is used"
+        proxied = EngineHttpClient(connect)
+        assert (
+            await send_request(proxied, "/v1.47/containers/prune", "POST") == b"spared what is used"
+        )
         assert api.visits[-1].headers[b"connection"] == b"close"
         with pytest.raises(EngineError, match="managers may not ask this"):
-            await ask(gate, "/v1.47/swarm/leave", "POST")
+            await send_request(proxied, "/v1.47/swarm/leave", "POST")
     assert engine.visits == []

@@ -1,4 +1,4 @@
-"""A small cluster is asked for each service. A large one costs one question a node a minute."""
+"""The listener survey queries a small cluster each time, and caches answers in a large one."""
 
 from collections import Counter
 
@@ -12,7 +12,7 @@ from swarmlet.runtime.pacing import RateLimiter
 
 
 class Nodes:
-    """n0 refuses and n1 hangs. The others answer with the number of questions that they got."""
+    """Fake nodes: n0 refuses, n1 hangs, and the others return their number of calls."""
 
     def __init__(self, count):
         self.peers = [Peer(f"n{number}", "") for number in range(count)]
@@ -36,13 +36,13 @@ class Nodes:
         return [self.questions[peer.id]]
 
 
-async def test_a_small_cluster_is_asked_each_time(autojump_clock):
+async def test_listeners_of_a_small_cluster_are_queried_each_time(autojump_clock):
     nodes = Nodes(3)
     assert await nodes.survey.listeners() == {"n2": [1]}
     assert await nodes.survey.listeners() == {"n2": [2]}
 
 
-async def test_services_of_a_large_cluster_share_the_answers(autojump_clock):
+async def test_listeners_of_a_large_cluster_are_cached(autojump_clock):
     nodes = Nodes(SIZE_STEP)
     results = []
 
@@ -59,7 +59,7 @@ async def test_services_of_a_large_cluster_share_the_answers(autojump_clock):
     assert (await nodes.survey.listeners())["n2"] == [2]
 
 
-async def test_later_calls_reach_the_nodes_for_which_time_was_up(autojump_clock):
+async def test_later_surveys_query_the_nodes_that_earlier_ones_did_not_reach(autojump_clock):
     nodes = Nodes(1000)
     assert len(await nodes.survey.listeners()) < 400
     for _ in range(3):

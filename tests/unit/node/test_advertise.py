@@ -1,4 +1,4 @@
-"""The address by which others know a node, while settings and interfaces change."""
+"""The advertised address of a node, while its settings and interfaces change."""
 
 import json
 from pathlib import Path
@@ -13,7 +13,7 @@ from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses
 from swarmlet.node.addresses import Interface, parse_interfaces, usable_addresses
-from swarmlet.node.advertise import LOOK_EVERY, STABLE_CHECKS, AddressAdvertiser
+from swarmlet.node.advertise import CHECK_EVERY, STABLE_CHECKS, AddressAdvertiser
 from swarmlet.node.agent import Agent
 from swarmlet.node.manager_addresses import ManagerAddresses
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
@@ -33,7 +33,7 @@ FILE = NodeFile(
 
 
 class Host:
-    """A machine with these addresses, and the node on it."""
+    """A fake machine with changeable addresses, and a node's state directory."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.addresses = [OLD]
@@ -50,14 +50,14 @@ class Host:
     def _changed(self) -> None:
         self.changes += 1
 
-    async def looks(self, file: NodeFile = FILE, setting: str = "") -> tuple[NodeFile, str]:
-        """What is on disk after some looks, and what an operator is told."""
+    async def run_checks(self, file: NodeFile = FILE, setting: str = "") -> tuple[NodeFile, str]:
+        """Run the advertiser for a few checks; return the saved node file and its problem."""
         self._state.save_node(file)
-        notes = NodeFileStore(self._state, "m1")
-        advertising = AddressAdvertiser(notes, setting=setting, changed=self._changed)
-        with trio.move_on_after((STABLE_CHECKS + 1) * LOOK_EVERY):
-            await advertising.run()
-        return self._state.load_node(), advertising.problem
+        node_file = NodeFileStore(self._state, "m1")
+        advertiser = AddressAdvertiser(node_file, setting=setting, changed=self._changed)
+        with trio.move_on_after((STABLE_CHECKS + 1) * CHECK_EVERY):
+            await advertiser.run()
+        return self._state.load_node(), advertiser.problem
 
 
 @pytest.fixture
@@ -65,32 +65,32 @@ def host(tmp_path, monkeypatch, inline_threads):
     return Host(tmp_path, monkeypatch)
 
 
-async def test_an_address_that_goes_after_a_quiet_time_is_replaced(host, autojump_clock, nursery):
+async def test_address_lost_after_a_long_idle_time_is_replaced(host, autojump_clock, nursery):
     host._state.save_node(FILE)
-    notes = NodeFileStore(host._state, "m1")
-    nursery.start_soon(AddressAdvertiser(notes, setting="", changed=mock.Mock()).run)
+    node_file = NodeFileStore(host._state, "m1")
+    nursery.start_soon(AddressAdvertiser(node_file, setting="", changed=mock.Mock()).run)
     await trio.sleep(60.1)
     host.addresses = ["10.0.0.13"]
     await trio.sleep(2)
-    assert notes.file.advertise_addr == "10.0.0.13:2377"
+    assert node_file.file.advertise_addr == "10.0.0.13:2377"
 
 
 @pytest.mark.parametrize(
     ("leader", "expected"), [("m1", [61, 62, 64, 68]), (None, [63, 64, 66, 68])]
 )
-async def test_a_manager_seeks_nodes_that_are_lost_after_a_quiet_time(
+async def test_manager_announces_its_address_to_lost_nodes_with_backoff(
     autojump_clock, nursery, leader, expected
 ):
     times, lost = [], []
-    port = mock.AsyncMock()
+    transport = mock.AsyncMock()
 
     def announce(*_: object) -> AnnounceAddressResponse:
         times.append(trio.current_time())
         return AnnounceAddressResponse(managers=())
 
-    port.nodes.call.side_effect = announce
+    transport.nodes.call.side_effect = announce
     manager = mock.Mock(lost_nodes=lost.copy, members=mock.AsyncMock())
-    nursery.start_soon(ManagerAddresses(mock.Mock(), port).find_nodes, manager)
+    nursery.start_soon(ManagerAddresses(mock.Mock(), transport).find_nodes, manager)
     await trio.sleep(60.5)
     lost.append(OTHER)
     manager.member.leadership.leader = leader
@@ -98,111 +98,116 @@ async def test_a_manager_seeks_nodes_that_are_lost_after_a_quiet_time(
     assert times == expected
 
 
-async def test_an_address_that_is_gone_is_replaced_by_the_only_other(host, autojump_clock):
+async def test_lost_address_is_replaced_by_the_only_other_local_address(host, autojump_clock):
     host.addresses = ["10.0.0.13"]
-    file, trouble = await host.looks()
-    assert (file.advertise_addr, trouble, host.changes) == ("10.0.0.13:2377", "", 1)
+    file, problem = await host.run_checks()
+    assert (file.advertise_addr, problem, host.changes) == ("10.0.0.13:2377", "", 1)
     assert file.managers == (Peer("m1", "10.0.0.13:2377"), OTHER)
 
 
 @pytest.mark.parametrize("left", [["10.0.0.13", "10.0.0.14"], []])
-async def test_where_there_is_a_choice_or_none_an_operator_is_asked(host, autojump_clock, left):
+async def test_lost_address_with_several_or_no_substitutes_is_reported_as_a_problem(
+    host, autojump_clock, left
+):
     host.addresses = left
-    file, trouble = await host.looks()
+    file, problem = await host.run_checks()
     assert file.advertise_addr == FILE.advertise_addr
-    assert OLD in trouble
-    assert all(address in trouble for address in left)
+    assert OLD in problem
+    assert all(address in problem for address in left)
 
 
-async def test_the_address_of_an_address_translation_is_not_missed(host, autojump_clock):
-    """This machine never had it."""
+async def test_advertised_nat_address_is_not_treated_as_lost(host, autojump_clock):
     outside = replace(FILE, advertise_addr="203.0.113.7:2377", had_addr=False)
-    assert await host.looks(outside) == (outside, "")
+    assert await host.run_checks(outside) == (outside, "")
 
 
 @pytest.mark.parametrize("setting", ["10.0.0.13", "203.0.113.7:7946", "lo"])
-async def test_a_daemon_that_is_started_with_another_address_has_that(
+async def test_changed_advertise_addr_setting_replaces_the_saved_address(
     host, autojump_clock, setting
 ):
-    file, trouble = await host.looks(setting=setting)
+    file, problem = await host.run_checks(setting=setting)
     expected = {"10.0.0.13": "10.0.0.13:2377", "lo": "127.0.0.1:2377"}.get(setting, setting)
-    assert (file.advertise_addr, file.asked_addr, trouble) == (
+    assert (file.advertise_addr, file.asked_addr, problem) == (
         expected,
         setting if setting == "lo" else expected,
         "",
     )
-    # Only a change of the setting is news: what `join --advertise-addr` said later counts.
+    # An unchanged setting does not override a later `join --advertise-addr`.
     joined = replace(file, advertise_addr=FILE.advertise_addr, asked_addr="")
-    after, _ = await host.looks(replace(joined, had_addr=True), setting=setting)
+    after, _ = await host.run_checks(replace(joined, had_addr=True), setting=setting)
     assert after.advertise_addr == FILE.advertise_addr
 
 
-async def test_a_setting_that_is_no_address_changes_nothing_and_is_named(host, autojump_clock):
-    file, trouble = await host.looks(setting="0.0.0.0")
+async def test_invalid_advertise_addr_setting_is_reported_and_ignored(host, autojump_clock):
+    file, problem = await host.run_checks(setting="0.0.0.0")
     assert file == FILE
-    assert "0.0.0.0" in trouble
+    assert "0.0.0.0" in problem
 
 
-async def test_a_chosen_address_is_taken_again_when_it_is_back(host, autojump_clock):
+async def test_explicit_advertise_address_is_used_again_when_it_returns(host, autojump_clock):
     chosen = replace(FILE, asked_addr=f"{OLD}:2377", advertise_addr="10.0.0.13:2377")
     host.addresses = [OLD, "10.0.0.13"]
-    file, _ = await host.looks(chosen)
+    file, _ = await host.run_checks(chosen)
     assert file.advertise_addr == f"{OLD}:2377"
 
 
 def device(name: str, *addresses: str, **marks: object) -> dict[str, Any]:
-    """As ``ip -json address`` shows an interface."""
+    """An interface in the format of ``ip -json address``."""
     shown = [{"family": "inet", "local": a, "scope": "global", **marks} for a in addresses]
     return {"ifname": name, "addr_info": shown}
 
 
-def test_addresses_of_containers_and_overlays_are_not_for_other_nodes():
+def test_container_and_overlay_interfaces_are_never_advertised():
     inside = ["lo", "docker0", "docker_gwbridge", "br-0123456789ab", "sl-5iit4g8zk5q4", "swl0"]
     listing = [device(name, "172.17.0.1") for name in inside]
     listing += [device("eth0", "10.0.0.3"), device("eth1", "10.1.0.3"), device("br0", "10.2.0.3")]
     listing += [device("eth2", "10.3.0.3", tentative=True), {}]
-    found = parse_interfaces(json.dumps(listing).encode(), version=4)
-    assert usable_addresses(found, ()) == ("10.0.0.3", "10.1.0.3", "10.2.0.3")
-    assert usable_addresses(found, {"10.1.0.3"}) == ("10.1.0.3",)
+    interfaces = parse_interfaces(json.dumps(listing).encode(), version=4)
+    assert usable_addresses(interfaces, ()) == ("10.0.0.3", "10.1.0.3", "10.2.0.3")
+    assert usable_addresses(interfaces, {"10.1.0.3"}) == ("10.1.0.3",)
     assert parse_interfaces(json.dumps(listing).encode(), version=6) == []
 
 
 @pytest.mark.parametrize("reached", [True, False])
-async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_manager(
+async def test_new_manager_address_is_committed_only_if_another_manager_reaches_it(
     tmp_path, autojump_clock, *, reached
 ):
-    """A slip must not make a manager unreachable that is well."""
+    """A typo must not make a healthy manager unreachable."""
     rig = Rig()
     await rig.found()
     manager = SimpleNamespace(replica=rig.replica, proposer=rig.proposer, is_voter=lambda: True)
     state = StateDir(tmp_path)
     state.save_node(replace(FILE, advertise_addr="10.0.0.13:2377"))
-    passage = Connectivity.WELL if reached else Connectivity.NONE
-    check = NodeCheck(peers=(PeerCheck(id="m1", control=passage),))
-    port = mock.Mock(nodes=mock.Mock(call=mock.AsyncMock(return_value=CheckResponse(check=check))))
-    manager_addresses = ManagerAddresses(NodeFileStore(state, "m1"), port)
+    connectivity = Connectivity.WELL if reached else Connectivity.NONE
+    check = NodeCheck(peers=(PeerCheck(id="m1", control=connectivity),))
+    transport = mock.Mock(
+        nodes=mock.Mock(call=mock.AsyncMock(return_value=CheckResponse(check=check)))
+    )
+    manager_addresses = ManagerAddresses(NodeFileStore(state, "m1"), transport)
     with trio.move_on_after(5):
         await manager_addresses.announce(manager)
-    known = rig.the_node("m1").manager_addr
-    assert known == ("10.0.0.13:2377" if reached else "10.0.0.1:2377")
+    recorded = rig.the_node("m1").manager_addr
+    assert recorded == ("10.0.0.13:2377" if reached else "10.0.0.1:2377")
     assert ("no other manager can connect" in manager_addresses.problem) is not reached
 
 
 @pytest.mark.parametrize(
-    ("file", "known", "said"),
+    ("file", "recorded", "expected"),
     [
         (replace(FILE, asked_addr=f"{OLD}:2377"), "10.9.0.3", OLD),
-        (FILE, "10.9.0.3", "10.9.0.3"),  # the one that a leader saw once, and it is ours
-        (FILE, "10.0.0.99", ""),  # it was ours: the leader finds out
+        (FILE, "10.9.0.3", "10.9.0.3"),  # recorded by a leader, and still local
+        (FILE, "10.0.0.99", ""),  # no longer local: the leader uses the source address
         (FILE, "", ""),
     ],
 )
-def test_the_address_of_a_node_does_not_depend_on_who_leads(monkeypatch, file, known, said):
+def test_advertised_ip_is_the_explicit_one_or_the_recorded_one_while_local(
+    monkeypatch, file, recorded, expected
+):
     monkeypatch.setattr(addresses, "has_address", lambda host: host in {OLD, "10.9.0.3"})
-    peers = {"w1": SimpleNamespace(number=1, addr=known)}
+    peers = {"w1": SimpleNamespace(number=1, addr=recorded)}
     agent = SimpleNamespace(
-        _notes=SimpleNamespace(file=file),
+        _node_file=SimpleNamespace(file=file),
         networking=SimpleNamespace(tables=SimpleNamespace(me=1, peers=peers)),
-        _identities=SimpleNamespace(identity=SimpleNamespace(role=Role.WORKER)),
+        _renewer=SimpleNamespace(identity=SimpleNamespace(role=Role.WORKER)),
     )
-    assert Agent.advertised_ip(agent) == said
+    assert Agent.advertised_ip(agent) == expected

@@ -1,4 +1,4 @@
-"""A manager's files under the lock of its cluster, and a power cut after each write."""
+"""Autolock of a manager's files, with a power cut after each write."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -30,12 +30,12 @@ SNAPSHOT = RaftSnapshot(LogPosition(7, 2), RaftConfiguration(5, ("m1",)), [], b"
 
 
 class PowerCut(Exception):
-    """Everything stops here."""
+    """Simulates a power cut."""
 
 
 @contextmanager
 def power_cut(*, after: int) -> Iterator[None]:
-    """Let so many files be written, and no more."""
+    """Raise PowerCut at the first file write after ``after`` successful ones."""
     write, left = durable.replace_file, iter(range(after))
 
     def replace_file(path: Path, data: bytes, **mode: int) -> None:
@@ -48,7 +48,7 @@ def power_cut(*, after: int) -> Iterator[None]:
 
 
 class Member:
-    """A manager's files, opened with whichever of some unlock keys fits."""
+    """A manager's files, opened with whichever of the given unlock keys fits."""
 
     def __init__(self, root: Path, *unlock_keys: str) -> None:
         self.state = StateDir(root)
@@ -58,9 +58,9 @@ class Member:
             keyring.unlock(self.opened_by[0])
         else:
             self.opened_by = [""]
-        found = self.state.load_identity()
-        assert found is not None
-        self.identity = found
+        loaded = self.state.load_identity()
+        assert loaded is not None
+        self.identity = loaded
         if keyring.previous_keys is not None:
             reseal(FileDisk(root / "raft"), old=keyring.previous_keys.raft, new=keyring.keys.raft)
         self.read()
@@ -74,7 +74,7 @@ class Member:
         return True
 
     def read(self) -> None:
-        """Demand that log and snapshot are what they were."""
+        """Assert that the Raft log and snapshot can be decrypted and are unchanged."""
         disk, key = FileDisk(self.state.raft), self.state.keyring.keys.raft
         snapshot = SnapshotStore(disk, key).load()
         assert snapshot is not None
@@ -82,12 +82,12 @@ class Member:
         assert Wal(disk, key).term == 3
 
     async def follow(self, unlock_key: str) -> None:
-        """Take over the lock that the cluster has."""
+        """Rotate the keyring to the cluster's unlock key."""
         manager = mock.Mock(proposer=mock.Mock(barrier=mock.AsyncMock()))
         manager.replica.view.cluster.unlock_key = unlock_key
-        await self.keeper(manager)._follow()
+        await self.autolock(manager)._follow()
 
-    def keeper(self, manager: Manager) -> AutolockManager:
+    def autolock(self, manager: Manager) -> AutolockManager:
         return AutolockManager(
             self.state.keyring,
             manager,
@@ -106,8 +106,8 @@ class Member:
 
 
 @pytest.fixture
-def found(tmp_path):
-    """Make the files of a manager, under a lock or not."""
+def make_manager(tmp_path):
+    """A factory that writes the files of an unlocked manager."""
 
     def make(name: str) -> Identity:
         root = tmp_path / name
@@ -130,14 +130,14 @@ def found(tmp_path):
 @pytest.mark.parametrize(
     ("before", "after"), [("", OLD), (OLD, NEW), (OLD, "")], ids=["locked", "rotated", "unlocked"]
 )
-async def test_a_power_cut_after_any_write_leaves_the_old_key_or_the_new_one(
-    tmp_path, found, before, after
+async def test_power_cut_during_key_rotation_leaves_exactly_one_working_unlock_key(
+    tmp_path, make_manager, before, after
 ):
-    """Everything opens with just one of them, and the change goes on from there."""
+    """The rotation then finishes after the restart."""
     opened_by = []
     for writes in range(99):
         root = tmp_path / str(writes)
-        was = found(str(writes))
+        original = make_manager(str(writes))
         await Member(root).follow(before)
         cut = False
         with power_cut(after=writes):
@@ -147,7 +147,7 @@ async def test_a_power_cut_after_any_write_leaves_the_old_key_or_the_new_one(
                 cut = True
 
         again = Member(root, before, after)
-        assert again.identity == was
+        assert again.identity == original
         assert len(again.opened_by) == 1
         opened_by += again.opened_by
         await again.follow(after)
@@ -159,20 +159,20 @@ async def test_a_power_cut_after_any_write_leaves_the_old_key_or_the_new_one(
     assert len(opened_by) > 6
 
 
-async def test_nothing_that_lay_open_opens_a_locked_manager(tmp_path, found):
-    """A copy of the keys from before autolock is worth nothing, nor is what is on the disk now."""
-    was = found("m")
+async def test_keys_from_before_autolock_cannot_decrypt_a_locked_manager(tmp_path, make_manager):
+    """No file on the disk contains the keys from before autolock."""
+    original = make_manager("m")
     root = tmp_path / "m"
-    lay_open = StateDir(root).keyring.keys
+    plain_keys = StateDir(root).keyring.keys
     await Member(root).follow(OLD)
     for path in (path for path in root.rglob("*") if path.is_file()):
         raw = path.read_bytes()
-        assert was.key.encode()[40:100] not in raw
-        assert lay_open.raft not in raw
+        assert original.key.encode()[40:100] not in raw
+        assert plain_keys.raft not in raw
     with pytest.raises(Damaged):
-        SnapshotStore(FileDisk(root / "raft"), lay_open.raft).load()
+        SnapshotStore(FileDisk(root / "raft"), plain_keys.raft).load()
     with pytest.raises(Damaged):
-        Wal(FileDisk(root / "raft"), lay_open.raft)
+        Wal(FileDisk(root / "raft"), plain_keys.raft)
     with pytest.raises(Damaged, match="encrypted"):
         StateDir(root).load_identity()
     locked = StateDir(root).locked_identity()
@@ -180,9 +180,9 @@ async def test_nothing_that_lay_open_opens_a_locked_manager(tmp_path, found):
     assert (locked.node_id, locked.key) == ("m1", "")
 
 
-async def test_a_worker_is_never_locked(tmp_path, found):
-    """Nor is one whose demotion was cut off before the manager's keyring was removed."""
-    found("m")
+async def test_a_worker_is_never_locked(tmp_path, make_manager):
+    """That includes a demoted manager whose keyring was not removed yet."""
+    make_manager("m")
     member = Member(tmp_path / "m")
     await member.follow(NEW)
     pem = member.state.identity.node
@@ -195,9 +195,9 @@ async def test_a_worker_is_never_locked(tmp_path, found):
         assert again.load_identity() is not None
 
 
-async def test_a_replica_that_catches_up_does_not_bring_old_locks_back(tmp_path, found):
-    """What it shows of the past is followed only if a quorum says that it is the present."""
-    found("m")
+async def test_lagging_replica_does_not_restore_an_old_unlock_key(tmp_path, make_manager):
+    """A different unlock key is applied only after a quorum confirms the replica."""
+    make_manager("m")
     member = Member(tmp_path / "m")
     await member.follow(NEW)
     manager = mock.MagicMock()
@@ -208,11 +208,11 @@ async def test_a_replica_that_catches_up_does_not_bring_old_locks_back(tmp_path,
         cluster.unlock_key = NEW
 
     manager.proposer.barrier = catch_up
-    await member.keeper(manager)._follow()
+    await member.autolock(manager)._follow()
     assert member.state.keyring.unlock_key == NEW
 
     cluster.unlock_key = ""
     manager.proposer.barrier = mock.AsyncMock(side_effect=NoQuorum(reachable=1, needed=2))
     with pytest.raises(NoQuorum):
-        await member.keeper(manager)._follow()
+        await member.autolock(manager)._follow()
     assert Member(tmp_path / "m", NEW).opened_by == [NEW]

@@ -1,4 +1,4 @@
-"""What a new cluster begins with."""
+"""The initial state of a new cluster."""
 
 from random import Random
 
@@ -29,12 +29,12 @@ def ingress_subnet(store: Store) -> str:
     return network.subnet
 
 
-def test_a_cluster_has_an_ingress_network_that_keeps_clear_of_its_first_host():
+def test_ingress_network_avoids_the_subnets_of_the_first_host():
     assert ingress_subnet(founded(InitRequest())) == "10.76.0.0/24"
     assert ingress_subnet(founded(InitRequest(), "10.76.9.0/24")) == "10.77.0.0/24"
 
 
-def test_networks_get_their_addresses_from_where_the_user_said():
+def test_init_options_set_the_address_pool_subnet_size_and_data_port():
     request = InitRequest(address_pools=("172.30.0.0/16",), subnet_size=26, data_port=7789)
     store = founded(request)
     assert ingress_subnet(store) == "172.30.0.0/26"
@@ -42,12 +42,12 @@ def test_networks_get_their_addresses_from_where_the_user_said():
     assert (store.cluster.subnet_size, store.cluster.data_port) == (26, 7789)
 
 
-def test_a_host_that_routes_the_whole_pool_can_still_found_a_cluster():
+def test_init_succeeds_on_a_host_whose_subnet_covers_the_whole_pool():
     assert ingress_subnet(founded(InitRequest(), "10.0.0.0/8")) == "10.76.0.0/24"
 
 
-def test_a_new_cluster_has_the_settings_of_its_ca_that_it_was_given():
-    """A client that counts its wishes for a new CA goes on from where it began."""
+def test_new_cluster_keeps_the_given_ca_config():
+    """The CA config includes ``force_rotate``, a counter that clients increment."""
     config = CaConfig(node_cert_expiry=7_776_000_000_000_000, force_rotate=6)
     cluster = founded(InitRequest(spec=ClusterSpec(ca_config=config))).cluster
     assert cluster is not None

@@ -1,4 +1,4 @@
-"""A cluster made of the backup of another: what comes back, and what does not."""
+"""Restoring a cluster from a backup."""
 
 from random import Random
 from unittest import mock
@@ -48,7 +48,7 @@ def saved(world: World) -> Store:
 
 
 def restored(world: World, hostname: str = "new") -> tuple[World, Node]:
-    """The cluster that is made of what a manager would save, and its node."""
+    """Back up a cluster and restore it; return the new cluster and its only node."""
     founded = bootstrap.restore_cluster(
         saved(world), "10.0.0.9:2377", hostname=hostname, now=lambda: LATER, rng=Random(2)
     )
@@ -63,8 +63,8 @@ def restored(world: World, hostname: str = "new") -> tuple[World, Node]:
     return again, node
 
 
-def test_its_services_run_again_and_what_was_done_is_not_done_twice(world):
-    """A job may have sent letters."""
+def test_restore_restarts_services_but_does_not_repeat_completed_jobs(world):
+    """A job may have side effects, such as sending mail."""
     again, node = restored(world)
     again.fates["once:1"] = TaskState.COMPLETE
     before = {task.id for task in world.store.tasks_of_service("job")}
@@ -74,8 +74,7 @@ def test_its_services_run_again_and_what_was_done_is_not_done_twice(world):
     assert {task.id for task in again.store.tasks_of_service("job")} == before
 
 
-def test_it_is_another_cluster_with_the_same_secrets(world):
-    """Its identifier keeps the two apart; who has a token can join it."""
+def test_restored_cluster_has_a_new_id_but_the_same_ca_tokens_and_secrets(world):
     again, _ = restored(world)
     cluster = again.store.cluster
     assert cluster is not None
@@ -84,8 +83,8 @@ def test_it_is_another_cluster_with_the_same_secrets(world):
     assert [secret.data for secret in again.store.secrets.all()] == [b"s3cret"]
 
 
-def test_a_machine_that_was_in_it_keeps_its_labels(world):
-    """Services that want them find them again; of the others an operator is told."""
+def test_restoring_manager_keeps_the_labels_of_the_node_with_its_hostname(world):
+    """The labels of the other former nodes are reported to the operator."""
     manager, worker = bootstrap.former_nodes(world.store)
     assert (manager.hostname, manager.role) == ("host-m1", Role.MANAGER)
     assert (worker.hostname, worker.labels) == ("host-w1", {"disk": "ssd"})
@@ -103,8 +102,8 @@ def test_a_backup_of_a_newer_version_is_refused(world):
             bootstrap.read_backup(rubbish)
 
 
-async def test_it_is_refused_while_the_cluster_of_before_answers(world):
-    """Both would run every service."""
+async def test_restore_is_refused_while_a_manager_of_the_original_cluster_answers(world):
+    """Both clusters would run every service."""
     alive = mock.AsyncMock(return_value="10.0.0.1:2377")
     with (
         mock.patch.object(join, "find_alive", alive),

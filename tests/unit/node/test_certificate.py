@@ -1,4 +1,4 @@
-"""Certificates are renewed before they end."""
+"""Renewal of node certificates, also with wrong clocks and failing disks."""
 
 import errno
 import os
@@ -50,8 +50,7 @@ def _issue(now: Instant) -> str:
 ROOT = ca.create_root(START)
 
 
-def test_renewal_is_due_well_before_the_end():
-    """At about two thirds of 90 days."""
+def test_renewal_is_due_at_two_thirds_of_the_lifetime():
     valid = CertificateDates.of(_issue(START))
     assert not valid.is_due(Instant(START + 59 * DAY))
     assert valid.is_due(Instant(START + 61 * DAY))
@@ -77,23 +76,22 @@ async def test_certificate_is_renewed_whenever_it_is_due(autojump_clock, monkeyp
     assert len(held) == 1 + 6
 
 
-async def test_why_a_certificate_is_not_renewed_is_logged_once(tmp_path, autojump_clock):
-    """A node that was off for too long asks on until somebody looks at its log."""
-    keeper = CertificateRenewer(
+async def test_repeated_renewal_error_is_logged_once(tmp_path, autojump_clock):
+    renewer = CertificateRenewer(
         Identity("n1", Role.WORKER, "c1", "key", _issue(START), ROOT.cert),
         IdentityFiles(tmp_path),
-        notes=mock.Mock(**{"file.managers": ()}),
-        port=mock.Mock(call_any=mock.AsyncMock(side_effect=Unavailable("it has expired"))),
+        node_file=mock.Mock(**{"file.managers": ()}),
+        transport=mock.Mock(call_any=mock.AsyncMock(side_effect=Unavailable("it has expired"))),
         renewed=lambda: None,
         now=lambda: START,
         rng=random.Random(0),
     )
     with capture_logs() as logs, trio.move_on_after(3600):
-        await keeper.renew()
+        await renewer.renew()
     assert [entry["reason"] for entry in logs] == ["it has expired"]
 
 
-def _keeper(
+def _renewer(
     folder: Path,
     role: Role,
     now: Instant | WallClock,
@@ -101,20 +99,20 @@ def _keeper(
     answer: object = None,
     last_leader: LastLeader | None = None,
 ) -> tuple[CertificateRenewer, mock.Mock]:
-    port = mock.Mock(call_any=mock.AsyncMock(side_effect=[answer]))
+    transport = mock.Mock(call_any=mock.AsyncMock(side_effect=[answer]))
     key = ca.new_key()
     subject = ca.CertificateSubject("n1", role, "c1")
     cert = ca.issue(ROOT, ca.signing_request(key), subject, now=START, lifetime=Nanos(90 * DAY))
-    keeper = CertificateRenewer(
+    renewer = CertificateRenewer(
         Identity("n1", role, "c1", key.decode(), cert, ROOT.cert),
         IdentityFiles(folder),
-        notes=mock.Mock(last_leader=last_leader or LastLeader(), **{"file.managers": ()}),
-        port=port,
+        node_file=mock.Mock(last_leader=last_leader or LastLeader(), **{"file.managers": ()}),
+        transport=transport,
         renewed=lambda: None,
         now=now if callable(now) else lambda: now,
         rng=mock.Mock(random=lambda: 0.5),
     )
-    return keeper, port
+    return renewer, transport
 
 
 @pytest.mark.parametrize(
@@ -129,20 +127,20 @@ def _keeper(
 async def test_workers_of_a_large_cluster_spread_their_calls_for_a_new_ca(
     role, size, promoted, calls_at, tmp_path, autojump_clock
 ):
-    keeper, port = _keeper(tmp_path, role, START)
+    renewer, transport = _renewer(tmp_path, role, START)
     new_ca, calls = Credentials(root="another"), []
 
     async def call_any(*_args, **_kwargs):
         calls.append(trio.current_time())
         await trio.sleep_forever()
 
-    port.call_any = call_any
-    keeper.set_desired(role, new_ca, size)
+    transport.call_any = call_any
+    renewer.set_desired(role, new_ca, size)
     with trio.move_on_after(3600):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keeper.update)
+            nursery.start_soon(renewer.update)
             await trio.sleep(1)
-            keeper.set_desired(Role.MANAGER if promoted else role, new_ca, size)
+            renewer.set_desired(Role.MANAGER if promoted else role, new_ca, size)
     assert calls == [calls_at]
 
 
@@ -159,15 +157,17 @@ def _day(number: int) -> Instant:
     return Instant(START + number * DAY)
 
 
-def _manager(port: mock.Mock, others: list[int | None], cluster: Cluster = CLUSTER) -> mock.Mock:
-    """A manager beside nodes whose clocks show these days; one with None does not answer."""
+def _manager(
+    transport: mock.Mock, others: list[int | None], cluster: Cluster = CLUSTER
+) -> mock.Mock:
+    """A mock manager whose peers' clocks show the days ``others``; None does not answer."""
 
     async def call(node: Peer, _method: object, _request: object) -> CheckResponse:
         if (day := others[int(node.id)]) is None:
             await trio.sleep_forever()
         return CheckResponse(check=NodeCheck(ended=_day(day)))
 
-    port.nodes.call = call
+    transport.nodes.call = call
     peers = [Peer("n1", "here"), *(Peer(str(i), "there") for i in range(len(others)))]
     manager = mock.Mock(addresses=mock.AsyncMock(return_value=peers), proposer=mock.AsyncMock())
     nodes = [mock.Mock(id=peer.id) for peer in peers]
@@ -176,8 +176,8 @@ def _manager(port: mock.Mock, others: list[int | None], cluster: Cluster = CLUST
     return manager
 
 
-def _days(keeper: CertificateRenewer) -> tuple[float, float, bool]:
-    issued, end, provisional = keeper.own_dates()
+def _days(renewer: CertificateRenewer) -> tuple[float, float, bool]:
+    issued, end, provisional = renewer.own_dates()
     return (issued - START) / DAY, (end - START) / DAY, provisional
 
 
@@ -186,7 +186,7 @@ IN_1970 = -START // DAY
 
 
 @pytest.mark.parametrize(
-    ("own", "others", "dates"),
+    ("own_day", "others", "dates"),
     [
         pytest.param(59, [59], KEPT, id="not-due"),
         pytest.param(61, [61], (61, 151, False), id="due"),
@@ -207,73 +207,75 @@ IN_1970 = -START // DAY
     ],
 )
 async def test_a_manager_dates_its_certificate_by_the_clocks_that_agree(
-    own, others, dates, tmp_path, autojump_clock
+    own_day, others, dates, tmp_path, autojump_clock
 ):
-    """Numbers are days from the issue of its certificate of 90 days."""
-    keeper, port = _keeper(tmp_path, Role.MANAGER, _day(own))
-    await keeper.certify_manager(_manager(port, others))
-    assert _days(keeper) == dates
-    assert IdentityFiles(tmp_path).load() == (None if dates == KEPT else keeper.identity)
+    """Numbers are days since the issue of the manager's 90-day certificate."""
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, _day(own_day))
+    await renewer.certify_manager(_manager(transport, others))
+    assert _days(renewer) == dates
+    assert IdentityFiles(tmp_path).load() == (None if dates == KEPT else renewer.identity)
 
 
 async def test_a_node_whose_join_failed_does_not_have_to_confirm_the_time(tmp_path, autojump_clock):
-    """It never answers. Wrong dates of the only manager would refuse every later join."""
-    keeper, port = _keeper(tmp_path, Role.MANAGER, _day(400))
-    manager = _manager(port, [None])
+    """Such a node never answers, and wrong dates on the only manager would block all joins."""
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, _day(400))
+    manager = _manager(transport, [None])
     manager.replica.view.nodes()[1].description = None
-    await keeper.certify_manager(manager)
-    assert _days(keeper) == (400, 490, False)
+    await renewer.certify_manager(manager)
+    assert _days(renewer) == (400, 490, False)
 
 
-async def test_a_worker_does_not_sign_for_itself(tmp_path):
-    """A demoted manager has the key of the CA for a moment longer."""
-    keeper, port = _keeper(tmp_path, Role.WORKER, _day(400))
-    await keeper.certify_manager(_manager(port, [400]))
-    assert _days(keeper) == KEPT
+async def test_worker_does_not_sign_its_own_certificate(tmp_path):
+    """A demoted manager briefly keeps the CA's key."""
+    renewer, transport = _renewer(tmp_path, Role.WORKER, _day(400))
+    await renewer.certify_manager(_manager(transport, [400]))
+    assert _days(renewer) == KEPT
 
 
 @pytest.mark.parametrize(("others", "provisional"), [([0], True), ([365], False), ([], False)])
-async def test_dates_from_a_clock_that_was_ahead_are_replaced_when_it_is_right(
+async def test_certificate_dated_by_a_fast_clock_is_replaced_once_the_clock_is_correct(
     others, provisional, tmp_path
 ):
     today = [365]
-    keeper, port = _keeper(tmp_path, Role.MANAGER, lambda: _day(today[0]))
-    await keeper.certify_manager(_manager(port, others))
-    assert _days(keeper)[1:] == (455, provisional)
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, lambda: _day(today[0]))
+    await renewer.certify_manager(_manager(transport, others))
+    assert _days(renewer)[1:] == (455, provisional)
     today[0] = 1
-    await keeper.certify_manager(_manager(port, [1] * len(others)))
-    assert _days(keeper) == (1, 91, False)
+    await renewer.certify_manager(_manager(transport, [1] * len(others)))
+    assert _days(renewer) == (1, 91, False)
 
 
 async def test_a_cluster_that_was_created_in_the_future_gets_right_dates_after_a_day(
     tmp_path, autojump_clock
 ):
-    keeper, port = _keeper(tmp_path, Role.MANAGER, _day(-365))
-    manager = _manager(port, [-365])
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, _day(-365))
+    manager = _manager(transport, [-365])
     for dates in (KEPT, KEPT, (-365, -275, False)):
-        await keeper.certify_manager(manager)
-        assert _days(keeper) == dates
+        await renewer.certify_manager(manager)
+        assert _days(renewer) == dates
         await trio.sleep(13 * 3600)
 
 
-async def test_a_replica_that_catches_up_is_not_taken_for_a_cluster_of_one_node(tmp_path):
-    keeper, port = _keeper(tmp_path, Role.MANAGER, _day(365))
-    manager = _manager(port, [])
+async def test_lagging_replica_is_not_mistaken_for_a_single_node_cluster(tmp_path):
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, _day(365))
+    manager = _manager(transport, [])
     manager.proposer.barrier.side_effect = Unavailable("no quorum")
-    await keeper.certify_manager(manager)
-    assert _days(keeper) == (0, 455, True)
+    await renewer.certify_manager(manager)
+    assert _days(renewer) == (0, 455, True)
 
 
 async def test_a_manager_does_not_sign_with_a_ca_that_was_replaced(tmp_path):
-    """Its replica shows that one while it catches up."""
-    keeper, port = _keeper(tmp_path, Role.MANAGER, _day(365))
+    """A replica shows the replaced CA while it catches up."""
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, _day(365))
     new = ca.create_root(START)
     new = replace(new, cross=ca.cross_certify(ROOT, new, START))
-    keeper.identity = replace(keeper.identity, cert=keeper.identity.cert + new.cross, ca=new.cert)
-    await keeper.certify_manager(_manager(port, [365]))
-    assert _days(keeper) == KEPT
-    await keeper.certify_manager(_manager(port, [365], replace(CLUSTER, root_ca=new)))
-    assert _days(keeper) == (365, 455, False)
+    renewer.identity = replace(
+        renewer.identity, cert=renewer.identity.cert + new.cross, ca=new.cert
+    )
+    await renewer.certify_manager(_manager(transport, [365]))
+    assert _days(renewer) == KEPT
+    await renewer.certify_manager(_manager(transport, [365], replace(CLUSTER, root_ca=new)))
+    assert _days(renewer) == (365, 455, False)
 
 
 @pytest.mark.parametrize("has_state", [True, False])
@@ -281,48 +283,50 @@ async def test_a_manager_asks_others_for_a_certificate_only_if_it_cannot_sign(
     has_state, tmp_path, autojump_clock
 ):
     answer = RenewResponse(cert=_issue(_day(1)), role=Role.MANAGER, ca=ROOT.cert)
-    keeper, port = _keeper(tmp_path, Role.MANAGER, _day(-365), answer=answer)
-    manager = _manager(port, [0], CLUSTER if has_state else None)
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, _day(-365), answer=answer)
+    manager = _manager(transport, [0], CLUSTER if has_state else None)
     with trio.move_on_after(100):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keeper.run)
+            nursery.start_soon(renewer.run)
             while True:
                 await trio.sleep(certificate.CHECK)
-                await keeper.certify_manager(manager)
-    assert _days(keeper) == (KEPT if has_state else (1, 91, False))
+                await renewer.certify_manager(manager)
+    assert _days(renewer) == (KEPT if has_state else (1, 91, False))
 
 
-async def test_a_node_whose_clock_is_ahead_takes_a_right_certificate(tmp_path, autojump_clock):
-    """Else it could not be promoted, and would hold up a rotation of the CA."""
+async def test_node_with_a_fast_clock_accepts_a_correctly_dated_certificate(
+    tmp_path, autojump_clock
+):
+    """Otherwise the node could not be promoted, and would block a CA rotation."""
     answer = RenewResponse(cert=_issue(_day(1)), role=Role.WORKER, ca=ROOT.cert)
-    keeper, port = _keeper(tmp_path, Role.WORKER, _day(3650))
-    port.call_any.side_effect = [AddressesResponse(), answer]
+    renewer, transport = _renewer(tmp_path, Role.WORKER, _day(3650))
+    transport.call_any.side_effect = [AddressesResponse(), answer]
     with trio.move_on_after(0.1):
-        await keeper.renew()
-    assert keeper.identity.cert == answer.cert
+        await renewer.renew()
+    assert renewer.identity.cert == answer.cert
 
 
 class Crash(BaseException):
-    """The daemon ends here."""
+    """Simulates a crash of the daemon."""
 
 
 def _fail_at_sync(monkeypatch: pytest.MonkeyPatch, step: int, error: BaseException) -> None:
-    """Saving an identity syncs four times: each of two files, and then its directory."""
+    """Fail one of the four fsyncs that save an identity (two files, each with its directory)."""
     outcomes = [None] * step + [error] + [None] * 4
     monkeypatch.setattr(durable.os, "fsync", mock.Mock(side_effect=outcomes))
 
 
 def _renewing_worker(folder: Path) -> CertificateRenewer:
-    keeper, port = _keeper(folder, Role.WORKER, _day(61))
-    keeper.save()
+    renewer, transport = _renewer(folder, Role.WORKER, _day(61))
+    renewer.save()
 
     def sign(_addrs: object, request: RenewRequest, **_: object) -> RenewResponse:
         subject = ca.CertificateSubject("n1", Role.WORKER, "c1")
         cert = ca.issue(ROOT, request.csr, subject, now=_day(61), lifetime=Nanos(90 * DAY))
         return RenewResponse(cert=cert, role=Role.WORKER, ca=ROOT.cert)
 
-    port.call_any.side_effect = sign
-    return keeper
+    transport.call_any.side_effect = sign
+    return renewer
 
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -332,40 +336,40 @@ FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 async def test_a_worker_with_a_full_disk_keeps_its_certificate_and_tries_again(
     step, tmp_path, monkeypatch, autojump_clock
 ):
-    keeper = _renewing_worker(tmp_path)
+    renewer = _renewing_worker(tmp_path)
     _fail_at_sync(monkeypatch, step, FULL)
     with capture_logs() as logs:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keeper.renew)
+            nursery.start_soon(renewer.renew)
             await trio.testing.wait_all_tasks_blocked()
-            assert _days(keeper) == KEPT
+            assert _days(renewer) == KEPT
     assert "No space left" in logs[0]["reason"]
-    assert _days(keeper) == (61, 151, False)
-    assert IdentityFiles(tmp_path).load() == keeper.identity
+    assert _days(renewer) == (61, 151, False)
+    assert IdentityFiles(tmp_path).load() == renewer.identity
 
 
 @pytest.mark.parametrize("step", range(4))
 async def test_a_crash_during_a_renewal_leaves_a_key_with_its_certificate(
     step, tmp_path, monkeypatch
 ):
-    keeper = _renewing_worker(tmp_path)
+    renewer = _renewing_worker(tmp_path)
     _fail_at_sync(monkeypatch, step, Crash())
     with pytest.raises(Crash):
-        await keeper.renew()
-    loaded = IdentityFiles(tmp_path).load()  # which compares the two
+        await renewer.renew()
+    loaded = IdentityFiles(tmp_path).load()  # load() checks that key and certificate match
     assert CertificateDates.of(loaded.cert).issued == _day(61 if step == 3 else 0)
 
 
-async def test_a_manager_with_a_full_disk_signs_for_itself_later(tmp_path, monkeypatch):
-    keeper, port = _keeper(tmp_path, Role.MANAGER, _day(61))
+async def test_manager_with_a_full_disk_retries_signing_its_own_certificate(tmp_path, monkeypatch):
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, _day(61))
     _fail_at_sync(monkeypatch, 0, FULL)
     for dates in (KEPT, (61, 151, False)):
-        await keeper.certify_manager(_manager(port, [61]))
-        assert _days(keeper) == dates
+        await renewer.certify_manager(_manager(transport, [61]))
+        assert _days(renewer) == dates
 
 
-async def test_a_certificate_that_begins_later_is_renewed_now(autojump_clock):
-    """A manager whose clock was a year ahead gave it: by its dates it would be due in a year."""
+async def test_certificate_that_is_not_valid_yet_is_renewed_at_once(autojump_clock):
+    """A manager whose clock was a year ahead issued the certificate."""
     renewed = list[float]()
 
     async def renew() -> None:
@@ -377,35 +381,35 @@ async def test_a_certificate_that_begins_later_is_renewed_now(autojump_clock):
     assert len(renewed) == 1
 
 
-async def test_a_new_certificate_that_is_over_is_not_taken(tmp_path, autojump_clock):
-    """The clock of the manager that gave it stands in 1970: the present one counts longer."""
+async def test_renewal_refuses_an_already_expired_certificate(tmp_path, autojump_clock):
+    """The issuing manager's clock shows 1970, so the current certificate lasts longer."""
     answer = RenewResponse(cert=_issue(Instant(0)), role=Role.WORKER, ca=ROOT.cert)
-    keeper, port = _keeper(tmp_path, Role.WORKER, START, answer=answer)
-    before = keeper.identity
+    renewer, transport = _renewer(tmp_path, Role.WORKER, START, answer=answer)
+    before = renewer.identity
     with capture_logs() as logs, trio.move_on_after(0.1):
-        await keeper.renew()
-    assert keeper.identity == before
-    assert not port.reload.called
+        await renewer.renew()
+    assert renewer.identity == before
+    assert not transport.reload.called
     assert "clock" in logs[0]["reason"]
 
 
-async def test_an_old_copy_of_a_disk_learns_that_its_node_lives(tmp_path):
+async def test_renewal_on_a_cloned_node_raises_node_removed(tmp_path):
     refusal = IdentityInUse("n1")
-    keeper, port = _keeper(tmp_path, Role.WORKER, Instant(START + 100 * DAY))
-    port.call_any.side_effect = CallRefused(
+    renewer, transport = _renewer(tmp_path, Role.WORKER, Instant(START + 100 * DAY))
+    transport.call_any.side_effect = CallRefused(
         ErrorResponse(code=refusal.code, message=refusal.message, advice=refusal.advice)
     )
     with pytest.raises(NodeRemoved, match=r"leave --force"):
-        await keeper.renew()
+        await renewer.renew()
 
 
 @pytest.mark.parametrize("leader_answers", [True, False])
-async def test_an_expired_certificate_is_renewed_by_a_leader_that_the_node_does_not_know(
+async def test_expired_certificate_is_renewed_by_a_leader_at_a_new_address(
     leader_answers, tmp_path, autojump_clock
 ):
-    """If its address does not answer, the known ones are asked: one may lead to it."""
+    """If the leader's address does not answer, the known managers are tried."""
     now = Instant(START + 100 * DAY)
-    keeper, port = _keeper(tmp_path, Role.WORKER, now)
+    renewer, transport = _renewer(tmp_path, Role.WORKER, now)
     renewed = RenewResponse(cert=_issue(now), role=Role.WORKER, ca=ROOT.cert)
 
     def answer(addrs: object, request: object, **_: object) -> object:
@@ -415,26 +419,26 @@ async def test_an_expired_certificate_is_renewed_by_a_leader_that_the_node_does_
             raise ConnectionLost("nobody leads there")
         return renewed
 
-    port.call_any.side_effect = answer
+    transport.call_any.side_effect = answer
     with trio.move_on_after(60):
-        await keeper.renew()
-    assert keeper.identity.cert == renewed.cert
+        await renewer.renew()
+    assert renewer.identity.cert == renewed.cert
 
 
 @pytest.mark.parametrize(
     ("epoch", "compared", "role"),
     [("e1", False, Role.MANAGER), ("e1", True, Role.WORKER), ("", False, Role.WORKER)],
 )
-async def test_a_node_that_knows_an_epoch_takes_a_certificate_only_from_a_manager_that_compared_it(
+async def test_renewal_is_accepted_only_from_a_manager_that_checked_the_leader_position(
     epoch, compared, role, tmp_path, autojump_clock
 ):
-    """A worker's certificate from a manager on an old disk would demote a true manager."""
+    """A manager with an old disk must not demote this one by issuing a worker certificate."""
     last_leader = LastLeader()
     last_leader.record(LeaderPosition(epoch=epoch, index=9))
-    keeper, port = _keeper(tmp_path, Role.MANAGER, START, last_leader=last_leader)
+    renewer, transport = _renewer(tmp_path, Role.MANAGER, START, last_leader=last_leader)
     answer = RenewResponse(cert=_issue(START), role=Role.WORKER, ca=ROOT.cert, compared=compared)
-    port.call_any = mock.AsyncMock(return_value=answer)
+    transport.call_any = mock.AsyncMock(return_value=answer)
     with trio.move_on_after(60):
-        await keeper.renew()
-    assert keeper.identity.role is role
-    assert port.call_any.await_args.args[1].position == last_leader.position
+        await renewer.renew()
+    assert renewer.identity.role is role
+    assert transport.call_any.await_args.args[1].position == last_leader.position

@@ -1,4 +1,4 @@
-"""Machines with IPv6 alone are refused with the reason, and members with it are told."""
+"""IPv6-only machines are refused with the reason, and doctor reports IPv6-only members."""
 
 import pytest
 from swarmlet.errors import FailedPrecondition

@@ -1,4 +1,4 @@
-"""What a machine asks managers whose CA it knows, without a certificate of its own."""
+"""A machine's calls to managers without a client certificate: joins and removal checks."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -53,13 +53,15 @@ def identity(
 
 @asynccontextmanager
 async def manager(folder: Path, issuer: RootCa, life: Nanos = DAY) -> AsyncIterator[Peer]:
-    """A manager of a cluster that trusts ``NEXT`` alone, and knows nobody but itself."""
+    """Serve the join protocol as the only node of a cluster that trusts only ``NEXT``."""
     files, rig = IdentityFiles(folder), Rig()
     files.save(identity("m1", NEXT, issuer, life))
     await rig.found()
 
-    async def answer(stream: trio.abc.Stream, who: RemoteNode) -> None:
-        await serve_calls(stream, lambda r: rig.members.handle_join_call(r, who), peer=who.host)
+    async def answer(stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await serve_calls(
+            stream, lambda r: rig.members.handle_join_call(r, caller), peer=caller.host
+        )
 
     async with trio.open_nursery() as nursery:
         [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -72,18 +74,18 @@ async def manager(folder: Path, issuer: RootCa, life: Nanos = DAY) -> AsyncItera
 
 
 @pytest.mark.parametrize(("node_id", "removed"), [("w9", True), ("m1", False)])
-async def test_who_was_away_while_the_ca_was_replaced_learns_whether_it_was_removed(
+async def test_node_that_missed_a_ca_rotation_learns_whether_it_was_removed(
     node_id, removed, tmp_path
 ):
-    """Its certificate is refused, and those of managers still lead back to the CA that it knows."""
+    """The node's certificate is refused, but the managers' still chain to its old CA."""
     late = identity(node_id, OLD, OLD)
     async with manager(tmp_path, NEXT) as peer:
         gone = Peer("m2", "127.0.0.1:1")
         assert await join.is_removed(late, [gone, peer], LastLeader()) is removed
 
 
-async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_path):
-    """Anybody could say that it was removed. But it learns that its certificate is of no use."""
+async def test_only_a_manager_with_a_trusted_ca_can_report_a_nodes_removal(tmp_path):
+    """If only untrusted managers answer, the node gets PeerUntrusted."""
     gone = Peer("m2", "127.0.0.1:1")
     async with manager(tmp_path / "1", PLAIN) as stranger, manager(tmp_path / "2", NEXT) as ours:
         with pytest.raises(PeerUntrusted):
@@ -95,8 +97,8 @@ async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_pa
         assert await join.is_removed(identity("w9", OLD, OLD), [stranger, ours], LastLeader())
 
 
-async def test_a_manager_that_lacks_what_a_node_has_obeyed_cannot_tell_it_to_go(tmp_path):
-    """Its disk may be a copy from before the node joined."""
+async def test_manager_behind_the_nodes_last_leader_cannot_report_its_removal(tmp_path):
+    """The manager's disk may be a copy from before the node joined."""
     last_leader = LastLeader()
     async with manager(tmp_path, NEXT) as peer:
         last_leader.record(LeaderPosition(index=1))
@@ -108,7 +110,7 @@ async def test_a_manager_that_lacks_what_a_node_has_obeyed_cannot_tell_it_to_go(
 @pytest.mark.parametrize(
     ("epoch", "compared", "removed"), [("e1", False, False), ("e1", True, True), ("", False, True)]
 )
-async def test_a_node_that_knows_an_epoch_believes_only_a_manager_that_compared_it(
+async def test_removal_is_accepted_only_from_a_manager_that_checked_the_leader_position(
     epoch, compared, removed, tmp_path, monkeypatch
 ):
     async def answer(*_: object) -> NodeKnownResponse:
@@ -121,14 +123,13 @@ async def test_a_node_that_knows_an_epoch_believes_only_a_manager_that_compared_
         assert await join.is_removed(identity("w9", NEXT, NEXT), [peer], last_leader) is removed
 
 
-async def test_a_wrong_clock_says_nothing_about_a_ca(tmp_path):
-    """The certificate that is over, or not valid yet, may still be of this node's cluster."""
+async def test_expired_manager_certificate_is_not_mistaken_for_a_foreign_ca(tmp_path):
     async with manager(tmp_path, OLD, life=Nanos(0)) as late:
         assert not await join.is_removed(identity("w9", OLD, OLD), [late], LastLeader())
 
 
-def test_a_certificate_that_does_not_count_now_is_no_admission():
-    """The leader's clock is wrong: others would hang up on this node without a word."""
+def test_join_refuses_a_certificate_that_is_not_valid_by_the_local_clock():
+    """Other nodes would close this node's connections without an explanation."""
     cert = identity("w1", NEXT, NEXT).cert
     join.check_clock_skew(cert, Instant(NOW - 3500 * SECOND))
     with pytest.raises(join.JoinRefused, match="ahead of the clock of this machine"):
@@ -137,16 +138,16 @@ def test_a_certificate_that_does_not_count_now_is_no_admission():
         join.check_clock_skew(cert, Instant(NOW + DAY))
 
 
-async def test_a_cluster_made_of_a_backup_cannot_tell_a_node_to_go(tmp_path):
-    """It has the same CA, perhaps the same address, and does not know the nodes of the first."""
+async def test_restored_cluster_cannot_report_the_removal_of_an_original_node(tmp_path):
+    """A restored cluster has the same CA and perhaps address, but none of the old nodes."""
     stranger = replace(identity("w9", NEXT, NEXT), cluster_id="c0")
     async with manager(tmp_path, NEXT) as peer:
         with pytest.raises(PeerUntrusted, match="another cluster"):
             await join.is_removed(stranger, [peer], LastLeader())
 
 
-async def test_a_cluster_that_is_alive_is_found_by_its_ca(tmp_path):
-    """One that was replaced since counts too; another cluster at that address does not."""
+async def test_find_alive_recognizes_a_manager_by_its_ca(tmp_path):
+    """A successor of the CA counts too; another cluster's CA does not."""
     async with manager(tmp_path, NEXT) as peer:
         managers = ["127.0.0.1:1", peer.addr]
         assert await join.find_alive(managers, NEXT.cert) == peer.addr
@@ -154,8 +155,8 @@ async def test_a_cluster_that_is_alive_is_found_by_its_ca(tmp_path):
         assert not await join.find_alive(managers, ca.create_root(NOW).cert)
 
 
-async def test_a_cluster_that_is_alive_is_found_whatever_the_clock_says(tmp_path):
-    """A restore beside it would run every service twice."""
+async def test_find_alive_accepts_a_manager_with_an_expired_certificate(tmp_path):
+    """A restore beside a running cluster would run every service twice."""
     async with manager(tmp_path, OLD, life=Nanos(0)) as peer:
         assert await join.find_alive([peer.addr], OLD.cert) == peer.addr
 
@@ -171,10 +172,10 @@ async def test_a_cluster_that_is_alive_is_found_whatever_the_clock_says(tmp_path
         pytest.param(identity("m1", PLAIN, PLAIN), OLD.cert + PLAIN.cert, [], id="appended-ca"),
     ],
 )
-async def test_the_token_goes_only_to_a_manager_of_its_ca(
+async def test_join_token_is_sent_only_to_a_manager_of_the_tokens_ca(
     server, offered, token_on, tmp_path, nursery
 ):
-    """``token_on`` numbers the connections that carry it."""
+    """``token_on`` lists the numbers of the connections that carry the token."""
     files, connections, carried = IdentityFiles(tmp_path), [], []
     files.save(server)
 
@@ -184,9 +185,9 @@ async def test_the_token_goes_only_to_a_manager_of_its_ca(
         carried.append(len(connections))
         raise NotAllowed("not today")
 
-    async def answer(stream, who):
+    async def answer(stream, caller):
         connections.append(stream)
-        await serve_calls(stream, handle, peer=who.host)
+        await serve_calls(stream, handle, peer=caller.host)
 
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
@@ -215,8 +216,10 @@ async def test_a_refused_join_leaves_no_node(hours_behind, advertised, message, 
     change = NodeChange(id="m1", manager_addr=advertised or target)
     await rig.proposer.propose(ChangeNodes(changes=(change,)))
 
-    async def answer(stream, who):
-        await serve_calls(stream, lambda r: rig.members.handle_join_call(r, who), peer=who.host)
+    async def answer(stream, caller):
+        await serve_calls(
+            stream, lambda r: rig.members.handle_join_call(r, caller), peer=caller.host
+        )
 
     nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
     with pytest.raises(join.JoinRefused, match=message):
@@ -231,14 +234,12 @@ async def test_a_refused_join_leaves_no_node(hours_behind, advertised, message, 
     assert len(rig.replica.view.nodes()) == 1
 
 
-async def test_a_manager_that_hangs_up_on_the_check_is_asked_to_join_all_the_same(
-    tmp_path, nursery
-):
-    """Release 0.1 does that."""
+async def test_join_continues_if_the_manager_disconnects_on_the_dry_run(tmp_path, nursery):
+    """Managers of 0.1.0 close the connection on an unknown request."""
     files = IdentityFiles(tmp_path)
     files.save(identity("m1", OLD, OLD))
 
-    async def answer(stream, who):
+    async def answer(stream, caller):
         async def handle(request):
             if isinstance(request, JoinCheckRequest):
                 scope.cancel()
@@ -248,7 +249,7 @@ async def test_a_manager_that_hangs_up_on_the_check_is_asked_to_join_all_the_sam
             raise NotAllowed("the join has arrived")
 
         with trio.CancelScope() as scope:
-            await serve_calls(stream, handle, peer=who.host)
+            await serve_calls(stream, handle, peer=caller.host)
 
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})

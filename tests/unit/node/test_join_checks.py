@@ -1,4 +1,4 @@
-"""A join that cannot work names the address and the way out, and leaves no node."""
+"""A join that cannot work reports the address and a remedy, and leaves no node behind."""
 
 import pytest
 import trio
@@ -39,13 +39,13 @@ def two_interfaces(monkeypatch):
     )
 
 
-@pytest.mark.parametrize("found", [MISSED, BEHIND_NAT, replace(BEHIND_NAT, addr=MISSED.addr)])
-def test_a_worker_may_join_with_a_closed_port_or_behind_nat(found):
-    require_reachable(Joiner(FILE), found, OWN)
+@pytest.mark.parametrize("check", [MISSED, BEHIND_NAT, replace(BEHIND_NAT, addr=MISSED.addr)])
+def test_a_worker_may_join_with_a_closed_port_or_behind_nat(check):
+    require_reachable(Joiner(FILE), check, OWN)
 
 
 @pytest.mark.parametrize(
-    ("joiner", "found", "message", "advice"),
+    ("joiner", "check", "message", "advice"),
     [
         (
             Joiner(FILE),
@@ -67,13 +67,13 @@ def test_a_worker_may_join_with_a_closed_port_or_behind_nat(found):
         ),
     ],
 )
-def test_a_machine_that_cannot_take_part_is_refused(joiner, found, message, advice):
+def test_join_that_cannot_work_is_refused_with_advice(joiner, check, message, advice):
     with pytest.raises(FailedPrecondition, match=message) as caught:
-        require_reachable(joiner, found, OWN)
+        require_reachable(joiner, check, OWN)
     assert advice in caught.value.advice
 
 
-def test_a_dead_overlay_undoes_a_join_unless_only_a_firewall_can_be_the_cause():
+def test_dead_overlay_undoes_a_join_unless_a_firewall_is_the_only_possible_cause():
     manager = PeerRecord(id="m", number=1, addr="203.0.113.1", tunnel=keys(1), network_version=1)
 
     def advice(**own: object) -> str:
@@ -86,7 +86,7 @@ def test_a_dead_overlay_undoes_a_join_unless_only_a_firewall_can_be_the_cause():
     assert "4793/udp" in advice(addr=ROUTER, behind_nat=True)
 
 
-async def test_a_manager_tells_the_joiner_from_another_program_at_its_port():
+async def test_join_check_tells_the_joining_node_from_another_program_by_its_nonce():
     rig = Rig()
     await rig.found()
     [free] = await trio.open_tcp_listeners(0, host="127.0.0.1")

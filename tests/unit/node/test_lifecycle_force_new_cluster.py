@@ -1,4 +1,4 @@
-"""What a manager must be that goes on alone, and what is refused before anything changes."""
+"""The preconditions of ``init --force-new-cluster``."""
 
 from random import Random
 from unittest import mock
@@ -18,18 +18,18 @@ FORCE = InitRequest(force_new_cluster=True)
 
 @pytest.fixture
 def membership():
-    """A manager that hears no other."""
-    found = mock.Mock()
-    found.role_manager.halted = ""
-    found.agent.listen_port = 2377
-    found.file = NodeFile(listen_addr="0.0.0.0:2377", advertise_addr="10.0.0.1:2377")
-    found.agent.probe = mock.AsyncMock(return_value=True)
-    found.role_manager.force_new_cluster = mock.AsyncMock()
-    found.role_manager.manager.is_sole_voter.return_value = False
-    found.role_manager.manager.proposer.barrier = mock.AsyncMock(
+    """A mock membership of a manager that has lost its quorum."""
+    membership = mock.Mock()
+    membership.role_manager.halted = ""
+    membership.agent.listen_port = 2377
+    membership.file = NodeFile(listen_addr="0.0.0.0:2377", advertise_addr="10.0.0.1:2377")
+    membership.agent.probe = mock.AsyncMock(return_value=True)
+    membership.role_manager.force_new_cluster = mock.AsyncMock()
+    membership.role_manager.manager.is_sole_voter.return_value = False
+    membership.role_manager.manager.proposer.barrier = mock.AsyncMock(
         side_effect=NoQuorum(reachable=1, needed=2)
     )
-    return found
+    return membership
 
 
 async def force(membership: mock.Mock, request: InitRequest) -> None:
@@ -41,20 +41,21 @@ async def force(membership: mock.Mock, request: InitRequest) -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "addr"),
+    ("init_request", "addr"),
     [
         (FORCE, "10.0.0.1:2377"),
         (InitRequest(listen_addr="0.0.0.0:2377", advertise_addr="10.0.0.7"), "10.0.0.7:2377"),
     ],
 )
-async def test_it_goes_on_where_it_was_or_where_it_is_now(membership, asked, addr):
-    """A machine may have got another address since."""
-    await force(membership, asked)
+async def test_forced_cluster_uses_the_saved_or_the_given_advertise_address(
+    membership, init_request, addr
+):
+    await force(membership, init_request)
     membership.role_manager.force_new_cluster.assert_awaited_once_with(addr)
 
 
-async def test_the_only_manager_may_be_asked_too(membership):
-    """As with Docker: it has a quorum, and nobody to lose."""
+async def test_sole_manager_may_force_a_new_cluster(membership):
+    """As in Docker: the manager has a quorum, but no other manager to lose."""
     membership.role_manager.manager.is_sole_voter.return_value = True
     membership.role_manager.manager.proposer.barrier.side_effect = None
     await force(membership, FORCE)
@@ -100,26 +101,26 @@ async def test_a_stopped_manager_that_has_just_started_looks_for_a_leader_first(
         await force(membership, FORCE)
 
 
-def _astray(membership: mock.Mock) -> None:
+def _unreachable(membership: mock.Mock) -> None:
     membership.agent.probe.return_value = False
 
 
-async def test_behind_address_translation_its_address_is_taken_on_trust(membership):
-    """As at init: a machine does not find itself there. The operator says that others do."""
-    _astray(membership)
-    asked = InitRequest(advertise_addr="10.0.0.1")
-    await force(membership, asked)
+async def test_repeating_the_current_address_skips_the_self_probe(membership):
+    """Behind NAT a machine cannot reach itself at its advertised address."""
+    _unreachable(membership)
+    init_request = InitRequest(advertise_addr="10.0.0.1")
+    await force(membership, init_request)
     membership.role_manager.force_new_cluster.assert_awaited_once_with("10.0.0.1:2377")
 
 
 @pytest.mark.parametrize(
-    ("trouble", "asked", "kind", "words"),
+    ("arrange", "init_request", "kind", "message"),
     [
         (_quorum, FORCE, FailedPrecondition, "have a quorum"),
         (_stopped_under_a_leader, FORCE, FailedPrecondition, "10.0.0.2:2377 leads the cluster"),
         (_busy, FORCE, LeaderTimeout, "leader"),
         (_new, FORCE, FailedPrecondition, "had not finished joining"),
-        (_astray, FORCE, InvalidInput, "cannot connect to itself"),
+        (_unreachable, FORCE, InvalidInput, "cannot connect to itself"),
         (
             lambda _: None,
             InitRequest(listen_addr="10.0.0.1:9"),
@@ -130,9 +131,10 @@ async def test_behind_address_translation_its_address_is_taken_on_trust(membersh
         (lambda _: None, InitRequest(data_addr="10.0.0.9"), InvalidInput, "packets of networks"),
     ],
 )
-async def test_nothing_changes_where_it_is_refused(membership, trouble, asked, kind, words):
-    """Two swarms of one are worse than one that waits."""
-    trouble(membership)
-    with pytest.raises(kind, match=words):
-        await force(membership, asked)
+async def test_refused_force_new_cluster_changes_nothing(
+    membership, arrange, init_request, kind, message
+):
+    arrange(membership)
+    with pytest.raises(kind, match=message):
+        await force(membership, init_request)
     membership.role_manager.force_new_cluster.assert_not_called()

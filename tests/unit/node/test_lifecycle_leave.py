@@ -1,4 +1,4 @@
-"""What a manager is told that wants to leave."""
+"""Refusals and waits when a manager leaves the cluster."""
 
 from unittest import mock
 
@@ -11,30 +11,30 @@ from swarmlet.node import lifecycle
 
 
 @pytest.mark.parametrize(
-    ("managers", "words", "advice"),
+    ("managers", "message", "advice"),
     [
         (0, "promotion has not finished", "demote this node first"),
         (1, "last manager erases all current state", "make another node a manager"),
         (3, "leaves 2 managers out of 3", "demote this node first"),
     ],
 )
-def test_advice_can_be_followed(managers, words, advice):
-    """Nobody can demote the last manager."""
+def test_refused_leave_gives_advice_that_fits_the_number_of_managers(managers, message, advice):
+    """For example, the last manager cannot be demoted."""
     health = [ManagerHealth(leader=n == 0, reachable=True) for n in range(managers)]
-    with pytest.raises(Unavailable, match=words) as caught:
+    with pytest.raises(Unavailable, match=message) as caught:
         lifecycle.refuse_manager(health)
     assert advice in caught.value.advice
 
 
-async def test_a_demotion_that_is_under_way_is_waited_for():
+async def test_leave_waits_for_a_pending_demotion():
     """`node demote` returns before the node has noticed; `leave` may follow in the next moment."""
-    managing = mock.Mock()
-    managing.is_demoted.return_value = True
-    gone = managing.manager_gone = trio.Event()
+    role_manager = mock.Mock()
+    role_manager.is_demoted.return_value = True
+    gone = role_manager.manager_gone = trio.Event()
     done = trio.Event()
 
     async def settle() -> None:
-        await lifecycle.wait_for_demotion(managing)
+        await lifecycle.wait_for_demotion(role_manager)
         done.set()
 
     async with trio.open_nursery() as nursery:
@@ -44,15 +44,15 @@ async def test_a_demotion_that_is_under_way_is_waited_for():
         gone.set()
 
 
-async def test_a_demotion_that_does_not_end_is_not_waited_for_for_ever(autojump_clock):
-    managing = mock.Mock(manager_gone=trio.Event())
-    await lifecycle.wait_for_demotion(managing)
+async def test_leave_stops_waiting_for_a_stuck_demotion(autojump_clock):
+    role_manager = mock.Mock(manager_gone=trio.Event())
+    await lifecycle.wait_for_demotion(role_manager)
     assert trio.current_time() < 10
 
 
-async def test_a_manager_that_stays_one_is_not_waited_for(autojump_clock):
-    managing = mock.Mock(manager_gone=trio.Event())
-    managing.is_demoted.return_value = False
+async def test_leave_does_not_wait_without_a_pending_demotion(autojump_clock):
+    role_manager = mock.Mock(manager_gone=trio.Event())
+    role_manager.is_demoted.return_value = False
     began = trio.current_time()
-    await lifecycle.wait_for_demotion(managing)
+    await lifecycle.wait_for_demotion(role_manager)
     assert trio.current_time() == began

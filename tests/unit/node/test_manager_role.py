@@ -35,7 +35,7 @@ from tests.unit.manager.rig import Rig
 from tests.unit.node.test_autolock import OLD, SNAPSHOT, Member, PowerCut
 from tests.unit.node.test_certificate import CLUSTER
 
-#: Seconds of virtual time in which a node does all that it can.
+#: Virtual seconds after which a node has finished a role change.
 SETTLED = 15
 
 SELF, OTHER = Peer("m1", "h:1"), Peer("m2", "h:2")
@@ -93,25 +93,25 @@ class Daemon:
         if self.state.locked_identity() is not None:
             self.state.keyring.unlock(unlock_key)
         loaded = self.state.load_identity()
-        self.notes = NodeFileStore(self.state, "m1")
+        self.node_file = NodeFileStore(self.state, "m1")
         self.requests: list[type] = []
         self.has_leader = True
         self._authority = authority
-        port = mock.Mock(call_any=self._answer)
-        self.identities = CertificateRenewer(
+        transport = mock.Mock(call_any=self._answer)
+        self.renewer = CertificateRenewer(
             loaded,
             self.state.identity,
-            notes=self.notes,
-            port=port,
+            node_file=self.node_file,
+            transport=transport,
             renewed=lambda: self.roles.wake(),  # noqa: PLW0108 - it is made below
             now=wall_clock,
             rng=Random(1),
         )
         self.roles = RoleManager(
             self.state,
-            self.notes,
-            self.identities,
-            port,
+            self.node_file,
+            self.renewer,
+            transport,
             feature_tasks=lambda _: (),
             now=wall_clock,
             rng=Random(1),
@@ -124,7 +124,7 @@ class Daemon:
         self.requests.append(type(request))
         if not isinstance(request, RenewRequest):
             return None
-        role, day = self.identities.desired_role, Nanos(24 * 3600 * SECOND)
+        role, day = self.renewer.desired_role, Nanos(24 * 3600 * SECOND)
         subject = ca.CertificateSubject("m1", role, "c1")
         cert = ca.issue(self._authority, request.csr, subject, now=wall_clock(), lifetime=day)
         return RenewResponse(cert=cert, role=role, ca=self._authority.cert, compared=True)
@@ -137,15 +137,15 @@ class Daemon:
             nursery.cancel_scope.cancel()
 
     async def become(self, role: Role) -> None:
-        """Get a role from the leader, and have the time to take it."""
-        self.identities.set_desired(role, None, 2)
+        """Receive a role from the leader, and wait until the change is finished."""
+        self.renewer.set_desired(role, None, 2)
         self.roles.wake()
         await trio.sleep(SETTLED)
 
 
 @contextmanager
 def failing_from(step: int, error: Exception, *calls: str) -> Iterator[list[str]]:
-    """Let so many of these calls of ``os`` succeed; yields those that have failed since."""
+    """Make the given ``os`` calls fail after ``step`` successes; yield the failed calls' names."""
     left, failed = iter(range(step)), list[str]()
 
     def guarded(name: str) -> Callable[..., object]:
@@ -175,7 +175,7 @@ def power_cut_at(step: int) -> Iterator[list[str]]:
 
 
 def assert_log_is_set_aside(root: Path, unlock_key: str = "") -> None:
-    """Exactly one folder has the log, and a manager's files that open it with the same key."""
+    """Assert that exactly one folder has the old log, with manager files that unlock it."""
     [folder] = StateDir(root).logs_set_aside()
     kept = Member(folder, unlock_key)
     assert kept.opened_by == [unlock_key]
@@ -207,7 +207,7 @@ async def test_a_demotion_that_a_power_cut_interrupts_is_finished_at_the_next_st
                 await daemon.become(Role.WORKER)
         daemon = Daemon(root, authority, unlock_key)
         async with daemon.running():
-            if daemon.identities.identity.role is Role.MANAGER:  # else it needs no leader
+            if daemon.renewer.identity.role is Role.MANAGER:  # else it needs no leader
                 await daemon.become(Role.WORKER)
         assert_is_worker(root)
         assert_log_is_set_aside(root, unlock_key)
@@ -238,15 +238,15 @@ async def test_a_demotion_on_a_full_disk_is_finished_when_there_is_room(
 
 @pytest.mark.slow
 @with_and_without_autolock
-async def test_a_power_cut_while_a_manager_begins_anew_costs_neither_log_nor_private_key(
+async def test_power_cut_during_a_raft_reset_loses_neither_log_nor_private_key(
     tmp_path, unlock_key, autojump_clock
 ):
     for step in itertools.count():
         root = tmp_path / str(step)
         authority = await make_manager(root, unlock_key)
         daemon = Daemon(root, authority, unlock_key)
-        before = daemon.identities.identity
-        daemon.notes.update(resetting=True)
+        before = daemon.renewer.identity
+        daemon.node_file.update(resetting=True)
         with power_cut_at(step) as failed:
             async with daemon.running():
                 await trio.sleep(SETTLED)
@@ -254,7 +254,7 @@ async def test_a_power_cut_while_a_manager_begins_anew_costs_neither_log_nor_pri
         async with daemon.running():
             await trio.sleep(SETTLED)
             assert daemon.roles.manager.member.members() == []
-        assert daemon.identities.identity == before
+        assert daemon.renewer.identity == before
         assert ("ENCRYPTED" in daemon.state.identity.node.read_text()) == bool(unlock_key)
         assert not daemon.state.load_node().resetting
         assert_log_is_set_aside(root, unlock_key)
@@ -266,7 +266,7 @@ async def test_a_power_cut_while_a_manager_begins_anew_costs_neither_log_nor_pri
 async def test_a_manager_whose_state_differs_keeps_its_log_until_it_has_left_raft(
     tmp_path, autojump_clock
 ):
-    """An empty disk must not vote in its place. The intention survives a restart."""
+    """An empty disk must not vote in the manager's place. The intent survives a restart."""
     authority = await make_manager(tmp_path)
     daemon = Daemon(tmp_path, authority)
     daemon.has_leader = False
@@ -282,22 +282,24 @@ async def test_a_manager_whose_state_differs_keeps_its_log_until_it_has_left_raf
 
 
 async def test_a_manager_that_the_leader_no_longer_lists_joins_again(tmp_path, autojump_clock):
-    """It was demoted and promoted again before it noticed."""
+    """The manager was demoted and promoted again before it noticed."""
     daemon = Daemon(tmp_path, await make_manager(tmp_path))
     async with daemon.running():
         await trio.sleep(SETTLED)
         assert daemon.requests == []
-        daemon.notes.update(managers=(OTHER,))
+        daemon.node_file.update(managers=(OTHER,))
         with trio.fail_after(SETTLED):
             await daemon.roles.manager_gone.wait()
-        daemon.notes.update(managers=(SELF, OTHER))
+        daemon.node_file.update(managers=(SELF, OTHER))
         await trio.sleep(SETTLED)
     assert daemon.requests == [LeaveRaftRequest, JoinRaftRequest]
     assert_log_is_set_aside(tmp_path)
 
 
-async def test_a_manager_whose_vote_no_leader_confirms_asks_for_it_again(tmp_path, autojump_clock):
-    """The leader sent it the entry with its vote, and lost that entry in a power cut."""
+async def test_manager_repeats_its_join_request_until_its_vote_is_committed(
+    tmp_path, autojump_clock
+):
+    """The leader replicated the entry with the vote, and then lost it in a power cut."""
     daemon = Daemon(tmp_path, await make_manager(tmp_path))
     manager_is_confirmed = mock.Mock(return_value=False)
     with mock.patch.object(manager_role, "Manager") as create:
@@ -317,9 +319,9 @@ async def test_a_manager_whose_vote_no_leader_confirms_asks_for_it_again(tmp_pat
 async def test_a_promoted_node_gives_up_any_earlier_vote_before_it_takes_part(
     tmp_path, autojump_clock
 ):
-    """Its disk may be a copy from before an earlier promotion."""
+    """The node's disk may be a copy from before an earlier promotion."""
     daemon = Daemon(tmp_path, await make_manager(tmp_path))
-    daemon.notes.last_leader.record(LeaderPosition(epoch="e1", index=9))
+    daemon.node_file.last_leader.record(LeaderPosition(epoch="e1", index=9))
     async with daemon.running():
         await daemon.become(Role.WORKER)
         await daemon.become(Role.MANAGER)
@@ -354,7 +356,7 @@ async def test_a_manager_that_was_rolled_back_stays_stopped_with_its_log_after_a
     assert_log_is_set_aside(tmp_path)
 
 
-async def test_a_log_is_set_aside_from_a_disk_of_its_own(tmp_path, autojump_clock):
+async def test_raft_log_on_a_separate_disk_is_copied_when_set_aside(tmp_path, autojump_clock):
     root, disk = tmp_path / "state", tmp_path / "disk"
     authority = await make_manager(root)
     (root / "raft").rename(disk)

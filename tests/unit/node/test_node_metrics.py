@@ -1,4 +1,4 @@
-"""What a node counts for those who collect metrics."""
+"""The metrics of a node."""
 
 from unittest import mock
 
@@ -19,13 +19,13 @@ from tests.fakes.backend import FakeBackend
 from tests.fakes.world import World, a_node
 
 
-async def test_a_node_in_no_cluster_says_so():
-    found = await node.node_metrics(None)
-    assert MetricSample(metrics.MEMBER, 0) in found
+async def test_node_outside_a_cluster_reports_itself_as_inactive():
+    samples = await node.node_metrics(None)
+    assert MetricSample(metrics.MEMBER, 0) in samples
 
 
-def test_the_leader_tells_what_is_missing():
-    """A job that is done misses nothing."""
+def test_leader_reports_node_and_task_counts():
+    """Jobs have no wanted or running count."""
     backend = FakeBackend()
     modes = {
         "web": ServiceMode(replicated=Replicated(replicas=3)),
@@ -38,11 +38,11 @@ def test_the_leader_tells_what_is_missing():
     assert web is not None
     backend.start(web, 1)
     backend.end(backend.start(web, 2), TaskState.FAILED)
-    found = {
+    samples = {
         (metric, *labels): value
         for metric, value, labels in filter(None, node.cluster_metrics(backend.store))
     }
-    assert found == {
+    assert samples == {
         (metrics.NODES, "ready"): 1,
         (metrics.TASKS, "running"): 1,
         (metrics.TASKS, "failed"): 1,
@@ -52,7 +52,7 @@ def test_the_leader_tells_what_is_missing():
 
 
 @pytest.mark.parametrize(("state", "count"), [(NodeState.READY, 1), (NodeState.DOWN, 0)])
-def test_a_manager_that_is_down_is_not_behind(state, count):
+def test_raft_lag_is_not_reported_for_a_manager_that_is_down(state, count):
     world = World()
     world.nodes(a_node("n0"))
     world.node_state("n0", state)

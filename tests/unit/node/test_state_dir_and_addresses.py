@@ -16,14 +16,12 @@ FILE = NodeFile(
 
 
 def test_node_file_survives_a_round_trip(tmp_path):
-    """What was saved is loaded again."""
     state = StateDir(tmp_path)
     state.save_node(FILE)
     assert state.load_node() == FILE
 
 
-def test_interrupted_making_of_a_cluster_leaves_nothing(tmp_path):
-    """A crash before init was acknowledged is swept away at the next start."""
+def test_interrupted_init_is_cleaned_up_at_the_next_start(tmp_path):
     state = StateDir(tmp_path)
     state.prepare()
     state.mark_incomplete()
@@ -33,8 +31,7 @@ def test_interrupted_making_of_a_cluster_leaves_nothing(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_finished_cluster_is_kept(tmp_path):
-    """After init was acknowledged, a start sweeps nothing."""
+def test_completed_init_is_kept_at_the_next_start(tmp_path):
     state = StateDir(tmp_path)
     state.prepare()
     state.mark_incomplete()
@@ -44,8 +41,8 @@ def test_finished_cluster_is_kept(tmp_path):
     assert state.load_node() == FILE
 
 
-def test_finished_cluster_is_kept_after_a_power_cut_too(tmp_path):
-    """The marker's end is on disk before anybody is told: back again, it would sweep all away."""
+def test_completing_an_init_syncs_the_state_directory(tmp_path):
+    """If the marker returned after a power cut, the next start would wipe the cluster."""
     state = StateDir(tmp_path)
     state.mark_incomplete()
     with mock.patch.object(durable, "sync_directory") as sync:
@@ -53,8 +50,8 @@ def test_finished_cluster_is_kept_after_a_power_cut_too(tmp_path):
     sync.assert_called_once_with(tmp_path)
 
 
-def test_what_cannot_be_forgotten_now_is_forgotten_at_the_next_start(tmp_path):
-    """A file that resists removal must not pass for a member that lost its identity."""
+def test_failed_wipe_is_finished_at_the_next_start(tmp_path):
+    """Files that could not be removed must not look like a member that lost its identity."""
     state = StateDir(tmp_path)
     state.save_node(FILE)
     state.raft.mkdir()
@@ -65,8 +62,8 @@ def test_what_cannot_be_forgotten_now_is_forgotten_at_the_next_start(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_full_disk_does_not_keep_a_cluster_from_being_forgotten(tmp_path):
-    """The marker that `begin` left serves again."""
+def test_wipe_after_a_failed_init_works_on_a_full_disk(tmp_path):
+    """The wipe reuses the marker file of the init."""
     state = StateDir(tmp_path)
     state.mark_incomplete()
     state.save_node(FILE)
@@ -76,13 +73,12 @@ def test_a_full_disk_does_not_keep_a_cluster_from_being_forgotten(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b"{", b'{"listen_addr": "h\xff:1", "advertise_addr": "h:1"}'])
-def test_damaged_node_file_names_itself_and_the_way_out(tmp_path, content):
-    """The daemon stops with the path, not with a traceback."""
+def test_damaged_node_file_error_has_the_path_and_advice(tmp_path, content):
     state = StateDir(tmp_path)
     (tmp_path / "node.json").write_bytes(content)
     with pytest.raises(Damaged, match=r"node\.json") as caught:
         state.load_node()
-    assert "node demote" in (caught.value.advice or "")  # a manager that joins anew counts twice
+    assert "node demote" in (caught.value.advice or "")  # otherwise a rejoined manager counts twice
 
 
 @pytest.mark.parametrize(
@@ -93,8 +89,8 @@ def test_damaged_node_file_names_itself_and_the_way_out(tmp_path, content):
         ("identity/node.pem", StateDir.load_identity),
     ],
 )
-def test_a_disk_that_fails_is_no_reason_to_give_a_node_up(tmp_path, unreadable, name, read):
-    """Who is told that a file is damaged restores it, or removes the node; the disk may be back."""
+def test_disk_error_is_not_reported_as_a_damaged_file(tmp_path, unreadable, name, read):
+    """The advice for a damaged file is to restore it or remove the node, but a disk may recover."""
     state = StateDir(tmp_path)
     (tmp_path / "identity").mkdir()
     (tmp_path / name).symlink_to(unreadable)
@@ -104,7 +100,7 @@ def test_a_disk_that_fails_is_no_reason_to_give_a_node_up(tmp_path, unreadable, 
 
 
 def test_manager_that_lost_its_log_does_not_start_with_an_empty_one(tmp_path):
-    """A member that voted and forgot it could vote twice; it must join under a new name."""
+    """A member that lost its vote could vote twice; it must join under a new ID."""
     state = StateDir(tmp_path)
     state.check_raft(FILE)
     voted = NodeFile(listen_addr="h:1", advertise_addr="h:1", voted=True)
@@ -133,20 +129,17 @@ def test_address_splits_into_host_and_port(given, expected):
 
 
 @pytest.mark.parametrize("given", ["10.0.0.1:0", "10.0.0.1:70000", "10.0.0.1:http"])
-def test_address_with_a_bad_port_says_so(given):
-    """The error names the address."""
+def test_address_with_an_invalid_port_is_refused(given):
     with pytest.raises(InvalidInput, match="invalid address"):
         addresses.split_host_port(given)
 
 
 def test_unspecified_address_cannot_be_advertised():
-    """0.0.0.0 reaches nobody."""
     with pytest.raises(InvalidInput, match="cannot advertise"):
         addresses.resolve_advertise_addr("0.0.0.0", 2377)
 
 
-def test_packets_between_nodes_may_take_another_way():
-    """As in ``docker swarm init --data-path-addr lo``; without one they go where the rest goes."""
+def test_data_path_address_must_be_an_ipv4_address_or_an_interface():
     assert addresses.resolve_data_path_addr("lo") == "127.0.0.1"
     assert addresses.resolve_data_path_addr("") == ""
     for wrong in ("0.0.0.0", "10.0.0.1:4789", "eth99.invalid", "fe80::1"):
@@ -155,7 +148,6 @@ def test_packets_between_nodes_may_take_another_way():
 
 
 def test_advertised_address_takes_the_listeners_port():
-    """An address without a port is completed with the one that is listened on."""
     assert addresses.resolve_advertise_addr("10.0.0.1", 7946) == "10.0.0.1:7946"
 
 
@@ -167,19 +159,18 @@ def test_advertised_address_takes_the_listeners_port():
         ("10.0.0.1:7946", "10.0.0.1:7946"),
     ],
 )
-def test_a_machine_reaches_its_own_listener(listening, inside):
-    """Where it listens everywhere, by the loopback device."""
+def test_wildcard_listener_is_dialled_on_loopback(listening, inside):
     assert addresses.local_dial_addr(listening) == inside
 
 
-def test_the_interface_that_has_an_address_says_whether_it_has_a_link():
+def test_has_link_checks_the_carrier_of_the_interface_with_the_address():
     assert addresses.has_link("127.0.0.1:2377")
-    with mock.patch.object(addresses, "_is_running", return_value=False) as asked:
+    with mock.patch.object(addresses, "_is_running", return_value=False) as is_running:
         assert not addresses.has_link("127.0.0.1:2377")
-    asked.assert_called_once_with("lo")
+    is_running.assert_called_once_with("lo")
 
 
-def test_an_address_that_went_with_its_link_leaves_the_way_out():
+def test_has_link_falls_back_to_the_default_route_for_a_lost_address():
     for route, linked in (
         (mock.Mock(return_value="10.0.0.9"), True),
         (InvalidInput("none"), False),
@@ -188,7 +179,7 @@ def test_an_address_that_went_with_its_link_leaves_the_way_out():
             assert addresses.has_link("192.0.2.77:2377") is linked
 
 
-def test_an_interface_stands_for_its_address():
+def test_interface_name_resolves_to_its_address():
     """As in ``docker swarm init --advertise-addr eth0``."""
     assert addresses.resolve_advertise_addr("lo", 2377) == "127.0.0.1:2377"
     assert addresses.parse_listen_addr("lo:99") == ("127.0.0.1", 99)
@@ -196,7 +187,7 @@ def test_an_interface_stands_for_its_address():
         addresses.resolve_advertise_addr("eth99.invalid", 2377)
 
 
-def test_managers_of_the_settings_get_the_usual_port_and_a_slip_names_its_place():
+def test_managers_setting_gets_the_default_port_and_reports_invalid_addresses():
     given = "10.0.0.1, swarm.example.com:7946,[fd00::1]"
     assert addresses.parse_manager_addrs(given) == (
         "10.0.0.1:2377",

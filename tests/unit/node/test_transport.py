@@ -1,4 +1,4 @@
-"""The node's port: what arrives is handed to the manager part that is there now."""
+"""NodeTransport: which connections a node admits, and where it routes them."""
 
 from pathlib import Path
 
@@ -25,8 +25,8 @@ from tests.fakes.nodes import NodeNetwork
 PEER = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.2")
 
 
-class Part:
-    """A manager part that serves for ever."""
+class FakeManager:
+    """A fake manager that serves each connection forever."""
 
     def __init__(self) -> None:
         self.serving = 0
@@ -39,31 +39,31 @@ class Part:
             self.serving -= 1
 
 
-async def test_calls_to_a_manager_part_end_with_it(tmp_path):
-    """Demoted and promoted again, the node has a new one: other managers must not ask the old."""
-    port, old, new = (
+async def test_connections_to_a_manager_end_when_it_is_replaced(tmp_path):
+    """After a demotion and a promotion, other managers must not call the stopped instance."""
+    node, old, new = (
         NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2")),
-        Part(),
-        Part(),
+        FakeManager(),
+        FakeManager(),
     )
     ours, _ = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:
-        port.manager = old
-        nursery.start_soon(port._on_manager, ours, PEER)
+        node.manager = old
+        nursery.start_soon(node._on_manager, ours, PEER)
         await trio.testing.wait_all_tasks_blocked()
         assert old.serving == 1
-        port.manager = None
+        node.manager = None
         await trio.testing.wait_all_tasks_blocked()
         assert old.serving == 0
-        port.manager = new
-        nursery.start_soon(port._on_manager, ours, PEER)
+        node.manager = new
+        nursery.start_soon(node._on_manager, ours, PEER)
         await trio.testing.wait_all_tasks_blocked()
         assert new.serving == 1
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_reaches_itself_whatever_address_it_advertises(tmp_path, monkeypatch):
-    """One behind address translation has no interface with the address that others are told."""
+async def test_node_dials_its_own_advertised_address_locally(tmp_path, monkeypatch):
+    """Behind NAT, no interface has the advertised address."""
     dialled = list[str]()
 
     async def dial(addr: str, *_: object, **__: object) -> trio.abc.Stream:
@@ -72,59 +72,58 @@ async def test_a_node_reaches_itself_whatever_address_it_advertises(tmp_path, mo
         raise ConnectionLost("nobody")
 
     monkeypatch.setattr(transport, "dial", dial)
-    port = NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2"))
-    monkeypatch.setattr(port, "_client_context", lambda _: None)
-    port.own["203.0.113.7:2377"] = "127.0.0.1:2377"
+    node = NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2"))
+    monkeypatch.setattr(node, "_client_context", lambda _: None)
+    node.self_routes["203.0.113.7:2377"] = "127.0.0.1:2377"
     for addr in ("203.0.113.7:2377", "10.0.0.2:2377"):
         with pytest.raises(ConnectionLost):
-            await port.dial_agent(addr)
+            await node.dial_agent(addr)
         with pytest.raises(ConnectionLost):
-            await port.call_any([addr], CheckRequest())
+            await node.call_any([addr], CheckRequest())
     assert dialled == ["127.0.0.1:2377"] * 2 + ["10.0.0.2:2377"] * 2
 
 
-async def test_a_manager_answers_checks_too(tmp_path):
-    """Whatever becomes of its manager part."""
-    port, asked = (
+async def test_network_checks_are_answered_with_or_without_a_running_manager(tmp_path):
+    node, callers = (
         NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2")),
         list[str](),
     )
 
     async def answer(request: RpcRequest, caller: str) -> RpcResponse:
-        asked.append(caller)
+        callers.append(caller)
         await trio.lowlevel.checkpoint()
         assert isinstance(request, CheckRequest)
         return CheckResponse(check=NodeCheck())
 
-    port.nodes.handle(legacy.CHECK, answer)
-    for part in (Part(), None):
-        port.manager = part
+    node.nodes.handle(legacy.CHECK, answer)
+    for part in (FakeManager(), None):
+        node.manager = part
         ours, theirs = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(port._on_probe, ours, PEER)
+            nursery.start_soon(node._on_probe, ours, PEER)
             assert await theirs.receive_some(1) == b"!"
             assert isinstance(await call_once(theirs, CheckRequest(), peer="x"), CheckResponse)
             nursery.cancel_scope.cancel()
-    assert asked == ["m2", "m2"]
+    assert callers == ["m2", "m2"]
 
 
-async def test_nodes_of_a_cluster_with_the_same_ca_are_not_served(tmp_path):
-    """One of the two was made of a backup of the other, and both may be alive."""
-    port, served = (
+async def test_nodes_of_another_cluster_with_the_same_ca_are_refused(tmp_path):
+    """One cluster was restored from a backup of the other, and both may be running."""
+    node, served = (
         NodeTransport(IdentityFiles(tmp_path), "c1", "m1", NodeNetwork(None, "m1", "m2")),
         list[str](),
     )
 
-    async def serve(_stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def serve(_stream: trio.abc.Stream, caller: RemoteNode) -> None:
         await trio.lowlevel.checkpoint()
-        served.append(who.node_id)
+        served.append(caller.node_id)
 
     ours, _ = trio.testing.memory_stream_pair()
     stranger = RemoteNode("", None, "", "10.0.0.3")
-    for who in (PEER, stranger):
-        await port._admit(serve, ours, who)
+    for caller in (PEER, stranger):
+        await node._admit(serve, ours, caller)
     with pytest.raises(NotAllowed, match="another cluster"):
-        await port._admit(serve, ours, RemoteNode("m2", Role.MANAGER, "c2", "10.0.0.2"))
+        await node._admit(serve, ours, RemoteNode("m2", Role.MANAGER, "c2", "10.0.0.2"))
     assert served == ["m2", ""]
 
 
@@ -134,7 +133,7 @@ ROOT = ca.create_root(NOW)
 
 
 def _node(folder: Path, name: str, *, begins: int, root: RootCa = ROOT) -> NodeTransport:
-    """A node with a certificate of 90 days, which began so many days from now."""
+    """A node with a 90-day certificate that starts ``begins`` days from now."""
     key, subject = ca.new_key(), ca.CertificateSubject(name, Role.MANAGER, "c1")
     at = Instant(NOW + begins * DAY)
     cert = ca.issue(root, ca.signing_request(key), subject, now=at, lifetime=Nanos(90 * DAY))
@@ -144,56 +143,56 @@ def _node(folder: Path, name: str, *, begins: int, root: RootCa = ROOT) -> NodeT
 
 
 @pytest.mark.parametrize(
-    ("caller", "called", "heard"),
+    ("caller", "called", "answered"),
     [(0, 0, True), (60, 60, True), (-100, 0, False), (0, -100, False)],
 )
 async def test_expired_certificates_are_refused_and_those_that_begin_later_are_not(
-    caller, called, heard, tmp_path
+    caller, called, answered, tmp_path
 ):
     """A clock that is behind, or was ahead, must lock nobody out; numbers are days from now."""
-    one, other = _node(tmp_path, "m1", begins=caller), _node(tmp_path, "m2", begins=called)
+    first, second = _node(tmp_path, "m1", begins=caller), _node(tmp_path, "m2", begins=called)
     async with trio.open_nursery() as nursery:
-        [listener] = await other.listen("127.0.0.1", 0)
-        nursery.start_soon(other.serve, listener)
+        [listener] = await second.listen("127.0.0.1", 0)
+        nursery.start_soon(second.serve, listener)
         addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
-        assert await one.probe("m2", addr) is heard
+        assert await first.probe("m2", addr) is answered
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("ahead", [-3650, -365, 45, 89, 365, 3650])
 @pytest.mark.parametrize(("caller", "called"), [(0, -59), (-59, 0)])
-async def test_no_wrong_clock_refuses_a_node_that_renews_in_time(
+async def test_fast_or_slow_clock_does_not_reject_a_certificate_that_is_renewed_in_time(
     ahead, caller, called, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(clock, "wall_clock", lambda: NOW + ahead * DAY)
-    one, other = _node(tmp_path, "m1", begins=caller), _node(tmp_path, "m2", begins=called)
+    first, second = _node(tmp_path, "m1", begins=caller), _node(tmp_path, "m2", begins=called)
     async with trio.open_nursery() as nursery:
-        [listener] = await other.listen("127.0.0.1", 0)
-        nursery.start_soon(other.serve, listener)
-        assert await one.probe("m2", f"127.0.0.1:{listener.socket.getsockname()[1]}")
+        [listener] = await second.listen("127.0.0.1", 0)
+        nursery.start_soon(second.serve, listener)
+        assert await first.probe("m2", f"127.0.0.1:{listener.socket.getsockname()[1]}")
         nursery.cancel_scope.cancel()
 
 
-async def test_nodes_go_on_when_their_ca_is_over(tmp_path):
-    """They know its key; and its successor can be certified still."""
+async def test_nodes_still_connect_after_their_ca_has_expired(tmp_path):
+    """An expired CA can still cross-certify its successor."""
     old = ca.create_root(Instant(NOW - 21 * 365 * DAY))
     new = ca.create_root(NOW)
     new = replace(new, cross=ca.cross_certify(old, new, NOW))
-    one = _node(tmp_path, "m1", begins=0, root=old)
-    other = _node(tmp_path, "m2", begins=0, root=new)
+    first = _node(tmp_path, "m1", begins=0, root=old)
+    second = _node(tmp_path, "m2", begins=0, root=new)
     async with trio.open_nursery() as nursery:
-        [listener] = await one.listen("127.0.0.1", 0)
-        nursery.start_soon(one.serve, listener)
+        [listener] = await first.listen("127.0.0.1", 0)
+        nursery.start_soon(first.serve, listener)
         addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
-        assert not await other.probe("m1", addr)  # which trusts the new one only
+        assert not await second.probe("m1", addr)  # it trusts only the new CA
         (tmp_path / "m2" / "ca.pem").write_text(old.cert)
-        other.reload()
-        assert await other.probe("m1", addr)
+        second.reload()
+        assert await second.probe("m1", addr)
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_finds_out_that_it_lives_elsewhere(tmp_path):
-    """A copy is answered by the other machine; behind address translation it is by itself."""
+async def test_clone_detects_the_original_node_at_its_address(tmp_path):
+    """A probe that returns to its sender, as behind NAT, is no conflict."""
     node, copy = _node(tmp_path / "a", "m1", begins=0), _node(tmp_path / "b", "m1", begins=0)
     async with trio.open_nursery() as nursery:
         [listener] = await node.listen("127.0.0.1", 0)

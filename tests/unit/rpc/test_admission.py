@@ -1,4 +1,4 @@
-"""The port against callers that nothing is known of."""
+"""Handshake limits that protect a node's port from unauthenticated callers."""
 
 import ssl
 from collections.abc import AsyncIterator
@@ -19,7 +19,7 @@ from tests.fakes import identity
 
 
 def hello() -> bytes:
-    """What a TLS client says first."""
+    """The bytes of a TLS ClientHello."""
     outgoing = ssl.MemoryBIO()
     client = joining_context(None).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="x")
     with pytest.raises(ssl.SSLWantReadError):
@@ -38,7 +38,7 @@ async def connected() -> AsyncIterator[tuple[trio.SocketStream, trio.SocketStrea
             yield near, far
 
 
-async def test_hello_is_waited_for_whole_and_left_for_tls_to_read():
+async def test_wait_client_hello_waits_for_the_whole_record_without_consuming_it():
     whole = hello()
     arrived = trio.Event()
 
@@ -60,8 +60,8 @@ async def test_hello_is_waited_for_whole_and_left_for_tls_to_read():
 @pytest.mark.parametrize(
     "data", [b"GET / HTTP/1.1\r\n", b"\x16\x02\x00\x00\x05", b"\x16\x03\x01\xff\xff", b"\x16"]
 )
-async def test_who_does_not_say_hello_gets_no_tls(data):
-    """Another protocol, a record that none can be, half a head and the end."""
+async def test_connection_without_a_client_hello_is_dropped(data):
+    """The cases: another protocol, a wrong version, an oversized record, a truncated header."""
     async with connected() as (near, far):
         await near.send_all(data)
         await near.send_eof()
@@ -69,48 +69,46 @@ async def test_who_does_not_say_hello_gets_no_tls(data):
             await wait_client_hello(far.socket)
 
 
-async def hold(places: EvictingLimiter, ended: list[str], name: str) -> None:
-    """Take a place for ever; say when it was taken away."""
+async def hold(limiter: EvictingLimiter, ended: list[str], name: str) -> None:
+    """Hold a slot until evicted, then append ``name`` to ``ended``."""
     with trio.CancelScope() as scope:
-        async with places.acquire(scope):
+        async with limiter.acquire(scope):
             await trio.sleep_forever()
     ended.append(name)
 
 
-async def test_the_oldest_goes_when_others_have_waited_for_its_place(autojump_clock):
-    """Not before: who was quick to come must not be the first to go."""
-    places, ended = EvictingLimiter(2), list[str]()
+async def test_oldest_holder_is_evicted_only_after_the_grace_period(autojump_clock):
+    limiter, ended = EvictingLimiter(2), list[str]()
     async with trio.open_nursery() as nursery:
         for name in ("first", "second", "third"):
-            nursery.start_soon(hold, places, ended, name)
+            nursery.start_soon(hold, limiter, ended, name)
             await trio.testing.wait_all_tasks_blocked()
-        await trio.sleep(admission.PATIENCE * 0.9)
+        await trio.sleep(admission.GRACE_PERIOD * 0.9)
         assert ended == []
-        await trio.sleep(admission.PATIENCE * 0.2)
+        await trio.sleep(admission.GRACE_PERIOD * 0.2)
         assert ended == ["first"]
-        await trio.sleep(admission.PATIENCE * 100)
+        await trio.sleep(admission.GRACE_PERIOD * 100)
         assert ended == ["first"]  # nobody waits any more
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("_order", range(100))  # trio shuffles who runs first
-async def test_many_who_wait_get_a_place_each(autojump_clock, _order):
-    """One that is given up makes room for one, not for the same one again and again."""
-    places, ended = EvictingLimiter(3), list[str]()
+async def test_each_eviction_frees_a_slot_for_another_waiter(autojump_clock, _order):
+    limiter, ended = EvictingLimiter(3), list[str]()
     async with trio.open_nursery() as nursery:
         for number in range(9):
-            nursery.start_soon(hold, places, ended, str(number))
+            nursery.start_soon(hold, limiter, ended, str(number))
             await trio.testing.wait_all_tasks_blocked()
-        await trio.sleep(admission.PATIENCE * 1.5)
+        await trio.sleep(admission.GRACE_PERIOD * 1.5)
         assert sorted(ended) == ["0", "1", "2"]
-        await trio.sleep(admission.PATIENCE)
+        await trio.sleep(admission.GRACE_PERIOD)
         assert len(ended) == 6
-        assert places.users == 3
+        assert limiter.users == 3
         nursery.cancel_scope.cancel()
-    assert places.users == 0
+    assert limiter.users == 0
 
 
-async def test_one_host_cannot_take_the_places_of_all(autojump_clock):
+async def test_one_host_cannot_take_all_handshake_slots(autojump_clock):
     handshakes = HandshakeLimiter(capacity=10, per_host=4)
 
     async def flood() -> None:
@@ -128,8 +126,8 @@ async def test_one_host_cannot_take_the_places_of_all(autojump_clock):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_gets_in_past_a_crowd_that_does_not_finish(tmp_path):
-    """Whole hellos, half ones and silence, from another address; its own handshake is the last."""
+async def test_handshake_succeeds_while_many_other_connections_stall(tmp_path):
+    """Stalled connections send a whole ClientHello, a part, or nothing, from another address."""
     files, root = identity.manager(tmp_path)
     context = server_context(files)
 
@@ -151,7 +149,7 @@ async def test_a_node_gets_in_past_a_crowd_that_does_not_finish(tmp_path):
         nursery.cancel_scope.cancel()
 
 
-async def test_who_refuses_a_connection_is_said_to(tmp_path):
+async def test_refused_connection_error_names_the_address(tmp_path):
     _, root = identity.manager(tmp_path)
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"

@@ -28,30 +28,27 @@ from trio.testing import memory_stream_pair
 
 
 class AskLater(RpcBody, frozen=True, kw_only=True, tag="AskLater"):
-    """What this release does not know."""
+    """A request that this version does not know."""
 
 
 @given(st.lists(st.binary(max_size=200), max_size=20), st.lists(st.integers(1, 50), min_size=1))
 def test_payloads_survive_any_fragmentation(payloads, sizes):
-    """However a stream is cut, the payloads come out whole and in order."""
     stream = b"".join(encode_frame(p) for p in payloads)
-    decoder, found, at, turn = FrameDecoder(), [], 0, 0
+    decoder, decoded, at, turn = FrameDecoder(), [], 0, 0
     while at < len(stream):
         step = sizes[turn % len(sizes)]
-        found += decoder.feed(stream[at : at + step])
+        decoded += decoder.feed(stream[at : at + step])
         at, turn = at + step, turn + 1
-    assert found == payloads
+    assert decoded == payloads
     assert decoder.empty
 
 
-def test_announced_giant_is_refused_before_it_is_buffered():
-    """A peer cannot make us allocate what it merely announces."""
+def test_oversized_frame_is_refused_before_it_is_buffered():
     with pytest.raises(RemoteProtocolError):
         FrameDecoder().feed((MAX_FRAME + 1).to_bytes(4, "big"))
 
 
 async def test_channel_carries_typed_messages_both_ways():
-    """What one side sends, the other receives as the same value."""
     left, right = memory_stream_pair()
     agent: Channel[ManagerMessage] = Channel(left, ManagerMessage, peer="manager")
     manager: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
@@ -70,8 +67,7 @@ async def test_channel_carries_typed_messages_both_ways():
         msgspec.msgpack.encode(["no", "map"]),
     ],
 )
-async def test_rubbish_in_a_frame_is_the_peers_fault(rubbish):
-    """A frame that holds no message ends in RemoteProtocolError, not in a crash."""
+async def test_malformed_frame_raises_a_protocol_error(rubbish):
     left, right = memory_stream_pair()
     channel: Channel[ManagerMessage] = Channel(right, ManagerMessage, peer="manager")
     await left.send_all(encode_frame(rubbish))
@@ -80,27 +76,26 @@ async def test_rubbish_in_a_frame_is_the_peers_fault(rubbish):
 
 
 @pytest.mark.parametrize(
-    "later",
+    "unknown",
     [
         {"type": "Telemetry", "load": 0.5},
         {"type": "Goodbye", "reason": "holidays"},
         {"type": "Report", "seq": 1, "statuses": [["t", {"state": 9999, "at": 0}]]},
-        {"type": "Pulse"},  # what only managers say
+        {"type": "Pulse"},  # a manager's message
     ],
 )
-async def test_what_only_a_later_release_understands_is_skipped(later):
-    """It is logged once, and what follows is heard."""
+async def test_message_from_a_later_version_is_skipped_and_logged_once(unknown):
     left, right = memory_stream_pair()
     channel: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
     with capture_logs() as logs:
         for _ in range(9):
-            await left.send_all(encode_frame(msgspec.msgpack.encode(later)))
+            await left.send_all(encode_frame(msgspec.msgpack.encode(unknown)))
         await left.send_all(encode_frame(msgspec.msgpack.encode(Heartbeat())))
         assert await channel.receive() == Heartbeat()
     assert [(entry["event"], entry["count"]) for entry in logs] == [("message-skipped", 1)]
 
 
-async def test_a_peer_cannot_fill_the_log_with_words_of_its_own():
+async def test_unknown_message_types_cannot_flood_the_log():
     left, right = memory_stream_pair()
     channel: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
     with capture_logs() as logs:
@@ -111,15 +106,14 @@ async def test_a_peer_cannot_fill_the_log_with_words_of_its_own():
     assert len(str(logs)) < 20_000
 
 
-async def test_end_of_stream_is_connection_lost():
-    """A peer that goes away is one error type, whatever the transport says."""
+async def test_end_of_stream_raises_connection_lost():
     left, right = memory_stream_pair()
     await left.aclose()
     with pytest.raises(ConnectionLost):
         await Channel[AgentMessage](right, AgentMessage, peer="agent").receive()
 
 
-async def test_answers_find_their_calls_in_any_order(nursery):
+async def test_responses_are_matched_to_their_calls_in_any_order(nursery):
     """A slow call does not hold up a fast one on the same connection."""
     left, right = memory_stream_pair()
     release = trio.Event()
@@ -131,16 +125,16 @@ async def test_answers_find_their_calls_in_any_order(nursery):
         return EmptyResponse()
 
     nursery.start_soon(_serve, right, handle)
-    caller = RpcClient(left, peer="server")
-    nursery.start_soon(_run, caller)
+    client = RpcClient(left, peer="server")
+    nursery.start_soon(_run, client)
     answers: list[RpcResponse] = []
 
     async def slow() -> None:
-        answers.append(await caller.call(ReadIndexRequest()))
+        answers.append(await client.call(ReadIndexRequest()))
 
     nursery.start_soon(slow)
     await trio.testing.wait_all_tasks_blocked()
-    assert await caller.call(RemoveMemberRequest(member="x")) == EmptyResponse()
+    assert await client.call(RemoveMemberRequest(member="x")) == EmptyResponse()
     assert answers == []
     release.set()
     await trio.testing.wait_all_tasks_blocked()
@@ -149,7 +143,7 @@ async def test_answers_find_their_calls_in_any_order(nursery):
 
 
 async def test_refused_call_keeps_code_and_advice(nursery):
-    """An error of the handler is the caller's answer; the connection goes on."""
+    """A handler's error becomes the response, and the connection stays open."""
     left, right = memory_stream_pair()
 
     async def handle(request: RpcRequest) -> RpcResponse:
@@ -158,20 +152,19 @@ async def test_refused_call_keeps_code_and_advice(nursery):
         return EmptyResponse()
 
     nursery.start_soon(_serve, right, handle)
-    caller = RpcClient(left, peer="server")
-    nursery.start_soon(_run, caller)
+    client = RpcClient(left, peer="server")
+    nursery.start_soon(_run, client)
     with pytest.raises(CallRefused) as caught:
-        await caller.call(ReadIndexRequest())
+        await client.call(ReadIndexRequest())
     assert (caught.value.remote_code, caught.value.advice) == ("not-found", "look elsewhere")
-    assert await caller.call(RemoveMemberRequest(member="x")) == EmptyResponse()
+    assert await client.call(RemoveMemberRequest(member="x")) == EmptyResponse()
     nursery.cancel_scope.cancel()
 
 
 async def test_open_calls_fail_when_the_connection_breaks(nursery):
-    """Nobody waits for an answer that cannot come."""
     left, right = memory_stream_pair()
-    caller = RpcClient(left, peer="server")
-    nursery.start_soon(_run, caller)
+    client = RpcClient(left, peer="server")
+    nursery.start_soon(_run, client)
 
     async def cut() -> None:
         await trio.testing.wait_all_tasks_blocked()
@@ -179,38 +172,37 @@ async def test_open_calls_fail_when_the_connection_breaks(nursery):
 
     nursery.start_soon(cut)
     with pytest.raises(ConnectionLost):
-        await caller.call(ReadIndexRequest())
+        await client.call(ReadIndexRequest())
 
 
-async def test_a_call_that_only_a_later_release_understands_fails_alone(nursery):
-    """The others on its connection go on: they may be everybody's writes."""
+async def test_unknown_request_fails_only_its_own_call(nursery):
     left, right = memory_stream_pair()
 
     async def handle(_: RpcRequest) -> RpcResponse:
         return EmptyResponse()
 
     nursery.start_soon(_serve, right, handle)
-    caller = RpcClient(left, peer="server")
-    nursery.start_soon(_run, caller)
+    client = RpcClient(left, peer="server")
+    nursery.start_soon(_run, client)
     with pytest.raises(CallRefused) as caught:
-        await caller.call(AskLater())
+        await client.call(AskLater())
     assert caught.value.remote_code == "not-supported"
-    assert await caller.call(RemoveMemberRequest(member="x")) == EmptyResponse()
+    assert await client.call(RemoveMemberRequest(member="x")) == EmptyResponse()
     nursery.cancel_scope.cancel()
 
 
-async def test_an_answer_that_only_a_later_release_understands_fails_its_call(nursery):
+async def test_unknown_response_fails_only_its_own_call(nursery):
     left, right = memory_stream_pair()
 
     async def handle(request: RpcRequest) -> object:
         return AskLater() if isinstance(request, ReadIndexRequest) else EmptyResponse()
 
     nursery.start_soon(_serve, right, handle)
-    caller = RpcClient(left, peer="server")
-    nursery.start_soon(_run, caller)
+    client = RpcClient(left, peer="server")
+    nursery.start_soon(_run, client)
     with pytest.raises(CallRefused):
-        await caller.call(ReadIndexRequest())
-    assert await caller.call(RemoveMemberRequest(member="x")) == EmptyResponse()
+        await client.call(ReadIndexRequest())
+    assert await client.call(RemoveMemberRequest(member="x")) == EmptyResponse()
     nursery.cancel_scope.cancel()
 
 
@@ -221,6 +213,6 @@ async def _serve(stream: trio.abc.Stream, handle: object) -> None:
         pass
 
 
-async def _run(caller: RpcClient) -> None:
+async def _run(client: RpcClient) -> None:
     with suppress(ConnectionLost):
-        await caller.run()
+        await client.run()

@@ -1,4 +1,4 @@
-"""Each side ends its own direction, on a connection that cannot."""
+"""Half-close on top of a stream that does not support it."""
 
 import pytest
 import trio
@@ -15,34 +15,34 @@ def pair():
     return FramedDuplexStream(ours), FramedDuplexStream(theirs)
 
 
-async def all_of(stream: trio.abc.ReceiveStream) -> bytes:
-    found = b""
+async def read_all(stream: trio.abc.ReceiveStream) -> bytes:
+    received = b""
     while data := await stream.receive_some(7):
-        found += data
-    return found
+        received += data
+    return received
 
 
-async def test_one_direction_goes_on_when_the_other_has_ended(pair):
-    one, other = pair
-    await one.send_all(b"question")
-    await one.send_eof()
-    assert await all_of(other) == b"question"
-    assert await other.receive_some() == b""
-    await other.send_all(b"answer")
-    await other.send_eof()
-    assert await all_of(one) == b"answer"
+async def test_one_direction_stays_open_after_the_other_is_closed(pair):
+    first, second = pair
+    await first.send_all(b"question")
+    await first.send_eof()
+    assert await read_all(second) == b"question"
+    assert await second.receive_some() == b""
+    await second.send_all(b"answer")
+    await second.send_eof()
+    assert await read_all(first) == b"answer"
 
 
-async def test_a_connection_that_ends_before_its_streams_is_broken(pair):
-    one, other = pair
-    await one.send_all(b"half")
-    await one.aclose()
-    assert await other.receive_some() == b"half"
+async def test_connection_closed_without_an_eof_frame_raises_an_error(pair):
+    first, second = pair
+    await first.send_all(b"half")
+    await first.aclose()
+    assert await second.receive_some() == b"half"
     with pytest.raises(trio.BrokenResourceError):
-        await other.receive_some()
+        await second.receive_some()
 
 
-async def test_what_is_too_large_is_not_taken():
+async def test_oversized_frame_breaks_the_stream():
     ours, theirs = memory_stream_pair()
     await ours.send_all(encode_frame(b"x" * (CHUNK + 1)))
     with pytest.raises(trio.BrokenResourceError, match="is the limit"):
@@ -53,13 +53,13 @@ async def test_what_is_too_large_is_not_taken():
 def test_any_bytes_arrive_in_order(pieces, size):
     async def main() -> bytes:
         ours, theirs = memory_stream_pair()
-        one, other = FramedDuplexStream(ours), FramedDuplexStream(theirs)
+        first, second = FramedDuplexStream(ours), FramedDuplexStream(theirs)
         for piece in pieces:
-            await one.send_all(piece)
-        await one.send_eof()
-        found = b""
-        while data := await other.receive_some(size):
-            found += data
-        return found
+            await first.send_all(piece)
+        await first.send_eof()
+        received = b""
+        while data := await second.receive_some(size):
+            received += data
+        return received
 
     assert trio.run(main) == b"".join(pieces)

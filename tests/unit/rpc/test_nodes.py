@@ -169,7 +169,7 @@ async def test_a_handler_is_cancelled_when_its_caller_is_gone(network, nursery, 
         await ended.wait()
 
 
-async def test_a_call_to_the_managers_goes_on_to_one_that_can_answer(network):
+async def test_call_manager_tries_the_next_manager_after_unavailable(network):
     network.nodes["m1"].handle(GREET, replying(Unavailable("not the leader")))
     with pytest.raises(Unavailable):
         await network.nodes["w1"].call_manager(GREET, Greet())
@@ -184,7 +184,7 @@ async def test_a_refusal_of_one_manager_is_final(network):
         await network.nodes["w1"].call_manager(GREET, Greet(), retry_for=60)
 
 
-async def test_work_on_many_nodes_is_bounded(autojump_clock):
+async def test_for_each_node_limits_its_concurrency(autojump_clock):
     started = []
 
     async def work(_node):
@@ -232,7 +232,9 @@ async def test_requests_of_other_protocols_are_refused_after_a_probe(network):
     ("path", "handler"),
     [("/swarmlet/usage", b"usage"), ("/v1.41/swarmlet/usage", b"usage"), ("/volumes", b"engine")],
 )
-async def test_the_engine_protocol_separates_the_nodes_own_paths(network, path, handler):
+async def test_engine_protocol_routes_usage_requests_to_the_node_and_others_to_the_engine(
+    network, path, handler
+):
     for method, name in ((legacy.USAGE, b"usage"), (legacy.ENGINE, b"engine")):
 
         async def serve(_request, _caller, stream, name=name):

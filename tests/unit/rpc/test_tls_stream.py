@@ -41,7 +41,7 @@ async def pair():
         yield client, server
 
 
-async def test_both_sides_send_more_than_buffers_hold_at_once(pair):
+async def test_both_sides_can_send_more_than_the_socket_buffers_at_the_same_time(pair):
     data = Random(1).randbytes(2 << 20)
 
     async def expect(stream, size):
@@ -60,7 +60,7 @@ async def test_both_sides_send_more_than_buffers_hold_at_once(pair):
 
 
 @pytest.mark.parametrize("size", [100, 50_000])
-async def test_what_does_not_fit_at_once_follows_with_the_next_send(pair, size):
+async def test_send_all_continues_after_a_partial_send_nowait(pair, size):
     client, server = pair
     data, sent, received = Random(2).randbytes(1 << 20), 0, bytearray()
     while count := client.send_nowait(data[sent : sent + size]):
@@ -73,7 +73,7 @@ async def test_what_does_not_fit_at_once_follows_with_the_next_send(pair, size):
     assert received == data
 
 
-async def test_what_was_sent_before_the_end_is_read(pair):
+async def test_data_sent_before_a_close_is_still_received(pair):
     client, server = pair
     await server.send_all(b"bye")
     await server.aclose()
@@ -92,7 +92,7 @@ async def test_a_cancelled_receive_loses_nothing(pair):
         assert await client.receive_some(1) == expected
 
 
-async def test_nothing_follows_half_a_message(pair):
+async def test_send_fails_after_a_partly_sent_message(pair):
     client, _ = pair
     async with trio.open_nursery() as nursery:
         nursery.start_soon(client.send_all, bytes(8 << 20))
@@ -102,7 +102,7 @@ async def test_nothing_follows_half_a_message(pair):
         await client.send_all(b"x")
 
 
-async def test_closing_wakes_who_waits(pair):
+async def test_closing_the_stream_wakes_blocked_readers_and_writers(pair):
     client, _ = pair
 
     async def is_woken(call, argument):
@@ -139,7 +139,7 @@ async def test_a_reply_waits_behind_a_message_that_is_half_sent(pair):
         assert [await far.receive() for _ in range(3)] == [small, large, small]
 
 
-async def test_a_peer_that_reads_nothing_is_lost(pair, mock_clock):
+async def test_send_times_out_if_the_peer_does_not_read(pair, mock_clock):
     mock_clock.autojump_threshold = 0
     channel = Channel[SessionRefused](pair[0], SessionRefused, peer="peer")
     for reason in ("timed out", "not sent completely"):
