@@ -1,1 +1,1 @@
-"""Forwarding and DNS. :mod:`.forwarder` makes the kernel hold what :mod:`.plan` says."""
+"""Forwarding and DNS. :mod:`.forwarder` applies the result of :mod:`.plan` to the kernel."""

@@ -1,6 +1,6 @@
-"""This node's part in encrypted networks as it is now: its keys, and whether its tunnels work.
+"""The state of this node's tunnels: its keys, and whether the tunnels could be created.
 
-What tunnels there should be is :mod:`.plan.tunnels`; how they are made is :mod:`.kernel.wireguard`.
+:mod:`.plan.tunnels` plans the tunnels, and :mod:`.kernel.wireguard` creates them.
 """
 
 import math
@@ -17,53 +17,52 @@ from swarmlet.net.plan.constants import LANE_DEVICES
 from swarmlet.net.plan.facts import HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.links import LinkChanges
 
-#: Seconds before tunnels that could not be made are tried again: other networks wait for the try.
+#: Seconds before failed tunnels are retried. Each attempt delays the other networks.
 TUNNEL_RETRY: Final = 15.0
 
 
 class OverlayEncryption:
-    """The keys that were given, and what came of them."""
+    """This node's tunnel keys, and the last error in creating its tunnels."""
 
     def __init__(self) -> None:
         self._tunnel: LocalTunnel | None = None
-        #: Private keys by public ones.
+        #: Private keys by public key.
         self._private: dict[str, str] = {}
         #: Why there are no keys.
         self._unavailable_reason = ""
-        #: Why tunnels could not be made, and when that is tried again.
+        #: The last error in creating tunnels, and the time of the retry.
         self._last_error = ""
         self.retry_at = math.inf
 
     def set_keys(self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str) -> None:
-        """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
+        """Set the tunnel keys (``private`` by public key), or the ``reason`` why there are none."""
         self._tunnel, self._private, self._unavailable_reason = tunnel, dict(private), reason
         self._last_error, self.retry_at = "", math.inf
 
     def extend_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
-        """The host's facts, with this node's part in encrypted networks."""
+        """Add the tunnel keys to the host facts, or the reason why tunnels are unavailable."""
         if self._last_error and trio.current_time() < self.retry_at:
             return replace(facts, tunnel=None, no_tunnel=self._last_error)
         return replace(facts, tunnel=self._tunnel, no_tunnel=self._unavailable_reason)
 
     def unsupported_reason(self) -> str:
-        """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
+        """Why this node has no tunnel keys, or ""."""
         return "" if self._tunnel else self._unavailable_reason
 
     def problem(self) -> str:
-        """Why this node exchanges no packets of encrypted networks now, or nothing."""
+        """Why this node's tunnels do not work at the moment, or ""."""
         facts = self.extend_facts(HostNetworkFacts())
         return "" if facts.tunnel else facts.no_tunnel
 
     async def ensure_tunnels(
-        self, kernel: Kernel, todo: LinkChanges, *, planned: HostNetworkFacts
+        self, kernel: Kernel, changes: LinkChanges, *, planned: HostNetworkFacts
     ) -> None:
-        """Make tunnels, as they were planned by these facts.
+        """Create or change tunnels. ``planned`` are the facts that the plan was built from.
 
-        What cannot be made is planned without: then the rules refuse what would need it. Raises
-        TunnelFailed, so that it is planned again.
+        Raises TunnelFailed. The next plan then has no tunnels, and refuses encrypted traffic.
         """
         try:
-            await kernel.ensure_tunnels(todo, self._private)
+            await kernel.ensure_tunnels(changes, self._private)
         except TunnelFailed as exc:
             self._last_error, self.retry_at = exc.message, trio.current_time() + TUNNEL_RETRY
             raise
@@ -74,10 +73,7 @@ class OverlayEncryption:
 async def handshakes(
     kernel: Kernel, peers: Iterable[PeerRecord], devices: Iterable[str]
 ) -> tuple[dict[int, int], dict[int, int]]:
-    """When tunnels of each lane last agreed on session keys, by node, in seconds (epoch).
-
-    Only ``devices`` are read.
-    """
+    """For each lane in ``devices``, the Unix time of the last handshake with each node."""
     numbers = {key: peer.number for peer in peers if peer.tunnel for key in peer.tunnel.lanes}
     by_lane: list[dict[int, int]] = []
     for name in LANE_DEVICES:

@@ -67,110 +67,106 @@ log = structlog.get_logger()
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
-#: Seconds between two looks at the settings: ten small files for each bridge.
+#: Seconds between checks of the sysctls, which read ten small files for each bridge.
 SYSCTL_INTERVAL: Final = 2.0
 
-#: Seconds that what an earlier life left is kept as it is when there are containers already, until
-#: somebody says who they are. An engine that hangs is not waited for longer.
-OWNERS_WITHIN: Final = 2.0
+#: Seconds for which a previous daemon's rules stay, until the engine identifies the containers.
+OWNERS_TIMEOUT: Final = 2.0
 
-#: Seconds before what failed is tried again; doubled each time.
+#: The first and the longest pause in seconds before a failed step is retried.
 FIRST_RETRY: Final = 0.2
 LAST_RETRY: Final = 10.0
 
 
 class ForwarderStatistics(msgspec.Struct, frozen=True):
-    """What the forwarder did so far. ``failure`` is why the kernel lags behind now, or ""."""
+    """The forwarder's counters. ``failure`` is why the kernel is out of date, or ""."""
 
-    given: int
+    generation: int
     applied: int
-    looks: int
+    resyncs: int
     repairs: int
     failures: int
     failure: str
 
 
 class Forwarder:
-    """The node's forwarding. ``directory`` keeps what must be put back when the node leaves."""
+    """Keeps the kernel in line with the plan. ``directory`` stores the host's original sysctls."""
 
     def __init__(self, directory: Path) -> None:
         self._commands = CommandRunner()
         self._nft = Nft(self._commands)
         self._kernel = Kernel(self._commands, directory)
         self._tables = ForwardingTables()
-        #: Those of the current step: newer ones may be set while it runs.
+        #: The records of the current step. Newer ones may be set while it runs.
         self._target = self._tables
         self._generation = 0
         self._applied = 0
         self._wake = Wakeup()
         self._progress = Wakeup()
-        # One thing at a time: the loop, and who clears.
+        # Serialises all access to the kernel.
         self._lock = trio.Lock()
         self._plan = ForwardingPlan()
         self._facts = HostNetworkFacts()
-        #: By which ``_plan`` was made.
-        self._planned_by = self._facts
+        #: The facts that ``_plan`` was built from.
+        self._plan_facts = self._facts
         self._indexes = InterfaceIndexes()
         self._resync = ResyncSchedule()
-        #: Bridges and ports that were there when the kernel was last put in order.
+        #: The bridges and ports at the last comparison.
         self._bridges: frozenset[str] = frozenset()
         self._ports: frozenset[str] = frozenset()
-        #: Whether what the kernel holds is known to be ``_plan``.
+        #: Whether the kernel is known to match ``_plan``.
         self._in_sync = False
-        #: Whether the kernel accepts rules that log; None until it was asked.
+        #: Whether the kernel accepts log rules; None until probed.
         self._can_log: bool | None = None
         self._encryption = OverlayEncryption()
         self._owners = PortOwners()
-        #: Interfaces of ports whose owner gets what is its.
-        self._repaired_ports: frozenset[int] = frozenset()
-        #: Other ports, or other owners, than before.
+        #: Interface indexes of the ports that are already pinned.
+        self._pinned_ports: frozenset[int] = frozenset()
+        #: Notified when the ports or their owners change.
         self._ports_changed = Wakeup()
-        self._journal = ForwardingLogger()
+        self._logger = ForwardingLogger()
         #: Called after each change with the services in the kernel, and the number of nodes.
         self.on_applied: Callable[[ServicePlan, int], None] = lambda _services, _nodes: None
 
     @property
     def plan(self) -> ForwardingPlan:
-        """What was applied last."""
+        """The plan that was applied last."""
         return self._plan
 
     async def desired_plan(self) -> ForwardingPlan:
-        """What the records of now want, by what the host was when it was last looked at."""
+        """Build the plan for the latest records and the last known host facts."""
         return await self._compute(build_plan, self._tables, self._facts, self._plan)
 
     @property
     def failure(self) -> str:
-        """Why the kernel lags behind what was given, or nothing."""
-        return self._journal.failure
+        """Why the latest records are not applied, or ""."""
+        return self._logger.failure
 
     @property
     def engine_has_rules(self) -> bool:
-        """Whether the engine's own firewall rules are there."""
+        """Whether the engine's own firewall rules exist."""
         return self._facts.accept_chain == ENGINE_CHAIN
 
     @property
     def engine_rules_gone(self) -> bool:
-        """Whether the engine's own firewall rules were there and are no more."""
-        return self._journal.engine_rules_gone
+        """Whether the engine's own firewall rules have disappeared."""
+        return self._logger.engine_rules_gone
 
     def statistics(self) -> ForwarderStatistics:
-        """Counters, and whether the kernel has what was given."""
+        """The counters of updates, comparisons, repairs and failures."""
         return ForwarderStatistics(
             self._generation,
             self._applied,
             self._resync.resyncs,
-            self._journal.repairs,
-            self._journal.failures,
-            self._journal.failure,
+            self._logger.repairs,
+            self._logger.failures,
+            self._logger.failure,
         )
 
     def set_tables(self, tables: ForwardingTables) -> None:
-        """Forward by these from now on.
-
-        Records that do not say who this node is change nothing: they come when it is known.
-        """
+        """Set the records to apply. Records without this node's number change nothing."""
         if _own_identity(tables) != _own_identity(self._tables):
-            # What is read from the machine depends on it: which device is the underlay.
+            # The underlay device depends on the node's address.
             self._resync.invalidate_all()
         self._tables = tables
         self._generation += 1
@@ -179,51 +175,53 @@ class Forwarder:
     def set_tunnel(
         self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
     ) -> None:
-        """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
+        """Set the tunnel keys (``private`` by public key), or the ``reason`` why there are none."""
         self._encryption.set_keys(tunnel, private, reason)
         self._facts = self._merge_facts(self._facts)
         self._resync.invalidate_all()
         self.set_tables(self._tables)
 
     async def encryption_unsupported_reason(self) -> str:
-        """Why this host can have no tunnels, and what to do about it; or nothing."""
+        """Why this host cannot create tunnels, and how to fix that; "" if it can."""
         return await self._kernel.wireguard.unsupported_reason()
 
     async def handshakes(self) -> tuple[dict[int, int], dict[int, int]]:
-        """When tunnels of each lane last agreed on session keys, by node, in seconds (epoch)."""
+        """For each lane, the Unix time of the last handshake with each node."""
         devices = self._plan.links.tunnels
         return await encryption.handshakes(self._kernel, self._tables.peers.values(), devices)
 
     def tunnel_unsupported_reason(self) -> str:
-        """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
+        """Why this node has no tunnel keys, or ""."""
         return self._encryption.unsupported_reason()
 
     def tunnel_problem(self) -> str:
-        """Why this node exchanges no packets of encrypted networks now, or nothing."""
+        """Why this node's tunnels do not work at the moment, or ""."""
         return self._encryption.problem()
 
     def _merge_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
-        """What was read from the machine, with what was told."""
+        """Add the tunnel keys, port owners and log support to facts read from the host."""
         facts = replace(facts, can_log=self._can_log is not False)
         return self._owners.extend_facts(self._encryption.extend_facts(facts))
 
     @property
     def ports(self) -> Mapping[str, BridgePort]:
-        """The ports of our bridges, by name, when they were last looked at."""
+        """The last known ports of our bridges, by name."""
         return self._facts.ports
 
     async def wait_ports_changed(self) -> None:
-        """Return when other ports are found than before, or owners of some become known."""
+        """Wait until the bridge ports or their owners change."""
         await self._ports_changed.wait()
 
     async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
-        """Take in who is plugged in now. Raises ForwardingFailed."""
+        """Record which container is behind each bridge port. Raises ForwardingFailed."""
         async with self._lock:
             ports = (await self._kernel.read_bridges()).ports
             numbers = await rtnetlink.namespace_ids(
-                self._commands, [guest.namespace for guest in containers]
+                self._commands, [container.namespace for container in containers]
             )
-            namespace_owners = zip(numbers, (guest.endpoints for guest in containers), strict=True)
+            namespace_owners = zip(
+                numbers, (container.endpoints for container in containers), strict=True
+            )
             if not self._owners.register(ports, namespace_owners):
                 return
             self._set_facts(self._owners.extend_facts(replace(self._facts, ports=ports)))
@@ -236,20 +234,20 @@ class Forwarder:
             self._ports_changed.notify()
 
     async def wait_applied(self) -> None:
-        """Return once the kernel forwards by what was set last, or by something newer."""
+        """Wait until the records that were set last, or newer ones, are applied."""
         number = self._generation
         while self._applied < number:
             await self._progress.wait()
         await trio.lowlevel.checkpoint_if_cancelled()
 
     def bridge(self, network: NetworkRecord) -> Bridge:
-        """The bridge of a network on this node. Its MTU is right once something is applied."""
+        """The bridge of a network on this node. Its MTU is valid once a plan has been applied."""
         own = self._tables.own_peer
         encryption = own.encryption if own else Encryption.OFF
         return bridge_of(network, self._facts.underlay_mtu, encryption)
 
     async def configure_bridge(self, network: NetworkRecord) -> None:
-        """Set up a bridge that was just made, before containers are plugged into it."""
+        """Set the sysctls of a new bridge, before containers are connected to it."""
         name = self.bridge(network).name
         async with self._lock:
             observed = await self._kernel.read_state(self._tables)
@@ -259,12 +257,12 @@ class Forwarder:
             if failures := self._kernel.write_sysctls(bridge_sysctls(name)):
                 raise ForwardingFailed(f"bridge {name}", "; ".join(failures))
             self._bridges |= {name}
-            # Rules name its hardware address.
+            # Rules match the bridge's MAC address.
             self._set_facts(replace(self._facts, gateways=observed.facts.gateways))
         self.set_tables(self._tables)
 
     async def ensure_bridge(self, network: NetworkRecord) -> bool:
-        """Make the bridge of a network if there is none; says whether. Raises ForwardingFailed."""
+        """Create a network's bridge; return False if it exists. Raises ForwardingFailed."""
         bridge = self.bridge(network)
         async with self._lock:
             if self._kernel.has_device(bridge.name):
@@ -281,7 +279,7 @@ class Forwarder:
                 await self._kernel.finish(LinkChanges(removals=[f"link del {name}"]))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the kernel as the records want it, until cancelled; then it still is."""
+        """Reconcile the kernel with the records until cancelled. The kernel state then stays."""
         is_own_pid = self._commands.is_own
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
@@ -305,7 +303,7 @@ class Forwarder:
             await self._loop()
 
     async def _read_initial_facts(self) -> None:
-        """Know the underlay's MTU before anybody asks for a bridge, if it can be known."""
+        """Read the host facts early, so that the first bridge gets the right MTU."""
         if self._tables.me:
             with contextlib.suppress(ForwardingFailed):
                 async with self._lock:
@@ -314,13 +312,13 @@ class Forwarder:
                     self._indexes = observed.indexes
 
     async def _await_owners(self) -> None:
-        """Without them the rules would be laxer than those that are there."""
-        with trio.move_on_after(OWNERS_WITHIN):
+        """Wait for the port owners: rules without them are laxer than the existing rules."""
+        with trio.move_on_after(OWNERS_TIMEOUT):
             while unowned_ports(self.ports):
                 await self.wait_ports_changed()
 
     async def observe(self) -> tuple[ForwardingPlan, ObservedHost]:
-        """The plan as the records are now, and what the host holds instead."""
+        """The plan for the latest records, and the observed state of the host."""
         async with self._lock:
             observed = await self._kernel.read_state(self._tables)
             facts = self._merge_facts(observed.facts)
@@ -330,11 +328,11 @@ class Forwarder:
             return desired, ObservedHost(links, await self._listings(desired), observed.bridges)
 
     async def find_drift(self) -> list[str]:
-        """Each thing in which the host is not as the records want it; it is only looked at."""
+        """Describe each difference between the host and the plan, without repairing it."""
         return await self._compute(find_drift, *await self.observe())
 
     async def firewall_blocks(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
-        """Chains of other programs that refuse what this node needs, and who may do so."""
+        """Other programs' chains that block packets this node needs, and chains that might."""
         samples = required_packets(
             data_port=self._tables.data_port,
             control_port=self._tables.control_port,
@@ -344,7 +342,7 @@ class Forwarder:
         return await firewall.find_firewall_blocks(self._nft, samples)
 
     async def repair(self) -> None:
-        """Look at everything now, and repair it."""
+        """Compare the whole kernel state with the plan now, and repair it."""
         self._resync.invalidate_all()
         self.set_tables(self._tables)
         await self.wait_applied()
@@ -360,10 +358,10 @@ class Forwarder:
     async def watch_held_packets(
         self, notify: Callable[[str, str], None], on_listening: Callable[[], None]
     ) -> None:
-        """Pass on the service and the client of held packets. Raises ForwardingFailed."""
+        """Report the service and client of each held packet. Raises ForwardingFailed."""
 
         async def after_change(service_id: str, client: str) -> None:
-            async with self._lock:  # a new rule logs before ``on_applied`` tells of it
+            async with self._lock:  # a new rule can log before ``on_applied`` is called
                 notify(service_id, client)
 
         async with self._lock:
@@ -373,7 +371,7 @@ class Forwarder:
         await traffic.watch_held_packets(after_change, on_listening)
 
     async def _probe_log(self) -> ForwardingFailed | None:
-        """Find out whether rules may log, and plan accordingly. Returns the kernel's refusal."""
+        """Test whether the kernel accepts log rules, and replan. Returns the error, if any."""
         failure = None
         try:
             await self._nft.run(LOG_PROBE)
@@ -386,10 +384,10 @@ class Forwarder:
         return failure
 
     async def clear(self) -> None:
-        """Take everything away and put the host's own settings back: the node leaves.
+        """Remove all our kernel state and restore the host's sysctls, when the node leaves.
 
-        The engine's networks are for their owner to remove. All of it is tried; raises
-        ForwardingFailed when something stays. It may be called again.
+        The engine's networks stay. Every step is tried, and may be repeated. Raises
+        ForwardingFailed.
         """
         async with self._lock:
             subnets = [network.subnet for network in self._tables.networks.values()]
@@ -399,8 +397,8 @@ class Forwarder:
             failures: list[str] = []
             for step in (
                 functools.partial(self._nft.run, delete_script((IP_TABLE, BRIDGE_TABLE))),
-                self._unlink,
-                # Without our rules they lead nowhere.
+                self._remove_links,
+                # Redirected flows are useless without our rules.
                 functools.partial(
                     delete_flows,
                     self._commands,
@@ -415,17 +413,17 @@ class Forwarder:
             if failures:
                 raise ForwardingFailed("clearing", "; ".join(failures))
 
-    async def _unlink(self) -> None:
-        """Remove all that is ours beside the tables."""
+    async def _remove_links(self) -> None:
+        """Remove our devices, routes, policy rules and iptables rules."""
         observed = await self._kernel.read_state(ForwardingTables())
-        todo = await compute(
+        changes = await compute(
             lambda: diff_links(observed.links, LinkState()),
             is_long=len(observed.links.routes) > MANY_TASKS,
         )
-        await self._kernel.finish(todo)
+        await self._kernel.finish(changes)
 
     async def _run_watch(self, watch: Callable[[], Awaitable[None]]) -> None:
-        """Listen for ever; without it, foreign changes wait for the next minute's look."""
+        """Run a netlink watch, and restart it when it fails."""
         while True:
             try:
                 await watch()
@@ -461,27 +459,27 @@ class Forwarder:
                 try:
                     await self._step(tables)
                 except ForwardingFailed as exc:
-                    self._journal.log_failure(exc)
+                    self._logger.log_failure(exc)
                     if self._can_log is None and any(s.on_demand for s in tables.services.values()):
                         await self._probe_log()
                 else:
-                    self._journal.failure = ""
+                    self._logger.failure = ""
                     backoff.reset()
                     self._mark_applied(number)
                     continue
-            # The kernel holds something between two plans: only a look can tell what.
+            # The kernel is between two plans, so the next step compares everything.
             await trio.sleep(FIRST_RETRY)
             await self._wake.wait_until(trio.current_time() + backoff.delay() - FIRST_RETRY)
             self._wake.set()
 
     async def _wait(self) -> None:
-        """Until there is something to do."""
+        """Wait for new records, a foreign change, or the next periodic comparison."""
         deadline = min(self._resync.next_resync, self._encryption.retry_at)
         await self._wake.wait_until(max(deadline, 0.0) if self._tables.me else math.inf)
         self._wake.clear()
 
     async def _step(self, tables: ForwardingTables) -> None:
-        """Make the kernel what these records want."""
+        """Apply these records, with a comparison of the kernel state if one is due."""
         self._target = tables
         was_in_sync, self._in_sync = self._in_sync, False
         now = trio.current_time()
@@ -492,11 +490,11 @@ class Forwarder:
                 await self._check(tables, to_check, in_sync=was_in_sync)
                 return
         facts = self._facts
-        if tables is self._plan.tables and facts is self._planned_by:
+        if tables is self._plan.tables and facts is self._plan_facts:
             self._in_sync = was_in_sync
             return
         await self._advance(await self._compute(build_plan, tables, facts, self._plan), facts)
-        self._planned_by = facts
+        self._plan_facts = facts
 
     async def _compute(self, function: Callable[[*Args], T], *args: *Args) -> T:
         """Call a pure function whose time grows with the number of tasks."""
@@ -504,24 +502,24 @@ class Forwarder:
         return await compute(lambda: function(*args), is_long=is_long)
 
     async def _update_ports(self) -> bool:
-        """Take in ports that came or went. Returns False if more may have changed."""
+        """Read added and removed bridge ports. Returns False if more may have changed."""
         if iptables.has_legacy_tables():  # an engine may add rules for each container
             return False
-        found = await self._kernel.read_bridges()
-        hairpin = self._plan.links.hairpin.intersection(found.ports)
-        if found.gateways != self._facts.gateways or not hairpin <= found.hairpin:
+        bridges = await self._kernel.read_bridges()
+        hairpin = self._plan.links.hairpin.intersection(bridges.ports)
+        if bridges.gateways != self._facts.gateways or not hairpin <= bridges.hairpin:
             return False
-        self._owners.retain(found.ports)
-        self._set_facts(self._owners.extend_facts(replace(self._facts, ports=found.ports)))
-        self._ports = frozenset(found.ports)
+        self._owners.retain(bridges.ports)
+        self._set_facts(self._owners.extend_facts(replace(self._facts, ports=bridges.ports)))
+        self._ports = frozenset(bridges.ports)
         return True
 
     async def _advance(self, new: ForwardingPlan, facts: HostNetworkFacts) -> None:
-        """From the plan that the kernel holds to a new one, which was made by these facts."""
-        todo = await self._compute(diff_links, self._plan.links, new.links)
+        """Apply the difference between the current plan and a new one, built from ``facts``."""
+        changes = await self._compute(diff_links, self._plan.links, new.links)
         commands = await self._compute(diff_tables, self._plan.rules, new.rules)
-        await self._encryption.ensure_tunnels(self._kernel, todo, planned=facts)
-        await self._kernel.apply(todo)
+        await self._encryption.ensure_tunnels(self._kernel, changes, planned=facts)
+        await self._kernel.apply(changes)
         full_reload = commands is None
         if commands is None:
             await self._replace_rules(new)
@@ -530,21 +528,21 @@ class Forwarder:
                 await self._nft.apply(commands)
             except ForwardingFailed:  # another program changed our tables
                 await self._replace_rules(new)
-                self._repaired_ports, full_reload = frozenset(), True
+                self._pinned_ports, full_reload = frozenset(), True
         await self._end_flows(new, full_reload=full_reload)
         await self._repair_neighbours()
-        await self._kernel.finish(todo)
+        await self._kernel.finish(changes)
         self._plan, self._in_sync = new, True
-        self._journal.log_skipped(new.problems)
+        self._logger.log_skipped(new.problems)
 
     async def _check(
         self, tables: ForwardingTables, to_check: KernelChange, *, in_sync: bool
     ) -> None:
-        """Look at the host, and make it as planned, whatever it is now."""
+        """Read the host's state, and repair every difference from the plan."""
         old = self._plan
         desired = await self._compute(build_plan, tables, self._facts, old)
         observed = await self._kernel.read_state(tables, desired.links.sysctls)
-        self._journal.log_engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
+        self._logger.log_engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
         self._owners.retain(observed.facts.ports)
         self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
@@ -552,9 +550,9 @@ class Forwarder:
         listings = await self._listings(new) if KernelChange.RULES in to_check else None
         if in_sync:
             await self._report(old, observed, listings)
-        todo = await self._compute(diff_links, observed.links, new.links)
-        await self._encryption.ensure_tunnels(self._kernel, todo, planned=facts)
-        await self._kernel.apply(todo)
+        changes = await self._compute(diff_links, observed.links, new.links)
+        await self._encryption.ensure_tunnels(self._kernel, changes, planned=facts)
+        await self._kernel.apply(changes)
         full_reload = not in_sync or listings is not None
         if listings is None:
             commands = await self._compute(diff_tables, old.rules, new.rules)
@@ -562,24 +560,24 @@ class Forwarder:
             commands = [] if listings == await self._compute(_expected_rules, new) else None
         if commands is None:
             await self._replace_rules(new)
-            # While they were others, anybody may have spoken in anybody's name.
-            self._repaired_ports, full_reload = frozenset(), True
+            # While the rules were wrong, any container could have forged addresses.
+            self._pinned_ports, full_reload = frozenset(), True
         elif commands:
             await self._nft.apply(commands)
         await self._end_flows(new, full_reload=full_reload)
         await self._repair_neighbours()
-        await self._kernel.finish(todo)
-        self._plan, self._planned_by, self._in_sync = new, facts, True
+        await self._kernel.finish(changes)
+        self._plan, self._plan_facts, self._in_sync = new, facts, True
         self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
-        self._journal.log_skipped(new.problems)
+        self._logger.log_skipped(new.problems)
 
     async def _replace_rules(self, new: ForwardingPlan) -> None:
         await self._nft.run(await self._compute(replace_script, new.rules))
 
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
-        """End the flows to what left.
+        """Delete flows to removed backends.
 
-        ``full_reload``: the tables may not know where flows went so far.
+        After a ``full_reload`` the sets of targets are empty.
         """
         waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
         if full_reload or new.limits != self._plan.limits:
@@ -595,12 +593,15 @@ class Forwarder:
         await stale_flows.probe_clients(self._commands, waiting)
 
     async def _repair_neighbours(self) -> None:
-        """Undo what was said in the names of owners while nobody knew them. Rules are first."""
+        """Reset neighbour entries learned before a port's owner was known.
+
+        Call it after the rules.
+        """
         ports = {name: port for name, port in self._facts.ports.items() if port.owner}
         await self._kernel.pin_port_owners(
-            {n: p for n, p in ports.items() if p.number not in self._repaired_ports}
+            {n: p for n, p in ports.items() if p.number not in self._pinned_ports}
         )
-        self._repaired_ports = frozenset(port.number for port in ports.values())
+        self._pinned_ports = frozenset(port.number for port in ports.values())
 
     async def _listings(self, desired: ForwardingPlan) -> dict[str, ObservedTable]:
         listings: dict[str, ObservedTable] = {}
@@ -613,11 +614,11 @@ class Forwarder:
     async def _report(
         self, old: ForwardingPlan, observed: KernelState, listings: dict[str, ObservedTable] | None
     ) -> None:
-        """Name what others changed; what is only newly wanted, or gone, is no difference."""
+        """Log the changes by other programs, as differences from the previous plan."""
         rules = await self._compute(_expected_rules, old) if listings is None else listings
         baseline = without_pending(old, self._bridges, self._ports & observed.facts.ports.keys())
         host = ObservedHost(observed.links, rules, observed.bridges)
-        self._journal.log_repairs(await self._compute(find_drift, baseline, host))
+        self._logger.log_repairs(await self._compute(find_drift, baseline, host))
 
     def _mark_applied(self, number: int) -> None:
         self._applied = number
@@ -625,13 +626,13 @@ class Forwarder:
         self._progress.notify()
 
     def _on_foreign_change(self, changed: KernelChange) -> None:
-        """Somebody changed something: look at it soon."""
+        """Schedule a comparison after another program has changed the kernel."""
         if self._resync.invalidate(changed, trio.current_time()):
             self._wake.set()
 
 
 def _own_identity(tables: ForwardingTables) -> tuple[int, str]:
-    """Who this node is."""
+    """This node's number and address."""
     return tables.me, next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
 
 

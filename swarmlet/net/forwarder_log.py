@@ -10,47 +10,44 @@ from swarmlet.net.plan.constants import ENGINE_CHAIN
 
 log = structlog.get_logger()
 
-#: Named in the log, of one look's differences; a flushed table has thousands.
-NAMED: Final = 20
+#: The limit of differences logged for one comparison; a flushed table has thousands.
+MAX_LOGGED: Final = 20
 
 
 class ForwardingLogger:
-    """Counts repairs and failures; ``failure`` is why the kernel lags behind now, or ""."""
+    """Logs and counts repairs and failures. ``failure`` is the current error, or ""."""
 
     def __init__(self) -> None:
         self.repairs = self.failures = 0
         self.failure = ""
-        #: Whether the engine's own firewall rules were there and are no more.
+        #: Whether the engine's own firewall rules have disappeared.
         self.engine_rules_gone = False
         self._problems: frozenset[str] = frozenset()
 
     def log_repairs(self, differences: Sequence[str]) -> None:
-        """Name what others changed."""
+        """Log the changes by other programs that were repaired."""
         self.repairs += len(differences)
-        for difference in differences[:NAMED]:
+        for difference in differences[:MAX_LOGGED]:
             log.warning("forwarding-repaired", difference=difference)
-        if len(differences) > NAMED:
-            log.warning("forwarding-repaired", more=len(differences) - NAMED)
+        if len(differences) > MAX_LOGGED:
+            log.warning("forwarding-repaired", more=len(differences) - MAX_LOGGED)
 
     def log_skipped(self, problems: Iterable[str]) -> None:
-        """Say what the plan leaves out."""
+        """Log the records that the plan newly skips."""
         current = frozenset(problems)
-        for problem in sorted(current - self._problems)[:NAMED]:
+        for problem in sorted(current - self._problems)[:MAX_LOGGED]:
             log.warning("forwarding-record-skipped", problem=problem)
         self._problems = current
 
     def log_failure(self, exc: ForwardingFailed) -> None:
-        """Say why the kernel lags behind."""
+        """Count a failure, and log it unless it repeats the last one."""
         self.failures += 1
         if exc.message != self.failure:
             log.error("forwarding-failed", reason=exc.message)
         self.failure = exc.message
 
     def log_engine_chain(self, before: str, chain: str) -> None:
-        """Say that a foreign flush took the engine's rules along: ours come back by us.
-
-        The chains, before and now, where forwarded packets must be accepted.
-        """
+        """Log an error if the iptables chain for our accept rule is no longer the engine's."""
         if chain == ENGINE_CHAIN:
             self.engine_rules_gone = False
         elif before == ENGINE_CHAIN:

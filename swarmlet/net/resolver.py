@@ -1,13 +1,11 @@
-"""The resolver: names of the cluster for the tasks of this node, in a process of its own.
+"""The resolver's process, which serves the cluster's DNS names to the tasks of this node.
 
-Names are part of the data path, and the daemon is not: this process goes on answering while the
-daemon restarts or is upgraded. So it imports no more than it needs; the agent starts it and watches
-over it (:mod:`swarmlet.net.dns.supervisor`) and tells it everything by replacing a file.
+It keeps answering while the daemon restarts or is upgraded, and imports only what it needs. The
+agent supervises it (:mod:`swarmlet.net.dns.supervisor`), and updates it by replacing a file.
 
     python -m swarmlet.net.resolver --table FILE [--record FILE] [--ready-fd N]...
 
-It ends at SIGTERM, and when its record names another process: that is its successor, which listens
-already.
+It exits on SIGTERM, or when its record names a successor, which is then already listening.
 """
 
 import argparse
@@ -32,23 +30,23 @@ from swarmlet.net.dns.server import DnsServer
 from swarmlet.net.dns.upstreams import RESOLV_CONF, Upstreams
 from swarmlet.runtime.clock import system_rng
 
-#: Seconds between looks at the files, if the kernel announces no changes.
-LOOK_EVERY: Final = 0.2
+#: Seconds between checks of the files, if the kernel announces no changes.
+POLL_INTERVAL: Final = 0.2
 
-#: Seconds between looks while the kernel announces changes, in case the directory is replaced.
-IDLE_LOOK_EVERY: Final = 5.0
+#: Seconds between checks while the kernel announces changes, in case the directory is replaced.
+IDLE_POLL_INTERVAL: Final = 5.0
 
 #: Seconds in which queries are answered before the next table is read.
-MIN_LOOK_INTERVAL: Final = 0.1
+MIN_RELOAD_INTERVAL: Final = 0.1
 
-#: Without a table there is nothing to do. It is written before this process is started.
-TABLE_WITHIN: Final = 10.0
+#: Timeout in seconds for the first table, which is written before this process starts.
+TABLE_TIMEOUT: Final = 10.0
 
 log = logging.getLogger(__name__)
 
 
 class ResolverOptions(argparse.Namespace):
-    """The command line."""
+    """The resolver's command-line options."""
 
     table: Path
     record: Path | None
@@ -59,7 +57,7 @@ class ResolverOptions(argparse.Namespace):
 
 
 def parse_args(argv: Sequence[str]) -> ResolverOptions:
-    """Read the command line."""
+    """Parse the resolver's command line."""
     parser = argparse.ArgumentParser(prog="python -m swarmlet.net.resolver")
     parser.add_argument("--table", type=Path, required=True, help="what to answer, and where")
     parser.add_argument("--record", type=Path, help="file that says which process is the resolver")
@@ -75,7 +73,7 @@ def parse_args(argv: Sequence[str]) -> ResolverOptions:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run until told to end; returns the exit status."""
+    """Run the resolver until it is stopped or replaced; return the exit status."""
     options = parse_args(sys.argv[1:] if argv is None else argv)
     process.set_up("resolver")
     return trio.run(_run, options)
@@ -85,10 +83,10 @@ async def _run(options: ResolverOptions) -> int:
     rng = system_rng()
     upstreams = Upstreams(rng, port=options.upstream_port, resolv_conf=options.resolv_conf)
     server = DnsServer(upstreams, rng)
-    follower = NameTableWatcher(options.table)
+    watcher = NameTableWatcher(options.table)
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        with trio.move_on_after(TABLE_WITHIN) as waiting:
-            server.set_table(await follower.wait_table())
+        with trio.move_on_after(TABLE_TIMEOUT) as waiting:
+            server.set_table(await watcher.wait_table())
         if waiting.cancelled_caught:
             log.error("name-table-missing file=%s formerly=no-table", options.table)
             return 1
@@ -99,10 +97,10 @@ async def _run(options: ResolverOptions) -> int:
             )
             process.notify_ready(options.ready_fd)
             log.info("resolver-ready version=%s", __version__)
-            async with trio.open_nursery() as ends:
-                ends.start_soon(_wait_signal, signals, ends.cancel_scope)
-                await _follow(follower, server, own_record)
-                ends.cancel_scope.cancel()
+            async with trio.open_nursery() as until_stopped:
+                until_stopped.start_soon(_wait_signal, signals, until_stopped.cancel_scope)
+                await _follow(watcher, server, own_record)
+                until_stopped.cancel_scope.cancel()
             await server.drain()
             nursery.cancel_scope.cancel()
         if own_record is not None:
@@ -112,14 +110,14 @@ async def _run(options: ResolverOptions) -> int:
 
 
 class NameTableWatcher:
-    """The table's file: each good new table once; of a bad one the reason, once."""
+    """Reads the name table whenever its file changes, and logs a damaged table once."""
 
     def __init__(self, path: Path) -> None:
         self._file = WatchedFile(path)
         self.directory = path.parent
 
     def poll(self) -> NameTable | None:
-        """A new table, if there is one that can be read."""
+        """The table, if its file has changed and is valid."""
         if not self._file.changed():
             return None
         try:
@@ -134,28 +132,28 @@ class NameTableWatcher:
             return None
 
     async def wait_table(self) -> NameTable:
-        """The next table."""
+        """Wait for the next valid table."""
         while True:
             table = self.poll()
             if table is not None:
                 return table
-            await trio.sleep(LOOK_EVERY)
+            await trio.sleep(POLL_INTERVAL)
 
 
 async def _follow(
-    follower: NameTableWatcher, server: DnsServer, own_record: process.PidFile | None
+    watcher: NameTableWatcher, server: DnsServer, own_record: process.PidFile | None
 ) -> None:
-    """Use each new table, until another process is the resolver."""
-    with _directory_changes(follower.directory) as changes:
+    """Load each new table, until another process replaces this one."""
+    with _directory_changes(watcher.directory) as changes:
         while own_record is None or own_record.is_owned():
-            table = follower.poll()
+            table = watcher.poll()
             if table is not None:
                 server.set_table(table)
             if changes is None:
-                await trio.sleep(LOOK_EVERY)
+                await trio.sleep(POLL_INTERVAL)
             else:
-                await trio.sleep(MIN_LOOK_INTERVAL)
-                with trio.move_on_after(IDLE_LOOK_EVERY):
+                await trio.sleep(MIN_RELOAD_INTERVAL)
+                with trio.move_on_after(IDLE_POLL_INTERVAL):
                     await anext(changes)
     log.info("resolver-replaced formerly=succeeded-by-another")
 

@@ -35,7 +35,7 @@ async def gather_node_facts(
         facts = replace(
             facts,
             past_firewall=await probe.services_past_firewall(plan.tables),
-            blocks_transit=bool(plan.frame.basis and plan.frame.basis.host.blocks_transit),
+            blocks_transit=plan.host.blocks_transit,
         )
     manager = membership.role_manager.manager if membership else None
     cluster = manager.replica.view.cluster if manager else None

@@ -17,7 +17,7 @@ def lan(request):
 
 @pytest.fixture(params=MODES)
 def fresh(request):
-    """Two hosts of a test's own, which it may break."""
+    """Two hosts for a single test, which may break them."""
     for lan in lan_of(2):
         bridge_nf(lan, request.param)
         lan.network("red", 9)
@@ -34,12 +34,12 @@ def fresh(request):
 
 @pytest.fixture
 def empty():
-    """Two hosts that know each other."""
+    """Two hosts without networks or services."""
     yield from lan_of(2)
 
 
 def bridge_nf(lan: Lan, mode: str) -> None:
-    """Whether bridged packets pass iptables: some hosts need it, some cannot have it."""
+    """Set whether bridged packets pass iptables. Hosts of both kinds exist."""
     for host in lan.hosts.values():
         host.space.sysctl("net/bridge/bridge-nf-call-iptables", "1" if "on" in mode else "0")
 

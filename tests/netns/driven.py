@@ -1,4 +1,4 @@
-"""A forwarder in a network namespace, as the test's servant."""
+"""Starts a forwarder in a network namespace, and sends it commands."""
 
 import atexit
 import contextlib
@@ -41,7 +41,7 @@ class Driven:
         self.path = path
         self.options = options
         self.directory = Path(tempfile.mkdtemp(prefix="swl-netns-"))
-        self._orders: io.BufferedRWPair | None = None
+        self._channel: io.BufferedRWPair | None = None
         self._pidfd = -1
 
     def start(self) -> None:
@@ -55,13 +55,13 @@ class Driven:
         ):
             socket.send_fds(fork_server(), [request], [f.fileno() for f in (space, theirs, log)])
             _, (self._pidfd,), _, _ = socket.recv_fds(fork_server(), 16, 1)
-            self._orders = ours.makefile("rwb")
+            self._channel = ours.makefile("rwb")
 
     def order(self, name: str, value: Any = None) -> Any:
-        assert self._orders
-        self._orders.write(msgspec.json.encode({name: value}) + b"\n")
-        self._orders.flush()
-        answer = msgspec.json.decode(self._orders.readline())
+        assert self._channel
+        self._channel.write(msgspec.json.encode({name: value}) + b"\n")
+        self._channel.flush()
+        answer = msgspec.json.decode(self._channel.readline())
         assert "error" not in answer, (answer, self.log())
         return answer["result"]
 
@@ -69,7 +69,7 @@ class Driven:
         return (self.directory / "log").read_text()
 
     def kill(self) -> None:
-        if self._orders is None:
+        if self._channel is None:
             return
         with contextlib.suppress(ProcessLookupError):
             signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
@@ -77,8 +77,8 @@ class Driven:
         ended.register(self._pidfd)
         assert ended.poll(PATIENCE * 1000)
         os.close(self._pidfd)
-        self._orders.close()
-        self._orders = None
+        self._channel.close()
+        self._channel = None
 
     def delete(self) -> None:
         self.kill()

@@ -27,10 +27,12 @@ from swarmlet.net.plan.facts import PortOwner
 from swarmlet.obs import log
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, wall_clock
 
-#: Seconds for a kernel to take what it is given, repeated if need be.
+#: Timeout in seconds for applying records, retries included.
 PATIENCE = 15.0
-#: A step is due whenever it is asked for, but a new key is not used before others have it.
-HASTY = RotationSchedule(period=Nanos(0), least=Nanos(0), most=Nanos(1800 * SECOND), keep=Nanos(0))
+#: A rotation step is always due, but a new key is not used before the peers have it.
+FAST_ROTATION = RotationSchedule(
+    period=Nanos(0), least=Nanos(0), most=Nanos(1800 * SECOND), keep=Nanos(0)
+)
 
 # linux/sched.h, linux/mount.h
 CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
@@ -51,17 +53,17 @@ async def answer_keys(forwarder: Forwarder, keys: TunnelKeyManager, order: dict[
             return await answer(forwarder, order)
 
 
-async def identify(forwarder: Forwarder, guests: list[dict[str, Any]]) -> None:
-    """Of each, its namespace by a path, and what it was given at each bridge."""
+async def identify(forwarder: Forwarder, containers: list[dict[str, Any]]) -> None:
+    """Report containers to the forwarder, each with a namespace path and addresses by bridge."""
     with ExitStack() as files:
-        met = [
+        sandboxes = [
             Sandbox(
-                files.enter_context(Path(guest["path"]).open()).fileno(),  # noqa: ASYNC230
-                msgspec.convert(guest["places"], dict[str, PortOwner]),
+                files.enter_context(Path(container["path"]).open()).fileno(),  # noqa: ASYNC230
+                msgspec.convert(container["places"], dict[str, PortOwner]),
             )
-            for guest in guests
+            for container in containers
         ]
-        await forwarder.set_port_owners(met)
+        await forwarder.set_port_owners(sandboxes)
 
 
 async def next_held(forwarder):
@@ -93,8 +95,8 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
             return await forwarder.firewall_blocks()
         case {"repair": _}:
             await forwarder.repair()
-        case {"identify": guests}:
-            await identify(forwarder, guests)
+        case {"identify": containers}:
+            await identify(forwarder, containers)
         case {"owned": _}:
             return len(forwarder.plan.rules["bridge"].sets["owned"].items)
         case {"connections": addresses}:
@@ -120,10 +122,12 @@ async def serve(directory: Path, options: list[str]) -> None:
     log.configure(form="console", level="info")
     if "--without-library" in options:
         nft.LIBRARY = "libnftables-is-not-here.so"
-    # On a busy machine a test takes longer than the minute after which the keeper looks by itself.
+    # On a busy machine a test may outlast the minute after which keys would rotate by themselves.
     tunnel_keys.IDLE_POLL = Seconds(math.inf)
     forwarder = Forwarder(directory)
-    keys = TunnelKeyManager(directory, forwarder, lambda: None, clock=wall_clock, pace=HASTY)
+    keys = TunnelKeyManager(
+        directory, forwarder, lambda: None, clock=wall_clock, pace=FAST_ROTATION
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(forwarder.run)
         await nursery.start(keys.run)

@@ -1,6 +1,6 @@
-"""Hosts, containers and clients as network namespaces on one LAN, all in this process's name.
+"""Hosts, containers and clients as network namespaces on one LAN.
 
-Sockets are made in a namespace by a thread that enters it, and used from anywhere.
+A thread enters a namespace to create a socket, which any thread can then use.
 """
 
 import contextlib
@@ -45,7 +45,7 @@ _NUMBERS = itertools.count()
 
 
 def require() -> None:
-    """Skip where no namespaces can be made."""
+    """Skip the test if namespaces cannot be created."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
     for tool in ("ip", "nft", "iptables"):
@@ -60,9 +60,9 @@ def sh(*words: str, stdin: str = "", check: bool = True) -> str:
     return done.stdout
 
 
-def eventually(claim: Callable[[], bool], patience: float = PATIENCE) -> None:
+def eventually(condition: Callable[[], bool], patience: float = PATIENCE) -> None:
     deadline, pause = time.monotonic() + patience, 0.02
-    while not claim():
+    while not condition():
         assert time.monotonic() < deadline, "it did not come true"
         time.sleep(pause)
         pause = min(2 * pause, 0.2)
@@ -76,7 +76,7 @@ class Namespace:
         self.path = f"/var/run/netns/{name}"
         sh("ip", "netns", "add", name)
         self._file = Path(self.path).open()  # noqa: SIM115  # closed by delete
-        #: For processes that do not see what was mounted after them.
+        #: A path to the namespace for processes in another mount namespace.
         self.elsewhere = f"/proc/{os.getpid()}/fd/{self._file.fileno()}"
         self.ip("link set lo up")
 
@@ -86,8 +86,8 @@ class Namespace:
     def run(self, *words: str, stdin: str = "", check: bool = True) -> str:
         return self.inside(lambda: sh(*words, stdin=stdin, check=check))
 
-    def inside(self, act: Callable[[], T]) -> T:
-        """Do something in this namespace."""
+    def inside(self, function: Callable[[], T]) -> T:
+        """Call a function in this namespace."""
         results: list[T] = []
         errors: list[Exception] = []
 
@@ -95,7 +95,7 @@ class Namespace:
             fd = os.open(self.path, os.O_RDONLY)
             try:
                 assert LIBC.setns(fd, CLONE_NEWNET) == 0
-                results.append(act())
+                results.append(function())
             except Exception as exc:  # noqa: BLE001  # raised again by the caller's thread
                 errors.append(exc)
             finally:
@@ -111,12 +111,12 @@ class Namespace:
     def socket(
         self, kind: socket.SocketKind = socket.SOCK_STREAM, protocol: int = 0
     ) -> socket.socket:
-        made = self.inside(lambda: socket.socket(socket.AF_INET, kind, protocol))
-        made.settimeout(3)
-        return made
+        sock = self.inside(lambda: socket.socket(socket.AF_INET, kind, protocol))
+        sock.settimeout(3)
+        return sock
 
-    def hardware(self, device: str) -> str:
-        """Its address."""
+    def mac_of(self, device: str) -> str:
+        """The MAC address of a device."""
         shown = msgspec.json.decode(self.run("ip", "-j", "link", "show", device))
         return str(shown[0]["address"])
 
@@ -132,16 +132,16 @@ class Namespace:
 
 
 class Server:
-    """Answers by TCP and UDP with its name and who asked: ``web1 10.0.0.9``."""
+    """A TCP and UDP server that answers with its name and the client: ``web1 10.0.0.9``."""
 
-    def __init__(self, place: Namespace, name: str, port: int) -> None:
+    def __init__(self, space: Namespace, name: str, port: int) -> None:
         self.name = name.encode()
-        #: Addresses of those who asked, by TCP or UDP.
-        self.askers: list[str] = []
+        #: The addresses of all clients so far.
+        self.clients: list[str] = []
         self._open: list[socket.socket] = []
-        tcp = place.socket()
+        tcp = space.socket()
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        udp = place.socket(socket.SOCK_DGRAM)
+        udp = space.socket(socket.SOCK_DGRAM)
         for sock in (tcp, udp):
             sock.bind(("0.0.0.0", port))
             sock.settimeout(None)
@@ -152,7 +152,7 @@ class Server:
 
     @property
     def newest(self) -> socket.socket:
-        """Its end of the last connection."""
+        """The server's socket of the last connection."""
         return self._open[-1]
 
     def _answer(self, address: str) -> bytes:
@@ -163,7 +163,7 @@ class Server:
             while True:
                 connection, (address, _) = sock.accept()
                 self._open.append(connection)
-                self.askers.append(address)
+                self.clients.append(address)
                 threading.Thread(
                     target=self._serve, args=(connection, address), daemon=True
                 ).start()
@@ -180,7 +180,7 @@ class Server:
                 if peer is None:  # shut down
                     return
                 address, port = peer
-                self.askers.append(address)
+                self.clients.append(address)
                 sock.sendto(self._answer(address), (address, port))
 
     def close(self) -> None:
@@ -191,13 +191,13 @@ class Server:
 
 
 def connect(
-    place: Namespace,
+    space: Namespace,
     to: tuple[str, int],
     source: tuple[str, int] | None = None,
     *,
     patience: float = 3,
 ) -> socket.socket:
-    sock = place.socket()
+    sock = space.socket()
     sock.settimeout(patience)
     if source:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -210,14 +210,14 @@ def connect(
     return sock
 
 
-def tcp(place: Namespace, address: str, port: int) -> str:
-    """Who answers a new connection, and what client it saw."""
-    with connect(place, (address, port)) as sock:
+def tcp(space: Namespace, address: str, port: int) -> str:
+    """Connect by TCP; return the server's name and the client address that it saw."""
+    with connect(space, (address, port)) as sock:
         return exchange(sock)
 
 
-def udp(place: Namespace, address: str, port: int) -> str:
-    with place.socket(socket.SOCK_DGRAM) as sock:
+def udp(space: Namespace, address: str, port: int) -> str:
+    with space.socket(socket.SOCK_DGRAM) as sock:
         sock.connect((address, port))
         return exchange(sock)
 
@@ -228,17 +228,17 @@ def exchange(sock: socket.socket) -> str:
 
 
 class Container:
-    """A task's place: a namespace, plugged into the bridges of its networks."""
+    """A task's namespace, connected to the bridges of its networks."""
 
     def __init__(self, lan: "Lan", host: "Host", task: TaskRecord) -> None:
         self.task = task
         self.host = host
         self.space = lan.namespace()
         self.ports: list[str] = []
-        #: What it was given, by bridge.
+        #: Its addresses, by bridge.
         self.places: dict[str, PortOwner] = {}
-        for index, place in enumerate(task.attachments):
-            network = lan.tables.networks[place.network_id]
+        for index, attachment in enumerate(task.attachments):
+            network = lan.tables.networks[attachment.network_id]
             host.need(network)
             port = f"v{lan.pid}{next(lan.numbers)}"[:15]
             self.ports.append(port)
@@ -246,20 +246,20 @@ class Container:
                 f"link add {port} type veth peer name eth{index} netns {self.space.name}",
                 f"link set {port} master {bridge_name(network.id)} up",
             )
-            mac = f"02:42:{bytes(map(int, place.address.split('.'))).hex(':')}"
-            self.places[bridge_name(network.id)] = PortOwner(place.address, mac)
+            mac = f"02:42:{bytes(map(int, attachment.address.split('.'))).hex(':')}"
+            self.places[bridge_name(network.id)] = PortOwner(attachment.address, mac)
             length = network.subnet.partition("/")[2]
             self.space.ip(
                 f"link set eth{index} address {mac}",
-                f"addr add {place.address}/{length} dev eth{index}",
+                f"addr add {attachment.address}/{length} dev eth{index}",
                 f"link set eth{index} up",
             )
         first = lan.tables.networks[task.attachments[0].network_id]
         self.space.ip(f"route add default via {first.gateway}")
         self.server = Server(self.space, task.name, 80)
 
-    def as_guest(self) -> dict[str, Any]:
-        """What its engine would say of it."""
+    def as_sandbox(self) -> dict[str, Any]:
+        """The container's namespace and addresses, as its engine would report them."""
         return {"path": self.space.elsewhere, "places": self.places}
 
     def delete(self) -> None:
@@ -289,16 +289,18 @@ class Host(Driven):
         self.order("tables", msgspec.to_builtins(replace(tables, me=self.number)))
 
     def identify(self, containers: list["Container"]) -> None:
-        """Say who they are until it is known of each of their ports, as the agent does."""
+        """Report the containers until the forwarder has identified all their ports."""
 
         def known() -> bool:
-            self.order("identify", [one.as_guest() for one in containers])
-            return bool(self.order("owned") == sum(len(one.ports) for one in containers))
+            self.order("identify", [container.as_sandbox() for container in containers])
+            return bool(
+                self.order("owned") == sum(len(container.ports) for container in containers)
+            )
 
         eventually(known)
 
     def need(self, network: NetworkRecord) -> None:
-        """Make a network's bridge, as the engine does for the agent; the second host's does not."""
+        """Create a network's bridge as Docker does; on host 2 the forwarder does, as for Podman."""
         if network.id in self.bridges:
             return
         bridge = self.order("bridge", network)
@@ -312,8 +314,8 @@ class Host(Driven):
                 f"addr add {bridge['gateway']}/{length} dev {name}",
                 f"link set {name} up",
             )
-            # Chosen, so that it does not become that of the first port.
-            self.space.ip(f"link set {name} address {self.space.hardware(name)}")
+            # Fix the MAC address, or it would become that of the first port.
+            self.space.ip(f"link set {name} address {self.space.mac_of(name)}")
         self.space.run(
             "iptables-restore",
             "-n",
@@ -325,7 +327,7 @@ class Host(Driven):
 
 
 class Lan:
-    """A switch, some hosts, and a client outside of the cluster; records, and what they name."""
+    """A switch with some hosts and an outside client, and the cluster's records and containers."""
 
     def __init__(self, hosts: int = 3) -> None:
         self.pid = os.getpid()
@@ -353,7 +355,7 @@ class Lan:
         return space
 
     def plug(self, address: str) -> Namespace:
-        """A machine on the LAN."""
+        """Add a machine with this address to the LAN."""
         space, port = self.namespace(), f"p{next(self.numbers)}"
         self.switch.ip(
             f"link add {port} type veth peer name eth0 netns {space.name}",
@@ -392,14 +394,14 @@ class Lan:
             publish_address=publish_address,
         )
 
-    def task(self, name: str, node: int, *places: Attachment, weight: int = 1) -> TaskRecord:
-        """A task of the service that its name begins with; not serving yet."""
+    def task(self, name: str, node: int, *attachments: Attachment, weight: int = 1) -> TaskRecord:
+        """Add a serving task. Its name is its service's name and a number."""
         record = TaskRecord(
             id=name,
             service_id=name.rstrip("0123456789"),
             name=name,
             node=node,
-            attachments=places,
+            attachments=attachments,
             serving=True,
             weight=weight,
         )
@@ -414,7 +416,7 @@ class Lan:
         return PeerRecord(id=f"n{number}", number=number, addr=f"10.88.0.{number}", reach=reach)
 
     def give(self) -> None:
-        """Give all hosts the records, and start what is not there yet."""
+        """Send the records to all hosts, and start the missing containers."""
         for host in self.hosts.values():
             host.give(self.tables)
         for key, task in self.tables.tasks.items():
@@ -422,20 +424,22 @@ class Lan:
                 self.containers[key] = Container(self, self.hosts[task.node], task)
 
     def exchange_keys(self) -> None:
-        """Tell all hosts the keys of all."""
+        """Distribute the tunnel keys of all hosts."""
         for number, host in self.hosts.items():
             keys = msgspec.convert(host.order("keys"), TunnelKeys | None)
             self.tables.peers[f"n{number}"] = replace(self.tables.peers[f"n{number}"], tunnel=keys)
         self.give()
 
-    def serve(self, place: Namespace, name: str, port: int) -> Server:
-        return Server(place, name, port)
+    def serve(self, space: Namespace, name: str, port: int) -> Server:
+        return Server(space, name, port)
 
     def settle(self) -> None:
-        """Wait until every host knows whose each port of its bridges is."""
+        """Wait until every host has identified the owners of all its bridge ports."""
         for host in self.hosts.values():
-            guests = [one for one in self.containers.values() if one.host is host]
-            host.identify(guests)
+            containers = [
+                container for container in self.containers.values() if container.host is host
+            ]
+            host.identify(containers)
 
     def delete(self) -> None:
         for container in self.containers.values():

@@ -1,4 +1,4 @@
-"""All that passes on a LAN, as a thread sees it by a raw socket."""
+"""Captures the frames of a test LAN with a raw socket."""
 
 import contextlib
 import socket
@@ -11,11 +11,11 @@ _IPV4 = b"\x08\x00"
 
 
 class Sniffer:
-    """Frames between these hosts that passed any port of a namespace."""
+    """Records the frames between the given hosts on all interfaces of a namespace."""
 
-    def __init__(self, place: Namespace, between: set[str]) -> None:
+    def __init__(self, space: Namespace, between: set[str]) -> None:
         self._between = {socket.inet_aton(address) for address in between}
-        self._socket = place.inside(
+        self._socket = space.inside(
             lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
         )
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 20)
@@ -36,7 +36,7 @@ class Sniffer:
         return any(text in frame for frame in self.frames)
 
     def to_port(self, port: int) -> int:
-        """How many datagrams went there."""
+        """The number of UDP datagrams to a port."""
         return sum(
             1 for f in self.frames if f[23] == socket.IPPROTO_UDP and f[36:38] == port.to_bytes(2)
         )

@@ -1,4 +1,4 @@
-"""What becomes of connections when tasks, nodes, rules and programs go."""
+"""What happens to connections when tasks, nodes, rules or the daemon go away."""
 
 import contextlib
 import fcntl
@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, PublishedPort, Reachability
-from swarmlet.net.kernel.host import REMEMBERED
+from swarmlet.net.kernel.host import SAVED_SYSCTLS
 from swarmlet.net.plan.shards import SHARD_SIZE
 
 from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, tcp, udp
@@ -35,26 +35,26 @@ def reset(sock: socket.socket) -> bool:
 
 
 @pytest.mark.parametrize("way", ["gone", "lost"])
-def test_connections_to_what_died_are_reset(fresh, way):
+def test_connections_to_a_removed_task_or_lost_node_are_reset(fresh, way):
     """By virtual address, by published port, and from the node itself; new ones go elsewhere."""
     fresh.change("web1", serving=False)
-    asker, host = fresh.containers["web1"].space, fresh.hosts[1].space
-    through = [
-        connect(asker, ("10.10.9.200", 80)),
-        connect(asker, ("10.10.9.12", 80)),
+    client_space, host = fresh.containers["web1"].space, fresh.hosts[1].space
+    connections = [
+        connect(client_space, ("10.10.9.200", 80)),
+        connect(client_space, ("10.10.9.12", 80)),
         connect(fresh.client, ("10.88.0.1", 8080)),
         connect(host, ("127.0.0.1", 8080)),
     ]
-    assert {exchange(sock).split()[0] for sock in through} == {"web2"}
+    assert {exchange(sock).split()[0] for sock in connections} == {"web2"}
     if way == "gone":
         del fresh.tables.tasks["web2"]
     else:
         fresh.tables.peers["n2"] = fresh.peer(2, Reachability.LOST)
     fresh.change("web1", serving=True)
-    assert [reset(sock) for sock in through] == [True] * len(through)
+    assert [reset(sock) for sock in connections] == [True] * len(connections)
     assert {tcp(fresh.client, "10.88.0.1", 8080) for _ in range(MANY)} == {f"web1 {CLIENT}"}
     with pytest.raises(ConnectionRefusedError):
-        tcp(asker, "10.10.9.12", 80)
+        tcp(client_space, "10.10.9.12", 80)
 
 
 def test_a_large_service_is_balanced_over_its_shards(fresh):
@@ -62,13 +62,13 @@ def test_a_large_service_is_balanced_over_its_shards(fresh):
     for n in range(SHARD_SIZE):
         idle = replace(fresh.tables.tasks["web2"], id=f"idle{n}", serving=False)
         fresh.tables.tasks[idle.id] = replace(idle, attachments=())
-    asker = fresh.containers["web1"].space
+    client_space = fresh.containers["web1"].space
 
     def answering() -> list[set[str]]:
         for host in fresh.hosts.values():
             host.give(fresh.tables)
         ways = [
-            (tcp, asker, "10.10.9.200", 80),
+            (tcp, client_space, "10.10.9.200", 80),
             (tcp, fresh.client, "10.88.0.1", 8080),
             (udp, fresh.client, "10.88.0.2", 5353),
         ]
@@ -81,8 +81,8 @@ def test_a_large_service_is_balanced_over_its_shards(fresh):
     assert tcp(fresh.client, "10.88.0.1", 8080) == f"web2 {CLIENT}"
 
 
-def test_closed_connections_to_what_died_are_not_deleted(fresh):
-    """The deletion could hit the next connection from that port, which needs none to go on."""
+def test_closed_connections_to_a_dead_task_stay_in_conntrack(fresh):
+    """A deletion could hit the next connection from the same port."""
     fresh.change("web1", serving=False)
     host, to, source = fresh.hosts[1], ("10.88.0.1", 8080), (CLIENT, 21_000)
     with connect(fresh.client, to, source) as sock:
@@ -98,13 +98,12 @@ def test_closed_connections_to_what_died_are_not_deleted(fresh):
         assert exchange(sock) == f"web1 {CLIENT}"
 
 
-def test_who_waits_for_an_answer_of_a_lost_node_is_reset(fresh):
-    """Though it sends nothing more, and so meets no rule."""
+def test_an_idle_client_of_a_lost_node_is_reset(fresh):
     fresh.settle()
     fresh.change("web1", serving=False)
-    asker, host = fresh.containers["web1"].space, fresh.hosts[1].space
+    client_space, host = fresh.containers["web1"].space, fresh.hosts[1].space
     waiting = [
-        connect(asker, ("10.10.9.200", 80)),
+        connect(client_space, ("10.10.9.200", 80)),
         connect(fresh.client, ("10.88.0.1", 8080)),
         connect(host, ("127.0.0.1", 8080)),
     ]
@@ -116,18 +115,17 @@ def test_who_waits_for_an_answer_of_a_lost_node_is_reset(fresh):
             sock.recv(1)
 
 
-def test_a_task_that_lost_its_process_is_refused_by_its_node(fresh):
-    """Long before anybody else hears of it; and when it has one again, nobody need be told."""
+def test_connections_to_a_halted_task_are_refused_by_its_node_until_it_runs_again(fresh):
     fresh.change("web1", serving=False)
-    asker = fresh.containers["web1"].space
-    through = [
-        connect(asker, ("10.10.9.200", 80)),
+    client_space = fresh.containers["web1"].space
+    connections = [
+        connect(client_space, ("10.10.9.200", 80)),
         connect(fresh.client, ("10.88.0.1", 8080)),
         connect(fresh.client, ("10.88.0.2", 8080)),
     ]
-    assert {exchange(sock).split()[0] for sock in through} == {"web2"}
+    assert {exchange(sock).split()[0] for sock in connections} == {"web2"}
     fresh.hosts[2].give(replace(fresh.tables, halted=frozenset({"web2"})))
-    assert [reset(sock) for sock in through] == [True] * len(through)
+    assert [reset(sock) for sock in connections] == [True] * len(connections)
     for entry in ("10.88.0.1", "10.88.0.2"):
         with pytest.raises(ConnectionRefusedError):
             tcp(fresh.client, entry, 8080)
@@ -135,8 +133,7 @@ def test_a_task_that_lost_its_process_is_refused_by_its_node(fresh):
     assert tcp(fresh.client, "10.88.0.1", 8080) == f"web2 {CLIENT}"
 
 
-def test_a_suspect_node_keeps_its_connections(fresh):
-    """But it gets no new ones."""
+def test_a_suspect_node_keeps_its_connections_but_gets_no_new_ones(fresh):
     fresh.change("web1", serving=False)
     old = connect(fresh.client, ("10.88.0.1", 8080))
     assert exchange(old) == f"web2 {CLIENT}"
@@ -148,23 +145,26 @@ def test_a_suspect_node_keeps_its_connections(fresh):
 
 
 def test_a_busy_udp_client_moves_when_its_backend_leaves(fresh):
-    """Its flow never ends by itself: it is the same socket all the time."""
+    """The client keeps one socket, so its flow never expires."""
     with (
-        fresh.client.socket(socket.SOCK_DGRAM) as one,
-        fresh.client.socket(socket.SOCK_DGRAM) as two,
+        fresh.client.socket(socket.SOCK_DGRAM) as first,
+        fresh.client.socket(socket.SOCK_DGRAM) as second,
     ):
-        for entry, sock in ((1, one), (2, two)):
+        for entry, sock in ((1, first), (2, second)):
             sock.connect((f"10.88.0.{entry}", 5353))
         for leaving, staying in (("web1", "web2"), ("web2", "web1")):
             fresh.change(leaving, serving=False)
-            assert {exchange(one), exchange(two)} == {f"{staying} {CLIENT}"}
+            assert {exchange(first), exchange(second)} == {f"{staying} {CLIENT}"}
             fresh.change(leaving, serving=True)
 
 
 def test_flows_from_before_a_reload_of_the_rules_end_with_their_backend(fresh):
     fresh.change("web1", serving=False)
-    asker = fresh.containers["web1"].space
-    with asker.socket(socket.SOCK_DGRAM) as sender, connect(asker, ("10.10.9.200", 80)) as stream:
+    client_space = fresh.containers["web1"].space
+    with (
+        client_space.socket(socket.SOCK_DGRAM) as sender,
+        connect(client_space, ("10.10.9.200", 80)) as stream,
+    ):
         sender.connect(("10.10.9.200", 80))
         assert exchange(sender) == exchange(stream) == "web2 10.10.9.11"
         fresh.network("blue", 10)  # another subnet replaces the tables
@@ -176,8 +176,7 @@ def test_flows_from_before_a_reload_of_the_rules_end_with_their_backend(fresh):
         assert reset(stream)
 
 
-def test_nothing_changes_for_connections_while_a_backend_leaves(fresh):
-    """A task that is to stop answers those it has, and its other neighbours reach it."""
+def test_a_task_that_stops_serving_keeps_its_connections_and_stays_reachable(fresh):
     socks = [connect(fresh.client, ("10.88.0.1", 8080)) for _ in range(8)]
     before = [exchange(sock) for sock in socks]
     fresh.change("web2", serving=False)
@@ -187,13 +186,12 @@ def test_nothing_changes_for_connections_while_a_backend_leaves(fresh):
         sock.close()
 
 
-def test_connections_of_a_task_are_counted_at_its_node(fresh):
-    """Whichever way they came in; one that nobody uses for a while is idle, not gone."""
+def test_connections_to_a_task_are_counted_at_its_node_as_open_and_as_busy(fresh):
     fresh.change("web1", serving=False)
-    asker = fresh.containers["web1"].space
+    client_space = fresh.containers["web1"].space
     ways = [
-        connect(asker, ("10.10.9.200", 80)),
-        connect(asker, ("10.10.9.12", 80)),
+        connect(client_space, ("10.10.9.200", 80)),
+        connect(client_space, ("10.10.9.12", 80)),
         connect(fresh.client, ("10.88.0.1", 8080)),
         connect(fresh.client, ("10.88.0.2", 8080)),
         connect(fresh.hosts[2].space, ("127.0.0.1", 8080)),
@@ -201,8 +199,8 @@ def test_connections_of_a_task_are_counted_at_its_node(fresh):
     node = fresh.hosts[2]
 
     def count() -> list[int]:
-        (found,) = node.order("connections", ["10.10.9.12"]).values()
-        return list(found)
+        (counts,) = node.order("connections", ["10.10.9.12"]).values()
+        return list(counts)
 
     def in_use() -> bool:
         for sock in ways:
@@ -217,28 +215,28 @@ def test_connections_of_a_task_are_counted_at_its_node(fresh):
     eventually(lambda: count() == [0, 0])
 
 
-def test_a_connection_that_never_pauses_is_busy_at_every_look(fresh):
-    """Also when its last packet came in the same tick of the kernel's clock as the look."""
+def test_a_continuously_used_connection_always_counts_as_busy(fresh):
+    """Also if its last packet arrived in the current tick of the kernel's clock."""
     stop = threading.Event()
 
     def talk(sock):
         while not stop.is_set():
             exchange(sock)
 
-    asker = fresh.containers["web1"].space
-    with connect(asker, ("10.10.9.12", 80)) as sock, ThreadPoolExecutor() as pool:
+    client_space = fresh.containers["web1"].space
+    with connect(client_space, ("10.10.9.12", 80)) as sock, ThreadPoolExecutor() as pool:
         exchange(sock)
         talking = pool.submit(talk, sock)
         try:
-            looks = [fresh.hosts[2].order("connections", ["10.10.9.12"]) for _ in range(20)]
+            samples = [fresh.hosts[2].order("connections", ["10.10.9.12"]) for _ in range(20)]
         finally:
             stop.set()
         talking.result()
-    assert looks == [{"10.10.9.12": [1, 1]}] * 20
+    assert samples == [{"10.10.9.12": [1, 1]}] * 20
 
 
-#: Things that others do, and what the log calls each.
-HARM = {
+#: Damage by other programs, and the log message for each.
+DAMAGE = {
     "iptables -D FORWARD 3": "accepting rule in iptables chain FORWARD is missing",
     "nft flush ruleset": "nft table ip swarmlet is missing",
     "nft delete table bridge swarmlet": "nft table bridge swarmlet is missing",
@@ -264,12 +262,11 @@ HARM = {
 }
 
 
-def test_what_others_break_is_repaired_and_named(fresh):
-    """Each kind of harm, one after the other, and then the tasks reach each other again."""
+def test_damage_by_other_programs_is_repaired_and_logged(fresh):
     host = fresh.hosts[1]
-    asker = fresh.containers["web1"].space
-    for command, name in HARM.items():
-        # A comparison that is under way would see only a part of the harm, such as lost routes.
+    client_space = fresh.containers["web1"].space
+    for command, name in DAMAGE.items():
+        # A running comparison would see only a part of the damage, such as lost routes.
         host.order("pause")
         seen = len(host.log())
         host.space.run(*command.split())
@@ -278,15 +275,14 @@ def test_what_others_break_is_repaired_and_named(fresh):
             eventually(lambda: name in host.log()[seen:])  # noqa: B023  # called at once
         assert name in host.log()[seen:], command
         eventually(lambda: not host.order("differences"))
-        assert tcp(asker, "10.10.9.12", 80) == "web2 10.10.9.11", command
+        assert tcp(client_space, "10.10.9.12", 80) == "web2 10.10.9.11", command
         assert {udp(fresh.client, "10.88.0.1", 5353) for _ in range(MANY)} == {
             f"web1 {CLIENT}",
             f"web2 {CLIENT}",
         }, command
 
 
-def test_a_connection_outlives_rules_and_program(fresh):
-    """A flush of everything, and a crash of what programs the kernel."""
+def test_a_connection_survives_a_ruleset_flush_and_a_crash_of_the_daemon(fresh):
     fresh.change("web1", serving=False)
     sock = connect(fresh.client, ("10.88.0.1", 8080))
     assert exchange(sock) == f"web2 {CLIENT}"
@@ -302,8 +298,7 @@ def test_a_connection_outlives_rules_and_program(fresh):
     sock.close()
 
 
-def test_what_changed_during_a_crash_is_caught_up(fresh):
-    """Routes and UDP flows of tasks that went meanwhile are gone."""
+def test_a_restarted_daemon_removes_the_routes_and_flows_of_tasks_that_ended_meanwhile(fresh):
     host = fresh.hosts[1]
     fresh.change("web1", serving=False)
     with fresh.client.socket(socket.SOCK_DGRAM) as sock:
@@ -317,32 +312,29 @@ def test_what_changed_during_a_crash_is_caught_up(fresh):
         assert exchange(sock) == f"web1 {CLIENT}"
 
 
-def test_tasks_go_on_over_a_smaller_underlay(fresh):
-    """Bridges and containers keep their MTU: the node tells them what fits through the overlay."""
-    asker = fresh.containers["web1"].space
-    old = connect(asker, ("10.10.9.12", 80))
+def test_connections_survive_a_reduced_underlay_mtu(fresh):
+    """Bridges and containers keep their MTU, and path MTU discovery adapts."""
+    client_space = fresh.containers["web1"].space
+    old = connect(client_space, ("10.10.9.12", 80))
     assert exchange(old) == "web2 10.10.9.11"
     for host in fresh.hosts.values():
         host.space.ip("link set eth0 mtu 1400")
     for host in fresh.hosts.values():
         eventually(lambda: "mtu 1350" in host.space.run("ip", "link", "show", "swl0"))  # noqa: B023  # called at once
-    for sock in (old, connect(asker, ("10.10.9.200", 80))):
+    for sock in (old, connect(client_space, ("10.10.9.200", 80))):
         sock.sendall(bytes(200_000))
         eventually(lambda: unacknowledged(sock) == 0)  # noqa: B023  # called at once
         sock.close()
 
 
 def unacknowledged(sock: socket.socket) -> int:
-    """Bytes that the other side has not confirmed."""
+    """The bytes that the peer has not acknowledged."""
     return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
 
 @pytest.mark.parametrize("engine", ["without its rules", "that leaves forwarding alone"])
-def test_clear_leaves_the_host_as_it_was(empty, engine):
-    """Devices, routes, rules, tables, iptables and settings; again is no error.
-
-    Switching forwarding changes other settings of the kernel's own accord.
-    """
+def test_clear_restores_the_hosts_network_configuration_and_can_be_repeated(empty, engine):
+    """That includes the sysctls that the kernel changes along with IP forwarding."""
     host = empty.hosts[1]
     host.space.sysctl("net/ipv4/ip_forward", "0")
     host.space.sysctl("net/ipv4/conf/eth0/forwarding", "1")
@@ -355,10 +347,10 @@ def test_clear_leaves_the_host_as_it_was(empty, engine):
     empty.task("web2", 2, Attachment("red", "10.10.9.12"))
     host.give(empty.tables)
     assert snapshot(host.space) != before
-    assert (host.directory / REMEMBERED).exists()
+    assert (host.directory / SAVED_SYSCTLS).exists()
     host.order("clear")
     assert snapshot(host.space) == before
-    assert not (host.directory / REMEMBERED).exists()
+    assert not (host.directory / SAVED_SYSCTLS).exists()
     host.order("clear")
     assert snapshot(host.space) == before
     host.give(empty.tables)
@@ -374,7 +366,7 @@ def test_the_addresses_of_a_known_port_are_pinned(fresh):
     assert fresh.hosts[1].order("differences") == []
 
 
-def test_a_bridge_goes_unless_a_container_is_plugged_into_it(empty):
+def test_a_bridge_is_removed_unless_a_container_is_connected_to_it(empty):
     host = empty.hosts[2]
     empty.network("red", 9)
     host.give(empty.tables)
@@ -389,7 +381,7 @@ def test_a_bridge_goes_unless_a_container_is_plugged_into_it(empty):
 
 
 def snapshot(space: Namespace) -> list[str]:
-    """All that the network of a host is made of."""
+    """The whole network configuration of a host."""
     parts = [
         space.run("nft", "list", "ruleset"),
         space.run("iptables", "-S"),
@@ -404,8 +396,8 @@ def snapshot(space: Namespace) -> list[str]:
     return [re.sub(r"valid_lft \S+|preferred_lft \S+", "", part) for part in parts]
 
 
-def test_a_connection_whose_mark_others_take_away_goes_on(fresh):
-    """The engine's rules accept by it, and drop the rest here."""
+def test_a_connection_survives_the_removal_of_its_mark_by_another_program(fresh):
+    """Our iptables rule accepts by that mark, and the chain drops all else."""
     fresh.change("web1", serving=False)
     old = connect(fresh.client, ("10.88.0.1", 8080))
     assert exchange(old) == f"web2 {CLIENT}"
@@ -418,33 +410,32 @@ def test_a_connection_whose_mark_others_take_away_goes_on(fresh):
     old.close()
 
 
-def test_rules_of_others_are_left_alone_and_obeyed(fresh):
-    """Those of a VPN, say, whatever their preference; also when ours go."""
+def test_policy_rules_of_other_programs_keep_working_with_and_without_ours(fresh):
     space = fresh.hosts[1].space
     space.ip(
         "route add 198.51.100.0/24 via 10.88.0.2 table 52",
         "rule add pref 2000 from 203.0.113.5 lookup 52",
         *(f"rule add pref {pref} lookup 52" for pref in (5270, 7000, 10_500)),
     )
-    for found in ("with our rules", "without"):
+    for phase in ("with our rules", "without"):
         listed = space.run("ip", "rule", "show")
-        assert [listed.count(f"{pref}:\tfrom") >= 1 for pref in (5270, 10_500)] == [True] * 2, found
-        assert "from 203.0.113.5 lookup 52" in listed, found
-        assert "via 10.88.0.2" in space.run("ip", "route", "get", "198.51.100.7"), found
-        if found == "with our rules":
+        assert [listed.count(f"{pref}:\tfrom") >= 1 for pref in (5270, 10_500)] == [True] * 2, phase
+        assert "from 203.0.113.5 lookup 52" in listed, phase
+        assert "via 10.88.0.2" in space.run("ip", "route", "get", "198.51.100.7"), phase
+        if phase == "with our rules":
             fresh.hosts[1].order("clear")
     assert "7000:\tfrom all lookup 52" in space.run("ip", "rule", "show")
 
 
-def steady(place: Namespace, to: tuple[str, int]) -> socket.socket:
-    """A sender that never pauses: its packets so far went to whoever had the port."""
-    sock = place.socket(socket.SOCK_DGRAM)
+def steady(space: Namespace, to: tuple[str, int]) -> socket.socket:
+    """A UDP socket whose flow already exists in connection tracking."""
+    sock = space.socket(socket.SOCK_DGRAM)
     sock.sendto(b"x", to)
     return sock
 
 
 def answer(sock: socket.socket, to: tuple[str, int]) -> str:
-    """To the next packet of a flow."""
+    """Send the next packet of a flow, and return the reply."""
     sock.sendto(b"x", to)
     return sock.recv(1024).decode()
 
@@ -454,8 +445,8 @@ def publish(lan: Lan, *ports: PublishedPort) -> None:
     lan.give()
 
 
-def test_a_steady_udp_sender_is_answered_once_its_port_is_published(fresh):
-    """Wherever it is, at whichever port the service listens; one of a closed port is refused."""
+def test_an_existing_udp_flow_is_redirected_once_its_port_is_published(fresh):
+    """From any kind of client, and after the target port changes."""
     fresh.settle()
     places = {
         "outside": (fresh.client, "10.88.0.1"),
@@ -486,8 +477,7 @@ def test_a_steady_udp_sender_is_answered_once_its_port_is_published(fresh):
         assert "dport=5515 " not in tracked
 
 
-def test_a_port_that_is_published_ends_no_flow_of_others(fresh):
-    """Of the same service, of programs of the host, and no TCP connection at all."""
+def test_publishing_a_port_ends_no_unrelated_udp_flow_and_no_tcp_connection(fresh):
     stay = fresh.tables.services["web"].ports
     with contextlib.ExitStack() as files:
         for number in (7001, 5514):
@@ -506,18 +496,21 @@ def test_a_port_that_is_published_ends_no_flow_of_others(fresh):
             assert exchange(connection) == f"program {CLIENT}"
 
 
-def test_udp_senders_that_did_not_pause_while_a_node_booted_are_answered(fresh):
-    """Those that ask for a published port, and a container that asks somebody outside."""
+def test_udp_flows_that_began_before_the_rules_existed_are_corrected(fresh):
+    """Both flows to a published port, and a container's flows to the outside."""
     host, container = fresh.hosts[1], fresh.containers["web1"].space
     host.order("clear")
     host.space.sysctl("net/ipv4/ip_forward", "1")
-    comes, goes = ("10.88.0.1", 5353), (CLIENT, 7001)
+    published, outside_server = ("10.88.0.1", 5353), (CLIENT, 7001)
     with fresh.client.socket(socket.SOCK_DGRAM) as outside:
-        outside.bind(goes)
-        with steady(fresh.client, comes) as incoming, steady(container, goes) as outgoing:
-            assert outside.recvfrom(1)[1][0] == "10.10.9.11"  # it knows no way back to that
+        outside.bind(outside_server)
+        with (
+            steady(fresh.client, published) as incoming,
+            steady(container, outside_server) as outgoing,
+        ):
+            assert outside.recvfrom(1)[1][0] == "10.10.9.11"  # not masqueraded, so it cannot reply
             fresh.give()
             fresh.settle()
-            assert answer(incoming, comes).startswith("web")
-            outgoing.sendto(b"x", goes)
+            assert answer(incoming, published).startswith("web")
+            outgoing.sendto(b"x", outside_server)
             assert outside.recvfrom(1)[1][0] == "10.88.0.1"

@@ -1,6 +1,6 @@
-"""A kernel that followed every change holds what one holds that was told the last state only.
+"""Incremental changes leave the kernel in the same state as applying the last plan alone.
 
-One is told by libnftables, the other by the program.
+One host uses netlink and libnftables, the other the program nft.
 """
 
 import os
@@ -38,8 +38,8 @@ class Host(Driven):
     def give(self, tables: ForwardingTables) -> None:
         self.order("tables", msgspec.to_builtins(tables))
 
-    def holds(self) -> list[str]:
-        """All that the kernel has of ours; sets have no order."""
+    def kernel_state(self) -> list[str]:
+        """Our whole kernel state, with sets sorted."""
         parts = [
             self.space.run("ip", "-d", "link", "show", "swl0").partition(":")[2],
             self.space.run("ip", "-o", "-4", "addr", "show", "swl0").partition(":")[2],
@@ -61,7 +61,7 @@ class Host(Driven):
 
 
 def _bare(entries: list[dict[str, dict[str, object]]]) -> Iterator[str]:
-    """A table's parts without the numbers that the kernel gave them; rules keep their order."""
+    """A table's entries without their handles. Rules keep their order."""
     rules = Counter[object]()
     for entry in entries:
         ((kind, body),) = entry.items()
@@ -77,13 +77,13 @@ def _bare(entries: list[dict[str, dict[str, object]]]) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def hosts():
     require()
-    made: list[Host] = []
+    created: list[Host] = []
     try:
-        made.append(Host(f"swl{os.getpid()}-follower"))
-        made.append(Host(f"swl{os.getpid()}-fresh", "--without-library"))
-        yield made[0], made[1]
+        created.append(Host(f"swl{os.getpid()}-follower"))
+        created.append(Host(f"swl{os.getpid()}-fresh", "--without-library"))
+        yield created[0], created[1]
     finally:
-        for host in made:
+        for host in created:
             host.delete()
 
 
@@ -103,11 +103,8 @@ def with_services_of(cluster: ForwardingTables, other: ForwardingTables) -> Forw
     states=st.lists(clusters(), min_size=2, max_size=CHANGES),
     same=st.sampled_from(["nothing", "node", "nodes and networks"]),
 )
-def test_changes_add_up(hosts, states, same):
-    """Whatever came before, a node that changes its number included; and again is no change.
-
-    Where only services and tasks change, most is said by messages of ours, not by libnftables.
-    """
+def test_incremental_changes_equal_a_fresh_start(hosts, states, same):
+    """Also if the node's number changes. A repair afterwards changes nothing."""
     follower, fresh = hosts
     if same == "node":
         me = states[0].me
@@ -118,16 +115,16 @@ def test_changes_add_up(hosts, states, same):
         follower.give(state)
     fresh.order("clear")
     fresh.give(states[-1])
-    assert follower.holds() == fresh.holds()
+    assert follower.kernel_state() == fresh.kernel_state()
     bridges = [d for d in follower.order("differences") if "(network " not in d]
     assert bridges == []
     follower.order("repair")
-    assert follower.holds() == fresh.holds()
+    assert follower.kernel_state() == fresh.kernel_state()
     assert follower.order("statistics")["failures"] == 0, follower.log()
 
 
-def test_changes_of_a_large_service_add_up(hosts):
-    """Its shards come, change, become empty and go."""
+def test_incremental_changes_of_a_sharded_service_equal_a_fresh_start(hosts):
+    """Its shards appear, change, become empty and disappear."""
     follower, fresh = hosts
     full = large_service(1100, nodes=6)
     tasks, service = full.tasks, full.services["s0"]
@@ -148,6 +145,6 @@ def test_changes_of_a_large_service_add_up(hosts):
         follower.give(state)
         fresh.order("clear")
         fresh.give(state)
-        assert follower.holds() == fresh.holds()
+        assert follower.kernel_state() == fresh.kernel_state()
         assert [d for d in follower.order("differences") if "(network " not in d] == []
     assert follower.order("statistics")["failures"] == 0, follower.log()

@@ -1,4 +1,4 @@
-"""Encrypted networks: nothing readable on the wire, and nothing at all where it cannot be so."""
+"""Encrypted networks: no plaintext on the wire, and no traffic at all if encryption fails."""
 
 import contextlib
 import random
@@ -64,30 +64,30 @@ def encrypted_lan(mode):
 
 @pytest.fixture(params=MODES)
 def lan(request):
-    """A test's own, which it may break."""
+    """A LAN for a single test, which may break it."""
     yield from encrypted_lan(request.param)
 
 
 @pytest.fixture(scope="module", params=MODES)
 def shared(request):
-    """For tests that change nothing."""
+    """A LAN that is shared by the tests that change nothing."""
     yield from encrypted_lan(request.param)
 
 
 @pytest.fixture
 def wire(lan):
-    """What the hosts say to each other."""
+    """A sniffer for the traffic between the hosts."""
     sniffer = Sniffer(lan.switch, {host.address for host in lan.hosts.values()})
     yield sniffer
     sniffer.close()
 
 
-def test_nothing_can_be_read_on_the_wire(lan, wire):
-    """Tasks among each other, by virtual address, by ports of any node, and from nodes."""
-    asker = lan.containers["secret1"].space
+def test_no_plaintext_of_an_encrypted_network_is_on_the_wire(lan, wire):
+    """Between tasks, by virtual address, by published ports, and from nodes."""
+    client_space = lan.containers["secret1"].space
     for ask in (tcp, udp):
-        assert ask(asker, "10.10.12.12", 80) == "secret2 10.10.12.11"
-        assert {ask(asker, "10.10.12.200", 80).split()[0] for _ in range(MANY)} == {
+        assert ask(client_space, "10.10.12.12", 80) == "secret2 10.10.12.11"
+        assert {ask(client_space, "10.10.12.200", 80).split()[0] for _ in range(MANY)} == {
             "secret1",
             "secret2",
         }
@@ -96,7 +96,7 @@ def test_nothing_can_be_read_on_the_wire(lan, wire):
             assert answers == {f"secret1 {CLIENT}", f"secret2 {CLIENT}"}
     for address, port in (("127.0.0.1", 8090), ("10.10.12.200", 80), ("10.10.12.12", 80)):
         assert tcp(lan.hosts[1].space, address, port).startswith("secret")
-    # A client in a network that is not encrypted: what passes is the encrypted one's.
+    # A client in an unencrypted network: the hop to the encrypted task is still encrypted.
     answers = {tcp(lan.containers["plain1"].space, "10.88.0.1", 8090) for _ in range(MANY)}
     assert {answer.split()[0] for answer in answers} == {"secret1", "secret2"}
     assert tcp(lan.containers["plain1"].space, "10.10.9.12", 80) == "plain2 10.10.9.11"
@@ -106,15 +106,14 @@ def test_nothing_can_be_read_on_the_wire(lan, wire):
     assert wire.to_port(lane_ports(DEFAULT_DATA_PORT)[0]) > MANY
 
 
-def test_an_encrypted_task_reaches_ports_of_plain_networks(shared):
-    """As its node: replies to its own address would have to come back plainly."""
-    asker = shared.containers["secret1"].space
-    answers = {tcp(asker, "10.88.0.1", 8091) for _ in range(MANY)}
+def test_an_encrypted_task_reaches_ports_of_plain_networks_with_its_nodes_address(shared):
+    """Replies to the task's own address would have to return unencrypted."""
+    client_space = shared.containers["secret1"].space
+    answers = {tcp(client_space, "10.88.0.1", 8091) for _ in range(MANY)}
     assert answers == {"plain1 10.10.12.11", "plain2 100.64.0.1"}
 
 
-def test_large_packets_pass(shared):
-    """The bridges of encrypted networks leave room for both headers."""
+def test_large_transfers_pass_through_an_encrypted_network(shared):
     with connect(shared.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
         sock.sendall(b"x" * 100_000)
         assert sock.recv(1024).startswith(b"secret2")
@@ -123,37 +122,35 @@ def test_large_packets_pass(shared):
     outside.close()
 
 
-def test_kernels_are_as_planned(shared):
-    """Nothing differs on any host, and nothing was left out."""
+def test_no_host_has_drift_skipped_records_or_failures(shared):
     for host in shared.hosts.values():
         assert host.order("differences") == [], host.log()
         assert host.order("problems") == []
         assert host.order("statistics")["failures"] == 0, host.log()
 
 
-def test_a_node_without_a_key_is_not_spoken_to(lan, wire):
-    """Its tasks get no connections; to their addresses they are refused; doctor says why."""
+def test_tasks_of_a_node_without_a_key_get_no_traffic_and_the_node_is_reported(lan, wire):
     lan.tables.peers["n2"] = replace(lan.tables.peers["n2"], tunnel=None)
     lan.give()
-    asker = lan.containers["secret1"].space
-    assert {tcp(asker, "10.10.12.200", 80) for _ in range(MANY)} == {"secret1 10.10.12.1"}
+    client_space = lan.containers["secret1"].space
+    assert {tcp(client_space, "10.10.12.200", 80) for _ in range(MANY)} == {"secret1 10.10.12.1"}
     for entry in (1, 3):
         server = lan.containers["secret2"].server
-        server.askers.clear()
+        server.clients.clear()
         with contextlib.suppress(OSError):
             for _ in range(MANY):
                 tcp(lan.client, f"10.88.0.{entry}", 8090)
-        assert not server.askers
+        assert not server.clients
     with pytest.raises(ConnectionRefusedError):
-        tcp(asker, "10.10.12.12", 80)
+        tcp(client_space, "10.10.12.12", 80)
     assert lan.hosts[1].order("problems") == [
         "node n2 has no tunnel key: this node cannot reach its tasks in encrypted networks"
     ]
     assert not wire.saw(b"secret")
 
 
-#: What others do to a node.
-HARM = (
+#: Damage that other programs may do to a node.
+DAMAGE = (
     "ip link del swl1",
     "ip link del swlw0",
     "ip route flush table 12001",
@@ -165,39 +162,40 @@ HARM = (
 )
 
 
-def test_whatever_is_broken_nothing_leaves_plainly(lan, wire):
-    """Not even for a moment, in the midst of traffic; and it is repaired."""
+def test_damage_to_tunnels_or_rules_leaks_no_plaintext_and_is_repaired(lan, wire):
     host = lan.hosts[2]
-    asker = lan.containers["secret2"].space
+    client_space = lan.containers["secret2"].space
     stop = threading.Event()
 
     def talk() -> None:
-        with asker.socket(socket.SOCK_DGRAM) as one, lan.client.socket(socket.SOCK_DGRAM) as two:
-            for sock, to in ((one, ("10.10.12.11", 80)), (two, ("10.88.0.2", 8090))):
+        with (
+            client_space.socket(socket.SOCK_DGRAM) as first,
+            lan.client.socket(socket.SOCK_DGRAM) as second,
+        ):
+            for sock, to in ((first, ("10.10.12.11", 80)), (second, ("10.88.0.2", 8090))):
                 sock.setblocking(False)
                 sock.connect(to)
             while not stop.wait(0.001):
-                for sock in (one, two):
+                for sock in (first, second):
                     with contextlib.suppress(OSError):
                         sock.send(b"secret-question")
 
     talker = threading.Thread(target=talk)
     talker.start()
     try:
-        for command in HARM:
+        for command in DAMAGE:
             host.space.run(*command.split())
             eventually(lambda: not host.order("differences"))
-            assert tcp(asker, "10.10.12.11", 80) == "secret1 10.10.12.12", command
+            assert tcp(client_space, "10.10.12.11", 80) == "secret1 10.10.12.12", command
             assert not wire.saw(b"secret"), command
     finally:
         stop.set()
         talker.join()
 
 
-def test_without_its_links_a_node_is_silent(lan, wire):
-    """Nobody repairs it; what has no way any more must not find another."""
+def test_a_node_that_lost_its_tunnels_and_its_daemon_leaks_no_plaintext(lan, wire):
     host = lan.hosts[2]
-    asker = lan.containers["secret2"].space
+    client_space = lan.containers["secret2"].space
     replying = connect(lan.client, ("10.88.0.1", 8090))
     while exchange(replying) != f"secret2 {CLIENT}":
         replying.close()
@@ -206,7 +204,7 @@ def test_without_its_links_a_node_is_silent(lan, wire):
     host.space.ip("route add default via 10.88.0.1 dev eth0")
     for device in ("swlw0", "swl1"):
         host.space.ip(f"link del {device}")
-        with asker.socket(socket.SOCK_DGRAM) as sock:
+        with client_space.socket(socket.SOCK_DGRAM) as sock:
             for to in ("10.10.12.11", "10.10.12.200"):
                 with contextlib.suppress(OSError):
                     sock.sendto(b"secret-question", (to, 80))
@@ -222,100 +220,96 @@ def test_without_its_links_a_node_is_silent(lan, wire):
 
 
 @pytest.mark.parametrize("number", [1, 2], ids=["the client's", "the server's"])
-def test_a_program_that_dies_or_hangs_is_replaced(lan, number):
-    """wireguard-go; connections go on, whoever speaks first: the other's tunnel is an old one."""
+def test_a_dead_or_hung_wireguard_go_is_replaced_and_connections_continue(lan, number):
     host = lan.hosts[number]
     with connect(lan.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
         sock.settimeout(20)
         assert exchange(sock) == "secret2 10.10.12.11"
         for signal in ("KILL", "STOP"):
-            pid = server_of(lan, number)
+            pid = wireguard_pid(lan, number)
             if not pid:
                 pytest.skip("the kernel encrypts here")
             host.space.run("kill", f"-{signal}", str(pid))
             if signal == "STOP":
-                # Nobody hears of that: the next look finds it.
+                # A hung process causes no event, so trigger a comparison.
                 host.space.run("ip", "link", "set", "swl1", "mtu", "1300")
-            eventually(lambda: server_of(lan, number) not in {0, pid})  # noqa: B023  # called at once
+            eventually(lambda: wireguard_pid(lan, number) not in {0, pid})  # noqa: B023  # called at once
             assert exchange(sock) == "secret2 10.10.12.11"
             eventually(lambda: not host.order("differences"))
 
 
-def server_of(lan: Lan, number: int) -> int:
+def wireguard_pid(lan: Lan, number: int) -> int:
     """The process of wireguard-go that serves a host, 0 if there is none."""
-    where = Path(lan.hosts[number].path).stat().st_ino
-    for place in Path("/proc").glob("[0-9]*"):
+    inode = Path(lan.hosts[number].path).stat().st_ino
+    for proc_dir in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            words = (place / "cmdline").read_bytes().split(b"\0")
-            if b"wireguard-go" in words and (place / "ns/net").stat().st_ino == where:
-                return int(place.name)
+            words = (proc_dir / "cmdline").read_bytes().split(b"\0")
+            if b"wireguard-go" in words and (proc_dir / "ns/net").stat().st_ino == inode:
+                return int(proc_dir.name)
     return 0
 
 
-def test_tunnels_outlive_the_program_that_made_them(lan):
-    """A crash of what programs the kernel; the next one finds them, and keeps them."""
-    host, pid = lan.hosts[1], server_of(lan, 1)
+def test_tunnels_survive_a_crash_of_the_daemon_and_the_next_one_keeps_them(lan):
+    host, pid = lan.hosts[1], wireguard_pid(lan, 1)
     with connect(lan.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
         host.kill()
         assert exchange(sock) == "secret2 10.10.12.11"
         host.start()
         host.give(lan.tables)
         assert exchange(sock) == "secret2 10.10.12.11"
-    assert server_of(lan, 1) == pid
+    assert wireguard_pid(lan, 1) == pid
     assert host.order("differences") == []
 
 
-def test_packets_of_an_encrypted_network_come_out_of_tunnels_only(lan):
-    """Neither in the plain overlay nor in plain VXLAN of that identifier, even from a peer."""
+def test_packets_for_an_encrypted_network_are_accepted_only_from_tunnels(lan):
     server = lan.containers["secret1"].server
     lan.hosts[3].kill()  # it would not let such a packet out
     lan.hosts[3].space.run("nft", "flush", "ruleset")
     for vni in (VNI, ENCRYPTED_VNI):
-        server.askers.clear()
+        server.clients.clear()
         frame = vxlan(source="10.10.12.12", to="10.10.12.11", entry=1, vni=vni)
         with lan.hosts[3].space.socket(socket.SOCK_DGRAM) as sock:
             for _ in range(3):
                 sock.sendto(frame, ("10.88.0.1", DEFAULT_DATA_PORT))
         assert udp(lan.containers["secret2"].space, "10.10.12.11", 80) == "secret1 10.10.12.12"
-        assert len(server.askers) == 1
+        assert len(server.clients) == 1
     # Where the tunnel leads, the same packet from the peer itself does arrive.
     with lan.hosts[2].space.socket(socket.SOCK_DGRAM) as sock:
         sock.sendto(
             vxlan(source="10.10.12.12", to="10.10.12.11", entry=1, vni=ENCRYPTED_VNI),
             ("100.64.32.1", DEFAULT_DATA_PORT),
         )
-    eventually(lambda: len(server.askers) == 2)
+    eventually(lambda: len(server.clients) == 2)
 
 
-def test_no_task_gets_into_a_tunnel(shared):
-    """Its host would send what it forges as its own."""
+def test_a_task_cannot_send_packets_into_a_tunnel(shared):
+    """The peer would trust them as coming from the task's host."""
     server = shared.containers["secret1"].server
-    server.askers.clear()
+    server.clients.clear()
     frame = vxlan(source="10.10.12.12", to="10.10.12.11", entry=1, vni=ENCRYPTED_VNI)
     for name in ("plain2", "secret2"):
         with shared.containers[name].space.socket(socket.SOCK_DGRAM) as sock:
             sock.sendto(frame, ("100.64.32.1", DEFAULT_DATA_PORT))
     assert udp(shared.containers["secret2"].space, "10.10.12.11", 80) == "secret1 10.10.12.12"
-    assert len(server.askers) == 1
+    assert len(server.clients) == 1
 
 
-def test_a_tunnel_leads_to_no_port_of_its_host(shared):
-    """A firewall of the underlay is not to be passed by."""
+def test_a_tunnel_gives_no_access_to_the_ports_of_its_host(shared):
+    """Otherwise it would bypass the firewall of the underlay."""
     secret = shared.serve(shared.hosts[1].space, "host", 7010)
-    for place in (shared.hosts[2].space, shared.containers["secret2"].space):
+    for space in (shared.hosts[2].space, shared.containers["secret2"].space):
         with pytest.raises(OSError, match=r"timed out|unreachable|No route"):
-            connect(place, ("100.64.32.1", 7010), patience=0.5)
-    assert not secret.askers
+            connect(space, ("100.64.32.1", 7010), patience=0.5)
+    assert not secret.clients
     secret.close()
 
 
-def test_keys_are_replaced_without_losing_a_packet(lan, wire):
-    """Both lanes, on each node in turn, while datagrams are counted in both directions."""
-    one, two = (lan.containers[name].space for name in ("secret1", "secret2"))
+def test_keys_are_rotated_without_losing_a_packet(lan, wire):
+    first, second = (lan.containers[name].space for name in ("secret1", "secret2"))
     stop, lost, sent = threading.Event(), [0], [0]
 
     def talk() -> None:
-        with one.socket(socket.SOCK_DGRAM) as here, two.socket(socket.SOCK_DGRAM) as there:
+        with first.socket(socket.SOCK_DGRAM) as here, second.socket(socket.SOCK_DGRAM) as there:
             here.connect(("10.10.12.12", 80))
             there.connect(("10.10.12.11", 80))
             while not stop.is_set():
@@ -342,25 +336,24 @@ def test_keys_are_replaced_without_losing_a_packet(lan, wire):
     assert lost == [0]
     assert sent[0] > 1000
     assert not wire.saw(b"secret")
-    test_kernels_are_as_planned(lan)
+    test_no_host_has_drift_skipped_records_or_failures(lan)
 
 
 def rotate(lan: Lan, number: int) -> None:
-    """One node's key: made, told, used, told, forgotten, told."""
+    """Rotate a node's key: create, announce, use, announce, delete the old one, announce."""
     host = lan.hosts[number]
     before = msgspec.convert(host.order("keys"), TunnelKeys)
     host.order("step", {})
     lan.exchange_keys()
     eventually(lambda: msgspec.convert(host.order("step", {}), TunnelKeys).lane != before.lane, 30)
-    time.sleep(0.3)  # others hear of it later
+    time.sleep(0.3)  # the peers learn of it later
     lan.exchange_keys()
     host.order("step", {})
     lan.exchange_keys()
     assert msgspec.convert(host.order("keys"), TunnelKeys).lanes[before.lane] == ""
 
 
-def test_what_encrypts_goes_when_it_is_not_needed(lan):
-    """Devices, processes and rules; and nothing else of the node's forwarding."""
+def test_tunnel_devices_and_processes_are_removed_with_the_last_encrypted_task(lan):
     for name in ("secret1", "secret2"):
         del lan.tables.tasks[name]
     lan.give()
@@ -369,7 +362,7 @@ def test_what_encrypts_goes_when_it_is_not_needed(lan):
         assert "swlw" not in links
         assert "swl1:" not in links
         assert host.order("differences") == []
-    eventually(lambda: server_of(lan, 1) == 0)
+    eventually(lambda: wireguard_pid(lan, 1) == 0)
     assert tcp(lan.containers["plain1"].space, "10.10.9.12", 80) == "plain2 10.10.9.11"
 
 
@@ -383,7 +376,7 @@ def at_stage(lan: Lan, stage: Encryption) -> ForwardingTables:
 
 
 @pytest.mark.parametrize("lan", MODES[:1], indirect=True)
-def test_nodes_one_stage_apart_answer_probes(lan):
+def test_nodes_one_encryption_stage_apart_answer_probes(lan):
     stages = {1: at_stage(lan, Encryption.SEND), 2: at_stage(lan, Encryption.RECEIVE)}
     for number, tables in stages.items():
         lan.hosts[number].give(tables)
@@ -394,7 +387,7 @@ def test_nodes_one_stage_apart_answer_probes(lan):
 
 
 @pytest.mark.parametrize("lan", MODES[:1], indirect=True)
-def test_probes_tell_a_dead_tunnel_from_the_plain_path_beside_it(lan):
+def test_probes_distinguish_a_dead_tunnel_from_the_working_plain_path(lan):
     tables = replace(at_stage(lan, Encryption.OFF), me=1)
     probe = partial(
         lan.hosts[1].space.inside, partial(trio.run, probe_peers, tables, random.Random(1))
@@ -411,14 +404,14 @@ def enter_stages(lan: Lan, *stages: Encryption) -> None:
             host.give(at_stage(lan, stage))
 
 
-def connection_to_plain2(asker, entry: str) -> socket.socket:
-    while not exchange(sock := connect(asker, (entry, 8091))).startswith("plain2"):
+def connection_to_plain2(client_space, entry: str) -> socket.socket:
+    while not exchange(sock := connect(client_space, (entry, 8091))).startswith("plain2"):
         sock.close()
     return sock
 
 
 @pytest.mark.parametrize("lan", MODES[:1], indirect=True)
-def test_a_connection_from_an_encrypted_task_to_a_plain_port_outlasts_the_stages(lan):
+def test_a_connection_from_an_encrypted_task_to_a_plain_port_survives_disabling_encryption(lan):
     enter_stages(lan, Encryption.RECEIVE, Encryption.SEND, Encryption.ON)
     with connection_to_plain2(lan.containers["secret1"].space, "10.88.0.1") as sock:
         enter_stages(lan, Encryption.SEND, Encryption.RECEIVE, Encryption.OFF)
@@ -426,8 +419,7 @@ def test_a_connection_from_an_encrypted_task_to_a_plain_port_outlasts_the_stages
 
 
 @pytest.mark.parametrize("lan", MODES[:1], indirect=True)
-def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(lan):
-    """Not of a plain network either, while nobody repairs the node."""
+def test_with_all_traffic_encrypted_no_plaintext_leaves_when_the_device_is_down(lan):
     enter_stages(lan, Encryption.RECEIVE, Encryption.SEND, Encryption.ON)
     host = lan.hosts[3]  # it has no bridge that would take the packet
     ends = {"10.88.0.3", "10.88.0.1", "100.64.0.3", "10.10.9.12"}
@@ -447,7 +439,7 @@ def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(
 
 @pytest.mark.parametrize("lan", MODES[:1], indirect=True)
 def test_ufw_needs_only_the_ports_of_the_tunnels(lan):
-    """The VXLAN inside them comes from addresses that no operator would allow."""
+    """The VXLAN inside them has addresses that no operator would allow."""
     space = lan.hosts[2].space
     before = space.run("iptables", "-S", "INPUT")
     allow = "-A ufw-user-input -s 10.88.0.0/24 -p udp --dport 4793:4794 -j ACCEPT\nCOMMIT"

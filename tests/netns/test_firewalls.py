@@ -1,6 +1,6 @@
-"""Hosts with a firewall of their own: what it refuses is named, and passes once it is opened.
+"""Hosts with their own firewall: blocked traffic is reported, and passes once it is allowed.
 
-The rules are those that firewalld 1.3 and ufw 0.36 make, without what does not concern us.
+The rules are the relevant ones of firewalld 1.3 and ufw 0.36.
 """
 
 import random
@@ -98,23 +98,23 @@ def lan():
 
 
 def all_passes(lan: Lan) -> bool:
-    """Between the tasks both ways, by virtual address, and by every port of both hosts."""
-    one, two = (lan.containers[name].space for name in ("web1", "web2"))
+    """Assert that the tasks reach each other, and that all published ports work on both hosts."""
+    first, second = (lan.containers[name].space for name in ("web1", "web2"))
     both = {f"web1 {CLIENT}", f"web2 {CLIENT}"}
-    assert tcp(one, "10.10.9.12", 80) == "web2 10.10.9.11"
-    assert tcp(two, "10.10.9.11", 80) == "web1 10.10.9.12"
-    for asker in (one, two):
-        found = {tcp(asker, "10.10.9.200", 80).split()[0] for _ in range(MANY)}
-        assert found == {"web1", "web2"}
+    assert tcp(first, "10.10.9.12", 80) == "web2 10.10.9.11"
+    assert tcp(second, "10.10.9.11", 80) == "web1 10.10.9.12"
+    for client_space in (first, second):
+        backends = {tcp(client_space, "10.10.9.200", 80).split()[0] for _ in range(MANY)}
+        assert backends == {"web1", "web2"}
     for entry in ("10.88.0.1", "10.88.0.2"):
         assert {tcp(lan.client, entry, 8080) for _ in range(MANY)} == both
         assert {udp(lan.client, entry, 5353) for _ in range(MANY)} == both
     return True
 
 
-def passes(lan: Lan, asker: str, address: str) -> bool:
+def passes(lan: Lan, container: str, address: str) -> bool:
     try:
-        with connect(lan.containers[asker].space, (address, 80), patience=1) as sock:
+        with connect(lan.containers[container].space, (address, 80), patience=1) as sock:
             return bool(exchange(sock))
     except OSError:
         return False
@@ -122,7 +122,7 @@ def passes(lan: Lan, asker: str, address: str) -> bool:
 
 def refused(host: Host) -> set[tuple[str, str]]:
     refusals, _ = host.order("firewalls")
-    return {(one["chain"].rpartition(" ")[2], one["traffic"]) for one in refusals}
+    return {(block["chain"].rpartition(" ")[2], block["traffic"]) for block in refusals}
 
 
 def test_without_a_firewall_nothing_is_refused(lan):
@@ -130,8 +130,8 @@ def test_without_a_firewall_nothing_is_refused(lan):
     assert lan.hosts[1].order("firewalls") == [[], []]
 
 
-def test_firewalld_is_opened_by_two_ports_and_two_devices(lan):
-    """What another base chain accepted is not enough for it."""
+def test_firewalld_must_allow_two_ports_and_two_devices(lan):
+    """It is not enough that another base chain accepts a packet."""
     host = lan.hosts[1]
     host.space.run("nft", "-f", "-", stdin=FIREWALLD)
     assert not passes(lan, "web2", "10.10.9.11")
@@ -149,8 +149,8 @@ def test_firewalld_is_opened_by_two_ports_and_two_devices(lan):
     assert host.order("differences") == []
 
 
-def test_ufw_is_opened_by_two_ports(lan):
-    """Published ports pass by it, as the engine's own do."""
+def test_ufw_must_allow_only_two_ports(lan):
+    """Published ports bypass it, as the engine's own do."""
     host = lan.hosts[1]
     host.space.run("iptables-restore", "-n", stdin=UFW)
     assert not passes(lan, "web2", "10.10.9.11")
@@ -163,17 +163,16 @@ def test_ufw_is_opened_by_two_ports(lan):
     assert all_passes(lan)
 
 
-def test_tasks_ask_for_names_past_a_firewall_of_iptables(lan):
-    """At their gateway: for the firewall that is this host, which it closes to whom it can."""
-    host, asker = lan.hosts[1], lan.containers["web1"].space
+def test_tasks_reach_dns_at_their_gateway_despite_an_iptables_firewall(lan):
+    host, client_space = lan.hosts[1], lan.containers["web1"].space
     before = host.space.run("iptables", "-S", "INPUT")
     host.space.run("iptables-restore", "-n", stdin=UFW)
     names, other = (lan.serve(host.space, name, port) for name, port in (("names", 53), ("no", 54)))
     eventually(lambda: "mark" in host.space.run("iptables", "-S", "INPUT"))
-    assert udp(asker, "10.10.9.1", 53) == "names 10.10.9.11"
-    assert tcp(asker, "10.10.9.1", 53) == "names 10.10.9.11"
+    assert udp(client_space, "10.10.9.1", 53) == "names 10.10.9.11"
+    assert tcp(client_space, "10.10.9.1", 53) == "names 10.10.9.11"
     with pytest.raises(TimeoutError):
-        connect(asker, ("10.10.9.1", 54), patience=0.5)
+        connect(client_space, ("10.10.9.1", 54), patience=0.5)
     with pytest.raises(TimeoutError):
         connect(lan.client, (host.address, 53), patience=0.5)
     names.close()
@@ -184,7 +183,7 @@ def test_tasks_ask_for_names_past_a_firewall_of_iptables(lan):
 
 
 def test_a_bridge_of_an_older_engine_stays_open_to_other_nodes(lan):
-    """Engines from 28 on close it to all other devices, before connections are tracked."""
+    """Engines from 28 on close it to all other devices, before connection tracking."""
     host = lan.hosts[1]
     rule = "PREROUTING -d 10.10.9.11 ! -i sl-red -j DROP"
     before = host.space.run("iptables", "-t", "raw", "-S")
@@ -195,8 +194,7 @@ def test_a_bridge_of_an_older_engine_stays_open_to_other_nodes(lan):
     eventually(lambda: host.space.run("iptables", "-t", "raw", "-S") == before)
 
 
-def test_an_engine_that_makes_no_rules_leaves_us_its_chain(lan):
-    """``--iptables=false`` on a host that forwards nothing by itself."""
+def test_forwarding_works_with_a_drop_policy_and_an_engine_without_iptables_rules(lan):
     host = lan.hosts[1]
     host.space.run("iptables-restore", "-n", stdin="*filter\n-F\n-X DOCKER-USER\nCOMMIT\n")
     assert "-P FORWARD DROP" in host.space.run("iptables", "-S", "FORWARD")
@@ -206,7 +204,7 @@ def test_an_engine_that_makes_no_rules_leaves_us_its_chain(lan):
     assert "mark" not in host.space.run("iptables", "-S", "FORWARD")
 
 
-def test_probes_that_the_own_firewall_refuses_judge_nobody(lan):
+def test_probes_blocked_by_the_nodes_own_firewall_give_no_result(lan):
     """As after ``ufw default deny outgoing``, with the ports of the cluster allowed."""
     peers = {key: replace(peer, network_version=1) for key, peer in lan.tables.peers.items()}
     tables, space = replace(lan.tables, me=1, peers=peers), lan.hosts[1].space

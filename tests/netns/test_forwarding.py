@@ -1,4 +1,4 @@
-"""What passes, and by whom it is answered."""
+"""The traffic that must pass, and which backend answers it."""
 
 import socket
 import struct
@@ -9,7 +9,7 @@ from tests.netns.rig import connect, exchange, tcp, udp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
-#: Enough new connections that each of three backends gets one, but for one run in 10^8.
+#: Enough connections that each of three backends gets one, except in one run of 10^8.
 MANY = 48
 
 CLIENT = "10.88.0.100"
@@ -24,35 +24,38 @@ def names(answers: "set[str]") -> set[str]:
     return {answer.split()[0] for answer in answers}
 
 
-def test_tasks_reach_each_other_with_their_own_addresses(lan):
-    """On the same node and on others, in one network and without translation."""
-    asker = lan.containers["web1"].space
-    assert tcp(asker, "10.10.9.31", 80) == "sticky1 10.10.9.11"
-    assert tcp(asker, "10.10.9.12", 80) == "web2 10.10.9.11"
-    assert udp(asker, "10.10.9.23", 80) == "far3 10.10.9.11"
+def test_tasks_reach_each_other_on_all_nodes_without_address_translation(lan):
+    client_space = lan.containers["web1"].space
+    assert tcp(client_space, "10.10.9.31", 80) == "sticky1 10.10.9.11"
+    assert tcp(client_space, "10.10.9.12", 80) == "web2 10.10.9.11"
+    assert udp(client_space, "10.10.9.23", 80) == "far3 10.10.9.11"
 
 
 def test_a_virtual_address_leads_to_every_backend(lan):
-    """Also to the asking task itself, whose own address cannot be its client's then."""
-    asker = lan.containers["web1"].space
-    answers = {tcp(asker, "10.10.9.200", 80) for _ in range(MANY)}
+    """Also to the calling task itself, which then sees the gateway as its client."""
+    client_space = lan.containers["web1"].space
+    answers = {tcp(client_space, "10.10.9.200", 80) for _ in range(MANY)}
     assert answers == {"web1 10.10.9.1", "web2 10.10.9.11", "web3 10.10.9.11"}
-    assert names({udp(asker, "10.10.9.200", 80) for _ in range(MANY)}) == {"web1", "web2", "web3"}
+    assert names({udp(client_space, "10.10.9.200", 80) for _ in range(MANY)}) == {
+        "web1",
+        "web2",
+        "web3",
+    }
 
 
 @pytest.mark.parametrize("entry", ["10.88.0.1", "10.88.0.2", "10.88.0.3"])
 def test_a_published_port_keeps_the_clients_address(lan, entry):
-    """Whichever node the client comes in by, and wherever the backend runs."""
+    """For every entry node and every backend."""
     everyone = {f"web{n} {CLIENT}" for n in (1, 2, 3)}
     assert {tcp(lan.client, entry, 8080) for _ in range(MANY)} == everyone
     assert {udp(lan.client, entry, 5353) for _ in range(MANY)} == everyone
 
 
 @pytest.mark.parametrize("entry", ["10.88.0.1", "10.88.0.3"])
-def test_sctp_is_redirected_like_the_others(lan, entry):
-    """A packet made by hand: not every kernel has sockets for it, but they redirect it."""
-    place = lan.containers["far3"].space
-    server, client = (space.socket(socket.SOCK_RAW, SCTP) for space in (place, lan.client))
+def test_sctp_ports_are_published_like_tcp_and_udp_ports(lan, entry):
+    """The packet is built by hand, since not every kernel has SCTP sockets."""
+    task = lan.containers["far3"].space
+    server, client = (space.socket(socket.SOCK_RAW, SCTP) for space in (task, lan.client))
     with server, client:
         client.sendto(sctp_init(40_000, 7777), (entry, 0))
         packet, sender = server.recvfrom(1024)
@@ -60,13 +63,12 @@ def test_sctp_is_redirected_like_the_others(lan, entry):
     assert struct.unpack_from("!2xH", packet, (packet[0] & 15) * 4) == (38_412,)
 
 
-def test_one_client_port_may_come_in_by_two_nodes(lan):
-    """Two connections with the same client address and port end at the same backend, apart."""
+def test_connections_from_one_client_port_through_different_nodes_stay_separate(lan):
     source = (CLIENT, CLIENT_PORT)
-    ways = [connect(lan.client, (f"10.88.0.{n}", 8081), source=source) for n in (1, 2, 3)]
+    connections = [connect(lan.client, (f"10.88.0.{n}", 8081), source=source) for n in (1, 2, 3)]
     for _ in range(2):
-        assert [exchange(sock) for sock in ways] == [f"far3 {CLIENT}"] * 3
-    for sock in ways:
+        assert [exchange(sock) for sock in connections] == [f"far3 {CLIENT}"] * 3
+    for sock in connections:
         sock.close()
 
 
@@ -78,40 +80,35 @@ def test_a_port_answers_on_every_address_of_the_node(lan):
         assert names(answers) == {"web1", "web2", "web3"}
 
 
-def test_hosts_track_connections_not_the_packets_around_them(lan):
-    """Each direction of VXLAN has ports of its own, so its flows would only fill the table."""
+def test_vxlan_packets_are_not_tracked(lan):
+    """Each direction has its own ports, so the entries would only fill the table."""
     assert tcp(lan.containers["web1"].space, "10.10.9.12", 80) == "web2 10.10.9.11"
     tracked = lan.hosts[2].space.run("cat", "/proc/net/nf_conntrack")
     assert "dport=80" in tracked
     assert "dport=4789 " not in tracked
 
 
-def test_a_node_reaches_the_ports_of_another(lan):
-    """Even when the backend runs on the asking node."""
+def test_a_node_reaches_the_published_ports_of_another_node(lan):
+    """Even if the backend runs on the calling node."""
     answers = {tcp(lan.hosts[2].space, "10.88.0.1", 8080) for _ in range(MANY)}
     assert names(answers) == {"web1", "web2", "web3"}
 
 
-def test_a_task_reaches_published_ports(lan):
-    """Of another network too: they are public."""
-    asker = lan.containers["blue1"].space
-    assert tcp(asker, "10.88.0.1", 8081) == "far3 10.10.10.71"
-    assert tcp(asker, "10.88.0.3", 8081).startswith("far3 ")
+def test_a_task_reaches_the_published_ports_of_other_networks(lan):
+    client_space = lan.containers["blue1"].space
+    assert tcp(client_space, "10.88.0.1", 8081) == "far3 10.10.10.71"
+    assert tcp(client_space, "10.88.0.3", 8081).startswith("far3 ")
 
 
-def test_a_port_may_be_published_at_one_address(lan):
-    """And nowhere else."""
+def test_a_port_published_at_one_address_is_closed_at_all_others(lan):
     assert tcp(lan.client, "10.88.0.1", 8084) == f"one2 {CLIENT}"
-    for place, address in ((lan.client, "10.88.0.2"), (lan.hosts[1].space, "127.0.0.1")):
+    for space, address in ((lan.client, "10.88.0.2"), (lan.hosts[1].space, "127.0.0.1")):
         with pytest.raises(ConnectionRefusedError):
-            tcp(place, address, 8084)
+            tcp(space, address, 8084)
 
 
-def test_what_the_engine_publishes_at_its_node_reaches_the_task(lan):
-    """``mode=host``: the engine redirects to the task's address, and nothing of ours is in the way.
-
-    A virtual address of another network stays closed, although that is redirected as well.
-    """
+def test_a_port_published_by_the_engines_iptables_rule_reaches_the_task(lan):
+    """A virtual address of another network stays closed, although it is redirected too."""
     rule = "PREROUTING -m addrtype --dst-type LOCAL -p tcp --dport 9090 -j DNAT"
     words = f"{rule} --to-destination 10.10.9.11:80".split()
     node, neighbour = lan.hosts[1].space, lan.containers["blue1"].space
@@ -125,30 +122,27 @@ def test_what_the_engine_publishes_at_its_node_reaches_the_task(lan):
         node.run("iptables", "-t", "nat", "-D", *words)
 
 
-def test_a_sticky_client_meets_one_backend_whichever_way(lan):
-    """The same by all nodes."""
+def test_a_sticky_client_gets_the_same_backend_through_every_node(lan):
     answers = {tcp(lan.client, f"10.88.0.{n}", 8082) for n in (1, 2, 3) for _ in range(8)}
     assert len(answers) == 1
 
 
 def test_a_task_in_two_networks_answers_in_both(lan):
-    """Also clients from outside who came by the network that is not its default route."""
+    """Also outside clients that arrive by the network without its default route."""
     assert tcp(lan.containers["web1"].space, "10.10.9.205", 80) == "both2 10.10.9.11"
     assert tcp(lan.containers["blue1"].space, "10.10.10.205", 80) == "both2 10.10.10.71"
     for entry in ("10.88.0.1", "10.88.0.2"):
         assert tcp(lan.client, entry, 8085) == f"both2 {CLIENT}"
 
 
-def test_an_internal_network_serves_published_ports(lan):
-    """They were asked for; the answers may go out."""
+def test_an_internal_network_serves_its_published_ports(lan):
     for entry in ("10.88.0.1", "10.88.0.2"):
         answers = {tcp(lan.client, entry, 8086) for _ in range(MANY)}
         assert answers == {f"dark1 {CLIENT}", f"dark2 {CLIENT}"}
     assert tcp(lan.containers["dark1"].space, "10.10.11.62", 80) == "dark2 10.10.11.61"
 
 
-def test_an_engines_own_published_port_leads_to_its_container(lan):
-    """That of a plain container, or of a task's host mode: by rules that are not ours."""
+def test_a_port_published_by_the_engines_nft_rule_reaches_its_container(lan):
     host = lan.hosts[1].space
     rule = "tcp dport 18099 fib daddr type local dnat to 10.10.9.11:80"
     chain = "chain pre { type nat hook prerouting priority dstnat; " + rule + "; }"
@@ -159,30 +153,27 @@ def test_an_engines_own_published_port_leads_to_its_container(lan):
         host.run("nft", "delete", "table", "ip", "engine")
 
 
-def test_networks_have_the_more_specific_route(lan):
-    """On a host that routes the whole pool somewhere else: by address, by service and by port."""
+def test_forwarding_works_on_a_host_that_routes_the_whole_address_pool_elsewhere(lan):
     host = lan.hosts[1].space
     host.ip("route add 10.0.0.0/8 via 10.88.0.100")
     try:
-        asker = lan.containers["web1"].space
-        assert tcp(asker, "10.10.9.12", 80) == "web2 10.10.9.11"
+        client_space = lan.containers["web1"].space
+        assert tcp(client_space, "10.10.9.12", 80) == "web2 10.10.9.11"
         assert tcp(lan.containers["web2"].space, "10.10.9.11", 80) == "web1 10.10.9.12"
-        assert tcp(asker, "10.10.9.201", 80) == "far3 10.10.9.11"
+        assert tcp(client_space, "10.10.9.201", 80) == "far3 10.10.9.11"
         assert tcp(lan.client, "10.88.0.1", 8081) == f"far3 {CLIENT}"
         assert tcp(host, "127.0.0.1", 8081).startswith("far3 ")
     finally:
         host.ip("route del 10.0.0.0/8")
 
 
-def test_tasks_reach_the_outside_as_their_node(lan):
-    """Masqueraded."""
+def test_tasks_reach_the_outside_with_their_nodes_address(lan):
     outside = lan.serve(lan.client, "outside", 7001)
     assert tcp(lan.containers["web2"].space, CLIENT, 7001) == "outside 10.88.0.2"
     outside.close()
 
 
-def test_kernels_are_as_planned(lan):
-    """Nothing differs on any host."""
+def test_no_host_has_drift_or_failures(lan):
     for host in lan.hosts.values():
         assert host.order("differences") == [], host.log()
         assert host.order("statistics")["failures"] == 0, host.log()

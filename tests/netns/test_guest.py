@@ -1,4 +1,4 @@
-"""A node beside a VPN, an operator's rules, neighbours and strangers."""
+"""Forwarding beside VPNs, an operator's rules, neighbours in the same subnet and attackers."""
 
 import socket
 import struct
@@ -36,7 +36,7 @@ type filter hook prerouting priority -150; meta l4proto udp meta mark set ct mar
 
 @pytest.fixture
 def lan():
-    """Two hosts. Clients come in by the first, which has the task of near and not that of far."""
+    """Two hosts. Clients enter through the first, which runs service near but not service far."""
     for lan in lan_of(2):
         lan.network("red", 9)
         for node, (name, port) in enumerate(PORTS.items(), start=1):
@@ -47,9 +47,9 @@ def lan():
         yield lan
 
 
-def served(place: Namespace, address: str, port: int) -> bool:
+def served(space: Namespace, address: str, port: int) -> bool:
     try:
-        with connect(place, (address, port), patience=0.5) as sock:
+        with connect(space, (address, port), patience=0.5) as sock:
             return bool(exchange(sock))
     except OSError:
         return False
@@ -83,8 +83,8 @@ def test_replies_return_past_the_marks_and_rules_of_vpns(lan):
     eventually(lambda: host.order("differences") == [])
 
 
-def test_the_operators_chain_judges_clients_where_they_come_in_and_nothing_else(lan):
-    """Also where an earlier release left its rule on top, and after the engine moved its jump."""
+def test_docker_user_filters_outside_clients_at_their_entry_node_and_no_other_traffic(lan):
+    """Also if an older version left its rule on top, and after the engine moved its jump."""
     rules = """*filter
 :DOCKER-USER -
 -A DOCKER-USER -m connmark --mark 0x10000000/0x10000000 -j ACCEPT
@@ -108,7 +108,7 @@ COMMIT
     assert "connmark" not in lan.hosts[1].space.run("iptables", "-S")
 
 
-def test_a_neighbour_in_the_subnet_of_a_network_is_heard_and_enters_no_overlay(lan):
+def test_a_neighbour_in_a_networks_subnet_reaches_the_host_but_not_the_overlay(lan):
     host, neighbour = lan.hosts[1].space, lan.client
     for name, third in (("blue", 20), ("sealed", 21)):
         lan.network(name, third, encrypted=name == "sealed")
@@ -133,7 +133,7 @@ def test_a_neighbour_in_the_subnet_of_a_network_is_heard_and_enters_no_overlay(l
     theirs.close()
 
 
-def test_a_stranger_cannot_seem_to_be_of_a_tasks_network(lan):
+def test_an_outside_machine_cannot_use_a_source_address_of_a_tasks_network(lan):
     for device in ("all", "eth0"):
         lan.hosts[1].space.sysctl(f"net/ipv4/conf/{device}/rp_filter", "0")
     for address in ("10.10.9.12", "10.10.9.50"):
@@ -144,7 +144,7 @@ def test_a_stranger_cannot_seem_to_be_of_a_tasks_network(lan):
             sock.bind((address, 0))
             sock.sendto(b"x", (ENTRY, 8081))
     assert udp(lan.client, ENTRY, 8081)
-    assert lan.containers["near1"].server.askers == [CLIENT]
+    assert lan.containers["near1"].server.clients == [CLIENT]
 
 
 def test_a_port_at_the_loopback_address_is_closed_to_the_link(lan):
@@ -156,7 +156,7 @@ def test_a_port_at_the_loopback_address_is_closed_to_the_link(lan):
     assert not served(lan.client, "127.0.0.1", 8081)
     with pytest.raises(ConnectionRefusedError):
         udp(lan.client, "127.0.0.1", 8081)
-    assert lan.containers["near1"].server.askers == []
+    assert lan.containers["near1"].server.clients == []
     assert served(host, "127.0.0.1", 8081)
     assert not served(host, "127.0.0.2", 8081)
 
@@ -179,7 +179,7 @@ def test_vxlan_of_strangers_is_dropped_whatever_its_destination(lan):
     assert received() == before
 
 
-def test_a_host_that_forwards_only_because_of_us_is_no_router_unless_it_was_one(lan):
+def test_the_host_does_not_route_other_traffic_unless_it_did_before_swarmlet(lan):
     host, private = lan.hosts[1], lan.namespace()
     host.space.ip(
         f"link add eth1 type veth peer name eth0 netns {private.name}",
@@ -201,7 +201,7 @@ def test_a_host_that_forwards_only_because_of_us_is_no_router_unless_it_was_one(
         assert not served(lan.client, "192.0.2.2", 99)
         assert served(lan.containers["near1"].space, "192.0.2.2", 99)
         assert served(lan.client, ENTRY, 8082)
-    (host.directory / "may-block-transit").unlink()  # as releases before 0.3 leave it
+    (host.directory / "may-block-transit").unlink()  # as versions before 0.3 leave it
     for forwarding in ("1", "0"):  # an upgrade, and the next boot
         host.kill()
         host.space.sysctl("net/ipv4/ip_forward", forwarding)
@@ -211,10 +211,10 @@ def test_a_host_that_forwards_only_because_of_us_is_no_router_unless_it_was_one(
     server.close()
 
 
-def send_stray(place: Namespace, sock: socket.socket, act: Callable[[], object]) -> None:
+def send_stray(space: Namespace, sock: socket.socket, act: Callable[[], object]) -> None:
     """Send a segment far ahead of the window. ``act`` makes the other end send one."""
     (own, own_port), (peer, peer_port) = sock.getsockname(), sock.getpeername()
-    with place.socket(socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
+    with space.socket(socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
         act()
         while (fields := struct.unpack_from("!HHII", raw.recv(200), 20))[1] != own_port:
             pass
@@ -228,12 +228,12 @@ def send_stray(place: Namespace, sock: socket.socket, act: Callable[[], object])
         raw.sendto(segment[:16] + total + segment[18:], (peer, 0))
 
 
-def forget_flows() -> None:
+def flush_conntrack() -> None:
     with conntrack_socket() as sock:
         request(sock, 1 << 8 | 2, b"")  # IPCTNL_MSG_CT_DELETE without a flow means all
 
 
-def test_connections_survive_stray_segments_and_lost_entries(lan):
+def test_connections_survive_out_of_window_segments_and_lost_conntrack_entries(lan):
     host = lan.hosts[1].space
     clients = {"outside": lan.client, "host": host, "task": lan.containers["near1"].space}
     for kind, name, to in (
@@ -249,7 +249,7 @@ def test_connections_survive_stray_segments_and_lost_entries(lan):
             send_stray(task.space, task.server.newest, lambda: exchange(sock))
             assert exchange(sock) == exchange(sock) == answer, (kind, name)
             for node in lan.hosts.values():
-                node.space.inside(forget_flows)
+                node.space.inside(flush_conntrack)
             if kind != "task":
                 task.server.newest.sendall(b"first")
                 sock.sendall(b"x")

@@ -16,7 +16,7 @@ def running_tasks(cluster: HollowCluster) -> set[str]:
     return {task["ID"] for task in tasks if task["Status"]["State"] == "running"}
 
 
-def test_tasks_are_replaced_by_an_update_and_survive_the_leader():
+def test_tasks_are_replaced_by_an_update_and_survive_the_loss_of_the_leader():
     with HollowCluster.up() as cluster:
         swarm = cluster.api.get("/swarm")
         patient = swarm["Spec"] | {"Labels": {DOWN_AFTER.name: "6"}}  # for a busy test machine

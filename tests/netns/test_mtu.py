@@ -1,4 +1,4 @@
-"""Hosts whose links carry packets of different sizes: large transfers pass all the same."""
+"""Large transfers between hosts whose links have different MTUs."""
 
 import contextlib
 import hashlib
@@ -21,10 +21,10 @@ BYTES = bytes(range(256)) * 8192  # two megabytes: more than all buffers on the 
 
 
 class Mirror:
-    """Takes all that a client sends, and sends it back after that."""
+    """A TCP server that reads all of a client's data, and then sends it back."""
 
-    def __init__(self, place: Namespace) -> None:
-        self._socket = place.socket()
+    def __init__(self, space: Namespace) -> None:
+        self._socket = space.socket()
         self._socket.settimeout(None)
         self._socket.bind(("0.0.0.0", PORT))
         self._socket.listen(8)
@@ -51,9 +51,9 @@ def _all_of(sock: socket.socket) -> bytes:
     return b"".join(parts)
 
 
-def mirrored(place: Namespace, address: str, port: int) -> bool:
-    """Whether all bytes go there and come back."""
-    with connect(place, (address, port), patience=20) as sock:
+def mirrored(space: Namespace, address: str, port: int) -> bool:
+    """Whether a large transfer to a mirror server comes back intact."""
+    with connect(space, (address, port), patience=20) as sock:
         sock.sendall(BYTES)
         sock.shutdown(socket.SHUT_WR)
         return hashlib.sha256(_all_of(sock)).digest() == hashlib.sha256(BYTES).digest()
@@ -81,11 +81,11 @@ def lan(request):
 
 
 def ports_to(lan: Lan, number: int) -> list[str]:
-    """The switch's end of a host's cable."""
+    """The switch's ports that lead to a host."""
     peer = lan.hosts[number].space.run("ip", "-o", "link", "show", "eth0")
     index = peer.partition("@if")[2].partition(":")[0]
-    found = lan.switch.run("ip", "-o", "link").splitlines()
-    return [line.split()[1].partition("@")[0] for line in found if line.startswith(f"{index}:")]
+    lines = lan.switch.run("ip", "-o", "link").splitlines()
+    return [line.split()[1].partition("@")[0] for line in lines if line.startswith(f"{index}:")]
 
 
 def test_large_transfers_pass_between_links_of_different_sizes(lan):
@@ -100,8 +100,7 @@ def test_large_transfers_pass_between_links_of_different_sizes(lan):
     mirror.close()
 
 
-def test_a_network_of_a_smaller_mtu_passes_where_the_path_carries_less_than_the_links():
-    """What is too big for the path vanishes there, and nobody says so."""
+def test_a_network_with_a_reduced_mtu_works_on_a_path_that_silently_drops_large_packets():
     for lan in lan_of(2):
         for host in lan.hosts.values():
             host.space.ip("link set eth0 mtu 9000")
@@ -115,11 +114,10 @@ def test_a_network_of_a_smaller_mtu_passes_where_the_path_carries_less_than_the_
         lan.give()
         lan.settle()
         mirror = Mirror(lan.containers["web1"].space)
-        for one in lan.containers.values():
-            one.space.ip("link set eth0 mtu 1500")
+        for container in lan.containers.values():
+            container.space.ip("link set eth0 mtu 1500")
         assert "mtu 1500 " in lan.hosts[1].space.run("ip", "link", "show", "sl-red")
-        # Replies to those who came in by the other node: most pass without it, since the kernel
-        # cuts long ones itself, but not each.
+        # The reply route has the MTU too. The transfers below would mostly pass without it.
         assert "mtu 1450" in lan.hosts[1].space.run("ip", "route", "show", "table", "7002")
         assert mirrored(lan.containers["asker2"].space, "10.10.9.11", PORT)
         assert mirrored(lan.containers["asker2"].space, "10.10.9.200", PORT)
@@ -129,13 +127,12 @@ def test_a_network_of_a_smaller_mtu_passes_where_the_path_carries_less_than_the_
         mirror.close()
 
 
-def test_a_task_learns_how_much_fits(lan):
-    """When it asks that its packets be not cut, and its own link carries more than the network."""
+def test_a_task_discovers_the_path_mtu_of_the_overlay(lan):
     links = {n: lan.hosts[n].space.run("ip", "-o", "link", "show", "swl0") for n in (1, 2)}
     fits = {n: int(link.partition(" mtu ")[2].split()[0]) for n, link in links.items()}
     small, other = sorted(fits, key=lambda n: fits[n])
     target = lan.tables.tasks["web1" if other == 1 else "asker2"].attachments[0].address
-    with lan.containers[f"asker{small}"].space.socket(socket.SOCK_DGRAM) as sock:
+    with lan.containers[f"client_space{small}"].space.socket(socket.SOCK_DGRAM) as sock:
         sock.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_DO)
         sock.connect((target, 80))
 

@@ -1,4 +1,4 @@
-"""A host that loses its power closes no connection: who talks to it must notice without it."""
+"""A host that loses power closes no connection, so its peers must time out."""
 
 import os
 
@@ -12,7 +12,7 @@ from swarmlet.security.tls import AlpnProtocol, joining_context, server_context
 from tests.fakes import identity
 from tests.netns.rig import Namespace, require
 
-#: Far more than it takes, and far less than the quarter of an hour of TCP alone.
+#: A timeout far above the expected time, and far below TCP's own 15 minutes.
 PATIENCE = 60
 
 pytestmark = pytest.mark.netns
@@ -31,14 +31,14 @@ def host():
 def test_both_ends_give_up_a_connection_whose_other_end_is_silent(host, tmp_path):
     lost, both = list[str](), trio.Event()
 
-    async def talk(stream: trio.abc.Stream, who: str) -> None:
-        """Send to somebody who cannot hear it, and wait for an answer."""
+    async def talk(stream: trio.abc.Stream, side: str) -> None:
+        """Send to a peer whose packets are dropped, and wait for the connection to fail."""
         try:
-            with stream_errors(who):
+            with stream_errors(side):
                 await stream.send_all(b"x")
                 await stream.receive_some(1)
         except ConnectionLost:
-            lost.append(who)
+            lost.append(side)
             if len(lost) == 2:
                 both.set()
 
@@ -48,7 +48,7 @@ def test_both_ends_give_up_a_connection_whose_other_end_is_silent(host, tmp_path
         [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
         port, here, silent = listener.socket.getsockname()[1], trio.Event(), trio.Event()
 
-        async def answer(stream: trio.abc.Stream, who: RemoteNode) -> None:
+        async def answer(stream: trio.abc.Stream, side: RemoteNode) -> None:
             here.set()
             await silent.wait()
             await talk(stream, "listener")

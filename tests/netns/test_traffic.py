@@ -16,7 +16,7 @@ VIP, TASK = "10.10.9.200", "10.10.9.12"
 
 
 def prepare(lan, **flags):
-    """Only web2 serves. Returns each way to it."""
+    """Let only web2 serve; return the client, address and port of each path to it."""
     lan.settle()  # a task reaches itself only when its port is set up
     lan.tables.services["web"] = replace(lan.tables.services["web"], **flags)
     lan.change("web1", serving=False)
@@ -34,11 +34,11 @@ def counters(lan):
     return lan.hosts[2].order("counters")[TASK]
 
 
-def test_each_connection_is_counted_once_whichever_way_it_takes(fresh):
+def test_each_connection_is_counted_once_on_every_path(fresh):
     assert not fresh.hosts[2].order("counters")
-    ways = prepare(fresh, metered=True)
-    for way in ways:
-        tcp(*way)
+    paths = prepare(fresh, metered=True)
+    for path in paths:
+        tcp(*path)
     with pytest.raises(ConnectionRefusedError):
         tcp(fresh.containers["web1"].space, VIP, 81)
     with fresh.client.socket(socket.SOCK_DGRAM) as flow:
@@ -53,11 +53,11 @@ def test_each_connection_is_counted_once_whichever_way_it_takes(fresh):
     assert fresh.hosts[1].order("counters") == {"10.10.9.11": [1, 0, 0]}
 
 
-def test_clients_wait_for_a_task_and_then_until_it_listens(fresh):
+def test_clients_of_a_sleeping_service_wait_until_its_task_listens(fresh):
     fresh.network("blue", 10)
     fresh.service("other", Attachment("blue", "10.10.10.200"))
     fresh.task("other1", 1, Attachment("blue", "10.10.10.11"))
-    ways = prepare(fresh, on_demand=True)
+    paths = prepare(fresh, on_demand=True)
     fresh.change("web2", serving=False)
     fresh.containers["web2"].server.close()
     fresh.settle()
@@ -65,8 +65,8 @@ def test_clients_wait_for_a_task_and_then_until_it_listens(fresh):
     with pytest.raises(ConnectionRefusedError):
         connect(fresh.containers["other1"].space, (VIP, 80))
     with ExitStack() as stack:
-        clients = [stack.enter_context(place.socket()) for place, _, _ in ways]
-        for sock, (_, address, port) in zip(clients, ways, strict=True):
+        clients = [stack.enter_context(space.socket()) for space, _, _ in paths]
+        for sock, (_, address, port) in zip(clients, paths, strict=True):
             sock.settimeout(0)
             sock.connect_ex((address, port))
         service, client = fresh.hosts[1].order("held")
@@ -76,7 +76,7 @@ def test_clients_wait_for_a_task_and_then_until_it_listens(fresh):
         flow = stack.enter_context(fresh.client.socket(socket.SOCK_DGRAM))
         flow.connect(("10.88.0.1", 5353))
         flow.send(b"x")
-        eventually(lambda: counters(fresh)[1] > len(ways))
+        eventually(lambda: counters(fresh)[1] > len(paths))
         assert select.select([flow], clients, [], 0) == ([], [], [])
         stack.enter_context(closing(fresh.serve(fresh.containers["web2"].space, "late", 80)))
         for sock in (*clients, flow):

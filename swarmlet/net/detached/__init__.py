@@ -1,1 +1,1 @@
-"""Processes of the data path that outlive the daemon: how they are started, found and ended."""
+"""Starts, finds and stops the data path's processes, which outlive the daemon."""

@@ -12,10 +12,10 @@ import msgspec
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
-    """A process: its number, started at this tick of this boot, which tells it from later ones.
+    """Identifies a process by its id, its start time in clock ticks, and the boot id.
 
-    ``version`` is that of the daemon that started it. Not of its code: code that was upgraded under
-    a daemon would look wrong to it for ever.
+    ``version`` is that of the daemon that started it. The code on disk may be newer, and the daemon
+    would then replace the process for ever.
     """
 
     pid: int
@@ -28,10 +28,7 @@ _RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 
 
 def replace(path: Path, data: bytes) -> None:
-    """Replace a file whole, readable by its owner only.
-
-    It is not synced to disk: tables change in bursts, and none needs to survive a crash.
-    """
+    """Replace a file atomically and without fsync. Only its owner can read it."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     new = path.with_name(f"{path.name}.{os.getpid()}.new")
     try:
@@ -46,10 +43,9 @@ def replace(path: Path, data: bytes) -> None:
 
 
 class WatchedFile:
-    """A file that is looked at for changes.
+    """Detects changes to a file by polling ``stat``.
 
-    By stat, not inotify: two calls each look cost microseconds, work on every file system, and need
-    none of the 128 inotify instances that all containers of the same user share.
+    That works on every file system, and uses none of the user's 128 inotify instances.
     """
 
     def __init__(self, path: Path) -> None:
@@ -57,29 +53,29 @@ class WatchedFile:
         self._signature: tuple[int, int, int] | None = None
 
     def changed(self) -> bool:
-        """Whether it is another file than at the last call; one that is gone has not changed."""
+        """Whether the file has changed since the last call. A missing file counts as unchanged."""
         try:
             stat = self.path.stat()
         except OSError:
             return False
-        sign = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
-        changed, self._signature = sign != self._signature, sign
+        signature = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
+        changed, self._signature = signature != self._signature, signature
         return changed
 
 
 def encode_record(record: ProcessRecord) -> bytes:
-    """JSON, as people read it too."""
+    """Encode a process record as a line of JSON."""
     return msgspec.json.encode(record) + b"\n"
 
 
 def this_process(version: str) -> ProcessRecord:
-    """The record of the process that asks."""
+    """The record of the current process."""
     pid = os.getpid()
     return ProcessRecord(pid, _start_ticks(pid), _boot(), version)
 
 
 def read_record(path: Path) -> ProcessRecord | None:
-    """The record in a file, of a process that runs; None if there is no such process."""
+    """Read a process record from a file; None unless that process is still running."""
     try:
         record = _RECORD_DECODER.decode(path.read_bytes())
         alive = record.boot == _boot() and record.started == _start_ticks(record.pid)
@@ -89,7 +85,7 @@ def read_record(path: Path) -> ProcessRecord | None:
 
 
 def _start_ticks(pid: int) -> int:
-    """The tick in which a process started: the field 22 of its stat (proc_pid_stat(5))."""
+    """The start time of a process in clock ticks: field 22 in proc_pid_stat(5)."""
     state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     if state in "ZX":
         msg = f"process {pid} has ended"

@@ -1,9 +1,7 @@
 """Supervises a detached process: starts it, writes its table, replaces and stops it.
 
-The process is nobody's child, in a session of its own, so it outlives the daemon; the next daemon
-finds it by its record and keeps it, unless it is of another version.
-
-It stays in the daemon's cgroup: what ends all of a host ends it as well.
+The process has its own session, so it outlives the daemon. The next daemon finds it by its record,
+and keeps it unless the version differs. It stays in the daemon's cgroup.
 """
 
 # Log events begin with the name of the process.
@@ -15,7 +13,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -26,24 +24,26 @@ import swarmlet
 from swarmlet.errors import DiskFailed
 from swarmlet.net.detached import files
 from swarmlet.net.detached.files import ProcessRecord
+from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.wakeup import Wakeup
 
-#: For a process to listen. It takes half a second; a busy machine is no reason to start another.
-READY_WITHIN: Final = 30.0
+#: Timeout in seconds for a new process to listen. It takes half a second on an idle machine.
+READY_TIMEOUT: Final = 30.0
 
-#: For a process to listen before a container starts.
-PUBLISHED_WITHIN: Final = 5.0
+#: Seconds that a container's start waits for the process to listen.
+PUBLISH_TIMEOUT: Final = 5.0
 
-#: For a process to end: the resolver answers for two seconds what is under way.
-ENDS_WITHIN: Final = 5.0
+#: Timeout in seconds for a process to exit. The resolver drains for up to two seconds.
+EXIT_TIMEOUT: Final = 5.0
 
-#: Pauses between starts of a process that does not live, doubled each time.
+#: The first and the longest pause in seconds before a failed process is restarted.
 FIRST_PAUSE: Final = 0.2
 LONGEST_PAUSE: Final = 10.0
 
-#: A process that lived so long was a good one.
+#: After this uptime in seconds, a process is restarted without a pause.
 STABLE_UPTIME: Final = 10.0
 
-#: What the process must not inherit: it is not systemd's service.
+#: systemd's variables for the daemon, which the process must not inherit.
 _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
 
 log = structlog.get_logger(__name__)
@@ -64,20 +64,23 @@ class ProcessSupervisor(abc.ABC):
         self._version = version
         self._extra = extra
         self._runs = False
-        self._requested = trio.Event()
-        self._running = trio.Event()
+        self._requested = Wakeup()
+        self._running = Wakeup()
         self._files = trio.Lock()  # tables are written in the order in which they were published
-        self._lifecycle_lock = trio.Lock()  # a start and a stop do not cross
+        self._lifecycle_lock = trio.Lock()  # serialises starts and stops
         self._written = b""
-        if self.table.exists():  # of an earlier daemon
+        if self.table.exists():  # left by an earlier daemon
             self._requested.set()
 
     @abc.abstractmethod
     async def _health_problem(self, pid: int) -> str:
-        """Why the running process does not do its work, or nothing."""
+        """Why the running process does not work, or ""."""
 
     async def _write(self, data: bytes) -> None:
-        """Replace the table, and ask for a process. Needs ``_files``; raises DiskFailed."""
+        """Replace the table, and request a process.
+
+        The caller holds ``_files``. Raises DiskFailed.
+        """
         if data != self._written or not self._requested.is_set():
             try:
                 await trio.to_thread.run_sync(files.replace, self.table, data)
@@ -88,13 +91,13 @@ class ProcessSupervisor(abc.ABC):
         self._requested.set()
 
     async def _wait_started(self) -> None:
-        """Wait a while for the process to listen, if somebody is there to start it."""
+        """Wait with a timeout for the process to listen, if the supervisor is running."""
         if self._runs:
-            with trio.move_on_after(PUBLISHED_WITHIN):
+            with trio.move_on_after(PUBLISH_TIMEOUT):
                 await self._running.wait()
 
     async def run(self) -> None:
-        """Keep a process running once it is needed, until cancelled; it stays then."""
+        """Keep a process running once it is needed. The process stays when this is cancelled."""
         self._runs = True
         try:
             await self._supervise()
@@ -102,26 +105,24 @@ class ProcessSupervisor(abc.ABC):
             self._runs = False
 
     async def _supervise(self) -> None:
-        pause = FIRST_PAUSE
+        backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
         while True:
             await self._requested.wait()
             with self._open_process() as process:
                 if process is not None and process.version == self._version:
-                    uptime = await self._watch(process)
-                    pause = FIRST_PAUSE if uptime else pause
-                    if uptime:
+                    if await self._watch(process):
+                        backoff.reset()
                         continue
                 elif await self._start():
                     continue
-            await trio.sleep(pause)
-            pause = min(2 * pause, LONGEST_PAUSE)
+            await backoff.wait()
 
     async def wait_running(self) -> None:
         """Wait until a process of this version listens."""
         await self._running.wait()
 
     async def problem(self) -> str:
-        """Why no process of this version works now, or nothing: also while none is needed."""
+        """Why no process of this version works; "" if one does, or if none is needed."""
         if not self._requested.is_set():
             return ""
         with self._open_process() as process:
@@ -132,19 +133,18 @@ class ProcessSupervisor(abc.ABC):
             return await self._health_problem(process.pid)
 
     async def restart(self) -> None:
-        """End a process that is no good, and wait for its successor for a while."""
+        """Stop the process, and wait with a timeout for its replacement."""
         with self._open_process() as process:
             if process is not None:
                 await process.terminate()
-        with trio.move_on_after(PUBLISHED_WITHIN):
-            while await self.problem():  # noqa: ASYNC110 - its end and a start are seen from outside
+        with trio.move_on_after(PUBLISH_TIMEOUT):
+            while await self.problem():  # noqa: ASYNC110 - no event announces it
                 await trio.sleep(FIRST_PAUSE)
 
     async def stop(self) -> None:
-        """End the process and remove its table. The next table starts another."""
+        """Stop the process and remove its table. The next table starts a new process."""
         async with self._lifecycle_lock, self._files:
-            if self._requested.is_set():
-                self._requested = trio.Event()
+            self._requested.clear()
             self._written = b""
             self.table.unlink(missing_ok=True)
             with self._open_process() as process:
@@ -153,18 +153,18 @@ class ProcessSupervisor(abc.ABC):
             self.record.unlink(missing_ok=True)
 
     async def _watch(self, process: "_Process") -> bool:
-        """Wait until a process ends; says whether it had lived well."""
+        """Wait until a process exits; return whether it had been stable."""
         self._running.set()
         started_at = trio.current_time()
         log.info(f"{self._name}-runs", pid=process.pid)
         await process.wait_ended()
-        self._running = trio.Event()
+        self._running.clear()
         if self._requested.is_set():
             log.warning(f"{self._name}-ended", pid=process.pid)
         return trio.current_time() - started_at >= STABLE_UPTIME
 
     async def _start(self) -> bool:
-        """Start a process; says whether it listens."""
+        """Start a process; return whether it listens."""
         async with self._lifecycle_lock:
             if not self._requested.is_set():
                 return True  # stopped meanwhile: nothing to start
@@ -177,7 +177,7 @@ class ProcessSupervisor(abc.ABC):
                     return False
                 finally:
                     os.close(write_end)
-                with trio.move_on_after(READY_WITHIN):
+                with trio.move_on_after(READY_TIMEOUT):
                     if await ready.receive_some(64):
                         return True
             log.warning(
@@ -202,7 +202,7 @@ class ProcessSupervisor(abc.ABC):
 
     @contextmanager
     def _open_process(self) -> "Iterator[_Process | None]":
-        """The process that runs, held so that its number cannot become another's."""
+        """The running process, held by a pidfd so that a reused id cannot be mistaken for it."""
         process = _Process.find(self.record)
         try:
             yield process
@@ -221,7 +221,7 @@ class _Process:
 
     @classmethod
     def find(cls, path: Path) -> "_Process | None":
-        """The process that a record names, if it runs."""
+        """Open the process in a record file; None if it is not running."""
         record = files.read_record(path)
         if record is None:
             return None
@@ -229,36 +229,31 @@ class _Process:
             pidfd = os.pidfd_open(record.pid)
         except OSError:
             return None
-        if files.read_record(path) != record:  # it ended before we held it
+        if files.read_record(path) != record:  # it exited before the pidfd was opened
             os.close(pidfd)
             return None
         return cls(record, pidfd)
 
     async def wait_ended(self) -> None:
-        """Wait until it has ended."""
+        """Wait until the process has exited."""
         await trio.lowlevel.wait_readable(self._pidfd)
 
     async def terminate(self) -> None:
-        """SIGTERM, and SIGKILL if that does not help."""
+        """Send SIGTERM, and SIGKILL after a timeout."""
         for number in (signal.SIGTERM, signal.SIGKILL):
-            with trio.move_on_after(ENDS_WITHIN):
-                self._send(number)
+            with suppress(ProcessLookupError):
+                signal.pidfd_send_signal(self._pidfd, number)
+            with trio.move_on_after(EXIT_TIMEOUT):
                 await self.wait_ended()
                 return
 
-    def _send(self, number: signal.Signals) -> None:
-        try:
-            signal.pidfd_send_signal(self._pidfd, number)
-        except ProcessLookupError:
-            return
-
     def close(self) -> None:
-        """Let go of it."""
+        """Close the pidfd."""
         os.close(self._pidfd)
 
 
 def _environ() -> dict[str, str]:
-    """Ours, with this code first on the path: the daemon may run from a checkout."""
+    """Our environment, with this package first on PYTHONPATH, in case it is a checkout."""
     package = str(Path(swarmlet.__file__ or "").parents[1])
     path = [package, *filter(None, [os.environ.get("PYTHONPATH")])]
     inherited = {key: value for key, value in os.environ.items() if key not in _NOT_INHERITED}

@@ -1,8 +1,6 @@
-"""The files through which the agent and the resolver's process talk, in one directory.
+"""The files that the agent and the resolver's process share: the name table and the record.
 
-The agent replaces the table, a file with all that the resolver needs; the resolver's process says
-in its record who it is. Neither is synced to disk: both are worthless after a power cut, and a torn
-one is noticed.
+Neither is synced to disk. Both are useless after a power cut, and a torn file is detected.
 """
 
 import zlib
@@ -17,10 +15,10 @@ from swarmlet.runtime.checkpoints import paced
 TABLE: Final = "names.table"
 RECORD: Final = "resolver.json"
 
-#: Raised when an older resolver would misread the file; new fields with defaults do not need it.
+#: Increase this if an older resolver would misread the file. New fields with defaults are fine.
 FORMAT: Final = 1
 
-#: DNS (RFC 1035); another one is for tests.
+#: The DNS port (RFC 1035). Tests use another one.
 PORT: Final = 53
 
 _CHECKSUM: Final = 4
@@ -30,10 +28,9 @@ MANY_TASKS: Final = 2000
 
 
 class NameTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the resolver answers, where, and whom it asks for the rest.
+    """The resolver's input: the records, the addresses to listen on, and custom name servers.
 
-    ``listen`` are the gateway addresses of the networks of this node. ``nameservers``, by task, are
-    those that a service names (``DNSConfig``); other tasks get the host's.
+    ``nameservers`` has the servers of each task's ``DNSConfig``. Other tasks use the host's.
     """
 
     tables: ForwardingTables
@@ -45,7 +42,7 @@ class NameTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class BadNameTable(ValueError):
-    """The table cannot be used. The message says why."""
+    """A name table is damaged, or has an unknown format."""
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
@@ -53,7 +50,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(NameTable)
 
 
 def encode_table(table: NameTable) -> bytes:
-    """Format, checksum, msgpack."""
+    """Encode a name table as a format byte, a CRC-32 and msgpack."""
     if len(table.tables.tasks) > MANY_TASKS:
         table = msgspec.structs.replace(table, tables=with_encoded_tasks(table.tables))
     body = _ENCODER.encode(table)
@@ -61,9 +58,9 @@ def encode_table(table: NameTable) -> bytes:
 
 
 def with_encoded_tasks(tables: ForwardingTables) -> ForwardingTables:
-    """A stand-in that encodes to the same msgpack, and is good for nothing else.
+    """A copy of the tables with pre-encoded tasks, which can only be encoded as msgpack.
 
-    Its tasks are encoded one by one, because no other thread runs during a call of msgspec.
+    The tasks are encoded one by one, because no other thread runs during a call of msgspec.
     """
     tasks = bytearray(msgpack.Packer().pack_map_header(len(tables.tasks)))
     for ident, task in paced(tables.tasks.items()):
@@ -73,18 +70,14 @@ def with_encoded_tasks(tables: ForwardingTables) -> ForwardingTables:
 
 
 def decode_table(raw: bytes) -> NameTable:
-    """Read back; raises BadNameTable."""
-    if not raw or raw[0] != FORMAT:
-        message = (
-            f"it has format {raw[0]}, but this resolver reads format {FORMAT}"
-            if raw
-            else "it is empty"
-        )
-        raise BadNameTable(message)
+    """Decode a name table. Raises BadNameTable."""
+    if not raw:
+        raise BadNameTable("it is empty")
+    if raw[0] != FORMAT:
+        raise BadNameTable(f"it has format {raw[0]}, but this resolver reads format {FORMAT}")
     body = raw[1 + _CHECKSUM :]
     if zlib.crc32(body).to_bytes(_CHECKSUM, "big") != raw[1 : 1 + _CHECKSUM]:
-        message = "its checksum is wrong"
-        raise BadNameTable(message)
+        raise BadNameTable("its checksum is wrong")
     try:
         return _DECODER.decode(body)
     except (msgspec.MsgspecError, ValueError) as exc:

@@ -24,16 +24,16 @@ from swarmlet.runtime.clock import Rng
 
 HEADER: Final = 12
 
-#: What an answer may have over UDP: this much when the asker says that it takes as much (DNS flag
-#: day 2020: fits every path, a VXLAN in WireGuard too), else what RFC 1035 says.
+#: Size limits of a response. With EDNS it is the value of DNS flag day 2020, which also fits VXLAN
+#: in WireGuard. Without EDNS it is that of RFC 1035.
 UDP_LARGE: Final = 1232
 UDP_SMALL: Final = 512
 TCP_LARGEST: Final = 65_535
 
-#: A question is a name of 255 bytes at most and some options.
-LARGEST_QUESTION: Final = 4_096
+#: A query has a name of at most 255 bytes, and some options.
+MAX_QUERY: Final = 4_096
 
-#: Pointer to the name in the question, which is where our answers' names are.
+#: A compression pointer to the name in the question section.
 _NAME_POINTER: Final = struct.pack("!H", 0xC000 | HEADER)
 
 _TRUNCATED: Final = 0x0200
@@ -43,12 +43,12 @@ _TYPE_AND_CLASS: Final = 4
 
 _TRANSFERS: Final = frozenset({dns.rdatatype.AXFR, dns.rdatatype.IXFR})
 
-#: An upstream that says one of these may be worse off than the next one.
+#: After one of these response codes, the next upstream server is tried.
 _NO_ANSWER: Final = frozenset({1, 2, 4, 5})  # FORMERR, SERVFAIL, NOTIMP, REFUSED
 
 
 class DnsQuery:
-    """One question, read. ``refusal`` is an error code if it is one that is not even looked up."""
+    """A parsed DNS query. ``refusal`` is the response code if it is invalid, otherwise 0."""
 
     __slots__ = ("end", "message", "name", "refusal", "rtype")
 
@@ -64,20 +64,20 @@ class DnsQuery:
 
     @property
     def is_internet_class(self) -> bool:
-        """Whether it is of the class that all names are of: the others go outside."""
+        """Whether the query has class IN. Other classes are forwarded."""
         return self.message.question[0].rdclass == dns.rdataclass.IN
 
     @property
     def udp_size(self) -> int:
-        """The longest answer over UDP."""
+        """The size limit for a response over UDP."""
         if self.message.edns < 0:
             return UDP_SMALL
         return min(max(self.message.payload, UDP_SMALL), UDP_LARGE)
 
 
 def parse_query(wire: bytes) -> DnsQuery | None:
-    """Read a question; None if it is none, which is dropped: an answer might start a loop."""
-    if len(wire) > LARGEST_QUESTION:
+    """Parse a query; None for garbage or a response, since answering that might start a loop."""
+    if len(wire) > MAX_QUERY:
         return None
     try:
         message = dns.message.from_wire(wire)
@@ -87,7 +87,7 @@ def parse_query(wire: bytes) -> DnsQuery | None:
 
 
 class ResponseTemplate(msgspec.Struct, frozen=True, gc=False):
-    """An answer without its identifier and the order of its records, all of one length."""
+    """A response without its id. Its records have equal length, and are shuffled on each use."""
 
     flags: int
     question: bytes
@@ -96,9 +96,9 @@ class ResponseTemplate(msgspec.Struct, frozen=True, gc=False):
     limit: int
 
     def render(self, ident: bytes, rng: Rng) -> bytes:
-        """Make the answer. What has no room is left out and the answer marked: TCP has room.
+        """Encode the response. If the records do not all fit, it is marked as truncated.
 
-        As many as fit stay in it, for resolvers that never ask again (musl before 1.2.4).
+        It keeps as many as fit, for clients that never retry over TCP (musl before 1.2.4).
         """
         flags, records = self.flags, self.records
         if len(records) > 1:
@@ -113,13 +113,13 @@ class ResponseTemplate(msgspec.Struct, frozen=True, gc=False):
 
 
 def response_template(question: DnsQuery, answer: DnsAnswer, limit: int) -> ResponseTemplate:
-    """What answers ``question``; not for answers that others have (FOREIGN)."""
+    """Build the response template for a query that is not forwarded."""
     reply = _reply(question)
     reply.flags |= dns.flags.AA
     rcode = dns.rcode.NOERROR
     if answer.kind is DnsAnswerKind.ABSENT:
         rcode = dns.rcode.NXDOMAIN
-    elif answer.kind is DnsAnswerKind.CLOSED:  # what Docker says there
+    elif answer.kind is DnsAnswerKind.CLOSED:  # as Docker does
         reply.flags &= ~dns.flags.AA
         rcode = dns.rcode.SERVFAIL
     reply.set_rcode(rcode)
@@ -131,7 +131,7 @@ def response_template(question: DnsQuery, answer: DnsAnswer, limit: int) -> Resp
 
 
 def error_response(question: DnsQuery, rcode: int) -> bytes:
-    """An answer that says that there is none."""
+    """Encode a response with an error code and no records."""
     reply = _reply(question)
     reply.set_rcode(dns.rcode.Rcode(rcode))
     return reply.to_wire()
@@ -150,7 +150,7 @@ def is_response_to(question: bytes, end: int, wire: bytes) -> bool:
 
 
 def is_server_failure(wire: bytes) -> bool:
-    """Whether an answer says that the server could not answer, so that the next one may."""
+    """Whether a response reports a server error, so that the next server should be tried."""
     return wire[3] & 0x0F in _NO_ANSWER
 
 
@@ -168,7 +168,7 @@ def _records(answer: DnsAnswer) -> tuple[bytes, ...]:
         try:
             name = dns.name.from_text(answer.name, origin=dns.name.root).to_wire() or b""
         except (dns.exception.DNSException, ValueError):
-            return ()  # a network may have a name that is none in DNS
+            return ()  # a network's name may be invalid in DNS
         return (_NAME_POINTER + struct.pack("!HHIH", 12, 1, answer.ttl, len(name)) + name,)
     return ()
 
@@ -180,6 +180,6 @@ def _refusal(message: dns.message.Message) -> int:
         return dns.rcode.FORMERR
     if message.edns > 0:
         return dns.rcode.BADVERS
-    if message.question[0].rdtype in _TRANSFERS:  # answered in many messages, and wanted by nobody
+    if message.question[0].rdtype in _TRANSFERS:  # zone transfers are not supported
         return dns.rcode.REFUSED
     return dns.rcode.NOERROR

@@ -10,7 +10,7 @@ import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import dns.rcode
 import trio
@@ -21,35 +21,36 @@ from swarmlet.net.dns.files import NameTable
 from swarmlet.net.dns.messages import DnsQuery, ResponseTemplate
 from swarmlet.net.plan.dns_names import DnsAnswerKind, DnsClient, DnsIndex
 from swarmlet.runtime.clock import Rng
+from swarmlet.runtime.wakeup import Wakeup
 
-#: Questions for others that are under way at once. Each has a socket or two, and lives 3.5 s at
-#: most; Docker's own resolver allows 1,024 for each container, and this is for a node.
+#: Limits of concurrent forwarded queries. Each has a socket or two for at most 3.5 s. Docker's own
+#: resolver allows 1,024 for each container; this limit is for the whole node.
 MAX_FORWARDED: Final = 512
 MAX_FORWARDED_PER_CLIENT: Final = 128
 
 MAX_CONNECTIONS: Final = 256
 MAX_CONNECTIONS_PER_CLIENT: Final = 32
 
-#: A connection that asks nothing for so long is closed (RFC 7766, 6.2.3: some seconds).
-IDLE_FOR: Final = 10.0
+#: Seconds after which an idle TCP connection is closed (RFC 7766, 6.2.3).
+IDLE_TIMEOUT: Final = 10.0
 
-#: For one answer to leave by TCP: on one machine only an asker that does not read takes long.
-SEND_WITHIN: Final = 5.0
+#: Timeout in seconds for sending a response to a TCP client that does not read.
+SEND_TIMEOUT: Final = 5.0
 
-#: Questions that are read before others get their turn.
+#: Queries to read from one socket before other tasks may run.
 BATCH: Final = 32
 
-#: Frames of answers that are kept until the table changes: a few megabytes at most.
+#: Response templates that are cached until the table changes: a few megabytes at most.
 MAX_TEMPLATES: Final = 4_096
 
-#: Longer questions have options that differ each time (cookies): keeping them helps nobody.
-LONGEST_KEPT: Final = 128
+#: Longer queries have options that differ each time (cookies), so they are not cached.
+MAX_CACHED_QUERY: Final = 128
 
-#: An address that another program has, or that the kernel refuses, is asked for again.
-LISTEN_AGAIN_AFTER: Final = 2.0
+#: Seconds before a failed bind is retried.
+BIND_RETRY: Final = 2.0
 
-#: A server that ends gives questions under way this long.
-RETIRE_WITHIN: Final = 2.0
+#: Seconds that a stopping server waits for pending queries.
+DRAIN_TIMEOUT: Final = 2.0
 
 #: Listen on an address before its bridge exists (ip(7)); Python has no name for it.
 _IP_FREEBIND: Final = 15
@@ -60,40 +61,39 @@ log = logging.getLogger(__name__)
 
 
 class DnsServer:
-    """Answers from its latest table; ``run`` serves, ``set_table`` changes the table."""
+    """A DNS server that answers from the latest name table, and forwards other queries."""
 
-    def __init__(self, ask: upstreams.Upstreams, rng: Rng) -> None:
-        self._upstreams = ask
+    def __init__(self, upstream_servers: upstreams.Upstreams, rng: Rng) -> None:
+        self._upstreams = upstream_servers
         self._rng = rng
         self._table = NameTable(tables=ForwardingTables())
-        self._names = DnsIndex(self._table.tables)
-        self._frames: dict[tuple[str, bool, bytes], ResponseTemplate] = {}
-        self._changed = trio.Event()
+        self._index = DnsIndex(self._table.tables)
+        self._templates: dict[tuple[str, bool, bytes], ResponseTemplate] = {}
+        self._changed = Wakeup()
         self._listeners: dict[tuple[str, int], trio.CancelScope] = {}
         self._forwards = _QueryLimiter(MAX_FORWARDED, MAX_FORWARDED_PER_CLIENT)
         self._connections = _QueryLimiter(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT)
 
     def set_table(self, table: NameTable) -> None:
-        """Answer from this table from the next question on."""
-        self._names = DnsIndex(table.tables, table.nameservers)
+        """Use this table for all further queries."""
+        self._index = DnsIndex(table.tables, table.nameservers)
         self._table = table
-        self._frames.clear()
+        self._templates.clear()
         self._changed.set()
-        self._changed = trio.Event()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve; started once each address has been listened on, or could not be."""
+        """Serve until cancelled. Reports its start after the first attempt to bind each address."""
         async with trio.open_nursery() as forwards, trio.open_nursery() as nursery:
             while True:
-                changed = self._changed
+                self._changed.clear()
                 await self._listen(nursery, forwards)
                 task_status.started()
                 task_status = trio.TASK_STATUS_IGNORED
-                await changed.wait()
+                await self._changed.wait()
 
     async def drain(self) -> None:
-        """Wait until what is under way is answered, for a while; then ``run`` may be cancelled."""
-        with trio.move_on_after(RETIRE_WITHIN):
+        """Wait with a timeout until all forwarded queries are answered."""
+        with trio.move_on_after(DRAIN_TIMEOUT):
             await self._forwards.wait_idle()
 
     # --- listening ------------------------------------------------------------------------------
@@ -133,8 +133,8 @@ class DnsServer:
                 await trio.lowlevel.wait_readable(sock)
                 self._read_batch(sock, forwards)
         finally:
-            # A connected socket gets nothing from others: from here on the kernel gives questions
-            # to our successor's socket alone, and those that came before are answered.
+            # Connecting the socket makes the kernel deliver new queries only to our successor.
+            # Queries that are already queued are still answered.
             with suppress(OSError):
                 sock.connect(sock.getsockname())
             self._read_batch(sock, None)
@@ -142,7 +142,7 @@ class DnsServer:
     def _read_batch(self, sock: socket.socket, forwards: trio.Nursery | None) -> None:
         for _ in range(BATCH):
             try:
-                wire, peer = sock.recvfrom(messages.LARGEST_QUESTION + 1)
+                wire, peer = sock.recvfrom(messages.MAX_QUERY + 1)
             except BlockingIOError:
                 return
             with _log_errors():
@@ -173,24 +173,24 @@ class DnsServer:
         with _log_errors(), suppress(trio.BrokenResourceError, OSError):
             host = stream.socket.getpeername()[0]
             if not self._connections.try_acquire(host):
-                return  # closed: the asker may come back
+                return  # the connection is closed, and the client may retry
             try:
                 await self._serve_connection(stream, host)
             finally:
                 self._connections.release(host)
 
     async def _serve_connection(self, stream: trio.SocketStream, host: str) -> None:
-        """Answer one question after the other, in order."""
+        """Answer the queries of a TCP connection in order."""
         while True:
             wire = b""
-            with trio.move_on_after(IDLE_FOR):
-                wire = await upstreams.read_framed(stream, largest=messages.LARGEST_QUESTION)
+            with trio.move_on_after(IDLE_TIMEOUT):
+                wire = await upstreams.read_framed(stream, largest=messages.MAX_QUERY)
             answer = self._decide(wire, host, tcp=True) if wire else b""
             if isinstance(answer, _ForwardedQuery):
                 answer = await self._forward_for(answer, host)
             if not answer:
                 return
-            with trio.move_on_after(SEND_WITHIN) as sending:
+            with trio.move_on_after(SEND_TIMEOUT) as sending:
                 await stream.send_all(len(answer).to_bytes(2, "big") + answer)
             if sending.cancelled_caught:
                 return
@@ -206,34 +206,32 @@ class DnsServer:
     # --- answers --------------------------------------------------------------------------------
 
     def _decide(self, wire: bytes, host: str, *, tcp: bool) -> "bytes | _ForwardedQuery":
-        """An answer, or what must be asked of others; b"" for what deserves none."""
+        """The response to a query, or the query to forward; b"" if the input is to be ignored."""
         key = (host, tcp, wire[2:])
-        frame = self._frames.get(key)
-        if frame is not None:
-            return frame.render(wire[:2], self._rng)
+        template = self._templates.get(key)
+        if template is not None:
+            return template.render(wire[:2], self._rng)
         question = messages.parse_query(wire)
         if question is None:
             return b""
-        client = self._names.find_client(host)
-        if client is None:  # who is not in our networks has other resolvers
+        client = self._index.find_client(host)
+        if client is None:  # clients outside our networks are refused
             return messages.error_response(question, dns.rcode.REFUSED)
         refusal = question.refusal
-        if (
-            client.closed and not question.is_internet_class
-        ):  # nothing of internal networks goes out
+        if client.closed and not question.is_internet_class:  # internal networks never forward
             refusal = refusal or dns.rcode.REFUSED
         if refusal:
             return messages.error_response(question, refusal)
-        answer = self._names.lookup(client, question.name, question.rtype)
+        answer = self._index.lookup(client, question.name, question.rtype)
         if answer.kind is DnsAnswerKind.FOREIGN or not question.is_internet_class:
             return _ForwardedQuery(wire, question, client)
         limit = messages.TCP_LARGEST if tcp else question.udp_size
-        frame = messages.response_template(question, answer, limit)
-        if len(wire) <= LONGEST_KEPT:
-            if len(self._frames) >= MAX_TEMPLATES:
-                self._frames.clear()
-            self._frames[key] = frame
-        return frame.render(wire[:2], self._rng)
+        template = messages.response_template(question, answer, limit)
+        if len(wire) <= MAX_CACHED_QUERY:
+            if len(self._templates) >= MAX_TEMPLATES:
+                self._templates.clear()
+            self._templates[key] = template
+        return template.render(wire[:2], self._rng)
 
     async def _forward(self, forward: "_ForwardedQuery", *, tcp: bool) -> bytes:
         servers = self._upstreams.choose(forward.client.nameservers, self._table.listen)
@@ -242,26 +240,25 @@ class DnsServer:
         return answer or messages.error_response(question, dns.rcode.SERVFAIL)
 
 
-class _ForwardedQuery:
-    """A question that others must answer."""
+class _ForwardedQuery(NamedTuple):
+    """A query that must be sent to the upstream servers."""
 
-    __slots__ = ("client", "question", "wire")
-
-    def __init__(self, wire: bytes, question: DnsQuery, client: DnsClient) -> None:
-        self.wire, self.question, self.client = wire, question, client
+    wire: bytes
+    question: DnsQuery
+    client: DnsClient
 
 
 class _QueryLimiter:
-    """Counts what is under way, in all and for each asker."""
+    """Limits concurrent queries or connections, in total and for each client."""
 
     def __init__(self, limit: int, per_host: int) -> None:
         self._limit, self._per_host = limit, per_host
         self._host_counts: Counter[str] = Counter()
         self._total = 0
-        self._idle = trio.Event()
+        self._idle = Wakeup()
 
     def try_acquire(self, host: str) -> bool:
-        """Whether there is room for one more, which is counted then."""
+        """Take a slot for a client; return False if a limit is reached."""
         if self._total >= self._limit or self._host_counts[host] >= self._per_host:
             return False
         self._total += 1
@@ -269,18 +266,17 @@ class _QueryLimiter:
         return True
 
     def release(self, host: str) -> None:
-        """One less."""
+        """Free a client's slot."""
         self._total -= 1
         self._host_counts[host] -= 1
         if not self._host_counts[host]:
             del self._host_counts[host]
         if not self._total:
-            self._idle.set()
+            self._idle.notify()
 
     async def wait_idle(self) -> None:
-        """Wait until nothing is under way."""
+        """Wait until all slots are free."""
         if self._total:
-            self._idle = trio.Event()
             await self._idle.wait()
 
 
@@ -291,7 +287,7 @@ async def _listen_with_retry(
     *,
     task_status: trio.TaskStatus[None],
 ) -> None:
-    """Listen and serve; an address that cannot be had is asked for again. Started either way."""
+    """Bind and serve, and retry after a failure. Reports its start after the first attempt."""
     last_error = ""
     while True:
         try:
@@ -312,16 +308,16 @@ async def _listen_with_retry(
                 )
         task_status.started()
         task_status = trio.TASK_STATUS_IGNORED
-        await trio.sleep(LISTEN_AGAIN_AFTER)
+        await trio.sleep(BIND_RETRY)
 
 
 def _open(sockaddr: tuple[str, int], kind: socket.SocketKind) -> socket.socket:
     sock = socket.socket(socket.AF_INET, kind)
     try:
         sock.settimeout(0.0)
-        # A server of the host's that listens on all addresses, as dnsmasq does, stays where it is.
+        # Coexist with a server of the host that listens on all addresses, such as dnsmasq.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        # The next version listens before this one ends, so that no question meets a closed port.
+        # A successor binds before this process exits, so that no query finds a closed port.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         sock.bind(sockaddr)
@@ -334,7 +330,7 @@ def _open(sockaddr: tuple[str, int], kind: socket.SocketKind) -> socket.socket:
 
 
 def _send(sock: socket.socket, answer: bytes, peer: tuple[str, int]) -> None:
-    """Send, or not: an asker that gets no answer asks again."""
+    """Send a response and ignore errors: the client will retry."""
     if answer:
         with suppress(OSError):
             sock.sendto(answer, peer)
@@ -342,7 +338,7 @@ def _send(sock: socket.socket, answer: bytes, peer: tuple[str, int]) -> None:
 
 @contextmanager
 def _log_errors() -> Iterator[None]:
-    """One question that brings out a mistake of ours must not take the names from all tasks."""
+    """Log an exception instead of raising it, so that one bad query cannot stop the server."""
     try:
         yield
     except Exception:

@@ -1,7 +1,6 @@
 """Publishes names to the resolver's process, and checks that it answers.
 
-A successor listens beside the resolver on the same addresses before that ends, so that no question
-is lost.
+A new resolver listens on the same addresses before the old one exits, so no query is lost.
 """
 
 import socket
@@ -18,20 +17,19 @@ from swarmlet.net.dns import files
 from swarmlet.net.dns.files import PORT, RECORD, TABLE, NameTable
 from swarmlet.runtime.pacing import compute
 
-#: For a resolver to answer a question; it takes a millisecond.
-ANSWERS_WITHIN: Final = 1.0
+#: Timeout in seconds for the health check, which takes a millisecond.
+ANSWER_TIMEOUT: Final = 1.0
 
-#: A question (RFC 1035): whose address is 100.64.0.0? All others than a cluster's own names wait
-#: for the host's resolvers, which may be out of reach.
-_QUESTION: Final = bytes.fromhex("5357 0100 0001 0000 0000 0000") + (
+#: The health check: a PTR query for 100.64.0.0, which never depends on the upstream servers.
+_HEALTH_QUERY: Final = bytes.fromhex("5357 0100 0001 0000 0000 0000") + (
     b"\x010\x010\x0264\x03100\x07in-addr\x04arpa\0\0\x0c\0\1"
 )
 
 
 class ResolverSupervisor(ProcessSupervisor):
-    """Keeps one resolver running for ``directory``, which is wiped at boot or need not survive one.
+    """Keeps one resolver running, with its files in ``directory``. They need not survive a boot.
 
-    ``port`` is 53 but in tests; ``extra`` are further arguments for the resolver.
+    ``port`` is 53 except in tests. ``extra`` are further arguments for the resolver.
     """
 
     def __init__(
@@ -52,12 +50,11 @@ class ResolverSupervisor(ProcessSupervisor):
         listen: Sequence[str],
         nameservers: Mapping[str, Sequence[str]],
     ) -> None:
-        """Hand the resolver a new table; it has read it within a fifth of a second.
+        """Write a new name table, which the resolver reads within 0.2 s. Raises DiskFailed.
 
-        ``listen`` are the gateway addresses of this node's networks, ``nameservers`` those that
-        services name, by task. While ``run`` runs, a resolver listens when this returns, unless
-        that takes long: names that are late must not keep containers from their start.
-        Raises DiskFailed if the file cannot be written.
+        ``listen`` are the gateway addresses of this node's networks, ``nameservers`` the custom
+        servers by task. It waits for the resolver to listen, with a timeout so that containers
+        still start.
         """
         if not (self._requested.is_set() or listen or _expects_clients(tables)):
             return
@@ -87,16 +84,16 @@ def _expects_clients(tables: ForwardingTables) -> bool:
 
 
 async def is_responding(address: str, port: int) -> bool:
-    """Whether a DNS server of this host says anything; yes also where nobody could listen."""
+    """Whether a local DNS server responds. Also true if the address is not on this host."""
     with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
             await sock.bind((address, 0))
             await sock.connect((address, port))
-            with trio.move_on_after(ANSWERS_WITHIN):
-                await sock.send(_QUESTION)
+            with trio.move_on_after(ANSWER_TIMEOUT):
+                await sock.send(_HEALTH_QUERY)
                 return bool(await sock.recv(512))
         except ConnectionError:
             return False
-        except OSError:  # its bridge is not there (yet), and named as such elsewhere
+        except OSError:  # the bridge is missing, which is reported elsewhere
             return True
     return False

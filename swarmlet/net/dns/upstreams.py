@@ -1,8 +1,7 @@
 """Finds the upstream DNS servers, and forwards queries to them.
 
-Answers are passed on as they are, so whatever an asker and a resolver agree on (EDNS, DNSSEC) works
-through us. A question over UDP goes out over UDP, one over TCP over TCP: a truncated answer makes
-the asker come back by TCP.
+Responses are relayed unchanged, so EDNS and DNSSEC work. A query is forwarded by the protocol that
+it arrived with; after a truncated response the client retries over TCP.
 """
 
 import ipaddress
@@ -22,25 +21,25 @@ from swarmlet.runtime.clock import Rng
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 
-#: The whole time for an answer. Docker's own resolver, which asks us, gives up after 4 s.
+#: The total timeout in seconds. Docker's own resolver, our client, gives up after 4 s.
 ANSWER_WITHIN: Final = 3.5
 
-#: A resolver that has not answered after this is not given up, but the next is asked as well.
-NEXT_AFTER: Final = 0.6
+#: Seconds without a response after which the next server is queried as well.
+HEDGE_DELAY: Final = 0.6
 
-#: One resolver is asked so often, as a packet may be lost; of several, each twice.
+#: Attempts with a single server. With several servers, each gets two.
 TRIES: Final = 3
 
-#: A resolver that was overtaken comes last for this long.
+#: Seconds for which a server is tried last after a later one answered first.
 SLOW_FOR: Final = 15.0
 
-#: As the C library: more are not asked.
+#: The same limit as in the C library.
 MAX_UPSTREAMS: Final = 3
 
-#: The C library asks this one if the file names none.
-_WITHOUT_FILE: Final[tuple[str, ...]] = ("127.0.0.1",)
+#: The C library's default if resolv.conf names no server.
+_DEFAULT_SERVERS: Final[tuple[str, ...]] = ("127.0.0.1",)
 
-#: The file is looked at this often, when somebody asks.
+#: The minimum seconds between checks of resolv.conf.
 _RELOAD_INTERVAL: Final = 1.0
 
 
@@ -53,25 +52,25 @@ def parse_nameservers(text: str) -> tuple[str, ...]:
                 servers.append(address)
             case _:
                 pass
-    return tuple(servers[:MAX_UPSTREAMS]) or _WITHOUT_FILE
+    return tuple(servers[:MAX_UPSTREAMS]) or _DEFAULT_SERVERS
 
 
 class Upstreams:
-    """The host's resolvers, and how to ask them or others. ``port`` is theirs."""
+    """Chooses upstream DNS servers, and queries them at ``port``."""
 
     def __init__(self, rng: Rng, *, port: int = PORT, resolv_conf: Path = RESOLV_CONF) -> None:
         self._rng = rng
         self._port = port
         self._file = WatchedFile(resolv_conf)
-        self._host = _WITHOUT_FILE
+        self._host = _DEFAULT_SERVERS
         self._read_at = -math.inf
         self._slow: dict[str, float] = {}
 
     def choose(self, configured: Iterable[str], own_addresses: Iterable[str]) -> list[str]:
-        """The resolvers to ask for a task whose service names ``configured``, the quick ones first.
+        """The servers for a task: the ``configured`` ones, or else the host's; slow ones last.
 
-        Never ``own_addresses``: that would go round. Nor a loopback address that a service names:
-        it means the container's own, and here it would be the node's.
+        It excludes ``own_addresses``, which would loop, and configured loopback addresses, which
+        mean the container but would reach the node.
         """
         excluded = set(own_addresses)
         usable = [
@@ -85,12 +84,12 @@ class Upstreams:
         )
 
     async def query(self, question: bytes, end: int, servers: list[str], *, tcp: bool) -> bytes:
-        """Ask; the next one as soon as one fails or takes long. Returns b"" if none answers.
+        """Query the servers in turn, moving on when one fails or is slow; b"" if none responds.
 
-        ``end`` is where the question section ends. The first good answer counts; if there is none,
-        the last that said why not.
+        ``end`` is the end of the question section. Returns the first good response, or else the
+        last error response.
         """
-        # The asker's identifier may be guessable, and whoever guesses it could answer for them.
+        # Use a random id: the client's may be guessable, which would allow forged responses.
         query = self._rng.getrandbits(16).to_bytes(2, "big") + question[2:]
         race = _HedgedQuery(query, end, tcp=tcp, port=self._port)
         rounds = max(TRIES, 2 * len(servers)) if servers else 0
@@ -101,21 +100,21 @@ class Upstreams:
                         continue
                     finished = trio.Event()
                     nursery.start_soon(race.run, server, finished, nursery.cancel_scope)
-                    with trio.move_on_after(NEXT_AFTER):
+                    with trio.move_on_after(HEDGE_DELAY):
                         await finished.wait()
         if race.winner:
-            self._remember(race)
+            self._record_slow_servers(race)
         return question[:2] + race.answer[2:] if race.answer else b""
 
-    def _remember(self, race: "_HedgedQuery") -> None:
+    def _record_slow_servers(self, race: "_HedgedQuery") -> None:
         self._slow.pop(race.winner, None)
-        if len(self._slow) > 1000:  # services may name ever new ones
+        if len(self._slow) > 1000:  # specs may name any number of servers
             self._slow.clear()
         until = trio.current_time() + SLOW_FOR
-        self._slow |= dict.fromkeys(race.asked - race.done, until)
+        self._slow |= dict.fromkeys(race.queried - race.done, until)
 
     def _host_nameservers(self) -> tuple[str, ...]:
-        """Read on the spot, without a thread: a small file on the host's own disk."""
+        """The servers in the host's resolv.conf. The small file is read without a thread."""
         now = trio.current_time()
         if now - self._read_at >= _RELOAD_INTERVAL:
             self._read_at = now
@@ -129,21 +128,21 @@ class Upstreams:
 
 
 class _HedgedQuery:
-    """One question to several resolvers. ``done`` are those that answered, or cannot."""
+    """One query, sent to several servers. ``done`` are those that responded or failed."""
 
     def __init__(self, question: bytes, end: int, *, tcp: bool, port: int) -> None:
         self._question, self._end, self._tcp, self._port = question, end, tcp, port
         self.answer = b""
         self.winner = ""
-        self.asked: set[str] = set()
+        self.queried: set[str] = set()
         self.done: set[str] = set()
 
     async def run(self, server: str, ended: trio.Event, scope: trio.CancelScope) -> None:
-        """Ask one; a good answer ends the race."""
-        self.asked.add(server)
+        """Query one server. A good response cancels ``scope``."""
+        self.queried.add(server)
         try:
             answer = await (self._query_tcp if self._tcp else self._query_udp)(server)
-        except (OSError, trio.BrokenResourceError):  # nobody listens there, or there is no way
+        except (OSError, trio.BrokenResourceError):  # closed port, or no route
             self.done.add(server)
         else:
             self.done.add(server)
@@ -157,7 +156,7 @@ class _HedgedQuery:
 
     async def _query_udp(self, server: str) -> bytes:
         with trio.socket.socket(_family(server), socket.SOCK_DGRAM) as sock:
-            # Connected: answers of others are not even seen, and a closed port is an error.
+            # A connected socket drops packets from other senders, and reports a closed port.
             await sock.connect((server, self._port))
             await sock.send(self._question)
             while True:
@@ -200,7 +199,7 @@ def _is_address(text: str) -> bool:
 
 
 def _is_loopback(address: str) -> bool:
-    """Whether packets to it stay here: loopback in either family, and "no address"."""
+    """Whether an IPv4 or IPv6 address is a loopback or the unspecified address."""
     ip = ipaddress.ip_address(address)
     ip = getattr(ip, "ipv4_mapped", None) or ip
     return ip.is_loopback or ip.is_unspecified
@@ -208,13 +207,3 @@ def _is_loopback(address: str) -> bool:
 
 def _family(address: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
-
-
-__all__ = [
-    "ANSWER_WITHIN",
-    "NEXT_AFTER",
-    "RESOLV_CONF",
-    "Upstreams",
-    "parse_nameservers",
-    "read_framed",
-]

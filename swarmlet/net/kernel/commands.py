@@ -10,11 +10,11 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 
-#: Seconds: ip and nft answer in milliseconds; one that hangs must not hang us for ever.
-PATIENCE: Final = 30.0
+#: Timeout in seconds for a program; ip and nft take milliseconds.
+TIMEOUT: Final = 30.0
 
-#: How many of our processes and threads are remembered: a burst of their events is read at once.
-REMEMBERED: Final = 256
+#: How many of our process and thread ids are kept: their events may be read in a burst.
+_MAX_OWN_IDS: Final = 256
 
 
 #: No process has a number with this bit.
@@ -22,7 +22,7 @@ _NO_PROCESS: Final = 1 << 30
 
 
 class CommandOutput(NamedTuple):
-    """What a program left."""
+    """The exit status and output of a program."""
 
     status: int
     stdout: bytes
@@ -30,47 +30,45 @@ class CommandOutput(NamedTuple):
 
 
 class CommandRunner:
-    """Runs programs, one at a time."""
+    """Runs network tools one at a time, and records their process ids."""
 
     def __init__(self) -> None:
-        # One at a time, and no more threads than that: what they change is one thing.
+        # Serialises changes to the kernel.
         self.limiter = trio.CapacityLimiter(1)
-        #: For those that only read the kernel, and long.
+        #: Serialises long reads, so that they do not delay changes.
         self.reading = trio.CapacityLimiter(1)
-        #: Of our own netlink sockets; those of programs have their process's number.
+        #: The port id of our netlink sockets. A program's sockets have its process id.
         self.port = _NO_PROCESS | os.getpid()
-        self._child_pids: collections.deque[int] = collections.deque(maxlen=REMEMBERED)
+        self._child_pids: collections.deque[int] = collections.deque(maxlen=_MAX_OWN_IDS)
 
     def is_own(self, pid: int) -> bool:
-        """Whether this process, thread or port is, or was lately, one of ours."""
+        """Whether a process id, thread id or netlink port id is ours, or recently was."""
         return pid == self.port or pid in self._child_pids
 
     def register_thread(self) -> None:
-        """The calling thread is one of ours."""
+        """Record the calling thread's id, so that its changes count as ours."""
         ident = threading.get_native_id()
         if ident not in self._child_pids:
             self._child_pids.append(ident)
 
-    async def run(
-        self, *words: str, stdin: str = "", time_limit: float = PATIENCE
-    ) -> CommandOutput:
-        """Run a program to its end; a failure of it is for the caller to judge."""
+    async def run(self, *argv: str, stdin: str = "", time_limit: float = TIMEOUT) -> CommandOutput:
+        """Run a program and return its output, whatever its exit status."""
         return await trio.to_thread.run_sync(
-            self._run, words, stdin, time_limit, limiter=self.limiter
+            self._run, argv, stdin, time_limit, limiter=self.limiter
         )
 
-    async def check_output(self, *words: str, stdin: str = "") -> bytes:
-        """Run a program that must succeed, and return what it says."""
-        output = await self.run(*words, stdin=stdin)
+    async def check_output(self, *argv: str, stdin: str = "") -> bytes:
+        """Run a program and return its standard output. Raises ForwardingFailed if it fails."""
+        output = await self.run(*argv, stdin=stdin)
         if output.status:
-            raise ForwardingFailed(" ".join(words), output.stderr.decode(errors="replace"))
+            raise ForwardingFailed(" ".join(argv), output.stderr.decode(errors="replace"))
         return output.stdout
 
-    def _run(self, words: tuple[str, ...], stdin: str, time_limit: float) -> CommandOutput:
-        # In a thread, not with trio's own: those cost several times as much CPU for each program.
+    def _run(self, argv: tuple[str, ...], stdin: str, time_limit: float) -> CommandOutput:
+        # Not trio.run_process, which costs several times as much CPU for each program.
         try:
-            with subprocess.Popen(  # noqa: S603  # no shell, and the words are ours
-                words,
+            with subprocess.Popen(  # noqa: S603  # no shell, and the arguments are ours
+                argv,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
@@ -81,8 +79,8 @@ class CommandRunner:
                 except subprocess.TimeoutExpired as exc:
                     process.kill()
                     raise ForwardingFailed(
-                        " ".join(words), "the command did not end in time"
+                        " ".join(argv), "the command did not end in time"
                     ) from exc
                 return CommandOutput(process.returncode, out, err)
         except OSError as exc:
-            raise ForwardingFailed(" ".join(words), str(exc)) from exc
+            raise ForwardingFailed(" ".join(argv), str(exc)) from exc

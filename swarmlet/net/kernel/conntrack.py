@@ -62,10 +62,10 @@ _FLOW_COUNT: Final = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
 class Flow(NamedTuple):
-    """A flow that was redirected, or one of UDP. ``key`` is how the kernel knows it.
+    """A tracked flow that is UDP or was redirected. ``key`` identifies it to the kernel.
 
-    ``client`` asked for ``port`` of ``server``; ``reply_address`` is who answers, from
-    ``reply_port``, to the address that it takes for the client's (``seen_client``).
+    ``client`` sent to ``server`` and ``port``. Replies come from ``reply_address`` and
+    ``reply_port``, and go to ``seen_client``.
     """
 
     protocol: int
@@ -80,22 +80,21 @@ class Flow(NamedTuple):
 
     @property
     def redirected(self) -> bool:
-        """Whether somebody else answers than was asked."""
+        """Whether the flow's destination was translated."""
         return self.reply_address != self.server
 
 
 async def delete_flows(commands: CommandRunner, stale: Callable[[Flow], bool]) -> int:
-    """Delete the flows that are ``stale``, of those that a :class:`Flow` can be; return how many.
+    """Delete the UDP and redirected flows for which ``stale`` is true; return their count.
 
-    The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends. The
-    next packet of a flow that was deleted begins a new one.
+    The next packet of a deleted flow begins a new one, and gets a backend again.
     """
-    return await trio.to_thread.run_sync(_forget, stale, limiter=commands.limiter)
+    return await trio.to_thread.run_sync(_delete_flows, stale, limiter=commands.limiter)
 
 
 @contextmanager
 def conntrack_socket(purpose: str = "connection tracking") -> Iterator[socket.socket]:
-    """A socket to the kernel's netfilter; what fails there is a ForwardingFailed."""
+    """Open a netfilter netlink socket. An OSError in the block becomes ForwardingFailed."""
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETFILTER) as sock:
             sock.settimeout(SOCKET_TIMEOUT)
@@ -105,7 +104,7 @@ def conntrack_socket(purpose: str = "connection tracking") -> Iterator[socket.so
 
 
 async def set_members(commands: CommandRunner, name: str, addresses: Collection[str]) -> set[str]:
-    """The addresses, of these, that a set of our table holds. Raises ForwardingFailed."""
+    """The ``addresses`` that are in a set of our table. Raises ForwardingFailed."""
     if not addresses:
         return set()
     return await trio.to_thread.run_sync(_members, name, addresses, limiter=commands.limiter)
@@ -129,7 +128,7 @@ def _is_in_set(sock: socket.socket, subject: bytes, address: str) -> bool:
 
 
 def dump_flows(sock: socket.socket, containing: bytes = b"") -> Iterator[dict[int, bytes]]:
-    """The attributes of each IPv4 flow whose message has these bytes. Raises OSError."""
+    """The attributes of each IPv4 flow whose message contains these bytes. Raises OSError."""
     with suppress(OSError):
         if int(_FLOW_COUNT.read_bytes()) == 0:  # a dump visits every bucket even then
             return iter(())
@@ -156,7 +155,7 @@ def reply_source(entry: dict[int, bytes]) -> bytes:
 
 
 def original_tuple(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
-    """Who began a flow, and whom it asked: addresses of 4 bytes, each with its port."""
+    """A flow's original source address and port, and destination address and port."""
     original = dict(parse_attributes(entry[_ORIGINAL]))
     addresses = dict(parse_attributes(original[_TUPLE_IP]))
     ports = dict(parse_attributes(original[_TUPLE_PROTOCOL]))
@@ -166,7 +165,7 @@ def original_tuple(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
     return addresses[_IP_SOURCE], source, addresses[_IP_DESTINATION], destination
 
 
-def _forget(stale: Callable[[Flow], bool]) -> int:
+def _delete_flows(stale: Callable[[Flow], bool]) -> int:
     with conntrack_socket() as sock:
         # A new connection from the same port replaces a closed one, often under the same
         # identifier. If that happened after the dump, the deletion would hit the new one.
@@ -188,7 +187,7 @@ def request(sock: socket.socket, kind: int, body: bytes, *, resource: int = 0) -
     _send_request(sock, kind, _ACK, body, resource)
     for message in parse_messages(sock.recv(MAX_DATAGRAM)):
         if message.kind == ERROR:
-            # It may have ended by itself meanwhile.
+            # The flow may have expired meanwhile.
             _raise_unless_missing(message)
 
 
@@ -198,16 +197,16 @@ def _raise_unless_missing(message: NetlinkMessage) -> None:
 
 
 def _flow(entry: dict[int, bytes]) -> Flow | None:
-    """A flow, if it is of UDP or was redirected."""
+    """Parse a conntrack entry; None unless it is UDP or was redirected."""
     original = dict(parse_attributes(entry.get(_ORIGINAL, b"")))
     addresses = dict(parse_attributes(original.get(_TUPLE_IP, b"")))
     transport = dict(parse_attributes(original.get(_TUPLE_PROTOCOL, b"")))
     protocol = int.from_bytes(transport.get(_PROTOCOL_NUMBER, b""), "big")
-    server, answers = addresses.get(_IP_DESTINATION, b""), reply_source(entry)
-    if not answers or (server == answers and protocol != socket.IPPROTO_UDP):
+    server, reply_address = addresses.get(_IP_DESTINATION, b""), reply_source(entry)
+    if not reply_address or (server == reply_address and protocol != socket.IPPROTO_UDP):
         return None
     reply = dict(parse_attributes(entry[_REPLY]))
-    answering = dict(parse_attributes(reply.get(_TUPLE_PROTOCOL, b"")))
+    reply_ports = dict(parse_attributes(reply.get(_TUPLE_PROTOCOL, b"")))
     key = encode_attribute(_ORIGINAL, entry[_ORIGINAL], nested=True)
     for kind in (_ID, _ZONE):
         if kind in entry:
@@ -217,8 +216,8 @@ def _flow(entry: dict[int, bytes]) -> Flow | None:
         client=socket.inet_ntoa(addresses[_IP_SOURCE]),
         server=socket.inet_ntoa(server),
         port=int.from_bytes(transport.get(_DESTINATION_PORT, b""), "big"),
-        reply_address=socket.inet_ntoa(answers),
-        reply_port=int.from_bytes(answering.get(_SOURCE_PORT, b""), "big"),
+        reply_address=socket.inet_ntoa(reply_address),
+        reply_port=int.from_bytes(reply_ports.get(_SOURCE_PORT, b""), "big"),
         seen_client=socket.inet_ntoa(dict(parse_attributes(reply[_TUPLE_IP]))[_IP_DESTINATION]),
         mark=int.from_bytes(entry.get(_MARK, b""), "big"),
         key=key,
@@ -226,10 +225,7 @@ def _flow(entry: dict[int, bytes]) -> Flow | None:
 
 
 # --- connections of tasks -----------------------------------------------------------------------
-# How many TCP connections tasks have, and whether clients still use them: by connection tracking.
-#
-# Every packet of a task passes its node's IP layer, so that node's table has all of its
-# connections, whichever way they came in.
+# Every packet of a task passes its node's IP layer, so that node tracks all its connections.
 
 # linux/netfilter/nfnetlink_conntrack.h, linux/netfilter/nf_conntrack_tcp.h
 _PROTOCOL_INFO: Final = 4
@@ -239,13 +235,11 @@ _STATE: Final = 1
 _ESTABLISHED: Final = 3
 _TIME_WAIT: Final = 7
 
-#: Seconds without a packet after which a connection is idle. A client that is slow now and then
-#: must not be taken for one that left.
-QUIET: Final = 3
+#: Seconds without a packet after which a connection counts as idle, not just slow.
+IDLE_AFTER: Final = 3
 
-#: Seconds that the kernel remembers a connection from its last packet on: one whose data was
-#: acknowledged, and one whose was not.
-_REMEMBERED: Final = tuple(
+#: The kernel's timeouts for TCP connections with and without unacknowledged data.
+_TIMEOUT_FILES: Final = tuple(
     Path("/proc/sys/net/netfilter", f"nf_conntrack_tcp_timeout_{name}")
     for name in ("established", "unacknowledged")
 )
@@ -261,7 +255,7 @@ class ConnectionCounts(NamedTuple):
 async def count_connections(
     commands: CommandRunner, addresses: Collection[str]
 ) -> dict[str, ConnectionCounts]:
-    """Those to each of ``addresses``. Raises ForwardingFailed."""
+    """Count the open and busy TCP connections to each address. Raises ForwardingFailed."""
     return await trio.to_thread.run_sync(_count, addresses, limiter=commands.reading)
 
 
@@ -269,8 +263,10 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     by_packed = {socket.inet_aton(address): address for address in addresses}
     counts = dict.fromkeys(addresses, ConnectionCounts())
     with conntrack_socket() as sock:
-        # In whole seconds, rounded down: the full time only in the tick of the last packet.
-        fresh = {int(path.read_bytes()) - n for path in _REMEMBERED for n in range(QUIET + 1)}
+        # The remaining timeouts, in whole seconds, of connections that are not idle.
+        fresh = {
+            int(path.read_bytes()) - n for path in _TIMEOUT_FILES for n in range(IDLE_AFTER + 1)
+        }
         # Most flows of a busy host are closed, and to parse one costs more than to search it.
         for entry in dump_flows(sock, encode_attribute(_STATE, bytes([_ESTABLISHED]))):
             address = by_packed.get(reply_source(entry))

@@ -1,8 +1,7 @@
 """Finds the rules of other programs' firewalls that refuse packets which this node needs.
 
-A packet must pass every base chain of its hook, whatever another one accepted, so rules of ours
-cannot open what a firewall refuses. Rules are judged only where they are understood: a verdict is
-certain, or it is none.
+A packet must pass every base chain of its hook, so our rules cannot override another firewall. A
+chain is reported as blocking only if all its relevant rules are understood.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -32,14 +31,14 @@ Json = Any
 
 _ACCEPT: Final = "accept"
 _DROP: Final = "drop"
-_CONTINUE: Final = "on"  # to the next rule, or back to the caller's
+_CONTINUE: Final = "on"  # to the next rule, or back to the calling chain
 _ANY: Final = frozenset({_ACCEPT, _DROP, _CONTINUE})
 
-#: Rules call each other no deeper than the kernel allows (NFT_JUMP_STACK_SIZE).
+#: The kernel's limit for nested jumps (NFT_JUMP_STACK_SIZE).
 _DEPTH: Final = 16
 
-#: Statements that decide nothing.
-_SILENT: Final = frozenset({"counter", "log", "limit", "mangle", "notrack", "comment", "meta"})
+#: Statements without a verdict.
+_NO_VERDICT: Final = frozenset({"counter", "log", "limit", "mangle", "notrack", "comment", "meta"})
 
 _UFW: Final = "ufw-"
 
@@ -48,7 +47,7 @@ _LISTING: Final = msgspec.json.Decoder(dict[str, list[msgspec.Raw]])
 
 
 class Packet(msgspec.Struct, frozen=True):
-    """A packet at a hook. ``fields`` are what is known of it; what is not there is not known."""
+    """A sample packet at a netfilter hook. Fields that are not in ``fields`` are unknown."""
 
     traffic: TrafficKind
     hook: str
@@ -58,14 +57,15 @@ class Packet(msgspec.Struct, frozen=True):
 def required_packets(
     *, data_port: int, control_port: int, underlay: str, encrypted: bool = False
 ) -> list[Packet]:
-    """The packets that a node must get, and pass on: from other nodes, and from its tasks.
-
-    ``encrypted``: those of encrypted networks too.
-    """
-    fresh: dict[str, str | int] = {"ct state": "new", "ct status": "", "meta nfproto": "ipv4"}
-    wire = fresh | ({"meta iifname": underlay} if underlay else {})
+    """Samples of the packets that a node must accept or forward, for ``encrypted`` networks too."""
+    new_connection: dict[str, str | int] = {
+        "ct state": "new",
+        "ct status": "",
+        "meta nfproto": "ipv4",
+    }
+    on_underlay = new_connection | ({"meta iifname": underlay} if underlay else {})
     # Our own rules keep it out of connection tracking.
-    tunnel = wire | {
+    tunnel = on_underlay | {
         "ct state": "untracked",
         "meta l4proto": "udp",
         "udp dport": data_port,
@@ -73,15 +73,19 @@ def required_packets(
     samples = [
         Packet(TrafficKind.VXLAN, "input", tunnel),
         Packet(
-            TrafficKind.CONTROL, "input", wire | {"meta l4proto": "tcp", "tcp dport": control_port}
+            TrafficKind.CONTROL,
+            "input",
+            on_underlay | {"meta l4proto": "tcp", "tcp dport": control_port},
         ),
-        *_task_packets(TrafficKind.TASKS, DEVICE, fresh),
-        Packet(TrafficKind.NAMES, "input", fresh | _QUESTION),
+        *_task_packets(TrafficKind.TASKS, DEVICE, new_connection),
+        Packet(TrafficKind.NAMES, "input", new_connection | _DNS_QUERY),
     ]
     if encrypted:
         samples += [
             Packet(
-                TrafficKind.WIREGUARD, "input", wire | {"meta l4proto": "udp", "udp dport": port}
+                TrafficKind.WIREGUARD,
+                "input",
+                on_underlay | {"meta l4proto": "udp", "udp dport": port},
             )
             for port in lane_ports(data_port)
         ]
@@ -89,12 +93,12 @@ def required_packets(
             Packet(TrafficKind.ENCRYPTED, "input", tunnel | {"meta iifname": device})
             for device in LANE_DEVICES
         ]
-        samples += _task_packets(TrafficKind.ENCRYPTED, ENCRYPTED_DEVICE, fresh)
+        samples += _task_packets(TrafficKind.ENCRYPTED, ENCRYPTED_DEVICE, new_connection)
     return samples
 
 
-#: What our own rules have let through, to the address of a bridge.
-_QUESTION: Final[dict[str, str | int]] = {
+#: A DNS query to a bridge's address, which our own rules have marked as accepted.
+_DNS_QUERY: Final[dict[str, str | int]] = {
     "ct mark": ACCEPTED,
     "meta iifname": f"{BRIDGE_PREFIX}any",
     "meta l4proto": "udp",
@@ -103,17 +107,17 @@ _QUESTION: Final[dict[str, str | int]] = {
 
 
 def _task_packets(
-    traffic: TrafficKind, device: str, fresh: Mapping[str, str | int]
+    traffic: TrafficKind, device: str, new_connection: Mapping[str, str | int]
 ) -> Iterator[Packet]:
-    """To and from bridges, by the device of an overlay."""
+    """Sample packets in both directions between a bridge and a VXLAN device."""
     bridge = f"{BRIDGE_PREFIX}any"
     for inbound, outbound in ((device, bridge), (bridge, device)):
         interfaces: dict[str, str | int] = {"meta iifname": inbound, "meta oifname": outbound}
-        yield Packet(traffic, "forward", {**fresh, "ct mark": ACCEPTED, **interfaces})
+        yield Packet(traffic, "forward", {**new_connection, "ct mark": ACCEPTED, **interfaces})
 
 
 class FirewallRuleset:
-    """``nft -j list ruleset``. Raises ValueError if it is none."""
+    """The parsed output of ``nft -j list ruleset``. Raises ValueError if it is invalid."""
 
     def __init__(self, document: bytes) -> None:
         self._rules: dict[tuple[str, str, str], list[Sequence[Json]]] = {}
@@ -131,7 +135,7 @@ class FirewallRuleset:
                 self._rules.setdefault(key, []).append(rule["expr"])
 
     def blocking_chains(self, samples: Collection[Packet]) -> tuple[FirewallBlock, ...]:
-        """The chains that refuse these for certain."""
+        """The base chains that certainly drop one of the sample packets."""
         blocked = {
             FirewallBlock(chain=f"nft table {family} {table}, chain {name}", traffic=packet.traffic)
             for packet in samples
@@ -141,7 +145,7 @@ class FirewallRuleset:
         return tuple(sorted(blocked, key=lambda r: (r.chain, r.traffic)))
 
     def suspect_chains(self, samples: Collection[Packet]) -> tuple[str, ...]:
-        """Who may refuse one of these: what to look at when packets do not come in."""
+        """The firewalls or chains that might drop one of the sample packets."""
         programs = {
             self._program(family, table) or f"nft table {family} {table}, chain {name}"
             for packet in samples
@@ -151,7 +155,7 @@ class FirewallRuleset:
         return tuple(sorted(programs))
 
     def _program(self, family: str, table: str) -> str:
-        """The program whose table it is, where that is known."""
+        """The firewall that owns a table, or "" if it is not recognised."""
         is_ufw = any(k[:2] == (family, table) and k[2].startswith(_UFW) for k in self._rules)
         return "ufw" if is_ufw else table if table == "firewalld" else ""
 
@@ -166,7 +170,7 @@ class FirewallRuleset:
         return (verdicts - {_CONTINUE}) | ({policy} if _CONTINUE in verdicts else set[str]())
 
     def _chain(self, key: tuple[str, str, str], packet: Packet, depth: int) -> set[str]:
-        """Every way that a packet may leave a chain."""
+        """All verdicts that a chain may give for a packet."""
         if depth == 0:
             return set(_ANY)
         outcomes: set[str] = set()
@@ -187,7 +191,7 @@ class FirewallRuleset:
     def _rule(
         self, rule: Sequence[Json], key: tuple[str, str, str], packet: Packet, depth: int
     ) -> tuple[bool | None, set[str]]:
-        """Whether a rule is met (None: perhaps), and what becomes of a packet then."""
+        """Whether a rule matches (None if unknown), and its possible verdicts."""
         matched: bool | None = True
         for statement in rule:
             ((kind, body),) = statement.items()
@@ -205,7 +209,7 @@ class FirewallRuleset:
                 if kind == "goto" and _CONTINUE in target_verdicts:
                     target_verdicts = (target_verdicts - {_CONTINUE}) | {"return"}
                 return matched, target_verdicts
-            elif kind not in _SILENT:
+            elif kind not in _NO_VERDICT:
                 return None, set(_ANY)
         return matched, {_CONTINUE}
 
@@ -271,7 +275,7 @@ def _contains(right: Json, value: object) -> bool | None:
 async def find_firewall_blocks(
     nft: Nft, samples: Collection[Packet]
 ) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
-    """Chains of other programs that refuse ``samples``; who may refuse other nodes' packets.
+    """Other programs' chains that block ``samples``, and those that might block other nodes.
 
     Raises ForwardingFailed.
     """

@@ -1,6 +1,6 @@
-"""Links, routes and settings of this host: look at them, and change them.
+"""Reads and changes the links, routes and sysctls of this host.
 
-By the programs ip, bridge and iptables (one ``-batch`` each), and by files below /proc/sys.
+It uses netlink, the programs ip, bridge and iptables, and the files below /proc/sys.
 """
 
 import contextlib
@@ -46,27 +46,27 @@ _SYSCTLS: Final = Path("/proc/sys")
 _BRIDGE_NF: Final = "net/bridge/bridge-nf-call-iptables"
 _FORWARD: Final = "net/ipv4/ip_forward"
 
-#: The settings of the host as they were before us, in the directory that the caller gives.
-REMEMBERED: Final = "host-settings.json"
+#: The file that stores the host's original sysctls.
+SAVED_SYSCTLS: Final = "host-settings.json"
 
-#: An empty file there: we have switched forwarding on, also if it was on when we first came.
+#: A marker file: swarmlet has switched IP forwarding on at some time.
 _SWITCHED_ON: Final = "switched-forwarding-on"
 
-#: Another one: the settings were first changed by a release that keeps a host from being a router.
+#: A marker file: the sysctls were first changed by a version that blocks transit traffic.
 _MAY_BLOCK_TRANSIT: Final = "may-block-transit"
 
-#: What one ``ip -batch`` asks for. Without filters that can fail: each line must give one answer.
-_QUESTIONS: Final = (
+#: The input of ``ip -batch``. It has no filter that can fail: each line must give one answer.
+_SHOW_COMMANDS: Final = (
     f"address show\nroute show table all proto {PROTOCOL}\nrule show\nneigh show nud permanent\n"
 )
 
 #: Output (in bytes) and commands that take about 5 ms to parse or format.
-_LONG_ANSWER: Final = 200_000
+_LONG_OUTPUT: Final = 200_000
 _MANY_COMMANDS: Final = 2000
 
 
 class KernelState(msgspec.Struct, frozen=True):
-    """The host as it is: what a plan depends on, and what a plan asks for."""
+    """The observed host: the facts that a plan depends on, and the state that a plan sets."""
 
     facts: HostNetworkFacts
     links: LinkState
@@ -76,7 +76,7 @@ class KernelState(msgspec.Struct, frozen=True):
 
 
 class BridgeState(msgspec.Struct, frozen=True):
-    """The ports of our bridges, those in hairpin mode, and the bridges' hardware addresses."""
+    """The ports of our bridges, those in hairpin mode, and the bridges' mac_of addresses."""
 
     ports: Mapping[str, BridgePort]
     hairpin: frozenset[str]
@@ -94,27 +94,27 @@ _MISSING_TEXTS: Final = (
 
 
 class Kernel:
-    """The links of this host. ``directory`` keeps what must be put back one day."""
+    """Reads and changes this host's links. ``directory`` stores the original sysctls."""
 
     def __init__(self, commands: CommandRunner, directory: Path) -> None:
         self._commands = commands
         self.wireguard = WireGuard(commands)
-        self._saved_sysctls_path = directory / REMEMBERED
+        self._saved_sysctls_path = directory / SAVED_SYSCTLS
         self._switched_on_path = directory / _SWITCHED_ON
         self._may_block_path = directory / _MAY_BLOCK_TRANSIT
 
     async def read_state(
         self, tables: ForwardingTables, sysctls: "dict[str, str] | None" = None
     ) -> KernelState:
-        """Read everything that plans are about; of the settings those in ``sysctls``."""
-        answers = await self._commands.check_output(
-            "ip", "-j", "-d", "-batch", "-", stdin=_QUESTIONS
+        """Read the host's facts and links, and the sysctls that are named in ``sysctls``."""
+        output = await self._commands.check_output(
+            "ip", "-j", "-d", "-batch", "-", stdin=_SHOW_COMMANDS
         )
         fdb = await self._commands.check_output("bridge", "-j", "fdb", "show")
         chains = await iptables.read_chains(self._commands)
-        is_long = len(answers) > _LONG_ANSWER
+        is_long = len(output) > _LONG_OUTPUT
         try:
-            documents = await compute(lambda: _documents(answers + fdb), is_long=is_long)
+            documents = await compute(lambda: _documents(output + fdb), is_long=is_long)
             devices = documents[0]
             tunnels = await self.wireguard.read_tunnels(
                 d for d in devices if d.get("ifname") in LANE_DEVICES
@@ -133,24 +133,21 @@ class Kernel:
 
     def _forwards_for_us_alone(self) -> bool:
         if self._saved_sysctls_path.exists() and not self._may_block_path.exists():
-            return False  # it was a router under a release before 0.3, and somebody may rely on it
-        was_off = "0" in (_settings([_FORWARD]).get(_FORWARD), self._memory().get(_FORWARD))
+            return False  # it was a router before version 0.3, and the operator may rely on that
+        was_off = "0" in (_settings([_FORWARD]).get(_FORWARD), self._saved_sysctls().get(_FORWARD))
         return ip_forward.is_ours_alone(switched_on=was_off or self._switched_on_path.exists())
 
     async def read_bridges(self) -> BridgeState:
-        """Read our bridges alone."""
-        answer = await self._commands.check_output("ip", "-j", "-d", "link", "show")
+        """Read only our bridges and their ports."""
+        output = await self._commands.check_output("ip", "-j", "-d", "link", "show")
         try:
-            devices = json.loads(answer)
+            devices = json.loads(output)
             return BridgeState(_ports(devices), _hairpin(devices), _gateways(devices))
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
     async def pin_port_owners(self, ports: Mapping[str, BridgePort]) -> None:
-        """Send to the owners of these ports what is theirs, whatever was believed before.
-
-        It stays so as long as nobody else may speak in their names.
-        """
+        """Set the ARP and bridge entries of these ports' owners, in place of learned entries."""
         owners = [(name, port.bridge, port.owner) for name, port in ports.items() if port.owner]
         neighbours = [SetNeighbour(owner.address, owner.mac, bridge) for _, bridge, owner in owners]
         failures = await self._batch("ip", neighbours, missing_ok=True)
@@ -159,13 +156,13 @@ class Kernel:
         _raise(failures + await self._batch("bridge", macs, missing_ok=True))
 
     async def ensure_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
-        """Do what comes first of all. ``private`` keys are by public ones. Raises TunnelFailed."""
+        """Create or change tunnels. ``private`` has keys by public key. Raises TunnelFailed."""
         for change in changes.tunnels:
             key = change.wanted.key if change.wanted else ""
             await self.wireguard.configure(change, private.get(key, ""))
 
     async def apply(self, changes: LinkChanges) -> None:
-        """Do what comes before the rules. All of it is tried, whatever of it fails."""
+        """Apply the changes that precede the nft rules. All are tried, even if some fail."""
         failures = [
             *await self._batch("ip", changes.ip),
             *await self._batch("bridge", changes.bridge),
@@ -176,7 +173,7 @@ class Kernel:
         _raise(failures)
 
     async def finish(self, changes: LinkChanges) -> None:
-        """Do what comes after the rules: nothing leads to it any more."""
+        """Apply the removals, after the nft rules have stopped using the removed objects."""
         failures = await self._batch("ip", changes.removals, missing_ok=True)
         for change in changes.gone_tunnels:
             await self.wireguard.remove(change.name)
@@ -185,11 +182,11 @@ class Kernel:
         _raise(failures)
 
     def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
-        """These settings as they are now; devices that are not there have none."""
+        """Read sysctls. Those of missing devices are left out."""
         return _settings(keys)
 
     def has_device(self, name: str) -> bool:
-        """Whether a network device is there."""
+        """Whether a network device exists."""
         return (_SYSCTLS / "net/ipv4/conf" / name).exists()
 
     def bridge_nf(self) -> bool:
@@ -197,42 +194,22 @@ class Kernel:
         return _bridge_nf()
 
     def write_sysctls(self, sysctls: dict[str, str]) -> list[str]:
-        """Change settings, remembering those of the whole host; return what failed.
-
-        Devices that are not there (yet) have none.
-        """
+        """Write sysctls and save the original host-wide ones; return the failures."""
         if host_keys := sysctls.keys() & host_sysctls().keys():
-            self._remember(sorted(host_keys))
+            self._save_sysctls(sorted(host_keys))
         if _FORWARD in sysctls and _settings([_FORWARD]).get(_FORWARD) == "0":
             self._switched_on_path.touch()
-        failures: list[str] = []
-        for key, value in sysctls.items():
-            try:
-                (_SYSCTLS / key).write_text(value)
-            except FileNotFoundError:
-                continue
-            except OSError as exc:
-                failures.append(f"{key}: {exc.strerror}")
-        return failures
+        return _write_settings(sysctls.items())
 
     async def restore_sysctls(self) -> None:
-        """Put the host's settings back as they were before us.
+        """Restore the host's original sysctls, including IP forwarding.
 
-        Forwarding too: an engine that runs sets it itself, unless it was told to leave it alone.
+        A running engine switches forwarding on by itself, unless it is configured not to.
         """
         await trio.lowlevel.checkpoint()
-        failures: list[str] = []
-        # Forwarding first: with it the kernel changes the settings that go along with it.
-        for key, value in sorted(self._memory().items(), key=lambda item: item[0] != _FORWARD):
-            if _settings({key: ""}).get(key) == value:
-                continue
-            try:
-                (_SYSCTLS / key).write_text(value)
-            except FileNotFoundError:
-                continue
-            except OSError as exc:
-                failures.append(f"{key}: {exc.strerror}")
-        _raise(failures)
+        # Forwarding first, because the kernel changes other sysctls along with it.
+        saved = sorted(self._saved_sysctls().items(), key=lambda item: item[0] != _FORWARD)
+        _raise(_write_settings((k, v) for k, v in saved if _settings([k]).get(k) != v))
         self._saved_sysctls_path.unlink(missing_ok=True)
         self._switched_on_path.unlink(missing_ok=True)
         self._may_block_path.unlink(missing_ok=True)
@@ -260,21 +237,21 @@ class Kernel:
             return []
         return [f"{program}: {stderr}"]
 
-    def _remember(self, keys: list[str]) -> None:
-        memory = self._memory()
-        if _FORWARD in keys and _FORWARD not in memory:
+    def _save_sysctls(self, keys: list[str]) -> None:
+        saved = self._saved_sysctls()
+        if _FORWARD in keys and _FORWARD not in saved:
             keys = [*keys, *_coupled_sysctls()]
-        new = _settings(dict.fromkeys(keys, ""))
-        if new.keys() <= memory.keys():
+        new = _settings(keys)
+        if new.keys() <= saved.keys():
             return
         self._saved_sysctls_path.parent.mkdir(parents=True, exist_ok=True)
         if not self._saved_sysctls_path.exists():
             self._may_block_path.touch()
-        fresh = self._saved_sysctls_path.with_suffix(".new")
-        fresh.write_text(json.dumps(new | memory))
-        fresh.replace(self._saved_sysctls_path)
+        temporary = self._saved_sysctls_path.with_suffix(".new")
+        temporary.write_text(json.dumps(new | saved))
+        temporary.replace(self._saved_sysctls_path)
 
-    def _memory(self) -> dict[str, str]:
+    def _saved_sysctls(self) -> dict[str, str]:
         try:
             return msgspec.json.decode(self._saved_sysctls_path.read_bytes(), type=dict[str, str])
         except (FileNotFoundError, ValueError, msgspec.MsgspecError):
@@ -345,14 +322,16 @@ def _parse_state(
         InterfaceIndexes(
             frozenset(d["ifindex"] for d in own_devices.values()),
             frozenset(d["ifindex"] for d in devices if d["ifname"] in bridges),
-            bearer["ifindex"] if (bearer := _underlay_device(tables, devices)) else 0,
+            address_device["ifindex"]
+            if (address_device := _underlay_device(tables, devices))
+            else 0,
         ),
     )
 
 
-def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
-    """The answers to our questions: several JSON texts, one after the other."""
-    text, documents, offset = answers.decode(errors="replace"), [], 0
+def _documents(output: bytes) -> list[list[dict[str, Any]]]:
+    """Parse a sequence of JSON documents."""
+    text, documents, offset = output.decode(errors="replace"), [], 0
     decoder = json.JSONDecoder(object_hook=_after_checkpoint)
     while offset < len(text):
         document, offset = decoder.raw_decode(text, offset)
@@ -363,7 +342,7 @@ def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
 
 
 def _drain(entries: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Take the entries out in their order: to free 50,000 at once would be a long step."""
+    """Remove and yield the entries in order: freeing 50,000 at once would block the loop."""
     entries.reverse()
     return (entries.pop() for _ in paced(range(len(entries))))
 
@@ -376,11 +355,11 @@ def _after_checkpoint(entry: dict[str, Any]) -> dict[str, Any]:
 def _facts(
     tables: ForwardingTables, devices: list[dict[str, Any]], chains: IptablesChains
 ) -> HostNetworkFacts:
-    bearer = _underlay_device(tables, devices)
-    # Loopback may hold a node's address; that says nothing of where packets go.
-    underlay = bearer if bearer and bearer["ifname"] != "lo" else None
+    address_device = _underlay_device(tables, devices)
+    # A node's address may be on loopback, which is not the underlay.
+    underlay = address_device if address_device and address_device["ifname"] != "lo" else None
     return HostNetworkFacts(
-        has_address=bearer is not None,
+        has_address=address_device is not None,
         underlay=underlay["ifname"] if underlay and '"' not in underlay["ifname"] else "",
         underlay_mtu=min(underlay["mtu"], 9000) if underlay else DEFAULT_MTU,
         bridge_nf=_bridge_nf(),
@@ -392,13 +371,13 @@ def _facts(
 
 
 def _bridge_nf() -> bool:
-    return _settings({_BRIDGE_NF: ""}).get(_BRIDGE_NF) == "1"
+    return _settings([_BRIDGE_NF]).get(_BRIDGE_NF) == "1"
 
 
 def _underlay_device(
     tables: ForwardingTables, devices: list[dict[str, Any]]
 ) -> dict[str, Any] | None:
-    """The device that bears the address by which peers know this node."""
+    """The device that has this node's advertised address."""
     own_addr = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
     return next((d for d in devices if any(a["local"] == own_addr for a in _addresses(d))), None)
 
@@ -485,8 +464,21 @@ def _route(route: dict[str, Any]) -> tuple[str | Destination, NextHop]:
     return key, NextHop(device, gateway, source, mtu, "onlink" in route.get("flags", ()))
 
 
+def _write_settings(sysctls: Iterable[tuple[str, str]]) -> list[str]:
+    """Write the sysctls that exist; return the failures."""
+    failures: list[str] = []
+    for key, value in sysctls:
+        try:
+            (_SYSCTLS / key).write_text(value)
+        except FileNotFoundError:
+            continue
+        except OSError as exc:
+            failures.append(f"{key}: {exc.strerror}")
+    return failures
+
+
 def _settings(keys: Iterable[str]) -> dict[str, str]:
-    """Those that exist, of these."""
+    """Read the sysctls that exist among ``keys``."""
     values: dict[str, str] = {}
     for key in keys:
         with contextlib.suppress(OSError):

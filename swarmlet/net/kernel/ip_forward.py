@@ -10,7 +10,7 @@ _ROOT: Final = Path("/")
 #: The file in ``sysctl.d`` by which ``doctor --fix`` switches forwarding on at each boot.
 OWN_SYSCTL_FILE: Final = "99-swarmlet.conf"
 
-#: Where sysctl, ufw and systemd-networkd are told to switch it on.
+#: The files that may switch it on for sysctl, ufw and systemd-networkd.
 _SETTINGS: Final = (
     "etc/sysctl.conf",
     *(f"{top}/sysctl.d/*.conf" for top in ("etc", "run", "usr/local/lib", "usr/lib")),
@@ -27,7 +27,7 @@ _SWITCHES_ON: Final = re.compile(
 
 
 def is_ours_alone(*, switched_on: bool, root: Path = _ROOT) -> bool:
-    """Whether the daemon (``switched_on``) or doctor asked for forwarding, and nobody else."""
+    """Whether only the daemon (``switched_on``) or doctor has enabled IP forwarding."""
     if not switched_on and not (root / "etc/sysctl.d" / OWN_SYSCTL_FILE).exists():
         return False
     files = (path for pattern in _SETTINGS for path in root.glob(pattern))

@@ -30,7 +30,7 @@ from swarmlet.net.plan.constants import (
 
 
 class _Rule(NamedTuple):
-    """A rule of ours, in the words of ``iptables -S``."""
+    """One of our rules, in the syntax of ``iptables -S``."""
 
     chain: str
     text: str
@@ -56,7 +56,7 @@ _RULES: Final = {
     # VXLAN inside tunnels has no connection to mark. Our own table drops all else from there.
     TUNNEL_INPUT: _Rule(INPUT_CHAIN, f"-d {LANE_POOL} -i swlw+ -p udp -j ACCEPT"),
     TAILSCALE_CHAIN: _Rule(TAILSCALE_CHAIN, f"-s {NODE_ADDRESSES} -i swl+ -j RETURN"),
-    # In table raw packets have no connection yet. These are all devices that bring them from nodes.
+    # Packets are not tracked yet in table raw, so this matches all our devices for other nodes.
     RAW_CHAIN: _Rule(RAW_CHAIN, "-i swl+ -j ACCEPT"),
 }
 
@@ -65,7 +65,7 @@ _CALLED_BY: Final = {ISOLATION_CHAIN: FORWARD_CHAIN, TAILSCALE_CHAIN: INPUT_CHAI
 
 _ENGINE_JUMP: Final = f"-A {FORWARD_CHAIN} -j {ENGINE_CHAIN}"
 
-#: A rule of the engine that drops what comes to one of our bridges from elsewhere.
+#: Matches the engine's rule that drops packets to one of our bridges from other devices.
 _CLOSED_BRIDGE: Final = re.compile(rf"! -i {BRIDGE_PREFIX}\S+ -j DROP$")
 
 #: The chain of a rule, and its target.
@@ -73,10 +73,7 @@ _JUMP: Final = re.compile(r"^-A (\S+) (?:.* )?-[jg] (\S+)", re.MULTILINE)
 
 
 class IptablesChains(msgspec.Struct, frozen=True):
-    """The places that hold a rule of ours, and what there is to know of the chains.
-
-    See :class:`HostNetworkFacts`.
-    """
+    """The state of iptables. The fields are explained in ``LinkState`` and ``HostNetworkFacts``."""
 
     accept: frozenset[str] = frozenset()
     misplaced: frozenset[str] = frozenset()
@@ -86,7 +83,7 @@ class IptablesChains(msgspec.Struct, frozen=True):
 
 
 async def read_chains(commands: CommandRunner) -> IptablesChains:
-    """Read the chains; none where there is no iptables."""
+    """Read the relevant iptables chains. The result is empty if iptables is missing."""
     rules_by_chain: dict[str, list[str]] = {}
     for chain in (RAW_CHAIN, INPUT_CHAIN, FORWARD_CHAIN, ENGINE_CHAIN, *_CALLED_BY):
         if chain in _CALLED_BY and not _is_called(chain, rules_by_chain):
@@ -100,7 +97,7 @@ async def read_chains(commands: CommandRunner) -> IptablesChains:
 
 
 async def _list_chain(commands: CommandRunner, chain: str) -> list[str]:
-    """Its declaration and its rules; nothing if there is no such chain."""
+    """The lines of ``iptables -S`` for a chain; empty if the chain does not exist."""
     output = await commands.run("iptables", "-w", "-t", _table(chain), "-S", _name(chain))
     return [] if output.status else output.stdout.decode(errors="replace").splitlines()
 
@@ -132,7 +129,7 @@ def has_legacy_tables() -> bool:
 
 
 def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
-    """What the rules of these chains mean for us."""
+    """Find where our rules are, and which chains may drop our packets."""
     installed = {
         place: _is_in_order(place, rules)
         for place, rule in _RULES.items()
@@ -159,7 +156,7 @@ def _is_called(chain: str, rules_by_chain: dict[str, list[str]]) -> bool:
 
 
 def _is_in_order(place: str, rules: list[str]) -> bool:
-    """Whether a rule that its chain has is where it belongs."""
+    """Whether our rule is at the right position in its chain."""
     rule = _RULES[place]
     if rule.chain != FORWARD_CHAIN or _ENGINE_JUMP not in rules:
         return True
@@ -168,7 +165,7 @@ def _is_in_order(place: str, rules: list[str]) -> bool:
 
 
 def _refuses(chain: str, rules_by_chain: dict[str, list[str]]) -> bool:
-    """Whether a chain may refuse packets. Table raw has rules of many kinds."""
+    """Whether a chain may drop our packets. In table raw only the engine's rule counts."""
     if chain in _CALLED_BY:
         return _is_called(chain, rules_by_chain)
     rules = rules_by_chain.get(chain, [])
@@ -178,7 +175,7 @@ def _refuses(chain: str, rules_by_chain: dict[str, list[str]]) -> bool:
 
 
 async def place_rule(commands: CommandRunner, place: str) -> list[str]:
-    """Insert our rule, or move it to its place in one step; returns what failed."""
+    """Insert our rule, or move it to its place atomically; return the failures."""
     rule = _RULES[place]
     rules = await _list_chain(commands, rule.chain)
     others = [line for line in rules[1:] if line != rule.line]

@@ -1,8 +1,8 @@
-"""Notices when others change the kernel's tables, and decides when to compare them with the plan.
+"""Detects other programs' changes to the kernel, and schedules comparisons with the plan.
 
-Two netlink sockets: one for nftables, one for links and routes. Each message says which process
-(or thread) asked for the change, so our own changes are no news. What is read here is a hint to
-look, never the truth; if the kernel has more to say than the socket holds, that is a hint, too.
+It has one netlink socket for nftables and one for links and routes. Each message names the process
+or thread that caused it, so our own changes are ignored. A message, or an overflow of the socket,
+only triggers a comparison.
 """
 
 import ctypes
@@ -67,20 +67,20 @@ _IFLA_IFNAME: Final = 3
 _IFLA_MASTER: Final = 10
 _IFF_UP: Final = 1
 
-# linux/filter.h: a word at a place, jumps, the length of what is let through.
+# linux/filter.h: load a word, jump if equal, return the length to accept.
 _LOAD: Final = 0x20
 _IF_EQUAL: Final = 0x15
 _RETURN: Final = 0x06
 
-#: Bytes that may wait to be read: enough for what we change ourselves with 5,000 tasks.
+#: The receive buffer in bytes: enough for our own changes with 5,000 tasks.
 _BUFFER: Final = 8 << 20
 
-#: Datagrams that are read before others get their turn.
+#: Datagrams to read before other tasks may run.
 _READ_BATCH: Final = 256
 
 #: The table is the first attribute of every message about nftables.
 _OUR_TABLE: Final = encode_string(1, TABLE)
-#: What concerns our rules in chains of iptables: these chains, and in table raw our bridges.
+#: Byte patterns of iptables changes that affect us: these chains, and our bridges in table raw.
 _IPTABLES: Final = (
     *(
         (encode_string(1, "filter"), chain.encode() + b"\0")
@@ -91,7 +91,7 @@ _IPTABLES: Final = (
 
 
 class KernelChange(enum.Flag):
-    """Where somebody changed something."""
+    """The parts of the kernel state that another program has changed."""
 
     NONE = 0
     RULES = enum.auto()
@@ -103,13 +103,13 @@ class KernelChange(enum.Flag):
 async def watch_rules(
     notify: Callable[[KernelChange], None], *, is_own_pid: Callable[[int], bool]
 ) -> None:
-    """Tell of changes to our nft tables, and to the iptables chain that lets our packets pass."""
-    reader = RuleChangeDecoder(is_own_pid)
+    """Report foreign changes to our nft tables, and to the iptables chains that have our rules."""
+    decoder = RuleChangeDecoder(is_own_pid)
     with _subscribe(NETFILTER, _GROUP_NFTABLES) as sock:
         while True:
             for datagram in await read_datagrams(sock):
                 notify(
-                    reader.read(datagram) if datagram else KernelChange.RULES | KernelChange.LINKS
+                    decoder.read(datagram) if datagram else KernelChange.RULES | KernelChange.LINKS
                 )
 
 
@@ -120,24 +120,23 @@ async def watch_links(
     port: int,
     indexes: "Callable[[], InterfaceIndexes]",
 ) -> None:
-    """Tell of changes to our links, addresses, routes and neighbours, and ports of our bridges.
+    """Report foreign changes to our links, addresses, routes and bridge ports, and to the underlay.
 
-    And to the device that carries packets to other nodes. Of settings the kernel tells few
-    (``forwarding``, ``rp_filter``, ``proxy_arp``), and not who changed them. What is asked for at
-    the netlink ``port`` is not even heard: it may be a thousand routes.
+    The kernel announces only a few sysctls (``forwarding``, ``rp_filter``, ``proxy_arp``), and
+    without the process. Changes by our netlink ``port`` are filtered out in the kernel.
     """
-    reader = LinkChangeDecoder(is_own_pid, indexes)
+    decoder = LinkChangeDecoder(is_own_pid, indexes)
     with _subscribe(_NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
         _ignore(sock, port)
         while True:
             for datagram in await read_datagrams(sock):
-                notify(reader.read(datagram) if datagram else KernelChange.LINKS)
+                notify(decoder.read(datagram) if datagram else KernelChange.LINKS)
 
 
 async def watch_ipv6_addresses(
     notify: Callable[[], None], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Tell whenever this machine gets or loses an IPv6 address."""
+    """Call ``notify`` whenever this machine gains or loses an IPv6 address."""
     with _subscribe(_NETLINK_ROUTE, _GROUP_IPV6_ADDRESSES) as sock:
         task_status.started()
         while True:
@@ -153,8 +152,8 @@ def _subscribe(protocol: int, *groups: int) -> socket.socket:
 
 
 def _ignore(sock: socket.socket, port: int) -> None:
-    """Have the kernel leave out what a port of netlink asked for."""
-    # filters read in the network's order, the kernel writes in its own
+    """Attach a socket filter that drops the messages caused by a netlink port."""
+    # Filters read in network byte order, but the header is in host byte order.
     port_id = socket.htonl(port)
     steps = b"".join(
         struct.pack("=HBBI", *step)
@@ -171,10 +170,7 @@ def _ignore(sock: socket.socket, port: int) -> None:
 
 
 async def read_datagrams(sock: socket.socket) -> list[bytes]:
-    """What the kernel said since; an empty one where it had to leave something out.
-
-    All at once: a thousand new routes are a thousand datagrams.
-    """
+    """Wait for a batch of netlink datagrams. An empty datagram stands for an overflow."""
     await trio.lowlevel.wait_readable(sock)
     datagrams: list[bytes] = []
     while len(datagrams) < _READ_BATCH:
@@ -190,14 +186,14 @@ async def read_datagrams(sock: socket.socket) -> list[bytes]:
 
 
 class RuleChangeDecoder:
-    """Reads nftables messages. A transaction's last datagram says who made it."""
+    """Decodes nftables events. The last datagram of a transaction names its process."""
 
     def __init__(self, is_own_pid: Callable[[int], bool]) -> None:
         self._is_own_pid = is_own_pid
         self._pending: list[bytes] = []
 
     def read(self, datagram: bytes) -> KernelChange:
-        """What others changed by the transaction that ends with this datagram."""
+        """The foreign changes of the transaction that this datagram ends, if it ends one."""
         first = next(parse_messages(datagram), None)
         if first is None or first.kind != _NEW_GENERATION:
             self._pending.append(datagram)
@@ -210,14 +206,14 @@ class RuleChangeDecoder:
 
 
 def _classify(datagram: bytes) -> KernelChange:
-    """By names only: there may be thousands of messages."""
+    """Classify a datagram by searching it for names: parsing thousands of messages is slow."""
     changes = KernelChange.RULES if _OUR_TABLE in datagram else KernelChange.NONE
     iptables = any(table in datagram and change in datagram for table, change in _IPTABLES)
     return changes | KernelChange.LINKS if iptables else changes
 
 
 class InterfaceIndexes(NamedTuple):
-    """Interface numbers: of our devices, of our bridges, of what carries VXLAN (0 if not there)."""
+    """The interface indexes of our devices, our bridges, and the underlay (0 if unknown)."""
 
     devices: frozenset[int] = frozenset()
     bridges: frozenset[int] = frozenset()
@@ -225,7 +221,7 @@ class InterfaceIndexes(NamedTuple):
 
 
 class LinkChangeDecoder:
-    """Reads rtnetlink messages."""
+    """Decodes rtnetlink events."""
 
     def __init__(
         self, is_own_pid: Callable[[int], bool], indexes: Callable[[], InterfaceIndexes]
@@ -234,7 +230,7 @@ class LinkChangeDecoder:
         self._indexes = indexes
 
     def read(self, datagram: bytes) -> KernelChange:
-        """What others changed, as far as it concerns us."""
+        """The foreign changes in a datagram that affect our links."""
         changes = KernelChange.NONE
         for kind, pid, body in parse_messages(datagram):
             if self._is_own_pid(pid):
@@ -272,7 +268,7 @@ def _classify_link(body: bytes, indexes: InterfaceIndexes) -> KernelChange:
     attrs = dict(parse_attributes(body[16:]))
     name = _text(attrs.get(_IFLA_IFNAME, b""))
     master = int.from_bytes(attrs.get(_IFLA_MASTER, b""), sys.byteorder)
-    # Of the underlay: what fits through it may be something else now.
+    # The underlay counts because its MTU may have changed.
     if index == indexes.underlay or name in OUR_DEVICES or name.startswith(BRIDGE_PREFIX):
         return KernelChange.LINKS
     return KernelChange.PORTS if master in indexes.bridges else KernelChange.NONE
@@ -283,61 +279,58 @@ def _text(value: bytes) -> str:
 
 
 # --- when to resync -----------------------------------------------------------------------------
-# When the host is inspected, and which part of it. Pure; times are seconds of one clock.
 
-#: Seconds between two looks at the whole host.
-RECONCILE: Final = 60.0
+#: Seconds between full comparisons of the host with the plan.
+FULL_RESYNC_INTERVAL: Final = 60.0
 
-#: Seconds after news of a foreign change before the look: such changes come in bursts (an engine
-#: that starts, a container's links), and one look serves all.
-SETTLE: Final = 0.1
+#: Seconds from a foreign change to the comparison, so that one comparison covers a burst.
+SETTLE_TIME: Final = 0.1
 
-#: Seconds between two looks for the same sort of news, so that a host full of containers that come
-#: and go costs no more than a few per cent of a processor.
+#: The minimum seconds between comparisons, to limit CPU use while many containers come and go.
 MIN_RESYNC_INTERVAL: Final = 1.0
 
 _ALL: Final = KernelChange.RULES | KernelChange.LINKS
 
 
 class ResyncSchedule:
-    """What is in doubt, and when it may be looked at. Everything is, in the beginning."""
+    """Decides when to compare which part of the kernel with the plan. At first all is due."""
 
     def __init__(self) -> None:
         self._pending = _ALL
         self._check_at = -math.inf
-        self._looked_at = -math.inf
+        self._last_resync_at = -math.inf
         self._reconcile_at = -math.inf
         self.resyncs = 0
 
     @property
     def next_resync(self) -> float:
-        """When the next look is due, if nothing happens."""
+        """The time of the next comparison, unless a change comes first."""
         return self._check_at if self._pending else self._reconcile_at
 
     def invalidate_all(self) -> None:
-        """Whatever is known may be wrong: look at once."""
+        """Make a full comparison due at once."""
         self._pending, self._check_at = _ALL, -math.inf
 
     def invalidate(self, changes: KernelChange, now: float) -> bool:
-        """Somebody changed something; says whether a look became due that was not before."""
+        """Record a foreign change; return whether that scheduled a new comparison."""
         if not changes:
             return False
         self._pending |= changes
         if not math.isinf(self._check_at):
             return False
-        self._check_at = max(now + SETTLE, self._looked_at + MIN_RESYNC_INTERVAL)
+        self._check_at = max(now + SETTLE_TIME, self._last_resync_at + MIN_RESYNC_INTERVAL)
         return True
 
     def due(self, now: float, *, full: bool) -> KernelChange:
-        """What to look at now; with ``full`` everything, whether or not it is time."""
+        """The parts to compare now. ``full`` forces all of them."""
         if full or now >= self._reconcile_at:
             return _ALL
         return self._pending if now >= self._check_at else KernelChange.NONE
 
     def begin_resync(self, now: float, due: KernelChange = _ALL) -> None:
-        """A look at what was due begins."""
-        if KernelChange.RULES in due:  # that look includes the links
-            self._reconcile_at = now + RECONCILE
+        """Record that a comparison of the ``due`` parts begins."""
+        if KernelChange.RULES in due:  # a comparison of rules includes the links
+            self._reconcile_at = now + FULL_RESYNC_INTERVAL
         self._pending = KernelChange.NONE
-        self._looked_at, self._check_at = now, math.inf
+        self._last_resync_at, self._check_at = now, math.inf
         self.resyncs += 1

@@ -1,4 +1,4 @@
-"""Whether packets pass between nodes: echo requests through the VXLAN device."""
+"""Probes other nodes through the VXLAN device, by ICMP echo and by TCP."""
 
 import socket
 from collections.abc import Sequence
@@ -12,21 +12,20 @@ from swarmlet.net.plan import icmp
 from swarmlet.net.plan.constants import DEVICE
 from swarmlet.runtime.clock import Rng
 
-#: Nodes that are asked at the same time.
-AT_ONCE: Final = 32
+#: The number of nodes that are probed concurrently.
+MAX_CONCURRENT: Final = 32
 
-#: A node is asked so often, and so many seconds are given to each answer: a second in all, in
-#: which one lost packet, or a path that has to be learnt first, does no harm.
+#: Attempts per node, and the timeout of each in seconds. They tolerate a lost packet.
 TRIES: Final = 3
 ANSWER_WITHIN: Final = 0.35
 
-#: Bytes of a packet that passes wherever any does.
+#: The size of a ping that fits any path.
 SMALL: Final = 64
 
 #: From linux/in.h: the device to send by. Unlike a bound socket, it receives from all.
 _IP_UNICAST_IF: Final = 50
 
-#: From linux/in.h: set "don't fragment", and heed no limit that was learnt before.
+#: From linux/in.h: set "don't fragment", and ignore the cached path MTU.
 _IP_MTU_DISCOVER: Final = 10
 _IP_PMTUDISC_PROBE: Final = 3
 
@@ -34,7 +33,7 @@ _LARGEST: Final = 65_535
 
 
 class PingResults(NamedTuple):
-    """For each address: how packets pass there and back, and which came in from there meanwhile."""
+    """For each address, the result of our pings, and the pings received from it meanwhile."""
 
     round_trip: dict[str, Connectivity]
     inbound: dict[str, Connectivity]
@@ -45,13 +44,13 @@ class PingResults(NamedTuple):
 async def ping_peers(
     addresses: Sequence[str], *, mtu: int, rng: Rng, device: str = DEVICE, tries: int = TRIES
 ) -> PingResults:
-    """How packets of ``mtu`` bytes, unfragmented, and small ones pass to each address and back.
+    """Ping each address with small packets and with unfragmented packets of ``mtu`` bytes.
 
-    They leave by ``device``. Answers may take another, while the cluster changes its encryption.
+    They leave by ``device``. Replies may use another one while the cluster changes its encryption.
     """
     try:
         sock = trio.socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
-    except OSError:  # not allowed, or no descriptor is left: that says nothing of other nodes
+    except OSError:  # no permission or no free descriptor, so nothing is known about the peers
         untried = dict.fromkeys(addresses, Connectivity.UNTRIED)
         return PingResults(untried, untried)
     with sock:
@@ -67,9 +66,9 @@ async def ping_peers(
 
 
 async def answering_tcp(addresses: Sequence[str], port: int, *, device: str) -> set[str]:
-    """The addresses that accept or refuse a connection, through a device."""
+    """The addresses that accept or refuse a TCP connection through a device."""
     answering: set[str] = set()
-    limit = trio.Semaphore(AT_ONCE)
+    limit = trio.Semaphore(MAX_CONCURRENT)
 
     async def connect(address: str) -> None:
         with (
@@ -91,7 +90,7 @@ async def answering_tcp(addresses: Sequence[str], port: int, *, device: str) -> 
 
 
 class _Pinger:
-    """One socket for all; an answer is told by its number, which is that of the address."""
+    """Pings many addresses through one raw socket."""
 
     def __init__(self, sock: trio.socket.SocketType, *, mtu: int, ident: int, tries: int) -> None:
         self._tries = tries
@@ -102,7 +101,7 @@ class _Pinger:
         self._requests_seen: dict[str, Connectivity] = {}
         self._refused: set[str] = set()
         self._full: dict[str, trio.Event] = {}
-        self._limit = trio.Semaphore(AT_ONCE)
+        self._limit = trio.Semaphore(MAX_CONCURRENT)
 
     async def ping_all(self, addresses: Sequence[str]) -> PingResults:
         self._replies = dict.fromkeys(addresses, Connectivity.NONE)
@@ -135,14 +134,14 @@ class _Pinger:
         except PermissionError:
             self._refused.add(address)
         except OSError:
-            return  # no way there, or too big for our own link: no answer comes
+            return  # no route, or too large for our own link
 
     async def _listen(self) -> None:
         while True:
             try:
                 packet, (address, _) = await self._socket.recvfrom(_LARGEST)
             except OSError:
-                continue  # an error that an earlier packet met
+                continue  # an error caused by an earlier packet
             echo = icmp.parse_echo(packet)
             if echo is None or address not in self._replies:
                 continue

@@ -1,7 +1,6 @@
 """Maps the ports of swarmlet's bridges to containers, by what the engine reports.
 
-A container that may set up its own links can give itself any address; what the engine gave it, it
-cannot change. Pure.
+A privileged container can take any address, but cannot change the engine's records. Pure.
 """
 
 from collections.abc import Iterable, Mapping
@@ -14,23 +13,20 @@ from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, PortOwner
 
 
 class Sandbox(NamedTuple):
-    """A container: its network namespace, and what it was given at the bridges it is plugged into.
-
-    The namespace is an open file of it; ``endpoints`` are by the names of bridges.
-    """
+    """A container's network ``namespace`` as a file descriptor, and its addresses by bridge."""
 
     namespace: int
     endpoints: Mapping[str, PortOwner]
 
 
 class PortOwners:
-    """Remembers each port's owner, by the interface's number: the kernel uses none twice."""
+    """Stores each port's owner by interface index, which the kernel does not reuse."""
 
     def __init__(self) -> None:
         self._by_port: dict[int, PortOwner] = {}
 
     def extend_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
-        """The host's facts, with the owners that are known."""
+        """Add the known port owners to the host facts."""
         ports = {
             name: replace(port, owner=self._by_port.get(port.number))
             for name, port in facts.ports.items()
@@ -42,7 +38,7 @@ class PortOwners:
         ports: Mapping[str, BridgePort],
         namespaces: Iterable[tuple[int, Mapping[str, PortOwner]]],
     ) -> bool:
-        """Take in guests, by the numbers of their namespaces; says whether a port's was missing."""
+        """Match ports with containers by namespace id; return whether a port got its owner."""
         owner_by_link = {
             (number, bridge): owner
             for number, owners in namespaces
@@ -59,7 +55,7 @@ class PortOwners:
         return bool(identified)
 
     def retain(self, ports: Mapping[str, BridgePort]) -> None:
-        """Know nothing any more of ports that are not among these."""
+        """Delete the owners of all ports except these."""
         present = {port.number for port in ports.values()}
         self._by_port = {
             number: owner for number, owner in self._by_port.items() if number in present
@@ -67,5 +63,5 @@ class PortOwners:
 
 
 def unowned_ports(ports: Mapping[str, BridgePort]) -> dict[str, BridgePort]:
-    """Those whose owner is not known."""
+    """The ports whose owner is not known."""
     return {name: port for name, port in ports.items() if port.owner is None}

@@ -1,7 +1,6 @@
-"""Ends flows that lead to a backend that is gone, and resets clients that wait for a lost node.
+"""Deletes tracked flows to removed backends, and resets clients that wait for a lost node.
 
-Rules do without this where they can refuse; what the kernel tracks already, they do not see. A busy
-UDP client's flow never ends by itself, and its packets go where the first of them went.
+NAT rules apply only to a flow's first packet, and a busy UDP client's flow never expires.
 """
 
 import functools
@@ -35,8 +34,8 @@ from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.rtnetlink import lookup_route_type
 from swarmlet.net.plan.client_limits import ClientLimit
 from swarmlet.net.plan.constants import (
+    CLIENT_PROBE,
     FLOW_TARGETS,
-    PROMPT,
     PROTOCOL_NUMBERS,
     PUBLISHED,
     REDIRECTED_PORTS,
@@ -58,27 +57,27 @@ from swarmlet.runtime.pacing import compute
 
 # --- stale flows --------------------------------------------------------------------------------
 
-_DNS = 53
+_DNS_PORT = 53
 
 
 async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPlan) -> None:
-    """End the flows to what is no backend or not alive, and those of clients that are not allowed.
+    """Delete all flows to dead tasks or former backends, and those of disallowed clients.
 
-    The other flows are recorded again: a new table has empty sets.
+    The targets of the other flows are added to the dynamic sets, which are empty in a new table.
     """
-    paths, live = await _udp_routes(new), new.live
+    routes, live = await _udp_routes(new), new.live
     targets, udp_targets, tcp_ports = set[str](), set[str](), set[tuple[str, int]]()
     is_refused = _refused_clients(new.limits)
 
     def stale(flow: Flow) -> bool:
         is_udp = flow.protocol == IPPROTO_UDP
-        if is_refused(flow) or (is_udp and paths.is_stale(flow)):
+        if is_refused(flow) or (is_udp and routes.is_stale(flow)):
             return True
         if flow.reply_address not in live:
-            return not is_udp and paths.overlay(flow.reply_address)
+            return not is_udp and routes.overlay(flow.reply_address)
         if flow.redirected:
             (udp_targets if is_udp else targets).add(flow.reply_address)
-            if flow.protocol == socket.IPPROTO_TCP and not paths.overlay(flow.server):
+            if flow.protocol == socket.IPPROTO_TCP and not routes.overlay(flow.server):
                 tcp_ports.add((flow.server, flow.port))
         return False
 
@@ -90,7 +89,7 @@ async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPl
 
 
 def _refused_clients(limits: Iterable[ClientLimit]) -> Callable[[Flow], bool]:
-    """Whether a flow came through a published port from a client that may not use it."""
+    """A test for flows through a published port from a client that may not use the port."""
     allowed = {
         (PROTOCOL_NUMBERS[limit.protocol], limit.port): _subnet_matcher(limit.ranges)
         for limit in limits
@@ -109,7 +108,7 @@ def _refused_clients(limits: Iterable[ClientLimit]) -> Callable[[Flow], bool]:
 async def flush_changed_flows(
     commands: CommandRunner, nft: Nft, *, old: ForwardingPlan, new: ForwardingPlan, bridge_nf: bool
 ) -> None:
-    """End the flows that a change gives another way, if there are any: to walk all is not cheap."""
+    """Delete the flows that a change of plan invalidates. Skips the slow dump if there are none."""
     removed, died = await compute(
         lambda: (removed_backends(old, new), newly_dead_addresses(old, new)),
         is_long=is_large(old.tables, new.tables),
@@ -117,24 +116,24 @@ async def flush_changed_flows(
     active = await set_members(commands, UDP_TARGETS, removed)
     dead_targets = await set_members(commands, FLOW_TARGETS, died)
     await _change_set(nft, new, "delete", FLOW_TARGETS, dead_targets)
-    # What was redirected inside a bridge cannot be refused in the name of the address that was
-    # asked; by its next packet it is a new flow, which can. Elsewhere rules do without this.
+    # With bridge-nf, the kernel would refuse a redirected packet from the wrong source address. So
+    # those flows are deleted, and the next packet is refused as a new flow.
     dead = dead_targets if bridge_nf else set[str]()
     if not active and not dead and not opens_udp_ports(old, new):
         return
-    paths, retained = await _udp_routes(new), set[str]()
+    routes, retained = await _udp_routes(new), set[str]()
 
     def stale(flow: Flow) -> bool:
         if flow.protocol != IPPROTO_UDP:
             return flow.reply_address in dead
-        if paths.is_stale(flow):
+        if routes.is_stale(flow):
             return True
         retained.add(flow.reply_address)
         return False
 
     await delete_flows(commands, stale)
     # An address that is still a backend of something may get its next flow at this moment.
-    await _change_set(nft, new, "delete", UDP_TARGETS, active - retained - paths.backends)
+    await _change_set(nft, new, "delete", UDP_TARGETS, active - retained - routes.backends)
 
 
 async def _udp_routes(plan: ForwardingPlan) -> "UdpRoutes":
@@ -154,12 +153,9 @@ async def _change_set(
 
 
 class UdpRoutes:
-    """Where a plan's rules send the first packet of a UDP flow.
+    """Predicts where a plan's rules send the first packet of a UDP flow."""
 
-    ``destination_of`` says what an address is to this host.
-    """
-
-    def __init__(self, plan: ForwardingPlan, destination_of: Callable[[str], RouteType]) -> None:
+    def __init__(self, plan: ForwardingPlan, route_type: Callable[[str], RouteType]) -> None:
         self._frontends = plan.parts.whole.frontends
         self._backends = {
             frontend: {backend.address for backend in paced(backends)}
@@ -170,19 +166,19 @@ class UdpRoutes:
         self._live = plan.live
         self._udp_mappings = udp_mappings(plan)
         self._own_ports = {plan.tables.data_port, *lane_ports(plan.tables.data_port)}
-        self._destination = functools.cache(destination_of)
+        self._route_type = functools.cache(route_type)
         #: Whether an address is one of the cluster's networks.
         self.overlay = _subnet_matcher(plan.rules["ip"].sets["overlay"].items)
 
     def is_stale(self, flow: Flow) -> bool:
-        """Whether the next packet of a UDP flow would go another way if it was the first one."""
+        """Whether a new UDP flow with the same addresses would be routed differently."""
         frontend = self._frontend(flow)
         if frontend:
             target = self._frontends.udp_targets.get(frontend, flow.port)
             return flow.reply_address not in self._backends[frontend] or flow.reply_port != target
         is_remote_task = self.overlay(flow.server) and self._is(flow.server, RouteType.ELSEWHERE)
         if flow.redirected and self.overlay(flow.reply_address):
-            # By us; or by the engine, from a port that it publishes for a container.
+            # Redirected by us, or by the engine from a port that it publishes.
             return (
                 is_remote_task
                 or bool(flow.mark & PUBLISHED)
@@ -196,15 +192,15 @@ class UdpRoutes:
         ) in self._udp_mappings
         if mapped and self._is(flow.server, RouteType.LOCAL):
             return True  # it began before the container had its rule
-        # A container's way out, from before there were rules that gave it this node's address.
+        # A container's outgoing flow that began before the masquerading rule existed.
         is_direct = flow.client == flow.seen_client and self.overlay(flow.client)
         return is_direct and self._is(flow.server, RouteType.ELSEWHERE)
 
     def _frontend(self, flow: Flow) -> str:
-        """The virtual address or published port that was asked for, or nothing."""
+        """The virtual address or published port that a flow was sent to, or ""."""
         if flow.server in self._frontends.vips:
             return flow.server
-        if flow.port in self._own_ports or (flow.port == _DNS and self.overlay(flow.server)):
+        if flow.port in self._own_ports or (flow.port == _DNS_PORT and self.overlay(flow.server)):
             return ""
         port = f"udp . {flow.port}"
         for key in (f"{flow.server} . {port}", port):
@@ -213,11 +209,11 @@ class UdpRoutes:
         return ""
 
     def _is(self, address: str, expected: RouteType) -> bool:
-        return self._destination(address) is expected
+        return self._route_type(address) is expected
 
 
 def _subnet_matcher(subnets: Iterable[str]) -> Callable[[str], bool]:
-    """Whether an address is in one of these subnets, which do not overlap. Asked for each flow."""
+    """A fast test for addresses in these subnets, which must not overlap."""
     networks = sorted(map(ipaddress.IPv4Network, subnets))
     starts = [int(network.network_address) for network in networks]
     ends = [int(network.broadcast_address) for network in networks]
@@ -231,11 +227,8 @@ def _subnet_matcher(subnets: Iterable[str]) -> Callable[[str], bool]:
 
 
 # --- idle clients -------------------------------------------------------------------------------
-# Clients that wait for a lost node are made to send a segment, so that they can be reset.
-#
-# Rules refuse whatever is sent to a lost task; who only waits sends nothing, and would wait for as
-# long as it likes. A segment from outside of its window it must answer with one that says where it
-# is (RFC 9293, 3.10.7.4), and that one is refused by a reset that fits.
+# A client that only waits for a lost node sends nothing that our rules could reset. But it must
+# acknowledge an out-of-window segment (RFC 9293, 3.10.7.4), and the rules reset that reply.
 
 #: IPv4 without options (the kernel fills in length, number and checksum), and TCP.
 _IP: Final = struct.Struct("!BBHHHBBH4s4s")
@@ -244,7 +237,7 @@ _ACK: Final = 0x10
 
 
 class ConnectionTuple(NamedTuple):
-    """Who asked whom: IPv4 addresses of 4 bytes, and ports."""
+    """The packed IPv4 addresses and the ports of a TCP connection."""
 
     client: bytes
     client_port: int
@@ -255,9 +248,9 @@ class ConnectionTuple(NamedTuple):
 async def stalled_connections(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
 ) -> list[ConnectionTuple]:
-    """The open TCP connections to tasks whose node was lost from one plan to the next.
+    """The open TCP connections, before NAT, to tasks whose node the new plan has lost.
 
-    As their clients know them. Tasks that end close their own. Raises ForwardingFailed.
+    Tasks that merely stop close their own connections. Raises ForwardingFailed.
     """
     if old.live is new.live or _lost_nodes(new) <= _lost_nodes(old):
         return []
@@ -269,10 +262,10 @@ async def stalled_connections(
     return await trio.to_thread.run_sync(_clients, dead_addresses, limiter=commands.reading)
 
 
-async def probe_clients(commands: CommandRunner, ends: Collection[ConnectionTuple]) -> None:
-    """Make these clients speak, as far as there is a way to them."""
-    if ends:
-        await trio.to_thread.run_sync(_prompt, ends, limiter=commands.reading)
+async def probe_clients(commands: CommandRunner, connections: Collection[ConnectionTuple]) -> None:
+    """Send each client a segment that it must acknowledge, so that the rules can reset it."""
+    if connections:
+        await trio.to_thread.run_sync(_send_probes, connections, limiter=commands.reading)
 
 
 def _lost_nodes(plan: ForwardingPlan) -> set[int]:
@@ -289,19 +282,19 @@ def _clients(tasks: Collection[str]) -> list[ConnectionTuple]:
         ]
 
 
-def _prompt(ends: Iterable[ConnectionTuple]) -> None:
+def _send_probes(connections: Iterable[ConnectionTuple]) -> None:
     with (
-        suppress(OSError),  # they wait on: no reason to forward for nobody else
+        suppress(OSError),  # the clients keep waiting, but forwarding must continue
         socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock,
     ):
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, PROMPT)
-        for connection in ends:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, CLIENT_PROBE)
+        for connection in connections:
             with suppress(OSError):
                 sock.sendto(probe_segment(connection), (socket.inet_ntoa(connection.client), 0))
 
 
 def probe_segment(ends: ConnectionTuple) -> bytes:
-    """An IP packet from the server to the client that is no part of their conversation."""
+    """An IP packet from the server to the client, with an ACK outside the window."""
     ip = _IP.pack(0x45, 0, 0, 0, 0, 64, socket.IPPROTO_TCP, 0, ends.server, ends.client)
     pseudo = ends.server + ends.client + struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size)
     fields = (ends.server_port, ends.client_port, 0, 0, _TCP.size // 4 << 4, _ACK, 0)

@@ -1,4 +1,4 @@
-"""Reads by netlink what the rules of :mod:`swarmlet.net.plan.traffic` count and log."""
+"""Reads the counters and the log of the rules in :mod:`swarmlet.net.plan.traffic`, by netlink."""
 
 import socket
 import struct
@@ -64,7 +64,7 @@ def _nested(value: bytes, *path: int) -> bytes:
 async def watch_held_packets(
     notify: Callable[[str, str], Awaitable[None]], on_listening: Callable[[], None]
 ) -> None:
-    """Pass on the service and the client of each logged packet. Raises ForwardingFailed."""
+    """Report the service and client of each logged packet. Raises ForwardingFailed."""
     with conntrack_socket(f"netfilter log group {LOG_GROUP}") as sock:
         request(sock, _LOG_CONFIG, _BIND + _COPY_IP_HEADER, resource=LOG_GROUP)
         sock.settimeout(0)

@@ -1,8 +1,7 @@
-"""WireGuard interfaces of this host: by the kernel where it has them, else by ``wireguard-go``.
+"""Manages WireGuard interfaces, with the kernel's module or else with ``wireguard-go``.
 
-``wg`` (Debian's wireguard-tools) speaks to both. A private key goes to it by its standard input,
-never by a command line. ``wireguard-go`` makes a process of its own, nobody's child: it lives on
-when the daemon ends, and ends with its interface.
+``wg`` configures both. It gets private keys on standard input, never as arguments. ``wireguard-go``
+daemonises itself: it outlives our daemon, and exits with its interface.
 """
 
 import os
@@ -25,43 +24,43 @@ from swarmlet.runtime import packages
 
 log = structlog.get_logger()
 
-#: An interface that is made only to see whether the kernel can.
+#: A temporary interface that tests for kernel support.
 _PROBE: Final = "swlwtry"
 
 _TUN: Final = Path("/dev/net/tun")
 _PROGRAM: Final = "wireguard-go"
 
-#: Seconds: it answers in milliseconds. One that hangs is replaced.
-ANSWERS_WITHIN: Final = 5.0
+#: Timeout in seconds for ``wg`` and ``wireguard-go``. A hung interface is replaced.
+_COMMAND_TIMEOUT: Final = 5.0
 
 #: Seconds for ``wireguard-go`` to end when its interface is gone.
-_ENDS_WITHIN: Final = 1.0
+_EXIT_TIMEOUT: Final = 1.0
 
-#: What ``wg`` shows where it knows no endpoint.
+#: The output of ``wg`` for a peer without an endpoint.
 _NO_ENDPOINT: Final = "(none)"
 
-#: Peers of one command, which may be as long as 128 KiB for each word and 2 MiB in all.
+#: Peers per command, to stay below the kernel's limit on arguments.
 _PEERS_PER_COMMAND: Final = 500
 
 
 class WireGuard:
-    """Looks at tunnels, makes and changes them."""
+    """Reads, creates, changes and removes WireGuard interfaces."""
 
     def __init__(self, commands: CommandRunner) -> None:
         self._commands = commands
         self._kernel_support: bool | None = None
-        #: The endpoints that were set, by interface and peer. WireGuard follows a peer that speaks
-        #: from elsewhere, which is no difference to be repaired.
+        #: The configured endpoints, by interface and peer. WireGuard updates the endpoint of a
+        #: roaming peer, which must not count as drift.
         self._endpoints: dict[tuple[str, str], str] = {}
 
     async def unsupported_reason(self) -> str:
-        """Why this host can have no tunnels, and what to do about it; or nothing."""
+        """Why this host cannot create tunnels, and how to fix that; "" if it can."""
         if shutil.which("wg") is None:
             return (
                 "wg is not installed: run "
                 f"{packages.install_command(['wg'], packages.detect_package_manager())}"
             )
-        if await self._kernel_can():
+        if await self._kernel_has_wireguard():
             return ""
         if shutil.which(_PROGRAM) is None:
             fix = packages.install_command([_PROGRAM], packages.detect_package_manager())
@@ -71,7 +70,7 @@ class WireGuard:
         return ""
 
     async def read_tunnels(self, devices: Iterable[Mapping[str, Any]]) -> dict[str, Tunnel]:
-        """The tunnels that these links (of ``ip -j link``) are; what hangs has no key."""
+        """Read the tunnels of these entries of ``ip -j link``. A hung tunnel has an empty key."""
         return {d["ifname"]: await self._read_tunnel(d) for d in devices}
 
     async def handshakes(self, name: str) -> dict[str, int]:
@@ -80,13 +79,13 @@ class WireGuard:
         return {peer[0]: int(peer[4]) for peer in lines[1:] if int(peer[4])}
 
     async def configure(self, change: TunnelChange, private: str) -> None:
-        """Make or change an interface. Raises TunnelFailed."""
+        """Create or change an interface. Raises TunnelFailed."""
         desired, name = change.wanted, change.name
         assert desired is not None
-        if change.anew:
+        if change.recreate:
             if change.exists:
                 await self.remove(name)
-            await self._make(name)
+            await self._create(name)
             await self._wg(
                 *("set", name, "private-key", "/dev/stdin", "listen-port", str(desired.port)),
                 stdin=private,
@@ -105,13 +104,13 @@ class WireGuard:
         await self._ip("link", "set", name, "mtu", str(desired.mtu), "up")
 
     async def remove(self, name: str) -> None:
-        """Remove an interface, and end what holds it."""
-        with _holder(name) as holder:
+        """Remove an interface, and stop its ``wireguard-go`` process."""
+        with _open_process(name) as pidfd:
             await self._ip("link", "del", name, may_fail=True)
-            if holder is not None:
-                await _end(holder)
+            if pidfd is not None:
+                await _stop_process(pidfd)
 
-    async def _kernel_can(self) -> bool:
+    async def _kernel_has_wireguard(self) -> bool:
         if self._kernel_support is None:
             args = ("link", "add", _PROBE, "type", "wireguard")
             self._kernel_support = await self._ip(*args, may_fail=True)
@@ -119,23 +118,17 @@ class WireGuard:
                 await self._ip("link", "del", _PROBE)
         return self._kernel_support
 
-    async def _make(self, name: str) -> None:
+    async def _create(self, name: str) -> None:
         if reason := await self.unsupported_reason():
             raise TunnelFailed(name, reason)
-        if await self._kernel_can():
+        if await self._kernel_has_wireguard():
             await self._ip("link", "add", name, "type", "wireguard")
             return
-        with _holder(name) as holder:  # of an interface that is gone: it would refuse another
-            if holder is not None:
-                await _end(holder)
-        # Silent: with another LOG_LEVEL of ours it would hold our pipes for as long as it lives.
-        argv = ("env", "LOG_LEVEL=silent", _PROGRAM, name)
-        try:
-            output = await self._commands.run(*argv, time_limit=ANSWERS_WITHIN)
-        except ForwardingFailed as exc:
-            raise TunnelFailed(name, exc.message) from exc
-        if output.status:
-            raise TunnelFailed(name, output.stderr.decode(errors="replace"))
+        with _open_process(name) as pidfd:  # a leftover process would block the new one
+            if pidfd is not None:
+                await _stop_process(pidfd)
+        # With any other LOG_LEVEL it would keep our pipes open for its whole life.
+        await self._run(name, "env", "LOG_LEVEL=silent", _PROGRAM, name)
 
     async def _read_tunnel(self, device: Mapping[str, Any]) -> Tunnel:
         name, up = device["ifname"], "UP" in device.get("flags", ())
@@ -146,14 +139,16 @@ class WireGuard:
                 port=int(interface[2]),
                 mtu=device.get("mtu", 0),
                 up=up,
-                peers={key: self._as_set(name, key, peer) for key, peer in map(_peer, peers)},
+                peers={
+                    key: self._as_configured(name, key, peer) for key, peer in map(_peer, peers)
+                },
             )
         except (TunnelFailed, ValueError, IndexError) as exc:
             log.warning("tunnel-broken", device=name, reason=str(exc))
             return Tunnel(key="", port=0, mtu=0, up=up)
 
-    def _as_set(self, name: str, key: str, peer: TunnelPeer) -> TunnelPeer:
-        """A peer with the endpoint that was set, if it has any."""
+    def _as_configured(self, name: str, key: str, peer: TunnelPeer) -> TunnelPeer:
+        """The peer with its configured endpoint, unless WireGuard has lost the endpoint."""
         configured = self._endpoints.get((name, key))
         if configured is None or (configured and peer.endpoint == _NO_ENDPOINT):
             return peer
@@ -163,21 +158,23 @@ class WireGuard:
         text = await self._wg("show", name, "dump")
         return [line.split("\t") for line in text.splitlines()]
 
-    async def _wg(self, *words: str, stdin: str = "") -> str:
-        command = " ".join(("wg", *words[:2]))
+    async def _wg(self, *args: str, stdin: str = "") -> str:
+        return await self._run(" ".join(("wg", *args[:2])), "wg", *args, stdin=stdin)
+
+    async def _run(self, subject: str, *argv: str, stdin: str = "") -> str:
         try:
-            output = await self._commands.run("wg", *words, stdin=stdin, time_limit=ANSWERS_WITHIN)
+            output = await self._commands.run(*argv, stdin=stdin, time_limit=_COMMAND_TIMEOUT)
         except ForwardingFailed as exc:
-            raise TunnelFailed(command, exc.message) from exc
+            raise TunnelFailed(subject, exc.message) from exc
         if output.status:
-            raise TunnelFailed(command, output.stderr.decode(errors="replace"))
+            raise TunnelFailed(subject, output.stderr.decode(errors="replace"))
         return output.stdout.decode(errors="replace")
 
-    async def _ip(self, *words: str, may_fail: bool = False) -> bool:
-        """Whether it did; raises TunnelFailed if it must."""
-        output = await self._commands.run("ip", *words)
+    async def _ip(self, *args: str, may_fail: bool = False) -> bool:
+        """Run ``ip``; return whether it succeeded. Raises TunnelFailed unless it ``may_fail``."""
+        output = await self._commands.run("ip", *args)
         if output.status and not may_fail:
-            raise TunnelFailed("ip " + " ".join(words), output.stderr.decode(errors="replace"))
+            raise TunnelFailed("ip " + " ".join(args), output.stderr.decode(errors="replace"))
         return output.status == 0
 
 
@@ -200,17 +197,17 @@ def _peer(fields: list[str]) -> tuple[str, TunnelPeer]:
 
 
 @contextmanager
-def _holder(name: str) -> Iterator[int | None]:
-    """The process that serves an interface, as a file descriptor; None where the kernel does.
+def _open_process(name: str) -> Iterator[int | None]:
+    """A pidfd of the ``wireguard-go`` process of an interface; None if there is none.
 
-    Not by its socket: who listens there is the process that it was before it went its own way.
+    Its control socket cannot identify it: the socket has the process id from before the fork.
     """
     own_namespace = Path("/proc/self/ns/net").readlink()
     pidfd: int | None = None
     for proc_dir in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            words = (proc_dir / "cmdline").read_bytes().split(b"\0")
-            serves = Path(os.fsdecode(words[0])).name == _PROGRAM and name.encode() in words[1:]
+            args = (proc_dir / "cmdline").read_bytes().split(b"\0")
+            serves = Path(os.fsdecode(args[0])).name == _PROGRAM and name.encode() in args[1:]
             if serves and (proc_dir / "ns/net").readlink() == own_namespace:
                 pidfd = os.pidfd_open(int(proc_dir.name))
                 break
@@ -221,12 +218,12 @@ def _holder(name: str) -> Iterator[int | None]:
             os.close(pidfd)
 
 
-async def _end(holder: int) -> None:
-    """Wait until it has ended with its interface; end it if it does not."""
-    with trio.move_on_after(_ENDS_WITHIN):
-        await trio.lowlevel.wait_readable(holder)
+async def _stop_process(pidfd: int) -> None:
+    """Wait for ``wireguard-go`` to exit, and kill it after a timeout."""
+    with trio.move_on_after(_EXIT_TIMEOUT):
+        await trio.lowlevel.wait_readable(pidfd)
         return
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(holder, signal.SIGKILL)
-    with trio.move_on_after(_ENDS_WITHIN):
-        await trio.lowlevel.wait_readable(holder)
+        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    with trio.move_on_after(_EXIT_TIMEOUT):
+        await trio.lowlevel.wait_readable(pidfd)

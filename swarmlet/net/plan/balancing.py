@@ -13,16 +13,16 @@ from typing import Final, NamedTuple
 from swarmlet.net.plan.ruleset import Choice, Dnat
 from swarmlet.runtime.checkpoints import checkpoint, paced
 
-#: Slots of sticky balancing. A backend's share is exact to about half a slot. Another size moves
-#: most clients to another backend, so there are only two.
+#: Slot counts for sticky balancing. A backend's share is exact to about half a slot. Changing the
+#: count moves most clients to another backend, so there are only two counts.
 SLOTS: Final = 251
 MANY_SLOTS: Final = 2039
 FEW_BACKENDS: Final = 50
 
-#: Addresses that differ only in their last byte.
+#: The size of a /24 block of addresses.
 _BLOCK: Final = 256
 
-#: The most weight that stands for one percent: the kernel draws numbers of 32 bits.
+#: The largest weight for one percent of the traffic: the kernel draws 32-bit numbers.
 _PERCENT: Final = 10_000_000
 
 #: The number of backends in each cache of rules, about 150 bytes each.
@@ -74,9 +74,9 @@ def _sticky_choice(backends: tuple[WeightedBackend, ...]) -> Choice:
 
 
 def split_traffic(backends: tuple[WeightedBackend, ...], share: int) -> tuple[WeightedBackend, ...]:
-    """Weigh backends so that the canaries together get ``share`` percent, and never more.
+    """Reweight backends so that the canaries together get ``share`` percent, and never more.
 
-    Stable tasks stand in for missing canaries, but not the other way round.
+    If there are no canaries, stable tasks get all traffic. The reverse does not hold.
     """
     canaries = tuple(b for b in backends if b.canary)
     stable = tuple(b for b in backends if not b.canary) if canaries else backends
@@ -97,9 +97,9 @@ def split_traffic(backends: tuple[WeightedBackend, ...], share: int) -> tuple[We
 
 
 def sticky_slots(backends: Sequence[WeightedBackend]) -> list[str]:
-    """Which address each slot has.
+    """The backend's address for each sticky slot.
 
-    Canaries take the first slots, so a client of the new version stays with it as its share grows.
+    Canaries take the first slots, so their clients stay with them as their share grows.
     """
     canaries = [b for b in backends if b.canary]
     if len(canaries) in {0, len(backends)}:
@@ -110,14 +110,11 @@ def sticky_slots(backends: Sequence[WeightedBackend]) -> list[str]:
 
 
 def rendezvous(backends: Sequence[WeightedBackend], count: int = 0) -> list[str]:
-    """Which address each slot has, by weighted rendezvous hashing.
-
-    When one of ten leaves, only its slots move.
-    """
+    """Assign slots by weighted rendezvous hashing: if a backend leaves, only its slots move."""
     count = count or (SLOTS if len(backends) <= FEW_BACKENDS else MANY_SLOTS)
     if len(backends) <= _BLOCK:
         return _winners(backends, count)[1]
-    # The best of all is the best of the winners of blocks, and a change concerns only one block.
+    # Winners are cached for each /24 block, so a change recomputes only one block.
     blocks = defaultdict[str, list[WeightedBackend]](list)
     for backend in paced(backends):
         blocks[backend.address.rpartition(".")[0]].append(backend)
@@ -132,7 +129,7 @@ def rendezvous(backends: Sequence[WeightedBackend], count: int = 0) -> list[str]
 
 
 def _winners(backends: Sequence[WeightedBackend], count: int) -> tuple[Sequence[float], list[str]]:
-    """The best score for each slot, and whose it is."""
+    """For each slot, the lowest score and the address of the backend that has it."""
     best, slots = [math.inf] * count, [""] * count
     for address, weight, _ in backends:
         checkpoint()
@@ -143,7 +140,7 @@ def _winners(backends: Sequence[WeightedBackend], count: int) -> tuple[Sequence[
     return array("d", best), slots
 
 
-#: For a network of 65,536 addresses, and as many blocks that changed; 50 kB each.
+#: Enough for a /16 network and as many changed blocks; 50 kB each.
 _cached_winners: Final = functools.lru_cache(maxsize=512)(_winners)
 
 
@@ -152,4 +149,4 @@ def _slot_scores(address: str, count: int) -> Sequence[float]:
     """An exponentially distributed number for each slot: the smallest, divided by weight, wins."""
     digest = hashlib.shake_128(f"{address}/{count}".encode()).digest(4 * count)
     draws = struct.unpack(f"!{count}I", digest)
-    return array("d", [-math.log((draw + 0.5) / 2**32) for draw in draws])  # a quarter of a tuple
+    return array("d", [-math.log((draw + 0.5) / 2**32) for draw in draws])  # smaller than a tuple

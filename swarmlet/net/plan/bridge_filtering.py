@@ -1,6 +1,6 @@
-"""The chains of table ``bridge swarmlet``: nothing passes from port to port of our bridges.
+"""The chains of table ``bridge swarmlet``, which stop frames between the ports of our bridges.
 
-All goes up to the IP layer, where rules are: the bridge answers ARP for every neighbour.
+The bridge answers ARP for every neighbour, so all packets go through the rules of the IP layer.
 """
 
 from collections.abc import Sequence
@@ -9,11 +9,10 @@ from typing import Final
 from swarmlet.net.plan.constants import REDIRECTED
 from swarmlet.net.plan.ruleset import NftChain
 
-#: A frame of VLAN 0 has a priority only: the kernel takes what it carries as if there were no tag.
-#: Rules do not see what that is.
+#: The kernel treats a frame of VLAN 0 as untagged, but rules cannot see its payload.
 _TAGGED: Final = "ether type { 8021q, 8021ad }"
 
-#: From a container that is known: with what its engine gave it, and nothing else.
+#: A port with a known owner may send only from the addresses that its engine assigned.
 _OWNED: Final = NftChain(
     (
         f"{_TAGGED} drop",
@@ -26,9 +25,9 @@ _OWNED: Final = NftChain(
 
 
 def bridge_chains(subnets: Sequence[str]) -> dict[str, NftChain]:
-    """The chains of a node whose bridges have these subnets.
+    """The bridge chains of a node whose bridges have these subnets.
 
-    Frames of all bridges of the host pass them, so they name no other network's subnet.
+    They apply to all bridges of the host, so they match no other subnet.
     """
     local = f"{{ {', '.join(subnets)} }}"
     unclaimed = (
@@ -37,14 +36,14 @@ def bridge_chains(subnets: Sequence[str]) -> dict[str, NftChain]:
     )
     fields = ("arp saddr ip", "arp daddr ip", "ip saddr", "ip daddr")
     return {
-        # Before connection tracking of bridge-nf (-200 in its own way), and before the bridge
-        # learns who is where: a forged packet is no flow, and draws nobody else's packets.
+        # Before bridge-nf's connection tracking (-200) and before MAC learning, so a forged packet
+        # creates no flow and diverts no traffic.
         "ports": NftChain(
             ("iifname @owned goto owned", "goto strange"),
             "type filter hook prerouting priority -300",
         ),
         "owned": _OWNED,
-        # From one that is not known yet (or from a bridge of others): nothing of a known one's.
+        # Unidentified ports and other programs' bridges may not use a known port's addresses.
         "strange": NftChain(
             (
                 f"ether daddr @gateways {_TAGGED} drop",

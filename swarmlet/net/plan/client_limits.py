@@ -29,7 +29,7 @@ class ClientLimit(NamedTuple):
 
 
 def client_limits(services: Iterable[ServiceRecord]) -> tuple[ClientLimit, ...]:
-    """The limits of these services' ports, in a fixed order."""
+    """The client limits of these services' published ports, sorted."""
     limits = (
         ClientLimit(port.protocol, port.published, service.publish_address, _ipv4(port.allowed))
         for service in services
@@ -52,7 +52,7 @@ def _ipv4(ranges: tuple[str, ...]) -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=2)
 def limit_chains(limits: tuple[ClientLimit, ...]) -> dict[str, NftChain]:
-    """The two chains that :mod:`swarmlet.net.plan.filtering` calls for new connections."""
+    """The chains that refuse other clients, and that change the source port of tasks' packets."""
     return {
         LIMIT_CLIENTS: NftChain(tuple(_refusals(limits))),
         LIMIT_SOURCE_PORTS: NftChain(tuple(_source_port_changes(limits))),
@@ -60,7 +60,7 @@ def limit_chains(limits: tuple[ClientLimit, ...]) -> dict[str, NftChain]:
 
 
 def _refusals(limits: Iterable[ClientLimit]) -> Iterator[str]:
-    """Other clients are not redirected, and are refused as by a port without backends."""
+    """Rules that refuse other clients in the same way as a port without backends does."""
     for limit in limits:
         address = f"ip daddr {limit.address} " if limit.address else ""
         yield (
@@ -70,7 +70,7 @@ def _refusals(limits: Iterable[ClientLimit]) -> Iterator[str]:
 
 
 def _source_port_changes(limits: Iterable[ClientLimit]) -> Iterator[str]:
-    """What a task sends from the port's number would open that port to the receiver's answers."""
+    """Rules that randomise a limited port as a source port, or replies to it would be let in."""
     for limit in limits:
         yield f"{limit.protocol} sport {limit.port} {_outside('daddr', limit)}masquerade random"
 

@@ -1,7 +1,7 @@
-"""Names and numbers that the node's forwarding takes from the host, all in one place.
+"""The device names, marks, table numbers and priorities that forwarding uses on the host.
 
-Each may collide with other software of the host, so each is chosen where others are rare, and
-none may change once clusters run: nodes of two versions must understand each other's packets.
+They are chosen not to collide with other software. None may change: nodes of two versions must
+understand each other's packets.
 """
 
 from typing import Final
@@ -22,12 +22,12 @@ PROTOCOL_NUMBERS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
 VNI: Final = 7001
 ENCRYPTED_VNI: Final = 7002
 
-#: What VXLAN adds to a packet (outer IPv4, UDP, VXLAN, inner Ethernet header), and what WireGuard
-#: adds to that.
+#: The bytes that VXLAN adds to a packet (outer IPv4, UDP, VXLAN, inner Ethernet header), and the
+#: bytes that WireGuard adds on top.
 VXLAN_OVERHEAD: Final = 50
 ENCRYPTION_OVERHEAD: Final = 80
 
-#: ``proto`` of our routes and rules: no entry of rt_protos has it, so what bears it is ours.
+#: The ``proto`` number that identifies our routes and rules. It is unassigned in rt_protos.
 PROTOCOL: Final = 94
 
 #: The priority of our first policy rule unless other programs have earlier ones, and how many
@@ -43,30 +43,30 @@ FIRST_ENCRYPTED_TABLE: Final = 12_000
 #: nft tables ``ip swarmlet`` and ``bridge swarmlet``.
 TABLE: Final = "swarmlet"
 
-#: The netfilter log group by which the kernel tells of clients of sleeping services.
+#: The netfilter log group that reports clients of sleeping services.
 LOG_GROUP: Final = 7001
 
 #: Bits of packet marks and connection marks; docs/design/net.md lists those of other programs.
 #: wg-quick copies connection marks to packets, so no connection may have the bit REPLY.
-#: Connection: let through by us (iptables rules accept by it).
+#: Connection: accepted by our rules; our iptables rules match this bit.
 ACCEPTED: Final = 0x1000_0000
 #: Connection: to a published port.
 PUBLISHED: Final = 0x2000_0000
-#: Connection: let through, with one end outside the cluster's networks, by no port of ours.
+#: Connection: accepted, with one end outside the cluster's networks, not through our ports.
 EXTERNAL: Final = 0x0100_0000
 #: Connection: to a published port that has no backend.
 EMPTY: Final = 0x4000_0000
 #: Packet: redirected inside a bridge (bridge-nf-call-iptables); connections use the bit for EMPTY.
 REDIRECTED: Final = 0x4000_0000
-#: Packet: one that makes a client speak; connections use the bit for PUBLISHED.
-PROMPT: Final = 0x2000_0000
-#: Packet: on its way back to the node that its client came in by. Only with this bit do the next
-#: two mean anything: that node's number, and that the packet is of an encrypted network.
+#: Packet: a probe to a lost node's idle client; connections use the bit for PUBLISHED.
+CLIENT_PROBE: Final = 0x2000_0000
+#: Packet: a reply on its way back to the client's entry node. Only with this bit are the next two
+#: valid: the entry node's number, and whether the network is encrypted.
 REPLY: Final = 0x0200_0000
 ENTRY: Final = 0x0000_0FFF
 ENCRYPTED: Final = 0x0000_1000
 
-#: The iptables chain of forwarded packets, and the one that an engine calls first: the operator's.
+#: The iptables chain of forwarded packets, and the operator's chain, which the engine calls first.
 FORWARD_CHAIN: Final = "FORWARD"
 ENGINE_CHAIN: Final = "DOCKER-USER"
 
@@ -84,8 +84,8 @@ TAILSCALE_CHAIN: Final = "ts-input"
 INPUT_CHAIN: Final = "INPUT"
 TUNNEL_INPUT: Final = "tunnels in INPUT"
 
-#: The chain, in a table of its own, by which Docker Engine 28 and newer drop what comes to a
-#: container from other hosts. That is so for networks that an older engine made.
+#: The chain in which Docker Engine 28 and newer drop packets from other hosts to a container, if an
+#: older engine created its network.
 RAW_CHAIN: Final = "raw PREROUTING"
 
 #: Sets of the addresses to which flows were redirected: flows of UDP, and flows of any protocol.
@@ -100,10 +100,10 @@ STICKY_SEED: Final = 0x5A5A
 
 
 def vtep_mac(number: int) -> str:
-    """The hardware address of a node's VXLAN devices."""
+    """The mac_of address of a node's VXLAN devices."""
     return f"0a:58:64:40:{number >> 8:02x}:{number & 255:02x}"
 
 
 def bridge_name(network_id: str) -> str:
-    """The name of a network's bridge: 15 characters at most, as the kernel wants it."""
+    """The name of a network's bridge, within the kernel's limit of 15 characters."""
     return BRIDGE_PREFIX + network_id[:12]

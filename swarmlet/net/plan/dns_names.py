@@ -1,6 +1,6 @@
 """The DNS index: resolves a name from a node's records and the client's address. Pure.
 
-What a name means, in each network that the asker is in, its own order of networks first:
+A name is looked up in each of the client's networks, in the client's order:
 
 ``web``, an alias
     The virtual address of the service, also while nothing serves behind it: the data path refuses
@@ -16,10 +16,10 @@ a container's name, host name or own alias (of a plain one, also its short ident
 ``NAME.NETWORK``
     The same, in one network (Docker answers these too).
 
-A known name never leaves the node: other types than A are answered empty, and so is a name whose
-tasks are all away. Everything else, single labels included, goes to the resolvers outside, as in
+A known name is never forwarded: other types than A get an empty answer, and so does a name without
+reachable tasks. Everything else, single labels included, goes to the upstream servers, as in
 Docker: hosts of a site may well have such names. Reverse look-ups are answered ``NAME.NETWORK.``;
-other addresses of overlay networks have no name, and nobody outside is asked for one.
+other addresses of overlay networks have no name, and are not forwarded.
 """
 
 import enum
@@ -45,16 +45,15 @@ A: Final = 1
 PTR: Final = 12
 ANY: Final = 255
 
-#: Seconds that clients may keep an answer. Nobody may see a task 5 s after it left: these two, and
-#: up to two for a node to learn of it. Not 0: a proxy that asks for every request would, and
-#: some caches take 0 as an error.
+#: The TTL of task addresses. A task must vanish within 5 s: this TTL, and up to 2 s until the node
+#: is updated. It is not 0, because proxies would query for every request, and some caches reject 0.
 TASK_TTL: Final = 2
 
-#: A virtual address stays for the life of its service; removed ones are not soon used again.
+#: A virtual address lasts as long as its service, and is not reused soon.
 VIP_TTL: Final = 5
 
-#: Digits of a container's identifier that Docker shows, and takes for a name.
-SHORT: Final = 12
+#: The length of a short container id, which Docker also resolves as a name.
+SHORT_ID_LENGTH: Final = 12
 
 _REVERSE: Final = ".in-addr.arpa"
 
@@ -62,18 +61,18 @@ Item = TypeVar("Item")
 
 
 class DnsAnswerKind(enum.Enum):
-    """What an answer is."""
+    """The kinds of result of a DNS lookup."""
 
     ADDRESSES = "addresses"
     POINTER = "pointer"
-    EMPTY = "empty"  # the name is known and has nothing of that type
-    ABSENT = "absent"  # it would be ours, and does not exist
-    FOREIGN = "foreign"  # not ours: the resolvers outside know
-    CLOSED = "closed"  # not ours, and the asker is in internal networks only: nobody is asked
+    EMPTY = "empty"  # the name exists, but has no record of that type
+    ABSENT = "absent"  # in our zones, but does not exist
+    FOREIGN = "foreign"  # not in our zones: forward it
+    CLOSED = "closed"  # not in our zones, and the client is isolated: do not forward it
 
 
 class DnsAnswer(msgspec.Struct, frozen=True, gc=False):
-    """What a look-up found. ``name`` is for POINTER, absolute but for the final dot."""
+    """The result of a DNS lookup. ``name`` is a PTR target, without the final dot."""
 
     kind: DnsAnswerKind
     addresses: tuple[str, ...] = ()
@@ -88,10 +87,10 @@ _CLOSED: Final = DnsAnswer(DnsAnswerKind.CLOSED)
 
 
 class DnsClient(msgspec.Struct, frozen=True):
-    """Who asks: its networks in its order, and the name servers that its service names.
+    """A DNS client: its networks in order, and the name servers in its service's spec.
 
-    ``closed``: it has no way out of its networks, so its questions have none either: names would
-    carry data out (CVE-2024-29018 in Docker).
+    ``closed``: it has only internal networks, so its queries are not forwarded. They could leak
+    data (CVE-2024-29018 in Docker).
     """
 
     networks: tuple[str, ...]
@@ -100,12 +99,12 @@ class DnsClient(msgspec.Struct, frozen=True):
 
 
 class DnsIndex:
-    """The index. Immutable: new records make a new one."""
+    """An immutable index of the cluster's DNS names, by network."""
 
     def __init__(
         self, tables: ForwardingTables, nameservers: Mapping[str, tuple[str, ...]] | None = None
     ) -> None:
-        """Index ``tables``; ``nameservers`` are those of tasks, by identifier."""
+        """Index ``tables``. ``nameservers`` has the custom name servers of tasks, by task id."""
         self._nameservers = nameservers or {}
         self._networks = tables.networks
         self._subnets = {n: _Subnet(network.subnet) for n, network in tables.networks.items()}
@@ -121,10 +120,10 @@ class DnsIndex:
         self._pointers = {network_id: zone.pointers for network_id, zone in zones.items()}
 
     def find_client(self, address: str) -> DnsClient | None:
-        """Who has this address; nobody outside of our networks has.
+        """The client at an address; None if the address is outside our networks.
 
-        An address that is of no known task is in its network and no other: a task whose record is
-        on its way, or the node itself.
+        An unknown address (a new task, or the node itself) is a client in its subnet's network
+        only.
         """
         task = self._tasks.get(address)
         if task is not None:
@@ -135,7 +134,7 @@ class DnsIndex:
         return self._build_client(networks, ()) if networks else None
 
     def lookup(self, client: DnsClient, name: str, rtype: int) -> DnsAnswer:
-        """Look ``name`` up, in any case of letters and without its final dot."""
+        """Look up a name, given without its final dot. Case is ignored."""
         name = name.lower()
         entry = self._find(client, name)
         if entry is not None:
@@ -153,14 +152,14 @@ class DnsIndex:
         return DnsClient(
             zone_ids,
             nameservers,
-            # Published ports are a way in, so the ingress network does not count.
+            # The ingress network gives no access to the outside, so it does not count.
             closed=bool(zone_ids) and all(self._networks[n].internal for n in zone_ids),
         )
 
     def _find(self, client: DnsClient, name: str) -> "_Entry | None":
-        """The first network whose entry has addresses, else any entry."""
+        """The entry in the first network that has addresses for the name, or else an empty one."""
         fallback = None
-        for label, networks in self._readings(client, name):
+        for label, networks in self._interpretations(client, name):
             for network_id in networks:
                 entry = self._zones[network_id].get(label)
                 if entry is not None:
@@ -169,7 +168,7 @@ class DnsIndex:
                     fallback = entry
         return fallback
 
-    def _readings(self, client: DnsClient, name: str) -> Iterator[tuple[str, Sequence[str]]]:
+    def _interpretations(self, client: DnsClient, name: str) -> Iterator[tuple[str, Sequence[str]]]:
         """``a.b.c`` may be a name, ``a.b`` in network ``c``, or ``a`` in network ``b.c``."""
         yield name, client.networks
         dot = name.rfind(".")
@@ -194,9 +193,9 @@ class DnsIndex:
 
 
 def random_sample(items: Sequence[Item], count: int, rng: Rng) -> list[Item]:
-    """``count`` of ``items``, or all, in random order: clients take the first that they get.
+    """Up to ``count`` of the items in random order, since clients use the first address.
 
-    Shuffled, not rotated: in a rotation the neighbour of a dead one would get all of its share.
+    A rotation would give the whole share of a dead address to the next one.
     """
     remaining = list(items)
     for i in range(min(count, len(remaining) - 1)):
@@ -206,7 +205,7 @@ def random_sample(items: Sequence[Item], count: int, rng: Rng) -> list[Item]:
 
 
 def _is_ingress(network: NetworkRecord) -> bool:
-    """Whether nobody has a name there; managers of the first release tell it by the name alone."""
+    """Whether a network is an ingress network. Managers of version 0.1 mark it only by its name."""
     return network.ingress or network.name == INGRESS
 
 
@@ -219,7 +218,7 @@ class _Entry(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Zone:
-    """The names of one network, while they are collected."""
+    """Collects the DNS names of one network."""
 
     def __init__(self, network: NetworkRecord) -> None:
         self.network = network
@@ -228,18 +227,18 @@ class _Zone:
         self._tasks: dict[str, list[tuple[str, bool]]] = {}
 
     def add_service(self, names: Iterable[str], entry: _Entry, tasks: _Entry) -> None:
-        """A service answers to ``names``."""
+        """Register a service under each name, and its tasks under ``tasks.NAME``."""
         for name in set(names):
             self._services.setdefault(name, []).append(entry)
             self._services.setdefault(f"tasks.{name}", []).append(tasks)
 
     def add_task(self, names: Iterable[str], address: str, *, serving: bool) -> None:
-        """A task answers to ``names``."""
+        """Register a task's address under each name."""
         for name in set(names) - {""}:
             self._tasks.setdefault(name, []).append((address, serving))
 
     def names(self) -> dict[str, _Entry]:
-        """All names, each once."""
+        """The entry of each name. A service overrides tasks of the same name."""
         merged: dict[str, _Entry] = {}
         for name, task_addresses in self._tasks.items():
             serving = tuple(address for address, serves in task_addresses if serves)
@@ -260,12 +259,10 @@ def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
         for peer in tables.peers.values()
         if peer.reach is Reachability.READY and path_between(own_peer, peer) is PeerPath.NONE
     }
-    reach[tables.me] = (
-        Reachability.READY
-    )  # whatever others think of this node, its own tasks are near
+    reach[tables.me] = Reachability.READY  # local tasks are always reachable
     serving: dict[tuple[str, str], list[tuple[str, TaskRecord]]] = {}
     for task in tables.tasks.values():
-        # there is no way to a node that we do not know
+        # an unknown node has no route
         node_reach = reach.get(task.node, Reachability.LOST)
         serves = task.serving and node_reach is Reachability.READY
         if task.is_plain and not task.serving:
@@ -280,7 +277,7 @@ def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
                     (attachment.address, task)
                 )
             if node_reach is not Reachability.LOST:
-                short_id = task.container_id[:SHORT]
+                short_id = task.container_id[:SHORT_ID_LENGTH]
                 names = _lower(task.name, task.hostname, short_id, *attachment.aliases)
                 zone.add_task(names, attachment.address, serving=serves)
     for service in tables.services.values():
@@ -301,7 +298,7 @@ def _fill_service(
         if attachment.address:
             zone.pointers[attachment.address] = service.name
             entry = _Entry((attachment.address,), VIP_TTL)
-        else:  # as behind a virtual address, a weight of nothing gets no new connections
+        else:  # as with a virtual address, weight 0 gets no new connections
             entry = _Entry(tuple(a for a, task in backends if task.weight > 0), TASK_TTL)
         zone.add_service(_lower(service.name, *attachment.aliases), entry, tasks)
 
@@ -314,14 +311,14 @@ def _lower(*names: str) -> list[str]:
 
 
 class _Subnet:
-    """A subnet that says quickly whether a number is in it (no number, -1, is in none)."""
+    """A subnet with a fast membership test for addresses as integers. -1 is in no subnet."""
 
     __slots__ = ("_first", "_last")
 
     def __init__(self, subnet: str) -> None:
         try:
             network = ipaddress.IPv4Network(subnet, strict=False)
-        except ValueError:  # not given yet: nothing is in it
+        except ValueError:  # not assigned yet, so it is empty
             self._first, self._last = 0, -1
         else:
             self._first, self._last = int(network[0]), int(network[-1])
@@ -341,7 +338,7 @@ def _number(address: str) -> int:
 
 
 def _parse_reverse_name(name: str) -> str:
-    """The address that a name below in-addr.arpa means; "" for any other."""
+    """The address in a name below in-addr.arpa; "" for any other name."""
     if not name.endswith(_REVERSE):
         return ""
     address = ".".join(reversed(name.removesuffix(_REVERSE).split(".")))

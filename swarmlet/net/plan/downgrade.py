@@ -1,7 +1,7 @@
-"""Connection marks that let a node return to release 0.2 without losing open connections.
+"""Connection marks that let a node return to version 0.2 without losing open connections.
 
-That release reads a client's entry node from bits 16 to 27, some of which are Tailscale's. So they
-are set only while the cluster has a node of an older release.
+That version reads a client's entry node from bits 16 to 27, some of which Tailscale uses. So they
+are set only while the cluster has a node of an older version.
 """
 
 from typing import Final
@@ -26,9 +26,9 @@ _MARK: Final = NftChain(
 
 
 def entry_marks(topology: Topology) -> NftTable:
-    """The set and the chain that make these marks; none once all nodes are upgraded.
+    """The map and the chain that set the marks of version 0.2; empty once all nodes are upgraded.
 
-    A node that is still joining has no hostname, and has not told its release yet.
+    A node that is still joining has no hostname, and has not reported its version yet.
     """
     if all(peer.network_version or not peer.hostname for peer in topology.peers.values()):
         return IP_TABLE

@@ -1,4 +1,4 @@
-"""What is read from the machine before its forwarding is planned."""
+"""The facts about the host that a forwarding plan depends on."""
 
 from typing import Final
 
@@ -7,7 +7,7 @@ import msgspec
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.net.plan.constants import FIRST_RULE
 
-#: Ethernet's, for a host whose underlay device is not known.
+#: The MTU to assume if the underlay device is unknown.
 DEFAULT_MTU: Final = 1500
 
 
@@ -21,7 +21,7 @@ class PortMapping(msgspec.Struct, frozen=True):
 
 
 class PortOwner(msgspec.Struct, frozen=True):
-    """What an engine gave a container at one of its networks: an IPv4 and a hardware address.
+    """The IPv4 and MAC address that the engine assigned to a container in one network.
 
     ``mappings`` are its published ports, if the engine does not forward them.
     """
@@ -32,10 +32,10 @@ class PortOwner(msgspec.Struct, frozen=True):
 
 
 class BridgePort(msgspec.Struct, frozen=True):
-    """A port of one of our bridges: its interface's number, and the namespace of the other end.
+    """A port of one of our bridges. ``number`` is its interface index.
 
-    ``namespace`` is -1 where it has no other end, or one that is here. ``owner`` is what is plugged
-    in, where known.
+    ``namespace`` is the id of its veth peer's namespace, or -1 if there is no peer in another
+    namespace. ``owner`` is the connected container, if known.
     """
 
     bridge: str
@@ -45,24 +45,23 @@ class BridgePort(msgspec.Struct, frozen=True):
 
 
 class LocalTunnel(msgspec.Struct, frozen=True):
-    """This node's lanes. ``warming``: the one that it does not send by yet is about to be."""
+    """This node's WireGuard keys. ``warming``: the node is about to switch to its idle lane."""
 
     keys: TunnelKeys
     warming: bool = False
 
 
 class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What is read from the machine.
+    """The network settings of the host that a plan depends on.
 
-    ``has_address``: whether an interface bears the address that peers know this node by (not so
-    behind address translation). ``underlay`` is the device that bears it, "" if none does.
-    ``accept_chain`` is the iptables chain where forwarded packets must be accepted, "" if none need
-    be; ``guarded`` are other chains that may refuse packets: to this host, or from other nodes.
-    ``ports`` are those of our bridges, ``gateways`` the bridges' own hardware addresses. Without a
-    ``tunnel`` this node cannot encrypt; ``no_tunnel`` says why. Without ``can_log`` its kernel
-    refuses the rule that logs the clients of a sleeping service. ``first_rule`` is the priority at
-    which our policy rules begin. ``blocks_transit``: the host forwards packets only because of us,
-    and no other firewall keeps it from being a router.
+    ``has_address``: an interface has the node's advertised address (false behind NAT). ``underlay``
+    is that interface, or "". ``accept_chain`` is the iptables chain that must accept forwarded
+    packets, or ""; ``guarded`` are other chains that may refuse our packets. ``ports`` are the
+    ports of our bridges, ``gateways`` the bridges' MAC addresses. Without a ``tunnel`` the node
+    cannot encrypt, and ``no_tunnel`` is the reason. ``can_log``: the kernel accepts the rule that
+    logs clients of sleeping services. ``first_rule`` is the priority of our first policy rule.
+    ``blocks_transit``: only swarmlet needs IP forwarding, and no other firewall stops the host from
+    acting as a router.
     """
 
     has_address: bool = True

@@ -1,10 +1,10 @@
 """The nftables chains that every packet passes: isolation of networks, and the path of replies.
 
-They name sets and maps only; :mod:`swarmlet.net.plan.sets` fills those. So they change when the
-set of peers does or an option of the host, and not when tasks come and go.
+They refer to sets and maps that :mod:`swarmlet.net.plan.sets` fills, so they do not change when
+tasks come and go.
 
-An address in a network's subnet does not make a packet ours: a neighbour of the host may have it
-too. Ours is what enters or leaves by our links, and what we redirected.
+A packet is ours if it enters or leaves by our links, or if we redirected it. An address in a
+network's subnet is not enough: a neighbour of the host may have it too.
 """
 
 from collections.abc import Collection, Iterable
@@ -16,6 +16,7 @@ from swarmlet.net.plan.client_limits import LIMIT_CLIENTS, LIMIT_SOURCE_PORTS
 from swarmlet.net.plan.constants import (
     ACCEPTED,
     BRIDGE_PREFIX,
+    CLIENT_PROBE,
     DEVICE,
     EMPTY,
     ENCRYPTED,
@@ -25,7 +26,6 @@ from swarmlet.net.plan.constants import (
     EXTERNAL,
     FLOW_TARGETS,
     LANE_DEVICES,
-    PROMPT,
     PUBLISHED,
     REDIRECTED,
     REDIRECTED_PORTS,
@@ -38,12 +38,11 @@ from swarmlet.net.plan.ruleset import NftChain
 
 _PROTOCOLS: Final = "meta l4proto { tcp, udp, sctp }"
 
-#: VXLAN of ours: its network identifier is 64 + 32 bits behind the start of the UDP header. Other
-#: overlays of this host may use the same port.
+#: Matches our VXLAN identifier, 96 bits into the UDP header. Other overlays may use the same port.
 _VNI_MATCH: Final = f"@th,96,24 {VNI}"
 _ENCRYPTED_VNI_MATCH: Final = f"@th,96,24 {ENCRYPTED_VNI}"
 
-#: The devices that lead to other nodes' tasks: with encrypted networks, and without.
+#: The VXLAN devices of a node without encrypted networks, and of a node with them.
 _PLAIN: Final = f'"{DEVICE}"'
 _BOTH_DEVICES: Final = f'{{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }}'
 _LANES: Final = "{ " + ", ".join(f'"{name}"' for name in LANE_DEVICES) + " }"
@@ -55,7 +54,7 @@ _TO_ENTRY: Final = "ct reply zone 0 meta mark set ct original zone map @entries"
 _TO_ENCRYPTED: Final = f"meta mark set meta mark or {ENCRYPTED:#x}"
 _NO_ENTRY: Final = f"meta mark set meta mark and {0xFFFF_FFFF ^ (REPLY | ENTRY | ENCRYPTED):#x}"
 _NOT_PUBLISHED: Final = f"ct mark and {PUBLISHED:#x} == 0"
-_QUESTIONS: Final = "meta l4proto { tcp, udp } th dport 53"
+_DNS_QUERIES: Final = "meta l4proto { tcp, udp } th dport 53"
 
 #: From a task that is in internal networks only.
 _ISOLATED: Final = "ip saddr @internal ip saddr != @egress"
@@ -65,8 +64,8 @@ _DEAD: Final = "ip daddr @overlay ip daddr != @live"
 #: Redirected to a task from a port of this host: by us, or by the engine (mode=host, -p).
 _FROM_HOST_PORT: Final = "ip daddr @overlay ct status dnat ct original ip daddr != @overlay"
 
-#: A segment outside the window is not translated. Whoever gets it so would reset the connection.
-_STRAY: Final = "ct state invalid meta l4proto tcp"
+#: A TCP segment outside the window is not translated, so its receiver would reset the connection.
+_OUT_OF_WINDOW: Final = "ct state invalid meta l4proto tcp"
 
 #: A server's segment after its connection's entry was lost. It would take the place of the entry
 #: that the client's next segment makes again.
@@ -75,20 +74,20 @@ _ORPHAN: Final = "tcp flags and syn == 0 tcp sport < 32768"
 #: To this host, also by broadcast or multicast: the kernel's VXLAN socket takes those too.
 _TO_HOST: Final = "fib daddr type != unicast"
 
-#: In this direction only: the refusal itself passes the same hooks.
+#: Only in the original direction, because the refusal itself passes the same hooks.
 _NO_BACKEND: Final = f"ct direction original ct mark and {EMPTY:#x} != 0 goto refuse"
 
-#: A refusal that the asker notices at once.
+#: Rejects a packet, so that the client fails at once.
 REFUSE: Final = NftChain(("meta l4proto tcp reject with tcp reset", "reject"))
 
-#: What we let through is let through by the engine's rules too: they accept connections so marked.
-#: Not the packets: the device for peers looks up the way for every marked one anew.
-LET: Final = NftChain((f"ct mark set ct mark or {ACCEPTED:#x}", "accept"))
+#: Accepts a connection and marks it, so that our iptables rules accept it too. Packets are not
+#: marked, because the VXLAN device does not cache routes for marked packets.
+ALLOW: Final = NftChain((f"ct mark set ct mark or {ACCEPTED:#x}", "accept"))
 
 #: The same for connections that the operator's rules in DOCKER-USER must see first.
-_LET_EXTERNAL: Final = NftChain((f"ct mark set ct mark or {ACCEPTED | EXTERNAL:#x}", "accept"))
+_ALLOW_EXTERNAL: Final = NftChain((f"ct mark set ct mark or {ACCEPTED | EXTERNAL:#x}", "accept"))
 
-#: Chains for packets by the link they come in by.
+#: The chains for each kind of incoming link.
 FROM_PEER: Final = "from_peer"
 FROM_PLAIN: Final = "from_plain"
 FROM_TUNNEL: Final = "from_tunnel"
@@ -96,7 +95,7 @@ FROM_TASK: Final = "from_task"
 
 
 def published_ports_chain(ports: Iterable[BridgePort]) -> NftChain:
-    """Connections to an address of this host: to services, then to the containers at these ports.
+    """The chain that redirects ports of this host: to services first, then to local containers.
 
     The newest container comes first, because the port of its predecessor may still be listed.
     """
@@ -126,18 +125,22 @@ def ip_chains(
     encrypted_vtep: str = "",
     encrypts_all: bool = False,
 ) -> dict[str, NftChain]:
-    """The chains of table ``ip swarmlet`` that are the same whatever runs.
+    """The chains of table ``ip swarmlet`` that do not depend on services or tasks.
 
-    ``vtep`` is this node's address inside the overlay, ``encrypted_vtep`` that in the overlay of
-    encrypted networks, "" while there are none.
+    ``vtep`` is this node's overlay address. ``encrypted_vtep`` is its address in the encrypted
+    overlay, or "" if there is none.
     """
     ports = ", ".join(map(str, (data_port, *lane_ports(data_port))))
-    cluster_rules = (f"tcp dport {control_port} return", f"udp dport {{ {ports} }} return", _NAMES)
+    cluster_rules = (
+        f"tcp dport {control_port} return",
+        f"udp dport {{ {ports} }} return",
+        _SKIP_DNS,
+    )
     encrypted = bool(encrypted_vtep)
     chains = {
         "refuse": REFUSE,
-        "let": LET,
-        "let_external": _LET_EXTERNAL,
+        "let": ALLOW,
+        "let_external": _ALLOW_EXTERNAL,
         "arriving": _ARRIVING,
         "published": published_ports_chain(()),
         "tunnel": _tunnel(host.underlay),
@@ -181,7 +184,7 @@ def _devices(*, encrypted: bool) -> str:
 
 
 def _raw(data_port: int, *, encrypted: bool) -> NftChain:
-    """Before connection tracking: what cannot be true is dropped."""
+    """The chain that drops packets with a forged source, before connection tracking."""
     outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} {_TO_HOST}"
     return NftChain(
         (
@@ -196,28 +199,28 @@ def _raw(data_port: int, *, encrypted: bool) -> NftChain:
 
 
 def _raw_out(data_port: int, *, encrypted: bool) -> NftChain:
-    """What goes out to peers has no connection: each direction's source ports are its own.
+    """The chain that exempts outgoing VXLAN packets and probes of idle clients from tracking.
 
-    What makes clients speak must not be taken for a connection either.
+    Each direction of VXLAN has its own source ports, so tracking would never match a reply.
     """
     vni_matches = (_VNI_MATCH, _ENCRYPTED_VNI_MATCH) if encrypted else (_VNI_MATCH,)
     return NftChain(
         (
             *(f"udp dport {data_port} {vni_match} notrack" for vni_match in vni_matches),
-            f"meta mark {PROMPT:#x} notrack",
+            f"meta mark {CLIENT_PROBE:#x} notrack",
         ),
         "type filter hook output priority raw - 5",
     )
 
 
 def _tunnel(underlay: str) -> NftChain:
-    """VXLAN to this host: not from strangers, nor from a task or a container of this host."""
+    """The chain that accepts VXLAN only from peers, and not from containers of this host."""
     not_underlay = f'iifname != "{underlay}" ' if underlay else ""
     return NftChain(
         (
             "ip saddr != @peers drop",
             "iifname @bridges drop",
-            # A plain container may forge a peer's address, but does not come in where that is.
+            # A plain container can forge a peer's address, but arrives on another interface.
             f"{not_underlay}fib saddr . iif oif missing drop",
             "notrack",
         )
@@ -230,29 +233,30 @@ _NO_LOOPBACK: Final = "ip daddr 127.0.0.0/8 drop"
 _FROM_PEERS: Final = NftChain(
     (
         _NO_LOOPBACK,
-        # One client may come in by two nodes with the same port, to the same backend: their
-        # connections are told apart by the zone.
+        # One client may reach a backend through two nodes from the same port. The zone keeps the
+        # two connections apart.
         "ct original zone set ether saddr map @zones accept",
         "drop",
     )
 )
 
-#: An encrypted network's packet that comes in plainly is nobody's.
+#: Drops packets of encrypted networks that arrive unencrypted.
 _FROM_PLAIN: Final = NftChain(
     ("ip saddr @encrypted drop", "ip daddr @encrypted drop", f"goto {FROM_PEER}")
 )
 
 
 def _tunnel_input_chain(data_port: int) -> NftChain:
-    """VXLAN, and nothing else: tunnels are no way past a firewall of the underlay."""
+    """The chain that accepts only VXLAN from tunnels, so they cannot bypass the host's firewall."""
     vxlan_match = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} fib daddr type local"
     return NftChain((f"{vxlan_match} notrack accept", "drop"))
 
 
 def nat_tunnel_chains(data_port: int, senders: Collection[str]) -> dict[str, NftChain]:
-    """Chains that let VXLAN out of the tunnels of these addresses past a firewall of the host.
+    """Chains that let VXLAN from these tunnel addresses through the host's firewall.
 
-    A machine at home opens no port. That needs the mark of a connection, so it is tracked.
+    A machine behind NAT opens no port. Passing needs a connection mark, so these packets are
+    tracked.
     """
     if not senders:
         return {}
@@ -271,14 +275,14 @@ _FROM_TASKS: Final = NftChain((_NO_LOOPBACK, "iifname . ip saddr != @sources dro
 
 
 def _entry(*, encrypted: bool) -> NftChain:
-    """Replies go back to the node that their client came in by.
+    """The chain that marks replies with their client's entry node.
 
-    After the mangle rules of others: wg-quick overwrites the marks of UDP packets there.
+    It runs after other programs' mangle rules: wg-quick overwrites the marks of UDP packets there.
     """
     reply = f"{_REPLY_TO_PEER} iifname != {_devices(encrypted=encrypted)}"
     return NftChain(
         (
-            # Tasks too: this node may take no part in their network, and know no way back to them.
+            # Also for clients that are tasks: this node may have no route to their network.
             f"{reply} {_TO_ENTRY}",
             *((f"{reply} ip saddr @encrypted {_TO_ENCRYPTED}",) if encrypted else ()),
         ),
@@ -287,23 +291,23 @@ def _entry(*, encrypted: bool) -> NftChain:
 
 
 def _entry_local(encrypted_vtep: str) -> NftChain:
-    """This node's own answers, too: a refusal in the name of a task that is dead."""
+    """The chain that marks this host's own replies, such as the refusal for a dead task."""
     reply = _REPLY_TO_PEER
-    sealed = (
+    encrypted_rules = (
         f"{reply} ip saddr @encrypted {_TO_ENCRYPTED}",
         f"{reply} ip saddr {encrypted_vtep} {_TO_ENCRYPTED}",
     )
     return NftChain(
         (
             f"{reply} {_TO_ENTRY}",
-            *(sealed if encrypted_vtep else ()),
+            *(encrypted_rules if encrypted_vtep else ()),
         ),
         "type route hook output priority mangle + 5",
     )
 
 
 def _leave(*, encrypted: bool) -> NftChain:
-    """The way is chosen. The outer packet inherits the mark, and would be sent round with it."""
+    """The chain that clears the reply mark after routing, or the VXLAN packet would loop."""
     devices = _devices(encrypted=encrypted)
     return NftChain(
         (f"meta mark and {REPLY:#x} != 0 oifname {devices} {_NO_ENTRY}",),
@@ -311,8 +315,8 @@ def _leave(*, encrypted: bool) -> NftChain:
     )
 
 
-#: Questions to the node's resolver, on the gateway addresses of its networks.
-_NAMES: Final = f"ip daddr @overlay {_QUESTIONS} return"
+#: DNS queries to the node's resolver, on the gateway addresses of its networks.
+_SKIP_DNS: Final = f"ip daddr @overlay {_DNS_QUERIES} return"
 
 
 #: To an address of this host, from anywhere but its own processes. The kernel would refuse a
@@ -323,10 +327,9 @@ _ARRIVING: Final = NftChain(
 
 
 def _nat(hook: str, priority: str, cluster_rules: tuple[str, ...], ports_chain: str) -> NftChain:
-    """Virtual addresses and published ports, before the engine's own rules (priority -100).
+    """The DNAT chain for virtual addresses and published ports, before the engine's (-100).
 
-    Not what the cluster itself lives by (``cluster_rules``): whoever published that would cut it
-    off, and with it every way to take that back.
+    ``cluster_rules`` exempt the cluster's own ports: publishing one would cut the cluster off.
     """
     return NftChain(
         ("ip daddr vmap @vips", *cluster_rules, f"fib daddr type local jump {ports_chain}"),
@@ -334,20 +337,20 @@ def _nat(hook: str, priority: str, cluster_rules: tuple[str, ...], ports_chain: 
     )
 
 
-#: With bridge-nf-call-iptables a redirected packet may go on inside the bridge: let it.
+#: With bridge-nf-call-iptables a redirected packet may stay in its bridge. This mark lets it pass.
 _REDIRECTED: Final = NftChain(
     (f"ct status dnat iifname @bridges meta mark set meta mark or {REDIRECTED:#x}",),
     "type filter hook prerouting priority dstnat + 5",
 )
 
 
-#: Most packets: of connections that were let through. The cheapest questions come first.
+#: Handles established connections, which have most packets. The cheapest matches come first.
 _ESTABLISHED: Final = NftChain(
     (
-        # Back to the node that a client came in by, which knows that client; this one may not.
+        # A reply to the client's entry node, which has a route to the client.
         f"{_REPLY_TO_PEER} accept",
         f"ct mark and {ACCEPTED:#x} != 0 ip daddr @live accept",
-        # A task's own connection to the outside, or somebody took the mark away.
+        # A task's connection to the outside, or another program has removed the mark.
         "ip daddr @live goto let_external",
         "ip daddr @overlay goto gone",
         f"ct mark and {ACCEPTED:#x} == 0 ip saddr @live goto let_external",
@@ -356,7 +359,7 @@ _ESTABLISHED: Final = NftChain(
 
 
 def _gone(*, encrypted: bool) -> NftChain:
-    """What is connected to a task that went is reset, unless the address is a neighbour's."""
+    """The chain that resets connections to a removed task, but not to a neighbour of the host."""
     devices = _devices(encrypted=encrypted)
     return NftChain(
         (
@@ -368,25 +371,28 @@ def _gone(*, encrypted: bool) -> NftChain:
     )
 
 
-def _elsewhere(*, encrypted: bool) -> str:
-    """Packets that leave by no link of ours."""
+def _foreign_output(*, encrypted: bool) -> str:
+    """A match for packets that leave by none of our links."""
     return f"oifname != {_ANY_BRIDGE} oifname != {_devices(encrypted=encrypted)}"
 
 
 def _forward(data_port: int, *, encrypted: bool) -> NftChain:
-    """Who may talk to whom. What tasks of this node begin is judged here."""
+    """The forward chain, which isolates networks.
+
+    It checks new connections of local tasks itself.
+    """
     return NftChain(
         (
-            # Only the host itself sends into tunnels: what others put there would seem to be its.
+            # Only the host may send into tunnels: peers would trust forwarded packets as its own.
             *((f"oifname {_LANES} drop",) if encrypted else ()),
             # Through this node's own masquerading a container would look like this node to a peer.
             f"udp dport {data_port} {_VNI_MATCH} ip daddr @peers drop",
             "ct state established,related goto known",
             f"iifname {_devices(encrypted=encrypted)} goto of_node",
             "iifname != @bridges goto of_outside",
-            f"{_STRAY} drop",
+            f"{_OUT_OF_WINDOW} drop",
             f"{_ORPHAN} ip saddr . ip daddr != @pairs drop",
-            f"{_elsewhere(encrypted=encrypted)} {_NOT_PUBLISHED} goto way_out",
+            f"{_foreign_output(encrypted=encrypted)} {_NOT_PUBLISHED} goto way_out",
             # Dead tasks, and virtual addresses without a backend.
             f"{_DEAD} goto refuse",
             "ip saddr . ip daddr @pairs goto let",
@@ -403,25 +409,25 @@ _WAY_OUT: Final = NftChain((f"{_ISOLATED} reject with icmp admin-prohibited",))
 
 
 def _forward_of_node(*, encrypted: bool) -> NftChain:
-    """The peer looked at it as we do. It may be of another network, to a published port."""
+    """The chain for new connections from a peer, which has already checked their isolation."""
     return NftChain(
         (
-            f"{_STRAY} drop",
+            f"{_OUT_OF_WINDOW} drop",
             f"{_DEAD} goto refuse",
-            f"{_elsewhere(encrypted=encrypted)} ct status and dnat == 0 drop",
+            f"{_foreign_output(encrypted=encrypted)} ct status and dnat == 0 drop",
             "goto let",
         )
     )
 
 
 def _forward_of_outside(*, encrypted: bool) -> NftChain:
-    """Other machines and containers enter only through published ports."""
+    """The chain that admits other machines and containers only through published ports."""
     return NftChain(
         (
-            f"{_elsewhere(encrypted=encrypted)} {_NOT_PUBLISHED} goto transit",
-            # It would seem to be of a network of this node, and could get no answer.
+            f"{_foreign_output(encrypted=encrypted)} {_NOT_PUBLISHED} goto transit",
+            # The source claims to be in a network of this node, and could get no reply.
             f"fib saddr oifname {_ANY_BRIDGE} drop",
-            f"{_STRAY} drop",
+            f"{_OUT_OF_WINDOW} drop",
             f"{_DEAD} goto refuse",
             f"ct mark and {PUBLISHED:#x} != 0 goto let",
             f"{_FROM_HOST_PORT} goto let_external",
@@ -431,7 +437,7 @@ def _forward_of_outside(*, encrypted: bool) -> NftChain:
 
 
 def _transit(underlay: str) -> NftChain:
-    """Of the packets that are not ours, only those of containers and virtual machines pass."""
+    """The chain that drops other forwarded packets, except for containers and virtual machines."""
     from_bridge = 'meta iifkind "bridge"'
     guests = (
         f'{from_bridge} iifname != "{underlay}" return',
@@ -444,13 +450,13 @@ def _transit(underlay: str) -> NftChain:
 
 
 _INPUT: Final = NftChain(
-    (_NO_BACKEND, "ct state new goto input_new", f"{_STRAY} goto input_stray"),
+    (_NO_BACKEND, "ct state new goto input_new", f"{_OUT_OF_WINDOW} goto input_stray"),
     "type filter hook input priority filter - 5",
 )
 
 
 def _input_stray(*, encrypted: bool) -> NftChain:
-    """Those of the host's own connections are left to its TCP."""
+    """The chain that drops out-of-window segments, except in the host's own connections."""
     return NftChain(
         (
             "iifname @bridges drop",
@@ -461,10 +467,7 @@ def _input_stray(*, encrypted: bool) -> NftChain:
 
 
 def _input_new(vtep: str, encrypted_vtep: str, control_port: int) -> NftChain:
-    """To this host: names and probes, past a firewall too.
-
-    Of internal networks nothing else.
-    """
+    """The chain that accepts DNS queries and probes, and blocks all else from internal networks."""
     devices = _devices(encrypted=bool(encrypted_vtep))
     own = f"{{ {vtep}, {encrypted_vtep} }}" if encrypted_vtep else vtep
     from_node = f"iifname {devices} ip saddr != @overlay ip daddr {own}"
@@ -472,8 +475,8 @@ def _input_new(vtep: str, encrypted_vtep: str, control_port: int) -> NftChain:
         (
             f'ip daddr @gateways iifname != @bridges iifname != {devices} iifname != "lo" drop',
             f"{_ORPHAN} ip saddr @live drop",
-            # Gateways answer names. The rest of this host is outside, its own resolvers too.
-            f"ip saddr @overlay ip daddr @gateways {_QUESTIONS} goto let",
+            # Gateways serve DNS. The rest of this host, its resolvers too, counts as outside.
+            f"ip saddr @overlay ip daddr @gateways {_DNS_QUERIES} goto let",
             f"iifname @bridges {_ISOLATED} goto refuse",
             f"iifname {devices} {_ISOLATED} goto refuse",
             f"{from_node} icmp type echo-request goto let",
@@ -495,7 +498,7 @@ _OUTPUT: Final = NftChain(
         _NO_BACKEND,
         # The relay reaches published ports only, and never a program of this host in their place.
         f"ip daddr {RELAY_TARGET} goto refuse",
-        # What was redirected to a virtual address still seems to leave by "lo".
+        # A packet redirected from a virtual address still has the output interface "lo".
         f"{_DEAD} fib daddr type != local goto output_dead",
     ),
     "type filter hook output priority filter - 5",
@@ -503,29 +506,29 @@ _OUTPUT: Final = NftChain(
 
 
 def _output_dead(vtep: str, encrypted_vtep: str) -> NftChain:
-    """Refuse what was meant for a task or a service, and not for a neighbour in their subnet."""
+    """The chain that refuses the host's packets to dead tasks, but not to its neighbours."""
     own_addresses = ", ".join(filter(None, (vtep, encrypted_vtep)))
-    signs = (
+    matches = (
         f"oifname {_ANY_BRIDGE}",
         f"ip saddr {{ {own_addresses} }}",
         "ct direction original ct status dnat",
     )
-    return NftChain(tuple(f"{sign} {rule}" for sign in signs for rule in _REFUSALS))
+    return NftChain(tuple(f"{match} {rule}" for match in matches for rule in _REFUSALS))
 
 
-_REFUSALS: Final = (f"{_STRAY} drop", "goto refuse")
+_REFUSALS: Final = (f"{_OUT_OF_WINDOW} drop", "goto refuse")
 
 
 def _nat_out(vtep: str, encrypted_vtep: str) -> NftChain:
-    """Sources: a client's own address stays, but where its replies would not come back this way."""
-    front = "ct original ip daddr . ct original proto-dst"
+    """The SNAT chain. A client keeps its address unless replies would then bypass this node."""
+    frontend = "ct original ip daddr . ct original proto-dst"
     return NftChain(
         (
-            # Redirected: where to, so that it is known whose flows must end when it leaves.
+            # Record the targets of redirected flows, so that their flows can be deleted later.
             f"meta l4proto udp ip daddr @overlay ct status dnat add @{UDP_TARGETS} {{ ip daddr }}",
             f"ct status dnat ip daddr @overlay add @{FLOW_TARGETS} {{ ip daddr }}",
-            f"meta l4proto tcp {_FROM_HOST_PORT} add @{REDIRECTED_PORTS} {{ {front} }}",
-            f"{_elsewhere(encrypted=bool(encrypted_vtep))} goto nat_away",
+            f"meta l4proto tcp {_FROM_HOST_PORT} add @{REDIRECTED_PORTS} {{ {frontend} }}",
+            f"{_foreign_output(encrypted=bool(encrypted_vtep))} goto nat_away",
             # A task that reaches itself.
             "ip saddr . ip daddr @selves masquerade",
             *(_nat_out_encrypted(vtep, encrypted_vtep) if encrypted_vtep else ()),
@@ -537,7 +540,7 @@ def _nat_out(vtep: str, encrypted_vtep: str) -> NftChain:
     )
 
 
-#: The way out of this node's tasks: each of their addresses is paired with itself in that set.
+#: Masquerades tasks' outgoing traffic. Each local task's address pairs with itself in @selves.
 _NAT_AWAY: Final = NftChain(
     ("ip saddr . ip saddr != @selves return", f"jump {LIMIT_SOURCE_PORTS}", "masquerade")
 )
@@ -547,18 +550,18 @@ def _nat_out_encrypted(vtep: str, encrypted_vtep: str) -> tuple[str, ...]:
     return (
         f"ip daddr @encrypted ct status dnat fib saddr type local snat to {encrypted_vtep}",
         f"ip daddr @encrypted ip saddr @peers snat to {encrypted_vtep}",
-        # To a published port of a network that is not encrypted: as this node, like any way out.
+        # To a published port of an unencrypted network: with this node's address.
         f"ip saddr @encrypted oifname {_PLAIN} snat to {vtep}",
-        # Through a tunnel too: the way may change while the connection is open.
+        # Also through a tunnel, because the path may change while the connection is open.
         f'ip saddr @encrypted ip daddr != @encrypted oifname "{ENCRYPTED_DEVICE}" snat to {vtep}',
     )
 
 
 def _plaintext_guard_chain(data_port: int, *, encrypts_all: bool) -> NftChain:
-    """Behind all that changes addresses: what of encrypted networks would leave plainly is dropped.
+    """The chain that drops packets of encrypted networks that would leave unencrypted.
 
-    Whatever happens to devices and routes: a tunnel's address may be routed to the underlay when
-    the tunnel goes. With ``encrypts_all``, that holds for the tasks of every network.
+    It runs after all NAT, and holds even if a tunnel disappears and its address is routed to the
+    underlay. With ``encrypts_all`` it applies to the tasks of every network.
     """
     of_tasks = ("ip saddr @live oifname != @inside drop", "ip daddr @live oifname != @inside drop")
     outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH}"
@@ -574,8 +577,8 @@ def _plaintext_guard_chain(data_port: int, *, encrypts_all: bool) -> NftChain:
 
 
 def _leak(encrypted_vtep: str) -> NftChain:
-    """Only the traffic of the host and its neighbours may have such an address out there."""
-    signs = (
+    """The chain that lets only the host's and its neighbours' traffic use an encrypted subnet."""
+    matches = (
         f"oifname {_PLAIN}",
         "ip saddr @live",
         "ip daddr @live",
@@ -586,4 +589,4 @@ def _leak(encrypted_vtep: str) -> NftChain:
         "ct original zone != 0",
         "ct status dnat",
     )
-    return NftChain(tuple(f"{sign} drop" for sign in signs))
+    return NftChain(tuple(f"{match} drop" for match in matches))

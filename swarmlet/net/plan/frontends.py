@@ -1,4 +1,4 @@
-"""Virtual addresses and published ports of a service: the chains that they lead to."""
+"""Builds the chains for a service's frontends: its virtual addresses and published ports."""
 
 from collections.abc import Collection
 
@@ -18,17 +18,17 @@ Backends = tuple[WeightedBackend, ...]
 #: The protocol and number of a published port, after the host's address if it has only one.
 PortKey = tuple[str | int, ...]
 
-#: A task, and its addresses by network: one at least.
+#: A task with its addresses by network. It has at least one.
 TaskAddresses = tuple[TaskRecord, dict[str, str]]
 
 
 class Frontends(msgspec.Struct, frozen=True, kw_only=True):
-    """What clients ask a service for, and who answers.
+    """The virtual addresses and published ports of services, with their chains and backends.
 
-    ``balanced`` are the backends of each virtual address and port. ``vips``, ``ports`` and (at one
-    address of a host) ``ports_at`` say which of the ``chains`` each goes to. ``udp_targets`` has,
-    of published ports for UDP, the backends' port. ``held`` has, as keys, the services whose
-    clients wait for a backend.
+    ``balanced`` has the backends of each frontend, by its key as text. ``vips``, ``ports`` and
+    ``ports_at`` (ports on one host address) map frontends to ``chains``. ``udp_targets`` has the
+    target port of each published UDP port. The keys of ``held`` are the services whose clients wait
+    for a backend.
     """
 
     balanced: dict[str, Backends] = msgspec.field(default_factory=dict[str, Backends])
@@ -44,7 +44,7 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
 def build_frontends(
     topology: Topology, service: ServiceRecord | None, tasks: Collection[TaskAddresses]
 ) -> Frontends:
-    """Those of a service, for which these of its tasks may answer."""
+    """Build the frontends of a service, with the serving ones of ``tasks`` as backends."""
     frontends = Frontends()
     if service is None or not service.id.isalnum():
         return frontends
@@ -63,11 +63,11 @@ def build_frontends(
             frontends.chains[name] = _vip_chain(backends, sticky=service.sticky)
             if service.on_demand and not backends:
                 _hold(frontends, service, name, published=False)
-    outlet = _published_backends(topology, service, serving) if service.ports else ()
-    outlet = split_traffic(outlet, service.canary_share)
+    published_backends = _published_backends(topology, service, serving) if service.ports else ()
+    published_backends = split_traffic(published_backends, service.canary_share)
     for port in service.ports:
         for address in service.ipv4_addresses:
-            _publish(frontends, service, address, port, outlet)
+            _publish(frontends, service, address, port, published_backends)
     return frontends
 
 
@@ -117,10 +117,9 @@ def _backends(topology: Topology, serving: Collection[TaskAddresses], network: s
 def _published_backends(
     topology: Topology, service: ServiceRecord, serving: Collection[TaskAddresses]
 ) -> Backends:
-    """Where published ports lead: to each task in the first of its networks that is not internal.
+    """The backends of published ports: each task's address in the first non-internal network.
 
-    In the service's order of networks. While those change, a task from before may be in none of
-    them: then it is reached by one of its own.
+    The order is the service's. An old task that is in none of these networks uses one of its own.
     """
     order = {
         attachment.network_id: index

@@ -11,7 +11,7 @@ _REPLY: Final = 0
 
 
 class Echo(NamedTuple):
-    """A question or its answer: the asker's number, the question's, the packet's size."""
+    """An ICMP echo request or reply: its identifier, sequence number and IP packet size."""
 
     is_reply: bool
     ident: int
@@ -20,14 +20,14 @@ class Echo(NamedTuple):
 
 
 def echo_request(ident: int, number: int, *, size: int) -> bytes:
-    """A question that makes an IP packet of ``size`` bytes."""
+    """Encode an echo request whose IP packet has ``size`` bytes."""
     payload = bytes(max(0, size - IP_HEADER - HEADER.size))
     blank = HEADER.pack(_REQUEST, 0, 0, ident, number)
     return HEADER.pack(_REQUEST, 0, checksum(blank + payload), ident, number) + payload
 
 
 def parse_echo(packet: bytes) -> Echo | None:
-    """Read an IP packet; None if it is no echo, nor a question for one."""
+    """Parse an IP packet; None if it is neither an echo request nor an echo reply."""
     if not packet:
         return None
     start = (packet[0] & 15) * 4
@@ -40,7 +40,7 @@ def parse_echo(packet: bytes) -> Echo | None:
 
 
 def checksum(data: bytes) -> int:
-    """That of the internet protocols (RFC 1071)."""
+    """The internet checksum (RFC 1071)."""
     data += b"\0" * (len(data) % 2)
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
     while total >> 16:

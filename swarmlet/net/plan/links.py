@@ -88,10 +88,10 @@ class Vxlan(msgspec.Struct, frozen=True):
 
 
 class TunnelPeer(msgspec.Struct, frozen=True):
-    """A lane of another node: where its host takes packets, and its address inside.
+    """A WireGuard peer: one lane of another node, with its ``address`` inside the tunnel.
 
-    ``endpoint`` is "" where WireGuard must learn it from the peer's packets.
-    ``keepalive`` are the seconds after which an idle tunnel says something, 0 for never.
+    ``endpoint`` is "" if WireGuard must learn it from the peer's packets. ``keepalive`` is in
+    seconds, 0 for none.
     """
 
     endpoint: str
@@ -100,7 +100,7 @@ class TunnelPeer(msgspec.Struct, frozen=True):
 
 
 class Tunnel(msgspec.Struct, frozen=True):
-    """A WireGuard interface. ``key`` is its own public key; ``peers`` are by theirs."""
+    """A WireGuard interface with its public ``key``, and its ``peers`` by public key."""
 
     key: str
     port: int
@@ -179,23 +179,23 @@ LinkCommand = str | RouteCommand | EnableHairpin | SetNeighbour | PinMac
 
 
 class TunnelChange(msgspec.Struct, frozen=True, kw_only=True):
-    """What must be done to a WireGuard interface: made anew first, or (``wanted`` None) removed.
+    """A change to a WireGuard interface. ``wanted`` None removes it, ``recreate`` replaces it.
 
-    ``peers`` are those that are new or differ, ``gone`` the keys of those that must go.
+    ``peers`` are new or changed; ``gone`` has the keys of the peers to remove.
     """
 
     name: str
     wanted: Tunnel | None
     exists: bool
-    anew: bool = False
+    recreate: bool = False
     peers: dict[str, TunnelPeer] = msgspec.field(default_factory=dict[str, TunnelPeer])
     gone: tuple[str, ...] = ()
 
 
 class LinkChanges(msgspec.Struct, frozen=True, kw_only=True):
-    """Commands, in the order of their fields; ``removals`` come when the nft tables are changed.
+    """Link commands, run in the order of the fields. The nft tables change before ``removals``.
 
-    A route must be there before connections are sent to it, and go after them.
+    So a route exists before connections are sent to it, and until they no longer are.
     """
 
     tunnels: list[TunnelChange] = msgspec.field(default_factory=list[TunnelChange])
@@ -209,7 +209,7 @@ class LinkChanges(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
-    """Everything that must be done to get from ``actual`` to ``desired``."""
+    """The commands that turn ``actual`` into ``desired``."""
     if actual is desired or actual == desired:
         return LinkChanges()
     tunnels, actual = _tunnels(actual, desired)
@@ -224,7 +224,7 @@ def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
     ]
     gone_routes, routes = diff(actual.routes, desired.routes)
     ip += starmap(RouteCommand, paced(routes.items()))
-    # From the last: the first one's "goto" needs its target.
+    # Highest priority number first: the first rule's "goto" needs its target.
     for rule, action in sorted(_new(actual.rules, desired.rules), reverse=True):
         ip += [_delete_rule(rule, actual.rules[rule])] if rule in actual.rules else []
         ip.append(f"rule add pref {rule} {action} protocol {PROTOCOL}")
@@ -256,14 +256,14 @@ def _delete_rule(rule: RuleMatch, action: str) -> str:
 
 
 def _removals(actual: LinkState, desired: LinkState) -> list[str]:
-    # From the first: once the skip is gone, nothing points at its target.
+    # Lowest priority number first: the "goto" rule is deleted before its target.
     lines = [
         _delete_rule(rule, action)
         for rule, action in sorted(actual.rules.items())
         if rule not in desired.rules
     ]
     lines += [f"link del {name}" for name in actual.devices if name not in desired.devices]
-    # With a device everything goes that is on it.
+    # Deleting a device also deletes its neighbours and addresses.
     retained = desired.devices.keys() | desired.tunnels.keys()
     lines += [
         f"neigh del {key}"
@@ -283,8 +283,8 @@ def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], Li
     existing = actual.devices.get(name)
     if existing == desired:
         return [], actual
-    # A device's identity cannot be changed; a new one starts with nothing. A new hardware address
-    # takes all neighbours along, and an old number's address may be another node's by now.
+    # Other changes need a new device. Changing the MAC would flush the neighbours anyway, and the
+    # address of the node's old number may belong to another node by now.
     if existing is not None and replace(existing, mtu=desired.mtu, up=True) == desired:
         return [f"link set {name} mtu {desired.mtu} up"], actual
     kind = f"type vxlan id {desired.vni} dstport {desired.port} nolearning ttl 64"
@@ -297,7 +297,7 @@ def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], Li
 
 
 def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange], LinkState]:
-    """Changes of tunnels that shall be, and what is left of ``actual`` after them."""
+    """Changes to the desired tunnels, and what is left of ``actual`` after them."""
     changed: list[TunnelChange] = []
     for name, tunnel in desired.tunnels.items():
         existing = actual.tunnels.get(name)
@@ -315,7 +315,7 @@ def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange],
                 name=name,
                 wanted=tunnel,
                 exists=existing is not None,
-                anew=recreate,
+                recreate=recreate,
                 peers={k: peer for k, peer in tunnel.peers.items() if old_peers.get(k) != peer},
                 gone=tuple(key for key in old_peers if key not in tunnel.peers),
             )
@@ -324,7 +324,7 @@ def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange],
 
 
 def without_device(links: LinkState, device: str) -> LinkState:
-    """What is left when a device goes: a new one in its place starts with nothing."""
+    """The state without a device's addresses, neighbours, routes and settings."""
     return replace(
         links,
         addresses=frozenset(a for a in links.addresses if a.device != device),

@@ -29,18 +29,18 @@ _REQUEST: Final = 1
 #: The kernel's longest datagram.
 MAX_DATAGRAM: Final = 65_536
 
-#: struct nlmsghdr: length, kind, flags, sequence, port of who asked.
+#: struct nlmsghdr: length, kind, flags, sequence number, sender's port id.
 HEADER: Final = struct.Struct("=IHHII")
 _ATTRIBUTE: Final = struct.Struct("=HH")
 _KIND: Final = 0x3FFF
 _NESTED: Final = 0x8000
 
-#: What follows an attribute, by its length: the next one begins at a multiple of 4 bytes.
+#: The padding after an attribute, by its length modulo 4.
 _PADDING: Final = (b"", bytes(3), bytes(2), bytes(1))
 
 
 class NetlinkMessage(NamedTuple):
-    """A message: its kind, who asked for what it tells (a process, 0 is the kernel), its body."""
+    """A netlink message. ``port_id`` is the process that caused it, or 0 for the kernel."""
 
     kind: int
     port_id: int
@@ -53,7 +53,7 @@ class NetlinkMessage(NamedTuple):
 
 
 def parse_messages(datagram: bytes) -> Iterator[NetlinkMessage]:
-    """The messages of a datagram; what is cut off is left out."""
+    """Parse the netlink messages of a datagram, up to a truncated header."""
     offset = 0
     while offset + HEADER.size <= len(datagram):
         length, kind, _, _, port_id = HEADER.unpack_from(datagram, offset)
@@ -64,7 +64,7 @@ def parse_messages(datagram: bytes) -> Iterator[NetlinkMessage]:
 
 
 def parse_attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
-    """The attributes of a message's body (behind its fixed part), or of a nested attribute."""
+    """Parse the attributes after a message's fixed header, or those in a nested attribute."""
     offset = 0
     while offset + _ATTRIBUTE.size <= len(body):
         length, kind = _ATTRIBUTE.unpack_from(body, offset)
@@ -75,7 +75,7 @@ def parse_attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def encode_attribute(kind: int, value: bytes, *, nested: bool = False) -> bytes:
-    """One attribute as bytes."""
+    """Encode a netlink attribute, with its padding."""
     length = _ATTRIBUTE.size + len(value)
     head = _ATTRIBUTE.pack(length, kind | _NESTED if nested else kind)
     return head + value + _PADDING[length & 3]
@@ -120,8 +120,7 @@ _SOURCE: Final = 7
 _METRICS: Final = 8
 _MTU: Final = 2
 
-#: struct rtmsg: IPv4, 32 bits of a destination, the main table, ours; a host behind a gateway that
-#: needs no route itself, or whatever there is.
+#: struct rtmsg for our /32 routes in the main table: to add an onlink route, and to delete any.
 _ROUTE: Final = struct.Struct("=8BI")
 _NEW: Final = _ROUTE.pack(2, 32, 0, 0, 254, PROTOCOL, 0, 1, 4)
 _OLD: Final = _ROUTE.pack(2, 32, 0, 0, 254, PROTOCOL, 255, 0, 0)
@@ -146,12 +145,12 @@ _LINK: Final = struct.Struct("=4xI8x")
 #: IFLA_LINKINFO, IFLA_INFO_SLAVE_DATA, IFLA_BRPORT_MODE.
 _HAIRPIN: Final = encode_attribute(18, encode_attribute(5, encode_attribute(4, b"\1")))
 
-#: Where a message has the route's type.
+#: The offset of the route's type in struct rtmsg.
 _TYPE: Final = 7
 
 
 class RouteType(enum.Enum):
-    """What an address is to a host: its own, that of another one, or neither (a broadcast)."""
+    """Whether an address belongs to this host, to another host, or to neither (a broadcast)."""
 
     LOCAL = enum.auto()
     ELSEWHERE = enum.auto()
@@ -207,7 +206,7 @@ def encode_route_query(address: str) -> bytes:
 
 
 def parse_route_type(answer: bytes) -> RouteType:
-    """What that address is."""
+    """Parse the kernel's answer to a route lookup."""
     kinds = (
         message.body[_TYPE] for message in parse_messages(answer) if message.kind == _NEW_ROUTE
     )

@@ -1,7 +1,7 @@
-"""What a node's kernel must hold so that the cluster's tasks reach each other: a pure function.
+"""Computes the kernel state that a node needs so that the cluster's tasks reach each other.
 
-The same records and the same host give the same plan, so nothing is remembered: a node that
-restarts, or whose state somebody destroyed, gets back to where it was.
+The same records and host facts give the same plan. So a node needs no history to recover from a
+restart, or from changes by other programs.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,24 +25,24 @@ from swarmlet.net.plan.revisions import DictRevision, diff
 from swarmlet.net.plan.routing import plan_links
 from swarmlet.net.plan.ruleset import BRIDGE_TABLE, IP_TABLE, NftTable
 from swarmlet.net.plan.services import ServicePlans, plan_services
-from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, checked
+from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, cached_topology
 from swarmlet.runtime.checkpoints import paced
 
 
 class BasePlanInputs(NamedTuple):
-    """All that a frame depends on. ``sealed``: other nodes may have to get encrypted packets."""
+    """The inputs of a base plan. ``needs_tunnels``: encrypted packets may pass between nodes."""
 
     topology: Topology
     control_port: int
     host: HostNetworkFacts
     local: sets.LocalAddresses
-    sealed: bool
+    needs_tunnels: bool
 
 
 class BasePlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What a plan holds whatever runs on other nodes."""
+    """The part of a forwarding plan that does not depend on the tasks of other nodes."""
 
-    basis: BasePlanInputs | None = None
+    inputs: BasePlanInputs | None = None
     links: LinkState = LinkState()
     ip: NftTable = IP_TABLE
     bridge: NftTable = BRIDGE_TABLE
@@ -50,10 +50,10 @@ class BasePlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What the kernel must hold. ``balanced`` are the backends of each virtual address and port.
+    """The desired kernel state. ``balanced`` has the backends of each virtual address and port.
 
-    ``problems`` say what was left out: records that contradict each other, or that need what is not
-    here. ``tables``, ``frame`` and ``parts`` are what it was made of.
+    ``problems`` describe records that were skipped because they conflict or need something missing.
+    ``tables``, ``base`` and ``parts`` are its inputs, kept so that the next plan can reuse them.
     """
 
     links: LinkState = LinkState()
@@ -65,8 +65,13 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
     limits: tuple[ClientLimit, ...] = ()
     problems: tuple[str, ...] = ()
     tables: ForwardingTables = ForwardingTables()
-    frame: BasePlan = BasePlan()
+    base: BasePlan = BasePlan()
     parts: ServicePlans = ServicePlans()
+
+    @property
+    def host(self) -> HostNetworkFacts:
+        """The host facts that the plan was built from."""
+        return self.base.inputs.host if self.base.inputs else HostNetworkFacts()
 
     @property
     def live(self) -> Mapping[str, str]:
@@ -77,7 +82,7 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
 _NO_PLAN: Final = ForwardingPlan()
 
 
-#: Tasks that take some 15 ms to plan from scratch.
+#: Planning this many tasks from scratch takes about 15 ms.
 MANY_TASKS: Final = 1000
 
 
@@ -93,75 +98,78 @@ def is_large(*versions: ForwardingTables) -> bool:
 def build_plan(
     tables: ForwardingTables, host: HostNetworkFacts, before: ForwardingPlan = _NO_PLAN
 ) -> ForwardingPlan:
-    """The plan of node ``tables.me``; an empty one while that is not known.
+    """Build the plan of node ``tables.me``; an empty one while the node has no number.
 
-    The plan ``before`` only saves work: what did not change is taken from it, so that the cost is
-    that of the change.
+    The previous plan ``before`` does not affect the result. Its unchanged parts are reused.
     """
     if not tables.me:
         return ForwardingPlan(tables=tables)
     peers, networks = tuple(tables.peers.values()), tuple(tables.networks.values())
-    topology = checked(tables.me, tables.data_port, peers, networks, host.tunnel, host.underlay_mtu)
+    topology = cached_topology(
+        tables.me, tables.data_port, peers, networks, host.tunnel, host.underlay_mtu
+    )
     new_parts = plan_services(topology, tables, before.parts)
     tasks = new_parts.whole
-    basis = BasePlanInputs(topology, tables.control_port, host, tasks.local, bool(tasks.sealed))
-    frame = before.frame if before.frame.basis == basis else _frame(basis)
-    clients = tasks.frontends
-    ip = traffic.with_meters(frame.ip, tasks.metered.values())
-    chains = clients.chains
-    if clients.held and not host.can_log:
+    inputs = BasePlanInputs(
+        topology, tables.control_port, host, tasks.local, bool(tasks.encrypted_nodes)
+    )
+    base = before.base if before.base.inputs == inputs else _base_plan(inputs)
+    frontends = tasks.frontends
+    ip = traffic.with_meters(base.ip, tasks.metered.values())
+    chains = frontends.chains
+    if frontends.held and not host.can_log:
         chains = traffic.without_log(chains)
     same_services = before.tables.me and tables.services is before.tables.services
     limits = before.limits if same_services else client_limits(paced(tables.services.values()))
     return ForwardingPlan(
-        links=_links(frame, tasks.routes, before),
+        links=_links(base, tasks.routes, before),
         rules={
             "ip": replace(
                 ip,
-                sets=ip.sets | sets.service_sets(tasks.live, clients),
+                sets=ip.sets | sets.service_sets(tasks.live, frontends),
                 chains=ip.chains | limit_chains(limits) | chains,
             ),
-            "bridge": frame.bridge,
+            "bridge": base.bridge,
         },
-        bridges=frame.bridges,
-        balanced=clients.balanced,
+        bridges=base.bridges,
+        balanced=frontends.balanced,
         limits=limits,
         problems=(
             *topology.problems,
-            *new_parts.disputes,
-            *clients.problems,
-            *tunnels.tunnel_problems(topology, host.no_tunnel, tasks.sealed),
+            *new_parts.conflicts,
+            *frontends.problems,
+            *tunnels.tunnel_problems(topology, host.no_tunnel, tasks.encrypted_nodes),
         ),
         tables=tables,
-        frame=frame,
+        base=base,
         parts=new_parts,
     )
 
 
-def _links(frame: BasePlan, routes: Routes, before: ForwardingPlan) -> LinkState:
-    """The links of a frame, with the routes to tasks."""
-    fixed = frame.links.routes
-    if fixed != before.frame.links.routes:
-        return replace(frame.links, routes=DictRevision(fixed, (), routes))
+def _links(base: BasePlan, routes: Routes, before: ForwardingPlan) -> LinkState:
+    """The links of the base plan, plus the routes to tasks."""
+    fixed = base.links.routes
+    if fixed != before.base.links.routes:
+        return replace(base.links, routes=DictRevision(fixed, (), routes))
     gone, updated = diff(before.parts.whole.routes, routes)
     if not gone and not updated:
-        same_frame = frame is before.frame
-        return before.links if same_frame else replace(frame.links, routes=before.links.routes)
+        same_base = base is before.base
+        return before.links if same_base else replace(base.links, routes=before.links.routes)
     # A task with the address of a node had taken the place of the node's route.
     updated |= {key: fixed[key] for key in gone if key in fixed}
-    return replace(frame.links, routes=DictRevision(before.links.routes, gone, updated))
+    return replace(base.links, routes=DictRevision(before.links.routes, gone, updated))
 
 
-def _frame(basis: BasePlanInputs) -> BasePlan:
-    topology, control_port, host, local, sealed = basis
+def _base_plan(inputs: BasePlanInputs) -> BasePlan:
+    topology, control_port, host, local, needs_tunnels = inputs
     bridges = {
         n: bridge_of(topology.networks[n], host.underlay_mtu, topology.encryption)
         for n in _local_networks(local)
     }
-    encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=sealed)
+    encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=needs_tunnels)
     old_marks = downgrade.entry_marks(topology)
     return BasePlan(
-        basis=basis,
+        inputs=inputs,
         links=plan_links(topology, host, bridges.values(), encrypted),
         ip=replace(
             IP_TABLE,
@@ -197,14 +205,14 @@ def _local_networks(local: sets.LocalAddresses) -> list[str]:
 
 
 def newly_dead_addresses(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:
-    """Addresses of tasks that were not known to be dead before."""
+    """The task addresses that are live in the old plan but not in the new one."""
     return frozenset(diff(old.live, new.live)[0])
 
 
 def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
-    """Addresses that UDP flows may have to leave: dead, or no more a backend of what they were.
+    """The addresses that died, or stopped being a backend of some frontend.
 
-    The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends.
+    Their UDP flows must be deleted: a busy client's flow would otherwise keep its backend for ever.
     """
     removed = set(newly_dead_addresses(old, new))
     for frontend, backends in old.balanced.items():
@@ -217,8 +225,8 @@ def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
 def _missing(old: Sequence[WeightedBackend], new: Sequence[WeightedBackend]) -> set[str]:
     """The addresses that only ``old`` has. Backends of unchanged shards are the same objects."""
 
-    def shared(one: Iterable[object], other: Iterable[object]) -> int:
-        return next(compress(count(), map(is_not, one, other)), min(len(old), len(new)))
+    def shared(first: Iterable[object], second: Iterable[object]) -> int:
+        return next(compress(count(), map(is_not, first, second)), min(len(old), len(new)))
 
     head, tail = shared(old, new), shared(reversed(old), reversed(new))
     kept = {b.address for b in paced(new[head : len(new) - tail])}
@@ -226,11 +234,10 @@ def _missing(old: Sequence[WeightedBackend], new: Sequence[WeightedBackend]) -> 
 
 
 def udp_mappings(plan: ForwardingPlan) -> set[tuple[str, int]]:
-    """UDP ports that lead to a container of this host: each with its address, or "" for all."""
-    ports = plan.frame.basis.host.ports.values() if plan.frame.basis else ()
+    """The host address ("" for all) and port of each UDP mapping to a local container."""
     return {
         (mapping.host_address, mapping.host_port)
-        for port in ports
+        for port in plan.host.ports.values()
         if port.owner
         for mapping in port.owner.mappings
         if mapping.protocol == "udp"
@@ -238,11 +245,11 @@ def udp_mappings(plan: ForwardingPlan) -> set[tuple[str, int]]:
 
 
 def opens_udp_ports(old: ForwardingPlan, new: ForwardingPlan) -> bool:
-    """Whether there may be UDP flows to this host that now belong to a service.
+    """Whether existing UDP flows to this host may now belong to a service.
 
-    A port was published, leads to another port of the backends, or has its first backend.
+    That is so if a port was published, changed its target port, or got its first backend.
     """
-    if old.frame is not new.frame and udp_mappings(new):
+    if old.base is not new.base and udp_mappings(new):
         return True
     previous, current = (version.parts.whole.frontends.udp_targets for version in (old, new))
     if previous is current and old.balanced is new.balanced:

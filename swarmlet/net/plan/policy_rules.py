@@ -19,13 +19,13 @@ from swarmlet.net.plan.constants import (
 )
 from swarmlet.net.plan.links import RuleMatch
 
-#: We do not go before rules below this priority. A rule that is added without one goes before the
-#: first of the host, and wg-quick's two rules need two free numbers there to keep their order.
+#: We do not overtake rules below this priority. A rule that is added without a priority goes before
+#: the host's first one, and wg-quick needs two free numbers there to keep its order.
 _LOWEST_OVERTAKEN: Final = 32
 
 
 def first_priority(foreign: Iterable[int]) -> int:
-    """The priority of our first rule on a host whose other rules have these."""
+    """The priority of our first policy rule, given the priorities of other programs' rules."""
     earlier = (priority - RULE_PRIORITIES for priority in foreign if priority >= _LOWEST_OVERTAKEN)
     return min(FIRST_RULE, min(earlier, default=FIRST_RULE))
 
@@ -33,15 +33,15 @@ def first_priority(foreign: Iterable[int]) -> int:
 def policy_rules(
     first: int, peers: Collection[int], encrypted_peers: Iterable[int], subnets: Iterable[str]
 ) -> dict[RuleMatch, str]:
-    """Our rules from priority ``first`` on. Unmarked packets skip those for peers."""
+    """Our policy rules from priority ``first`` on. Unmarked packets skip the rules for peers."""
     rules = _main_table_rules(first + 4, subnets) if first < FIRST_RULE else {}
     if not peers:
         return rules
-    sealed = REPLY | ENCRYPTED
+    encrypted = REPLY | ENCRYPTED
     rules |= {
         RuleMatch(first, f"fwmark 0/{REPLY:#x}"): f"goto {first + 3}",
-        # What is encrypted must not fall through to the main table.
-        RuleMatch(first + 2, f"fwmark {sealed:#x}/{sealed:#x}"): "unreachable",
+        # Encrypted replies must not fall through to the main table.
+        RuleMatch(first + 2, f"fwmark {encrypted:#x}/{encrypted:#x}"): "unreachable",
         RuleMatch(first + 3): "nop",
     }
     rules |= {return_path_rule(first, n): f"lookup {FIRST_TABLE + n}" for n in peers}
@@ -52,12 +52,12 @@ def policy_rules(
 
 
 def return_path_rule(first: int, number: int) -> RuleMatch:
-    """The rule for replies to clients that came in by a node."""
+    """The policy rule that matches replies to clients who entered through node ``number``."""
     return RuleMatch(first + 1, f"fwmark {REPLY | number:#x}/{REPLY | ENCRYPTED | ENTRY:#x}")
 
 
 def _main_table_rules(priority: int, subnets: Iterable[str]) -> dict[RuleMatch, str]:
-    """Our routes to tasks and nodes count before a VPN's. Wider routes of main do not."""
+    """Rules that put our routes to tasks and nodes, but no wider ones, before a VPN's routes."""
     ranges = ipaddress.collapse_addresses(map(ipaddress.IPv4Network, subnets))
     suppressed = {str(block): max(block.prefixlen - 1, 0) for block in ranges}
     # Only routes to single nodes: a tailnet may have other addresses of that range.

@@ -24,7 +24,7 @@ class RelayPort(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def target(self) -> tuple[str, int]:
-        """Where the relay connects to: there the kernel balances as for any client."""
+        """The IPv4 address and port that the relay connects to, where the kernel balances."""
         return RELAY_TARGET, self.port
 
     def __str__(self) -> str:
@@ -34,7 +34,7 @@ class RelayPort(msgspec.Struct, frozen=True, omit_defaults=True):
 def relay_ports(tables: ForwardingTables) -> tuple[RelayPort, ...]:
     """The published ports that serve IPv6 clients: all but SCTP and the cluster's own ports."""
     if (own := tables.own_peer) and not own.network_version:
-        return ()  # records of older managers do not say which ports are closed to IPv6 clients
+        return ()  # older managers do not report which ports are closed to IPv6 clients
     reserved = {("udp", port) for port in (tables.data_port, *lane_ports(tables.data_port))}
     reserved.add(("tcp", tables.control_port))
     return tuple(

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import node_address
-from swarmlet.net.plan.constants import FIRST_RULE, FIRST_TABLE, vtep_mac
+from swarmlet.net.plan.constants import FIRST_TABLE, vtep_mac
 from swarmlet.net.plan.links import LinkState, Tunnel, destination_text
 from swarmlet.net.plan.planner import ForwardingPlan
 from swarmlet.net.plan.policy_rules import return_path_rule
@@ -23,7 +23,7 @@ Json = dict[str, Any]
 
 
 class ObservedHost(msgspec.Struct, frozen=True):
-    """What was found on the host. A table that is not there is not in ``rules``."""
+    """The observed kernel state of the host. A missing table has no entry in ``rules``."""
 
     links: LinkState
     rules: dict[str, ObservedTable]
@@ -57,9 +57,9 @@ def plan_to_json(plan: ForwardingPlan) -> Json:
         for key, table in plan.rules.items()
     }
     tables = ForwardingTables(me=plan.tables.me, data_port=plan.tables.data_port)
-    stripped = replace(plan, links=links, rules=rules, tables=tables, frame=None, parts=None)
+    stripped = replace(plan, links=links, rules=rules, tables=tables, base=None, parts=None)
     document: Json = msgspec.to_builtins(stripped, str_keys=True, order="deterministic")
-    del document["frame"], document["parts"], document["links"]["misplaced"]
+    del document["base"], document["parts"], document["links"]["misplaced"]
     return document
 
 
@@ -69,21 +69,21 @@ def _texts(items: Mapping[K, object], key_text: Callable[[K], str] = str) -> dic
 
 
 def find_drift(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
-    """Each thing in which the host is not as planned, by name."""
+    """Describe each difference between the host and the plan."""
 
     def differences(names: Mapping[str, str]) -> Iterator[str]:
         yield from _missing_bridges(plan, observed)
         yield from _link_differences(plan.links, observed, names)
         yield from _rule_differences(plan, observed.rules, names)
 
-    # To collect the names takes longer than to find that nothing differs.
+    # Collecting the names is slow, so first check whether anything differs.
     return list(differences(_names(plan))) if any(differences({})) else []
 
 
 def without_pending(
     plan: ForwardingPlan, bridges: AbstractSet[str], ports: AbstractSet[str]
 ) -> ForwardingPlan:
-    """A plan without what it only awaits: bridges and ports come and go with their tasks."""
+    """The plan without the bridges and ports that do not exist yet, or any more."""
     pending = {bridge.name for bridge in plan.bridges.values()} - bridges
     sysctls = {
         key: value
@@ -197,7 +197,7 @@ def _without_peers(tunnels: Mapping[str, Tunnel]) -> dict[str, Tunnel]:
 
 
 def _peers(tunnel: Tunnel) -> dict[str, str]:
-    """Not where they are: WireGuard follows a peer to where its packets come from."""
+    """A tunnel's peers without their endpoints, which WireGuard updates by itself."""
     return {k: f"{p.address} keepalive {p.keepalive}" for k, p in tunnel.peers.items()}
 
 
@@ -259,9 +259,8 @@ def _name_suffix(names: Mapping[str, str], key: str) -> str:
 
 
 def _names(plan: ForwardingPlan) -> dict[str, str]:
-    """Whose an address, a port or a way back is."""
-    tables, basis = plan.tables, plan.frame.basis
-    first_rule = basis.host.first_rule if basis else FIRST_RULE
+    """The node, task or service that each address, port and reply route belongs to."""
+    tables, first_rule = plan.tables, plan.host.first_rule
     names: dict[str, str] = {}
     for peer in tables.peers.values():
         node = f"node {peer.hostname or peer.addr}"

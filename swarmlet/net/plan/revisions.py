@@ -1,4 +1,4 @@
-"""Copies of a dictionary that know in which keys they differ from it, so that a diff is cheap."""
+"""Copies of a dictionary that record their changed keys, so that a diff is cheap."""
 
 from collections.abc import Collection, Mapping
 from typing import TypeVar
@@ -10,7 +10,7 @@ V = TypeVar("V")
 
 
 class DictRevision(dict[K, V]):
-    """``base`` without ``removed`` and with ``updated``. Neither may change afterwards."""
+    """A copy of ``base`` without ``removed`` and with ``updated``. Neither may change later."""
 
     def __init__(self, base: Mapping[K, V], removed: Collection[K], updated: Mapping[K, V]) -> None:
         super().__init__(base)

@@ -1,4 +1,4 @@
-"""How packets get to other nodes and back: device, neighbours, routes, policy and settings."""
+"""Plans the VXLAN device, neighbours, routes, policy rules and sysctls of a node."""
 
 import functools
 from collections.abc import Iterable
@@ -40,7 +40,7 @@ def plan_links(
     bridges: Iterable[Bridge],
     encrypted: LinkState,
 ) -> LinkState:
-    """Everything beside the nft tables but the routes to tasks; ``encrypted`` is part of it."""
+    """A node's link state without the routes to tasks. It includes the ``encrypted`` links."""
     own_peer = topology.peers.get(topology.me)
     device = Vxlan(
         vni=VNI,
@@ -70,7 +70,7 @@ def plan_links(
 
 
 def _accept(host: HostNetworkFacts, *, has_tunnels: bool) -> frozenset[str]:
-    """The places in iptables where a rule of ours must keep others from refusing our packets."""
+    """The places in iptables that need our accept rule, or our packets would be dropped."""
     places = host.guarded
     if has_tunnels and INPUT_CHAIN in places:
         places |= {TUNNEL_INPUT}
@@ -91,7 +91,7 @@ def _rules(topology: Topology, first: int, *, encrypts: bool) -> dict[RuleMatch,
 
 @functools.lru_cache(maxsize=8)
 def _peer_links(topology: Topology) -> LinkState:
-    """The ways to the other nodes, and back to clients that came in by them."""
+    """The routes, neighbours and FDB entries for other nodes, and the reply routes through them."""
     vtep = node_address(topology.me)
     peers = {n: peer for n, peer in topology.peers.items() if n != topology.me}
     vteps = {n: node_address(n) for n in peers}
@@ -150,7 +150,7 @@ def next_hops(topology: Topology) -> dict[str, dict[int, NextHop | None]]:
 
 
 def host_sysctls() -> dict[str, str]:
-    """Settings of the whole host; who leaves puts back what was there."""
+    """The host-wide sysctls that forwarding needs. They are restored when the node leaves."""
     return {"net/ipv4/ip_forward": "1", "net/ipv4/conf/all/send_redirects": "0"}
 
 
@@ -158,18 +158,18 @@ def _device_sysctls(device: str) -> dict[str, str]:
     conf = f"net/ipv4/conf/{device}"
     return {
         f"{conf}/forwarding": "1",
-        # Loose: an answer may leave by another device than the question came in by.
+        # Loose mode: a reply may leave by another device than its request arrived on.
         f"{conf}/rp_filter": "2",
         f"{conf}/send_redirects": "0",
         # For this host's own connections from 127.0.0.1 to published ports.
         f"{conf}/route_localnet": "1",
-        # Only what the rules see passes, and they are for IPv4.
+        # Our rules filter only IPv4.
         f"net/ipv6/conf/{device}/disable_ipv6": "1",
     }
 
 
 def bridge_sysctls(device: str) -> dict[str, str]:
-    """Settings of a bridge: it answers every ARP question at once, so all packets are routed."""
+    """The sysctls of a bridge. It answers every ARP request at once, so all packets are routed."""
     conf = f"net/ipv4/conf/{device}"
     return _device_sysctls(device) | {
         f"{conf}/proxy_arp": "1",

@@ -325,7 +325,7 @@ def _element_changes(old: NftTable, new: NftTable) -> Iterator[ElementCommand]:
 
 
 class ObservedTable(msgspec.Struct, frozen=True):
-    """A table of the kernel: the items of its sets, the digests of its chains' rules, its hooks."""
+    """A table as listed by the kernel: set elements, rule digests by chain, and base chains."""
 
     sets: dict[str, dict[str, str]] = msgspec.field(default_factory=dict[str, dict[str, str]])
     chains: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict[str, tuple[str, ...]])

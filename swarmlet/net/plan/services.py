@@ -1,7 +1,7 @@
-"""What each service adds to a node's plan: virtual addresses, published ports, load balancing.
+"""Plans each service's virtual addresses, published ports and load balancing.
 
-When one service changes, its part is exchanged in what all of them add up to. Of a large
-service, only the shard with the task that changed is exchanged.
+When a service changes, only its part of the merged plan is replaced. For a large service, only the
+shard of the changed task is replaced.
 """
 
 from collections import Counter, defaultdict
@@ -29,15 +29,14 @@ R = TypeVar("R", bound=ForwardingRecord)
 
 
 class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What a service and its tasks add to a plan; or what several do, which have no ``tasks``.
+    """One service's part of a plan, or the merged parts of all services (without ``tasks``).
 
-    ``addresses`` are those of all its tasks, as keys; ``local`` has those of this node's, by task
-    and network. ``live`` are those that can be reached, as keys; ``routes`` lead to them.
-    ``sealed`` are the nodes of tasks in encrypted networks; this one only if clients of others may
-    ask it. ``claims`` is how often an address or a port is claimed.
+    The keys of ``addresses`` are all task addresses, and the keys of ``live`` the reachable ones.
+    ``local`` has the addresses on this node, by task and network. ``encrypted_nodes`` have tasks in
+    encrypted networks; this node counts only if clients may reach it through other nodes.
+    ``claims`` counts the uses of addresses and ports, to detect conflicts.
 
-    A large service has its tasks in ``shards``, by their node's number. A shard has ``pools`` in
-    place of frontends.
+    A large service has ``shards``, by node number. A shard has ``pools`` instead of frontends.
     """
 
     tasks: tuple[str, ...] = ()
@@ -45,7 +44,7 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
     local: dict[str, dict[str, str]] = msgspec.field(default_factory=dict[str, dict[str, str]])
     live: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     routes: Routes = msgspec.field(default_factory=Routes)
-    sealed: frozenset[int] = frozenset()
+    encrypted_nodes: frozenset[int] = frozenset()
     frontends: Frontends = Frontends()
     metered: dict[str, MeteredService] = msgspec.field(default_factory=dict[str, MeteredService])
     claims: int = 0
@@ -54,75 +53,74 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_conflict_free(self) -> bool:
-        """Whether nothing is claimed twice."""
+        """Whether no address or port is used twice."""
         return self.claims == len(self.addresses) + len(self.frontends.balanced)
 
 
 class ServicePlans(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of ``each`` service and plain container, and what all of them add: the ``whole``.
+    """The plan of ``each`` service and plain container, and all of them merged: the ``whole``.
 
-    ``topology`` and ``tables`` are what they were made of; ``disputes`` say which records of those
-    contradict each other.
+    ``topology`` and ``tables`` are the inputs. ``conflicts`` describe contradictory records.
     """
 
     topology: Topology | None = None
     tables: ForwardingTables = ForwardingTables()
     each: dict[str, ServicePlan] = msgspec.field(default_factory=dict[str, ServicePlan])
     whole: ServicePlan = ServicePlan()
-    disputes: tuple[str, ...] = ()
+    conflicts: tuple[str, ...] = ()
 
 
 _NO_PART: Final = ServicePlan()
 
 
 class _Change(NamedTuple):
-    """The old and the new records of a service's changed tasks. ``is_total``: it changed itself."""
+    """The old and new records of a service's changed tasks, and whether the service changed too."""
 
     key: str
-    gone: Sequence[TaskRecord]
-    come: Sequence[TaskRecord]
-    is_total: bool
+    old_records: Sequence[TaskRecord]
+    new_records: Sequence[TaskRecord]
+    service_changed: bool
 
 
 def plan_services(
     topology: Topology, tables: ForwardingTables, before: ServicePlans
 ) -> ServicePlans:
-    """The parts of a plan. Only those whose records changed are not taken from ``before``."""
+    """Plan all services, and reuse from ``before`` the parts whose records did not change."""
     old = before.topology
     same_host = old and (old.me, old.underlay_mtu) == (topology.me, topology.underlay_mtu)
-    reusable = same_host and before.whole.is_conflict_free and not before.disputes
+    reusable = same_host and before.whole.is_conflict_free and not before.conflicts
     new_parts = _build_parts(topology, tables, before if reusable else ServicePlans())
     if new_parts.whole.is_conflict_free:
         return new_parts
-    # Whose it is that two claim depends on all others.
-    tasks, disputes = _resolve_address_conflicts(topology, tables.tasks)
+    # The winner of a conflict depends on all records, so plan from scratch.
+    tasks, conflicts = _resolve_address_conflicts(topology, tables.tasks)
     new_parts = _build_parts(topology, replace(tables, tasks=tasks), ServicePlans())
     claimed = Counter(
         frontend for part in new_parts.each.values() for frontend in part.frontends.balanced
     )
-    disputes += (
+    conflicts += (
         f"{frontend}: two services have it" for frontend in sorted(claimed) if claimed[frontend] > 1
     )
-    return replace(new_parts, tables=tables, disputes=tuple(disputes))
+    return replace(new_parts, tables=tables, conflicts=tuple(conflicts))
 
 
 def _build_parts(
     topology: Topology, tables: ForwardingTables, cached: ServicePlans
 ) -> ServicePlans:
-    """The parts, of which some are ``cached``.
-
-    Of those that claim the same, the last one has it.
-    """
+    """Update the ``cached`` parts. Of two parts that claim an address or port, the later wins."""
     tasks, services = _changed_records(topology, tables, cached)
-    gone, come = _by_service(cached.tables.tasks, tasks), _by_service(tables.tasks, tasks)
-    touched = services | gone.keys() | come.keys()
+    old_records, new_records = (
+        _by_service(cached.tables.tasks, tasks),
+        _by_service(tables.tasks, tasks),
+    )
+    touched = services | old_records.keys() | new_records.keys()
     by_service = dict(cached.each)
     removed: list[ServicePlan] = []
     added: list[ServicePlan] = []
-    # The first one by its identifier comes last.
+    # The lowest identifier comes last, and so wins.
     for key in sorted(touched, reverse=True):
         old = by_service.pop(key, _NO_PART)
-        change = _Change(key, gone[key], come[key], is_total=key in services)
+        change = _Change(key, old_records[key], new_records[key], service_changed=key in services)
         new = _update_part(topology, tables, old, change)
         if new.tasks or new.shards or key in tables.services:
             by_service[key] = new
@@ -166,7 +164,7 @@ def _changed_ids(old: Mapping[str, R], new: Mapping[str, R]) -> set[str]:
     """Identifiers of records that differ: a record that did not change is the same object."""
     if old is new:
         return set()
-    # Tables keep their order and grow at the end. To walk both is faster than to look each one up.
+    # Tables keep their order and grow at the end, so walking both is faster than lookups.
     unmatched: list[str] = []
     rest = iter(new.values())
     other = next(rest, None)
@@ -184,26 +182,30 @@ def _changed_ids(old: Mapping[str, R], new: Mapping[str, R]) -> set[str]:
 def _by_service(
     tasks: Mapping[str, TaskRecord], idents: Collection[str]
 ) -> defaultdict[str, list[TaskRecord]]:
-    found = defaultdict[str, list[TaskRecord]](list)
+    grouped = defaultdict[str, list[TaskRecord]](list)
     for task in filter(None, map(tasks.get, paced(idents))):
-        found[_key(task)].append(task)
-    return found
+        grouped[_key(task)].append(task)
+    return grouped
 
 
 def _update_part(
     topology: Topology, tables: ForwardingTables, old: ServicePlan, change: _Change
 ) -> ServicePlan:
-    """The part of a service after a change. It keeps the shards that are not concerned."""
+    """The plan of a service after a change. Unaffected shards are reused."""
     service, pieces = tables.services.get(change.key), old.shards or (old,)
-    size = sum(len(piece.tasks) for piece in pieces) - len(change.gone) + len(change.come)
+    size = (
+        sum(len(piece.tasks) for piece in pieces)
+        - len(change.old_records)
+        + len(change.new_records)
+    )
     count = shard_count(service, size)
     stale = set(range(count))
-    if count and count == len(old.shards) and not change.is_total:
-        stale = {task.node % count for task in (*change.gone, *change.come)}
+    if count and count == len(old.shards) and not change.service_changed:
+        stale = {task.node % count for task in (*change.old_records, *change.new_records)}
         pieces = tuple(old.shards[number] for number in stale)
     idents = {ident for piece in pieces for ident in paced(piece.tasks)}
-    idents.difference_update(task.id for task in paced(change.gone))
-    tasks = [*map(tables.tasks.__getitem__, paced(idents)), *change.come]
+    idents.difference_update(task.id for task in paced(change.old_records))
+    tasks = [*map(tables.tasks.__getitem__, paced(idents)), *change.new_records]
     if not count:
         return _part(topology, service, tasks, tables.halted)
     members: dict[int, list[TaskRecord]] = {number: [] for number in stale}
@@ -217,7 +219,7 @@ def _update_part(
     )
     frontends = join_pools(topology, service, [pool for shard in shards for pool in shard.pools])
     return ServicePlan(
-        sealed=frozenset[int]().union(*(shard.sealed for shard in shards)),
+        encrypted_nodes=frozenset[int]().union(*(shard.encrypted_nodes for shard in shards)),
         frontends=frontends,
         claims=len(frontends.balanced),
         shards=shards,
@@ -225,14 +227,14 @@ def _update_part(
 
 
 def _other_shards(part: ServicePlan, other: ServicePlan) -> Iterable[ServicePlan]:
-    """The shards of a part that the other one does not share."""
+    """The shards of ``part`` that ``other`` does not share."""
     if len(part.shards) != len(other.shards):
         return part.shards
     return compress(part.shards, map(is_not, part.shards, other.shards))
 
 
 def _key(task: TaskRecord) -> str:
-    """Whose part a task belongs to; a plain container has one of its own."""
+    """The key of a task's part: its service, or the container itself if it has no service."""
     return task.service_id or task.id
 
 
@@ -242,21 +244,21 @@ def _replace_parts(
     added: Sequence[ServicePlan],
     all_parts: Collection[ServicePlan],
 ) -> ServicePlan:
-    """The whole of ``all_parts``: it was ``merged`` when some of them were others."""
+    """Update the ``merged`` plan after the parts ``removed`` were replaced by ``added``."""
 
     def maps(field_of: Callable[[ServicePlan], dict[K, V]]) -> dict[K, V]:
         previous, current = _merge(map(field_of, removed)), _merge(map(field_of, added))
         if previous == current:
             return field_of(merged)
-        gone = [key for key in paced(previous) if key not in current]
-        return DictRevision(field_of(merged), gone, current)
+        removed_keys = [key for key in paced(previous) if key not in current]
+        return DictRevision(field_of(merged), removed_keys, current)
 
     return ServicePlan(
         addresses=maps(lambda part: part.addresses),
         local=maps(lambda part: part.local),
         live=maps(lambda part: part.live),
         routes=maps(lambda part: part.routes),
-        sealed=frozenset[int]().union(*(part.sealed for part in all_parts)),
+        encrypted_nodes=frozenset[int]().union(*(part.encrypted_nodes for part in all_parts)),
         frontends=Frontends(
             balanced=maps(lambda part: part.frontends.balanced),
             chains=maps(lambda part: part.frontends.chains),
@@ -287,31 +289,37 @@ def _part(
     halted: frozenset[str],
     shard: tuple[int, int] | None = None,
 ) -> ServicePlan:
-    """The part of a whole service, or of a ``shard``: its number, and how many there are."""
+    """Plan a whole service, or one ``shard``, given as its number and the shard count."""
     checkpoint()
     own_number, encrypted = topology.me, topology.encrypted
     tasks = sorted(tasks, key=attrgetter("id"))
-    attached = [(task, found) for task in paced(tasks) if (found := topology.task_addresses(task))]
+    attached = [
+        (task, by_network) for task in paced(tasks) if (by_network := topology.task_addresses(task))
+    ]
     running = [pair for pair in attached if pair[0].id not in halted] if halted else attached
     is_published = service is not None and bool(service.ports)
     nexthops = next_hops(topology)
     pools: tuple[Pool, ...]
     if shard is None:
-        answering, pools, is_local = build_frontends(topology, service, running), (), True
+        frontends, pools, is_local = build_frontends(topology, service, running), (), True
     else:
         number, count = shard
-        answering, is_local = _NO_PART.frontends, own_number % count == number
+        frontends, is_local = _NO_PART.frontends, own_number % count == number
         pools = tuple(build_pools(topology, service, running, number))
-    sealed = {
+    encrypted_nodes = {
         task.node
         for task, addresses in paced(attached)
         if encrypted and addresses.keys() & encrypted and (task.node != own_number or is_published)
     }
     if service and service.on_demand and encrypted & {a.network_id for a in service.attachments}:
-        sealed.add(own_number)  # or each wake-up would build the tunnels of all nodes again
+        encrypted_nodes.add(
+            own_number
+        )  # or each wake-up would build the tunnels of all nodes again
     return ServicePlan(
         tasks=tuple(task.id for task in tasks),
-        addresses={address: "" for _, found in paced(attached) for address in found.values()},
+        addresses={
+            address: "" for _, by_network in paced(attached) for address in by_network.values()
+        },
         local={task.id: addresses for task, addresses in attached if task.node == own_number},
         live={
             address: ""
@@ -325,10 +333,10 @@ def _part(
             for network, address in addresses.items()
             if (nexthop := nexthops[network].get(task.node))
         },
-        sealed=frozenset(sealed),
-        frontends=answering,
+        encrypted_nodes=frozenset(encrypted_nodes),
+        frontends=frontends,
         metered=_metered(service, running, own_number) if is_local else {},
-        claims=sum(len(addresses) for _, addresses in attached) + len(answering.balanced),
+        claims=sum(len(addresses) for _, addresses in attached) + len(frontends.balanced),
         pools=pools,
     )
 
@@ -339,15 +347,15 @@ def _metered(
     if service is None or not (service.metered or service.on_demand):
         return {}
     local = [(task, tuple(addresses.values())) for task, addresses in tasks if task.node == node]
-    every = tuple(address for _, addresses in local for address in addresses)
+    all_addresses = tuple(address for _, addresses in local for address in addresses)
     serving = {task.id: addresses for task, addresses in local if task.serving}
-    return {service.id: MeteredService(service.on_demand, every, serving)}
+    return {service.id: MeteredService(service.on_demand, all_addresses, serving)}
 
 
 def _resolve_address_conflicts(
     topology: Topology, tasks: Mapping[str, TaskRecord]
 ) -> tuple[dict[str, TaskRecord], list[str]]:
-    """Tasks without the addresses that others have, and whose those are: the first one's."""
+    """Give each contested address to the task with the lowest id, and list the conflicts."""
     owners: dict[str, TaskRecord] = {}
     problems: list[str] = []
     resolved: dict[str, TaskRecord] = {}

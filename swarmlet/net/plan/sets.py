@@ -41,9 +41,9 @@ def _ranges(types: tuple[NftType, ...], keys: Iterable[object]) -> NftSet:
 
 
 def allowed_sources(local: LocalAddresses) -> dict[str, frozenset[str]]:
-    """For each address of a task of this node, all addresses of that task.
+    """Map each address of a local task to all addresses of that task.
 
-    A task in several networks answers by its default route, with the address it was asked by.
+    A task in several networks replies by its default route, from the address that was contacted.
     """
     return {
         address: addresses
@@ -56,7 +56,7 @@ def allowed_sources(local: LocalAddresses) -> dict[str, frozenset[str]]:
 def ip_sets(
     topology: Topology, bridges: Collection[Bridge], local: LocalAddresses
 ) -> dict[str, NftSet]:
-    """Those of table ``ip swarmlet`` that are the same whatever runs on other nodes."""
+    """The sets of table ``ip swarmlet`` that do not depend on the tasks of other nodes."""
     names = [bridge.name for bridge in bridges]
     input_verdicts = _overlay_inputs(topology) | dict.fromkeys(names, Goto(FROM_TASK))
     hairpins = ((a, b) for a, all_ in allowed_sources(local).items() for b in all_)
@@ -74,14 +74,14 @@ def ip_sets(
         "egress": _set(_ADDRESS, _egress(topology, local)),
     }
     if topology.has_tunnels:
-        # By which links may leave what is encrypted.
+        # The links by which packets of encrypted networks may leave.
         sets["inside"] = _set(_INTERFACE, ("lo", ENCRYPTED_DEVICE, *names))
     return sets
 
 
 @functools.lru_cache(maxsize=8)
 def _topology_sets(topology: Topology) -> dict[str, NftSet]:
-    """Networks and nodes."""
+    """The sets of subnets and of peers."""
     networks = topology.networks.values()
     subnets = [network.subnet for network in networks]
     others = [n for n in topology.peers if n != topology.me]
@@ -89,7 +89,7 @@ def _topology_sets(topology: Topology) -> dict[str, NftSet]:
         "overlay": _ranges(_ADDRESS, subnets),
         "pairs": _ranges(_ADDRESS_PAIR, ((s, s) for s in subnets)),
         "internal": _ranges(_ADDRESS, (n.subnet for n in networks if n.internal)),
-        # Everybody behind a node's router has that router's address.
+        # A peer behind NAT shares its address with all machines behind that router.
         "peers": _set(_ADDRESS, (p.addr for p in topology.peers.values() if not p.behind_nat)),
         "zones": NftSet((NftType.SOURCE_MAC,), {vtep_mac(n): n for n in others}, NftType.ZONE),
         "entries": NftSet((NftType.ZONE,), {n: REPLY | n for n in others}, NftType.PACKET_MARK),
@@ -122,9 +122,9 @@ def _overlay_inputs(topology: Topology) -> dict[str, str | Goto]:
 
 
 def _egress(topology: Topology, local: LocalAddresses) -> Iterator[str]:
-    """Addresses in internal networks whose tasks have a way out, by another network.
+    """Addresses in internal networks whose tasks also have a non-internal network.
 
-    The engine may lead the default route of such a task through the internal one.
+    The engine may put the default route of such a task on the internal network.
     """
     for addresses in local.values():
         internal = [
@@ -135,7 +135,7 @@ def _egress(topology: Topology, local: LocalAddresses) -> Iterator[str]:
 
 
 def _sources(local: LocalAddresses) -> Iterator[tuple[str, str]]:
-    """Which source addresses a bridge may bring: all of every task that is plugged into it."""
+    """The allowed source addresses on each bridge: all addresses of its connected tasks."""
     for addresses in local.values():
         for network in addresses:
             for address in addresses.values():
@@ -143,7 +143,7 @@ def _sources(local: LocalAddresses) -> Iterator[tuple[str, str]]:
 
 
 def bridge_sets(host: HostNetworkFacts, local: LocalAddresses) -> dict[str, NftSet]:
-    """Whose a port is, and what it may bring; and what the others may not, or may."""
+    """The sets of table ``bridge swarmlet``: identified ports, and the addresses each may use."""
     task_sources = allowed_sources(local)
     owners = {name: port.owner for name, port in sorted(host.ports.items()) if port.owner}
     owned = {owner.address for owner in owners.values()}

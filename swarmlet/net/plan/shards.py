@@ -16,7 +16,7 @@ from swarmlet.net.plan.frontends import Backends, Frontends, TaskAddresses, buil
 from swarmlet.net.plan.ruleset import GotoPool, NftChain, key_text
 from swarmlet.net.plan.topology import Topology
 
-#: The most tasks of a service that has no shards, and of an average shard.
+#: The task limit for a service without shards, and for the average shard.
 SHARD_SIZE: Final = 256
 
 #: A change also replaces the rule that draws a pool, so beyond this number shards grow instead.
@@ -36,7 +36,7 @@ class Pool(NamedTuple):
 
 
 def shard_count(service: ServiceRecord | None, tasks: int) -> int:
-    """A power of two, so that it seldom changes; or 0 for a service that is planned whole.
+    """The number of shards of a service: a power of two, so that it seldom changes, or 0.
 
     A sticky service has no shards: its rule is short anyway, and each slot depends on all backends.
     """
@@ -48,7 +48,7 @@ def shard_count(service: ServiceRecord | None, tasks: int) -> int:
 def build_pools(
     topology: Topology, service: ServiceRecord | None, tasks: Collection[TaskAddresses], shard: int
 ) -> Iterator[Pool]:
-    """The pools of a shard with these tasks. None is empty."""
+    """Build the non-empty pools of a shard that has these tasks."""
     if service is None:
         return
     unsplit = replace(service, canary_share=100)

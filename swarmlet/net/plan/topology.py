@@ -18,7 +18,7 @@ from swarmlet.net.plan.facts import DEFAULT_MTU, LocalTunnel
 
 
 class Bridge(msgspec.Struct, frozen=True):
-    """A bridge that this node needs, since a task of it is in that network."""
+    """The bridge of a network in which this node has a task."""
 
     network_id: str
     name: str
@@ -36,7 +36,7 @@ def _subnet(text: str) -> ipaddress.IPv4Network | None:
 
 
 def in_subnets(address: str, subnets: Iterable[str]) -> bool:
-    """Whether an address is in one of these."""
+    """Whether an address is in one of these subnets."""
     return is_address(address) and any(
         ipaddress.IPv4Address(address) in network
         for subnet in subnets
@@ -45,19 +45,18 @@ def in_subnets(address: str, subnets: Iterable[str]) -> bool:
 
 
 def path_mtu(network: NetworkRecord, underlay_mtu: int, *, tunnelled: bool = False) -> int:
-    """The largest packet of a network that goes to another node.
+    """The largest packet of a network that can be sent to another node.
 
-    Wrapped, it is no larger than the network's MTU, by which Docker means just that: who sets it
-    knows of a path that carries less than the nodes' own links.
+    As in Docker, a network's MTU limits the encapsulated packet: users set it for a narrow path.
     """
     overhead = VXLAN_OVERHEAD + (ENCRYPTION_OVERHEAD if network.encrypted or tunnelled else 0)
     return min(network.mtu or underlay_mtu, underlay_mtu) - overhead
 
 
 def reply_mtu(topology: "Topology", *, encrypted: bool, tunnelled: bool = False) -> int:
-    """As a route has it: the largest packet to a client that came in by another node, if limited.
+    """The MTU of reply routes, or 0 for none.
 
-    One route serves all networks, so the smallest MTU that somebody has set counts.
+    One route serves all networks, so the least counts.
     """
     networks = [n for n in topology.networks.values() if n.mtu and n.encrypted is encrypted]
     limits = [path_mtu(network, topology.underlay_mtu, tunnelled=tunnelled) for network in networks]
@@ -65,7 +64,7 @@ def reply_mtu(topology: "Topology", *, encrypted: bool, tunnelled: bool = False)
 
 
 def bridge_of(network: NetworkRecord, underlay_mtu: int, encryption: Encryption) -> Bridge:
-    """A network's bridge as it is made now: for what fits through the underlay, or its tunnels."""
+    """The bridge to create for a network, with an MTU that fits the underlay or the tunnels."""
     fits = path_mtu(replace(network, mtu=0), underlay_mtu, tunnelled=encryption is Encryption.ON)
     return Bridge(
         network_id=network.id,
@@ -77,9 +76,9 @@ def bridge_of(network: NetworkRecord, underlay_mtu: int, encryption: Encryption)
 
 
 def new_bridge(bridge: Bridge) -> tuple[str, ...]:
-    """Make a bridge as an engine does, in lines for ``ip``.
+    """The ``ip`` commands that create a bridge as an engine does.
 
-    Its hardware address is given, as rules name it: else it follows those of the ports.
+    The MAC address is fixed, because rules match it. Otherwise it would follow the ports' MACs.
     """
     gateway = ipaddress.IPv4Address(bridge.gateway)
     mac = gateway.packed.hex(":")
@@ -92,10 +91,10 @@ def new_bridge(bridge: Bridge) -> tuple[str, ...]:
 
 
 class Topology:
-    """Nodes and networks, as node ``me`` sees them: what there is before any task runs.
+    """The cluster's nodes and networks, from the viewpoint of node ``me``.
 
-    What does not make sense is left out, and named in ``problems``. A topology is equal to itself
-    only, and never changes: what was made of it is still right as long as it is the same one.
+    Invalid records are skipped and described in ``problems``. A topology is immutable and compares
+    by identity, so it can be a cache key.
     """
 
     def __init__(
@@ -118,7 +117,7 @@ class Topology:
             if 0 < peer.number < 4096 and is_address(peer.addr)
         }
         self.networks = dict(self._usable(networks))
-        #: Networks whose packets between nodes are encrypted, and nodes they can be exchanged with.
+        #: The networks whose packets between nodes are encrypted.
         self.encrypted = frozenset(n for n, network in self.networks.items() if network.encrypted)
         own_peer = self.peers.get(own_number)
         self.behind_nat = own_peer is not None and own_peer.behind_nat
@@ -126,7 +125,7 @@ class Topology:
         paths = {n: path_between(own_peer, p) for n, p in self.peers.items() if n != own_number}
         #: Nodes that get plain VXLAN.
         self.plain = frozenset(n for n, path in paths.items() if path is PeerPath.PLAIN)
-        #: Whether the node has tunnels whatever tasks there are, and whether it has their rules.
+        #: Whether the node needs tunnels even without tasks, and whether it needs their rules.
         self.keeps_tunnels = bool(self.encryption) or len(self.plain) < len(paths)
         self.has_tunnels = self.keeps_tunnels or bool(self.encrypted)
         self.keyed = (
@@ -169,8 +168,8 @@ class Topology:
             tunnel = peer.tunnel
             if number == self.me or tunnel is None or not tunnel.usable:
                 continue
-            is_wanted = self.encrypted or self.encryption or number not in self.plain
-            if not is_wanted or (self.behind_nat and peer.behind_nat):
+            needs_tunnel = self.encrypted or self.encryption or number not in self.plain
+            if not needs_tunnel or (self.behind_nat and peer.behind_nat):
                 continue
             name = peer.hostname or peer.id
             for key in filter(is_key, tunnel.lanes):
@@ -184,7 +183,7 @@ class Topology:
                 yield number, peer
 
     def reachability(self, number: int) -> Reachability:
-        """What is thought of a node; this one knows better of itself."""
+        """The reachability of a node. This node always counts as ready."""
         if number == self.me:
             return Reachability.READY
         has_path = number in self.plain or number in self.tunnelled
@@ -203,8 +202,8 @@ class Topology:
         }
 
 
-#: The same records give the same topology.
-checked = functools.lru_cache(maxsize=8)(Topology)
+#: Returns the same object for the same records, so that dependent caches hit.
+cached_topology = functools.lru_cache(maxsize=8)(Topology)
 
 
 def _identifier(record: PeerRecord | NetworkRecord) -> str:

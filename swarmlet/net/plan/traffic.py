@@ -23,7 +23,7 @@ class PacketCounts(NamedTuple):
 
 
 class MeteredService(NamedTuple):
-    """The addresses of a service's tasks on this node: of all, and by task of those that serve."""
+    """A service's addresses on this node: of all its tasks, and of each serving task."""
 
     on_demand: bool
     addresses: tuple[str, ...]
@@ -70,7 +70,7 @@ _CHAINS: Final = {
 
 
 def with_meters(table: NftTable, services: Collection[MeteredService]) -> NftTable:
-    """Add the counters for these services. Refusals by tasks of those on demand are dropped."""
+    """Add the counters for these services, and rules that drop refusals by on-demand tasks."""
     if not services:
         return table
     addresses = {address: "" for service in services for address in service.addresses}
@@ -82,7 +82,7 @@ def with_meters(table: NftTable, services: Collection[MeteredService]) -> NftTab
 
 
 def holding_chain(service_id: str, *, published: bool) -> NftChain:
-    """Log and drop first packets. That leaves no flow, so a repeated packet is a first one again.
+    """The chain of a sleeping service: it logs and drops first packets, so clients retransmit.
 
     A packet that could not open a connection returns, and is refused as by any empty service.
     """
@@ -101,7 +101,7 @@ def holding_chain(service_id: str, *, published: bool) -> NftChain:
 
 
 def without_log(chains: Mapping[str, NftChain]) -> dict[str, NftChain]:
-    """The chains for a kernel that cannot log. Clients still wait, but nobody hears of them."""
+    """The chains without log rules. Clients still wait, but they are not reported."""
     return {
         name: NftChain(tuple(rule for rule in chain.rules if not isinstance(rule, _LogRule)))
         for name, chain in chains.items()

@@ -1,11 +1,10 @@
-"""Encrypted networks: VXLAN inside WireGuard, and no way beside it.
+"""Plans the links of encrypted networks: VXLAN inside WireGuard, with no unencrypted fallback.
 
-Their packets have a VXLAN device of their own. It sends to other nodes' addresses inside of
-tunnels, to which no other way leads; replies to the node that a client came in by have policy rules
-of their own, which refuse what finds no route. Rules that stop what would leave, or comes, any
-other way are in :mod:`swarmlet.net.plan.filtering`.
+They have their own VXLAN device, which sends to addresses that only the tunnels reach. Replies to a
+client's entry node have their own policy rules, which refuse a packet without a route. The rules
+against leaks are in :mod:`swarmlet.net.plan.filtering`.
 
-Other networks use the same device towards nodes behind NAT, and in a cluster that encrypts all.
+Other networks use the same device towards nodes behind NAT, and if all traffic is encrypted.
 """
 
 import functools
@@ -39,28 +38,25 @@ from swarmlet.net.plan.links import (
 from swarmlet.net.plan.routing import reply_route, via_node
 from swarmlet.net.plan.topology import Topology, reply_mtu
 
-_LANE_PLACES: Final = (NodeAddressKind.FIRST_LANE, NodeAddressKind.SECOND_LANE)
+_LANE_ADDRESS_KINDS: Final = (NodeAddressKind.FIRST_LANE, NodeAddressKind.SECOND_LANE)
 
-#: Seconds: tunnels in use, and of a lane that is about to be used, are kept ready, so that the
-#: first packet waits for no handshake (WireGuard forgets one after 180). And an interface that is
-#: new, as its host has booted, greets the others at once: they would go on with the old tunnel, and
-#: were seen to do so for 27.
+#: Keepalive interval in seconds, so that no packet waits for a handshake (a session lasts 180 s).
+#: It also makes a rebooted host shake hands at once; peers kept using the old session for 27 s.
 KEEPALIVE: Final = 20
 
-#: Seconds, for a node behind NAT: only its own packets open its router, and show the others a new
-#: address or port.
+#: Keepalive interval behind NAT: only the node's packets open its router and announce its address.
 NAT_KEEPALIVE: Final = 5
 
-#: Where a packet to another node's tunnel goes that finds no tunnel.
+#: The fallback route for tunnel addresses while their tunnel is missing.
 _UNREACHABLE_ROUTE: Final = Destination(LANE_POOL, kind="unreachable")
 
 
 def tunnel_problems(
     topology: Topology, no_tunnel: str, hosting_nodes: AbstractSet[int]
 ) -> Iterator[str]:
-    """Why tasks of encrypted networks, on these nodes, are not reached: one sentence for each.
+    """Describe why encrypted tasks on these nodes are unreachable.
 
-    ``no_tunnel`` says why this node has no keys, where it has none.
+    ``no_tunnel`` is the reason why this node has no keys, if it has none.
     """
     if not topology.has_tunnels:
         return
@@ -81,9 +77,9 @@ def tunnel_problems(
 
 @functools.lru_cache(maxsize=8)
 def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) -> LinkState:
-    """What is there for encrypted networks, beside their bridges.
+    """The devices, tunnels and routes for encrypted networks.
 
-    ``required``: packets of them may have to go to other nodes, or come from there.
+    ``required``: their packets may have to pass between this node and others.
     """
     if not topology.has_tunnels:
         return LinkState()
@@ -98,10 +94,12 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
     mtu = reply_mtu(topology, encrypted=True)
     routes |= {reply_route(FIRST_ENCRYPTED_TABLE + n): via_node(n, device, mtu=mtu) for n in vteps}
     tunnels = dict(_tunnels(topology, underlay_mtu, own_tunnel))
-    own_address = node_address(topology.me, _LANE_PLACES[own_tunnel.keys.lane])
+    own_address = node_address(topology.me, _LANE_ADDRESS_KINDS[own_tunnel.keys.lane])
     lane_device = LANE_DEVICES[own_tunnel.keys.lane]
     for n, lane in _peer_lanes(topology):
-        routes[node_address(n, _LANE_PLACES[lane])] = NextHop(lane_device, source=own_address)
+        routes[node_address(n, _LANE_ADDRESS_KINDS[lane])] = NextHop(
+            lane_device, source=own_address
+        )
     return LinkState(
         devices={
             device: Vxlan(
@@ -115,12 +113,14 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
         tunnels=tunnels,
         addresses=frozenset([OnDevice(f"{vtep}/32", device)])
         | {
-            OnDevice(f"{node_address(topology.me, _LANE_PLACES[lane])}/32", LANE_DEVICES[lane])
+            OnDevice(
+                f"{node_address(topology.me, _LANE_ADDRESS_KINDS[lane])}/32", LANE_DEVICES[lane]
+            )
             for lane in LANES
             if LANE_DEVICES[lane] in tunnels
         },
         fdb={
-            OnDevice(vtep_mac(n), device): node_address(n, _LANE_PLACES[peer.tunnel.lane])
+            OnDevice(vtep_mac(n), device): node_address(n, _LANE_ADDRESS_KINDS[peer.tunnel.lane])
             for n, peer in topology.keyed.items()
             if peer.tunnel
         },
@@ -132,7 +132,7 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
 def _tunnels(
     topology: Topology, underlay_mtu: int, own_tunnel: LocalTunnel
 ) -> Iterator[tuple[str, Tunnel]]:
-    """An interface for each lane of this node, which knows both lanes of the others."""
+    """A WireGuard interface for each lane of this node, with both lanes of each peer."""
     ports = lane_ports(topology.data_port)
     for lane, key in enumerate(own_tunnel.keys.lanes):
         if not key:
@@ -147,7 +147,7 @@ def _tunnels(
                 peers={
                     peer.tunnel.lanes[peer_lane]: TunnelPeer(
                         endpoint="" if peer.behind_nat else f"{peer.addr}:{ports[peer_lane]}",
-                        address=node_address(n, _LANE_PLACES[peer_lane]),
+                        address=node_address(n, _LANE_ADDRESS_KINDS[peer_lane]),
                         keepalive=_keepalive(topology, peer, peer_lane) if is_active else 0,
                     )
                     for n, peer_lane in _peer_lanes(topology)
@@ -161,15 +161,15 @@ def _tunnels(
 def lanes_across_nat(topology: Topology) -> list[str]:
     """The addresses inside the tunnels of peers, where one of the two ends is behind NAT."""
     return [
-        node_address(n, place)
+        node_address(n, kind)
         for n, peer in topology.keyed.items()
         if topology.behind_nat or peer.behind_nat
-        for place in _LANE_PLACES
+        for kind in _LANE_ADDRESS_KINDS
     ]
 
 
 def _keepalive(topology: Topology, peer: PeerRecord, lane: int) -> int:
-    """A node behind NAT keeps both lanes of a peer open, which cannot open its next one."""
+    """The keepalive for a peer's lane. Behind NAT both lanes stay open, as the peer cannot dial."""
     if topology.behind_nat:
         return NAT_KEEPALIVE
     return KEEPALIVE if peer.tunnel and lane == peer.tunnel.lane and not peer.behind_nat else 0

@@ -27,18 +27,18 @@ from swarmlet.net.plan.relay import RelayPort
 from swarmlet.net.relay import control
 from swarmlet.net.relay.server import RelayServer
 
-#: Seconds between looks at the table and at ports that are taken; and while nothing is pending.
-LOOK_EVERY: Final = 1.0
-IDLE_LOOK_EVERY: Final = 5.0
+#: Seconds between checks of the table: while work is pending, and while idle.
+POLL_INTERVAL: Final = 1.0
+IDLE_POLL_INTERVAL: Final = 5.0
 
-#: Seconds for each message of a handover.
-HANDOVER_WITHIN: Final = 5.0
+#: Timeout in seconds for each message of a handover.
+HANDOVER_TIMEOUT: Final = 5.0
 
 log = logging.getLogger(__name__)
 
 
 class RelayProcess:
-    """Serves clients, follows the table and answers at the control socket."""
+    """The relay's main loop: it serves clients, reloads the table and answers control requests."""
 
     def __init__(self, table: Path) -> None:
         self._selector = selectors.DefaultSelector()
@@ -61,7 +61,7 @@ class RelayProcess:
     def _take_over(self, pid: int) -> None:
         try:
             with control.new_socket() as sock, control.socket_address(self._directory) as address:
-                sock.settimeout(HANDOVER_WITHIN)
+                sock.settimeout(HANDOVER_TIMEOUT)
                 sock.connect(address)
                 sock.send(control.HAND_OVER)
                 self._server.take_over(sock)
@@ -72,19 +72,19 @@ class RelayProcess:
 
     def run(self) -> None:
         """Serve until the table is gone, or a successor has taken over and no client is left."""
-        server, looked_at = self._server, time.monotonic()
+        server, checked_at = self._server, time.monotonic()
         while not server.is_finished:
-            pause = LOOK_EVERY if server.has_chores else IDLE_LOOK_EVERY
-            for key, events in self._selector.select(looked_at + pause - time.monotonic()):
+            pause = POLL_INTERVAL if server.has_pending_work else IDLE_POLL_INTERVAL
+            for key, events in self._selector.select(checked_at + pause - time.monotonic()):
                 sock = cast("socket.socket", key.fileobj)
                 if sock.fileno() >= 0:  # an earlier event may have closed it
                     key.data(sock, events)
-            if time.monotonic() >= looked_at + pause:
+            if time.monotonic() >= checked_at + pause:
                 if not self._table.path.exists():
                     return
                 self._read_table()
                 server.tidy()
-                looked_at = time.monotonic()
+                checked_at = time.monotonic()
 
     def _read_table(self) -> None:
         if not self._table.changed():
@@ -102,8 +102,8 @@ class RelayProcess:
 
     def _answer(self, sock: socket.socket, _events: int) -> None:
         self._selector.unregister(sock)
-        with sock, suppress(OSError):  # who asked is gone
-            sock.settimeout(HANDOVER_WITHIN)
+        with sock, suppress(OSError):  # the requester has disconnected
+            sock.settimeout(HANDOVER_TIMEOUT)
             request = sock.recv(control.MESSAGE_SIZE)
             if request == control.HAND_OVER:
                 self._server.hand_over(sock)
@@ -115,17 +115,17 @@ class RelayProcess:
 
 
 def _kill(pid: int) -> None:
-    """Wait for its end too, or its ports would count as those of another program."""
+    """Kill a process and wait for its exit, so that its ports are free."""
     descriptor = os.pidfd_open(pid)
     try:
         signal.pidfd_send_signal(descriptor, signal.SIGKILL)
-        select.select([descriptor], [], [], HANDOVER_WITHIN)
+        select.select([descriptor], [], [], HANDOVER_TIMEOUT)
     finally:
         os.close(descriptor)
 
 
 def main() -> int:
-    """Run until told to end; returns the exit status."""
+    """Run the relay until its table is removed or it is replaced; return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m swarmlet.net.relay")
     parser.add_argument("--table", type=Path, required=True, help="where to listen")
     parser.add_argument("--record", type=Path, required=True, help="names the running relay")
@@ -136,7 +136,7 @@ def main() -> int:
     os.umask(0o077)  # for the control socket
     relay = RelayProcess(options.table)
     relay.start(options.record)
-    # It is never released: a successor may write its own at that moment.
+    # The record is never deleted: a successor may be writing its own at that moment.
     process.PidFile(options.record, options.version)
     process.notify_ready(options.ready_fd or ())
     log.info("relay-ready version=%s", __version__)

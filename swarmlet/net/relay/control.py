@@ -11,7 +11,7 @@ TABLE: Final = "relay.table"
 RECORD: Final = "relay.json"
 _SOCKET: Final = "relay.sock"
 
-#: Request: use the table now. The answer is a JSON list of what the relay cannot do.
+#: Request: reload the table. The answer is a JSON list of problems.
 REFRESH: Final = b"refresh"
 
 #: Request: send each listener and each UDP flow as a message, and accept no more clients.
@@ -22,7 +22,7 @@ MESSAGE_SIZE: Final = 65_536
 
 
 def new_socket() -> socket.socket:
-    """A socket for either end."""
+    """Create a control socket, for the client or the server."""
     return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
@@ -33,7 +33,7 @@ def socket_file(directory: Path) -> Path:
 
 @contextmanager
 def socket_address(directory: Path) -> Iterator[str]:
-    """A name of that file that fits the 107 bytes of a socket's address. Raises OSError."""
+    """A path to the control socket within the limit of 107 bytes. Raises OSError."""
     descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{descriptor}/{_SOCKET}"

@@ -11,14 +11,14 @@ from swarmlet.net.plan.relay import RelayPort, source_address
 _IP_FREEBIND: Final = 15
 _IP_BIND_ADDRESS_NO_PORT: Final = 24
 
-#: Values of SO_LINGER: what closing a TCP socket sends.
+#: Values of SO_LINGER: whether closing a TCP socket sends RST or FIN.
 RESET: Final = struct.pack("ii", 1, 0)
 FINISH: Final = struct.pack("ii", 0, 0)
 
-#: Bytes that may wait in the kernel for a slow reader, beside those on their way.
+#: The limit of unsent bytes in the kernel for a slow reader.
 _UNSENT_BYTES: Final = 128 * 1024
 
-#: Seconds of silence after which a peer is asked whether it is still there.
+#: Idle seconds before TCP keepalive probes begin.
 _KEEPALIVE_AFTER: Final = 600
 
 #: The same for a peer that has finished sending; the kernel tracks such a connection for 60 s.
@@ -31,14 +31,14 @@ LOOPBACK: Final = "::1"
 
 
 class RelayListener:
-    """A socket for the clients of one port."""
+    """The listening socket of one published port, with the ranges of allowed clients."""
 
     def __init__(self, sock: socket.socket, port: RelayPort) -> None:
         self.sock = sock
         self.set_port(port)
 
     def set_port(self, port: RelayPort) -> None:
-        """Use the allowed ranges of this entry of the table."""
+        """Update the port's settings and its allowed ranges."""
         self.port = port
         self._ranges = [ipaddress.IPv6Network(text) for text in port.allowed or ()]
 
@@ -51,9 +51,9 @@ class RelayListener:
 
 
 def listen(port: RelayPort) -> socket.socket:
-    """Open a port, also at an address that the machine gets later. Raises OSError.
+    """Listen on a port, even at an address that the machine does not have yet. Raises OSError.
 
-    Without SO_REUSEPORT: the clients of another program that sets it would be shared with that.
+    SO_REUSEPORT is not set: it would share the port with another program that sets it.
     """
     sock = _new_socket(socket.AF_INET6, port.protocol)
     try:
@@ -88,17 +88,17 @@ def connect(port: RelayPort, client: str) -> socket.socket:
 
 
 def probe_half_closed(sock: socket.socket) -> bool:
-    """Have the kernel ask a peer more often whether it is there; returns False once it is not."""
+    """Shorten the keepalive of a half-closed socket; return False once the peer is gone."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _HALF_CLOSED_KEEPALIVE_AFTER)
     return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] != _TCP_CLOSE
 
 
 def _new_socket(family: socket.AddressFamily, protocol: str) -> socket.socket:
-    """Accepted sockets inherit the options of their listener."""
+    """Create a non-blocking socket. Accepted sockets inherit its options."""
     if protocol == "udp":
         return socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    # If the relay is killed, no peer must take a part of a stream for all of it.
+    # If the relay is killed, peers get a reset, and do not mistake a partial stream for a whole.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_AFTER)

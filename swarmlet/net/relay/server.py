@@ -21,21 +21,21 @@ from swarmlet.net.relay.udp import FlowKey, UdpRelay
 #: TCP connections, and as many UDP flows. The kernel has no more source ports for one task.
 MAX_CLIENTS: Final = 20_000
 
-#: Seconds for which a port that another program had must be free: that program may be restarting.
+#: Seconds that a port must be free after another program had it, since that may be restarting.
 FREE_FOR: Final = 120.0
 
 #: Descriptors for the log, the table and the control socket.
 _SPARE_FILES: Final = 32
 
-#: Ports that an answer names.
-_NAMED: Final = 20
+#: The limit of failed ports that are logged or reported.
+_MAX_REPORTED: Final = 20
 
 log = logging.getLogger(__name__)
 
 _Key = tuple[str, str, int]
 
 #: A message of a handover, beside its socket: a listener's port, or a flow with its port.
-_Handed = tuple[RelayPort, FlowKey | None]
+_HandoverMessage = tuple[RelayPort, FlowKey | None]
 
 
 def _key(port: RelayPort) -> _Key:
@@ -43,7 +43,7 @@ def _key(port: RelayPort) -> _Key:
 
 
 class RelayServer:
-    """The listeners and their clients. A selector's data is called with a socket and its events."""
+    """The relay's listeners and clients. Each selector key's data is its event callback."""
 
     def __init__(self, selector: BaseSelector) -> None:
         self._selector = selector
@@ -53,21 +53,21 @@ class RelayServer:
         self._listeners: dict[_Key, RelayListener] = {}
         self._failures: dict[_Key, str] = {}
         self._taken_at: dict[_Key, float] = {}
-        self._files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - _SPARE_FILES
+        self._max_files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - _SPARE_FILES
         self.is_retired = False
 
     @property
     def is_finished(self) -> bool:
-        """Whether it accepts no more clients, and its last connection has ended."""
+        """Whether the server is retired and its last connection has ended."""
         return self.is_retired and not self._tcp.connections
 
     @property
-    def has_chores(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Whether :meth:`tidy` should be called soon."""
         return self.is_retired or bool(self._failures)
 
     def set_ports(self, ports: Iterable[RelayPort]) -> None:
-        """Listen on these ports, and end what they do not allow."""
+        """Listen on exactly these ports, and close the connections that are no longer allowed."""
         self._wanted = {_key(port): port for port in ports}
         self._failures = {k: v for k, v in self._failures.items() if k in self._wanted}
         self._taken_at = {k: v for k, v in self._taken_at.items() if k in self._failures}
@@ -84,19 +84,19 @@ class RelayServer:
         return _key(listener.port) in self._wanted and listener.admits(client)
 
     def tidy(self) -> None:
-        """Try the ports again that could not be opened, and forget clients that are gone."""
+        """Retry failed ports, and close abandoned connections and idle flows."""
         self._open(list(self._failures))
         self._tcp.close_abandoned()
         self._udp.close_idle(keep=self._udp.limit)
-        if self._tcp.turned_away:
-            log.warning("clients-refused count=%d limit=%d", self._tcp.turned_away, self._tcp.limit)
-            self._tcp.turned_away = 0
+        if self._tcp.refused:
+            log.warning("clients-refused count=%d limit=%d", self._tcp.refused, self._tcp.limit)
+            self._tcp.refused = 0
 
     def problems(self) -> list[str]:
         """Why some IPv6 clients are not served."""
-        failed = [f"at {self._wanted[key]}: {why}" for key, why in self._failures.items()]
-        if len(failed) > _NAMED:
-            failed[_NAMED:] = [f"at {len(failed) - _NAMED} more ports"]
+        failed = [f"at {self._wanted[key]}: {reason}" for key, reason in self._failures.items()]
+        if len(failed) > _MAX_REPORTED:
+            failed[_MAX_REPORTED:] = [f"at {len(failed) - _MAX_REPORTED} more ports"]
         if self._tcp.connections and not all(map(self._tcp.has_room, self._listeners.values())):
             failed.append(f"beyond the {len(self._tcp.connections)} connections that are open")
         return [f"IPv6 clients are not served {text}" for text in failed]
@@ -109,7 +109,7 @@ class RelayServer:
                 if is_taken := exc.errno == errno.EADDRINUSE:
                     self._taken_at[key] = time.monotonic()
                 reason = "another program listens there" if is_taken else str(exc.strerror)
-                if key not in self._failures and len(self._failures) < _NAMED:
+                if key not in self._failures and len(self._failures) < _MAX_REPORTED:
                     log.warning("port-not-opened port=%s reason=%s", self._wanted[key], reason)
                 self._failures[key] = reason
                 continue
@@ -121,12 +121,12 @@ class RelayServer:
                 self._failures.pop(key, None)
         # A connection needs two descriptors, a flow one.
         self._tcp.limit = self._udp.limit = min(
-            MAX_CLIENTS, (self._files - len(self._listeners)) // 3
+            MAX_CLIENTS, (self._max_files - len(self._listeners)) // 3
         )
 
     def _listen(self, port: RelayPort) -> socket.socket:
-        of_clients = 2 * len(self._tcp.connections) + len(self._udp.flows)
-        if len(self._listeners) >= min(self._files // 2, self._files - of_clients):
+        client_files = 2 * len(self._tcp.connections) + len(self._udp.flows)
+        if len(self._listeners) >= min(self._max_files // 2, self._max_files - client_files):
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         return listeners.listen(port)
 
@@ -149,26 +149,26 @@ class RelayServer:
             self._close(listener)
 
     def hand_over(self, successor: socket.socket) -> None:
-        """Send the listeners and flows, with whatever waits in them; retire. Raises OSError."""
+        """Send the listening sockets and UDP flows to a successor, and retire. Raises OSError."""
         if self.is_retired:
             return
-        handed: list[tuple[_Handed, socket.socket]] = [
+        messages: list[tuple[_HandoverMessage, socket.socket]] = [
             *(((listener.port, None), listener.sock) for listener in self._listeners.values()),
             *(((flow.listener.port, key), flow.sock) for key, flow in self._udp.flows.items()),
         ]
-        for (port, flow_key), sock in handed:
+        for (port, flow_key), sock in messages:
             # Ranges may be longer than a message; the successor reads them from the table.
             message = msgspec.json.encode((msgspec.structs.replace(port, allowed=()), flow_key))
             socket.send_fds(successor, [message], [sock.fileno()])
         self.retire()
 
     def take_over(self, predecessor: socket.socket) -> None:
-        """Receive what :meth:`hand_over` sends. Raises OSError."""
+        """Receive the listening sockets and UDP flows of a predecessor. Raises OSError."""
         while True:
             message, descriptors, _, _ = socket.recv_fds(predecessor, control.MESSAGE_SIZE, 1)
             if not descriptors:
                 return
-            port, flow_key = msgspec.json.decode(message, type=_Handed)
+            port, flow_key = msgspec.json.decode(message, type=_HandoverMessage)
             sock = socket.socket(fileno=descriptors[0])
             sock.setblocking(False)  # noqa: FBT003 - it takes no keyword
             if flow_key is None:

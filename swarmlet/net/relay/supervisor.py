@@ -14,7 +14,7 @@ import trio
 import swarmlet
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.net.detached.supervisor import PUBLISHED_WITHIN, ProcessSupervisor
+from swarmlet.net.detached.supervisor import PUBLISH_TIMEOUT, ProcessSupervisor
 from swarmlet.net.kernel.monitor import watch_ipv6_addresses
 from swarmlet.net.plan.relay import RelayPort, relay_ports
 from swarmlet.net.relay import control
@@ -24,8 +24,8 @@ from swarmlet.runtime.wakeup import Wakeup
 #: Seconds for which the relay stays without an address: connections outlive a link that flaps.
 ADDRESS_GRACE: Final = 120.0
 
-#: Seconds for the relay to answer; it takes a millisecond, and a little more for each new port.
-ANSWERS_WITHIN: Final = 3.0
+#: Timeout in seconds for the relay's answer, which takes about a millisecond.
+ANSWER_TIMEOUT: Final = 3.0
 
 _ADDRESSES: Final = Path("/proc/net/if_inet6")
 
@@ -33,13 +33,13 @@ log = structlog.get_logger(__name__)
 
 
 class RelaySupervisor(ProcessSupervisor):
-    """Keeps one relay running for ``directory``, for as long as it has something to do."""
+    """Keeps one relay running while it is needed, with its files in ``directory``."""
 
     def __init__(self, directory: Path, *, version: str = swarmlet.__version__) -> None:
         super().__init__("relay", directory / control.TABLE, directory / control.RECORD, version)
         self._tables = ForwardingTables()
         self._changed = Wakeup()
-        self._settled = trio.Event()
+        self._settled = Wakeup()
         self._settled.set()
         self._stop_at = math.inf
 
@@ -48,13 +48,13 @@ class RelaySupervisor(ProcessSupervisor):
         previous, self._tables = self._tables, tables
         if _relevant(tables) == _relevant(previous):
             return  # most changes concern tasks
-        if self._runs and self._settled.is_set():
-            self._settled = trio.Event()
+        if self._runs:
+            self._settled.clear()
         self._changed.set()
 
     async def wait_applied(self) -> None:
-        """Wait a while for the relay to listen as the records say, if it is needed."""
-        with trio.move_on_after(PUBLISHED_WITHIN):
+        """Wait with a timeout until the relay listens on the ports of the latest records."""
+        with trio.move_on_after(PUBLISH_TIMEOUT):
             await self._settled.wait()
 
     async def _supervise(self) -> None:
@@ -74,7 +74,7 @@ class RelaySupervisor(ProcessSupervisor):
                 await self._changed.wait_until(deadline)
 
     async def _apply(self, ports: Collection[RelayPort]) -> float:
-        """Start, inform or stop the relay; returns when to look again."""
+        """Start, update or stop the relay; return the time of the next check."""
         now = trio.current_time()
         if ports and has_clients_address(ports):
             self._stop_at = math.inf
@@ -117,10 +117,10 @@ class RelaySupervisor(ProcessSupervisor):
         return f"the relay (process {pid}) does not answer" if is_silent else ""
 
     async def _refresh(self) -> tuple[str, ...] | None:
-        """Have the relay use its table; returns its problems, or None if it does not answer."""
+        """Make the relay reload its table; return its problems, or None if it does not answer."""
         with (
             suppress(OSError, msgspec.DecodeError),
-            trio.move_on_after(ANSWERS_WITHIN),
+            trio.move_on_after(ANSWER_TIMEOUT),
             trio.socket.from_stdlib_socket(control.new_socket()) as sock,
             control.socket_address(self.table.parent) as address,
         ):

@@ -15,7 +15,7 @@ from typing import Final
 from swarmlet.net.relay import listeners
 from swarmlet.net.relay.listeners import RelayListener
 
-#: Clients that are accepted before others get their turn.
+#: Clients to accept from one listener before other sockets are served.
 _ACCEPT_BATCH: Final = 64
 
 #: The last tenth of the limit is kept for ports that have less than a hundredth of it.
@@ -30,7 +30,7 @@ _DISCARD: Final = int(socket.MSG_TRUNC)
 
 
 class _State(enum.Enum):
-    """What the bytes that come from one end wait for."""
+    """The state of one direction of a relayed connection."""
 
     READING = enum.auto()
     WRITING = enum.auto()
@@ -49,7 +49,7 @@ class _End:
 
 
 class Connection:
-    """A client's connection, and the one that was made for it."""
+    """A relayed connection: the client's socket, and the socket to the IPv4 port."""
 
     __slots__ = ("_ends", "_is_broken", "_owner", "client", "listener")
 
@@ -69,7 +69,7 @@ class Connection:
         self._watch()
 
     def __call__(self, sock: socket.socket, events: int) -> None:
-        """Go on with what a socket is ready for."""
+        """Copy data after a selector event on one of the two sockets."""
         this, other = self._ends if sock is self._ends[0].sock else self._ends[::-1]
         try:
             if events & EVENT_WRITE and other.state is _State.WRITING:
@@ -96,7 +96,7 @@ class Connection:
         except BlockingIOError:
             sent = 0
         except OSError:
-            # The target is gone. What it said before, often the reason, is still passed on.
+            # The target is gone. The data that it sent before, often an error, is still relayed.
             self._is_broken, source.state = True, _State.DONE
             return
         if sent:
@@ -122,15 +122,15 @@ class Connection:
             this.events = events
 
     def close_if_abandoned(self) -> None:
-        """End it if a peer that has finished sending is gone: no event announces that."""
+        """Close a half-closed connection whose finished peer is gone, which no event announces."""
         for end in self._ends:
             if end.state is _State.DONE and not listeners.probe_half_closed(end.sock):
                 self.close(reset=self._is_broken)
                 return
 
     def close(self, *, reset: bool) -> None:
-        """End both connections; without ``reset``, the kernel delivers what it still holds."""
-        self._owner.forget(self)
+        """Close both sockets. Without ``reset``, the kernel still delivers buffered data."""
+        self._owner.release(self)
         for end in self._ends:
             if end.events:
                 self._owner.selector.unregister(end.sock)
@@ -147,7 +147,7 @@ class TcpRelay:
         self.connections: set[Connection] = set()
         self._counts = Counter[RelayListener]()
         self.limit = 0
-        self.turned_away = 0
+        self.refused = 0
 
     def accept(self, listener: RelayListener) -> None:
         """Accept one batch of pending connections from a listening socket."""
@@ -158,12 +158,12 @@ class TcpRelay:
                 return
             if client == sock.getsockname()[0]:  # only a process of this node can connect so
                 client = listeners.LOOPBACK
-            if not (listener.admits(client) and self._pass_on(listener, client, sock)):
+            if not (listener.admits(client) and self._connect(listener, client, sock)):
                 sock.close()
 
-    def _pass_on(self, listener: RelayListener, client: str, sock: socket.socket) -> bool:
+    def _connect(self, listener: RelayListener, client: str, sock: socket.socket) -> bool:
         if not self.has_room(listener):
-            self.turned_away += 1
+            self.refused += 1
             return False
         with suppress(OSError):
             sock.setblocking(False)  # noqa: FBT003 - it takes no keyword
@@ -179,20 +179,20 @@ class TcpRelay:
         reserve = 0 if is_quiet else self.limit // _RESERVE_DIVISOR
         return len(self.connections) < self.limit - reserve
 
-    def forget(self, connection: Connection) -> None:
-        """Give the place of a connection that ends to another."""
+    def release(self, connection: Connection) -> None:
+        """Free the slot of a closed connection."""
         self.connections.discard(connection)
         self._counts[connection.listener] -= 1
         if not self._counts[connection.listener]:
             del self._counts[connection.listener]
 
     def close_abandoned(self) -> None:
-        """End the half-closed connections of which one peer is gone."""
+        """Close the half-closed connections whose finished peer is gone."""
         for connection in list(self.connections):
             connection.close_if_abandoned()
 
     def close_unless(self, is_wanted: Callable[[RelayListener, str], bool]) -> None:
-        """Reset the connections whose port or client is not wanted any more."""
+        """Reset the connections whose port or client is no longer allowed."""
         for connection in list(self.connections):
             if not is_wanted(connection.listener, connection.client):
                 connection.close(reset=True)

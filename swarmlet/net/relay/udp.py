@@ -1,4 +1,4 @@
-"""Relays UDP datagrams. Each client gets a socket of its own, by which its answers are known."""
+"""Relays UDP datagrams. Each client gets its own upstream socket, which identifies its replies."""
 
 import socket
 import time
@@ -11,15 +11,15 @@ from typing import Final, NamedTuple
 from swarmlet.net.relay import listeners
 from swarmlet.net.relay.listeners import RelayListener
 
-#: Seconds without a datagram after which a flow is forgotten, as in the kernel's tracking.
+#: Idle seconds after which a flow is closed, as in the kernel's connection tracking.
 IDLE_AFTER: Final = 120.0
 
-#: Datagrams that are read from one socket before others get their turn.
+#: Datagrams to read from one socket before other sockets are served.
 _BATCH: Final = 64
 
 _MAX_DATAGRAM: Final = 65_535
 
-#: struct in6_pktinfo: the address that was asked, then the number of an interface.
+#: struct in6_pktinfo: the destination address, then an interface index.
 _ADDRESS_SIZE: Final = 16
 _ANY_INTERFACE: Final = bytes(4)
 _PKTINFO_SPACE: Final = socket.CMSG_SPACE(_ADDRESS_SIZE + len(_ANY_INTERFACE))
@@ -28,10 +28,10 @@ _MULTICAST: Final = 0xFF
 
 
 class FlowKey(NamedTuple):
-    """A client's socket address, and the packed address and the port that it asked."""
+    """Identifies a flow: the client's socket address, and the packed destination and port."""
 
     client: tuple[str, int, int, int]
-    asked: bytes
+    destination: bytes
     port: int
 
 
@@ -50,8 +50,8 @@ class UdpFlow:
         self.used_at = time.monotonic()
 
     def __call__(self, _sock: socket.socket, _events: int) -> None:
-        """Send the task's answers to the client, from the address that the client asked."""
-        source = [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, self.key.asked + _ANY_INTERFACE)]
+        """Relay the task's replies to the client, from the address that the client sent to."""
+        source = [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, self.key.destination + _ANY_INTERFACE)]
         for _ in range(_BATCH):
             try:
                 data = self.sock.recv(_MAX_DATAGRAM)
@@ -66,7 +66,7 @@ class UdpFlow:
 
 
 class UdpRelay:
-    """All flows, the idlest first. Beyond ``limit`` of them, it gives way to a new one."""
+    """All UDP flows, least recently used first. Beyond ``limit``, the oldest is closed."""
 
     def __init__(self, selector: BaseSelector) -> None:
         self._selector = selector
@@ -74,7 +74,7 @@ class UdpRelay:
         self.limit = 0
 
     def receive(self, listener: RelayListener) -> None:
-        """Pass on the datagrams that wait at a port."""
+        """Relay the datagrams that are queued at a listener."""
         for _ in range(_BATCH):
             try:
                 data, ancillary, _flags, client = listener.sock.recvmsg(
@@ -89,31 +89,31 @@ class UdpRelay:
                     flow.sock.send(data)
 
     def _open(self, listener: RelayListener, key: FlowKey) -> UdpFlow | None:
-        if key.asked[0] == _MULTICAST or not listener.admits(key.client[0]):
+        if key.destination[0] == _MULTICAST or not listener.admits(key.client[0]):
             return None
         self.close_idle(keep=self.limit - 1)
         return self.add(listener, key, listeners.connect(listener.port, key.client[0]))
 
     def add(self, listener: RelayListener, key: FlowKey, sock: socket.socket) -> UdpFlow:
-        """Relay a flow by a socket that is connected."""
+        """Register a flow with its connected upstream socket."""
         flow = UdpFlow(self, listener, key, sock)
         self._selector.register(sock, EVENT_READ, flow)
         self.flows[key] = flow
         return flow
 
     def touch(self, flow: UdpFlow) -> None:
-        """Note that a flow is in use."""
+        """Mark a flow as recently used."""
         flow.used_at = time.monotonic()
         self.flows.move_to_end(flow.key)
 
     def close(self, flow: UdpFlow) -> None:
-        """Forget a flow."""
+        """Close a flow and its socket."""
         del self.flows[flow.key]
         self._selector.unregister(flow.sock)
         flow.sock.close()
 
     def close_idle(self, *, keep: int) -> None:
-        """Forget the flows that have been idle for long, and the idlest beyond ``keep``."""
+        """Close the expired flows, and the least recently used ones beyond ``keep``."""
         oldest = time.monotonic() - IDLE_AFTER
         while flow := next(iter(self.flows.values()), None):
             if flow.used_at > oldest and len(self.flows) <= keep:
@@ -121,7 +121,7 @@ class UdpRelay:
             self.close(flow)
 
     def close_unless(self, is_wanted: Callable[[RelayListener, str], bool]) -> None:
-        """Forget the flows whose port or client is not wanted any more."""
+        """Close the flows whose port or client is no longer allowed."""
         for flow in list(self.flows.values()):
             if not is_wanted(flow.listener, flow.key.client[0]):
                 self.close(flow)

@@ -1,4 +1,4 @@
-"""Clusters for hypothesis: records that fit together, of every sort."""
+"""Hypothesis strategies for consistent forwarding records and host facts."""
 
 import base64
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ def key(lane: int, number: int) -> str:
 
 
 def keys(number: int, lane: int = 0, *, both: bool = False) -> TunnelKeys:
-    """The keys of a node, which may be about to change its lane."""
+    """A node's tunnel keys; with ``both``, during a key rotation."""
     first, second = (key(n, number) if both or n == lane else "" for n in (0, 1))
     return TunnelKeys(lanes=(first, second), lane=lane)
 
@@ -54,7 +54,7 @@ guarded_chains = st.frozensets(st.sampled_from(["INPUT", "raw PREROUTING"]))
 @cache
 @st.composite
 def clusters(draw: st.DrawFn) -> ForwardingTables:
-    """A cluster, seen by one of its nodes."""
+    """The forwarding records of a random cluster, for one of its nodes."""
     numbers = draw(st.lists(st.integers(1, 4095), min_size=1, max_size=5, unique=True))
     networks = {
         f"net{n}": network(n, internal=draw(st.booleans()), encrypted=draw(st.booleans()))
@@ -153,7 +153,7 @@ def large_service(count: int, nodes: int) -> ForwardingTables:
 @cache
 @st.composite
 def hosts(draw: st.DrawFn) -> HostNetworkFacts:
-    """A host, with ports of bridges that may be anybody's."""
+    """Random host facts, with identified and unidentified bridge ports."""
     own = keys(5000, **lane) if (lane := draw(lanes)) else None
     return HostNetworkFacts(
         tunnel=LocalTunnel(own, warming=draw(st.booleans())) if own else None,

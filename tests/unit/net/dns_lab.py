@@ -1,7 +1,7 @@
-"""A network on loopback addresses, askers in it, and resolvers outside that do as they are told.
+"""A DNS test network on loopback addresses, with clients and scripted upstream servers.
 
-Loopback addresses need no set-up and no rights: 127.X.1.0/24 is the network, 127.X.9.N are
-resolvers outside, and a port of the system's choice stands for 53.
+It needs no privileges: 127.X.1.0/24 is the network, 127.X.9.N are upstream servers, and a free port
+stands for 53.
 """
 
 import os
@@ -19,18 +19,19 @@ from swarmlet.net.dns.files import NameTable
 from tests.unit.net.records import network, service, tables, task
 from tests.waiting import PATIENCE
 
-#: One second number for each run, so that runs side by side do not meet.
-OWN = 1 + os.getpid() % 250
+#: The second byte of all addresses. It differs between processes, so that parallel runs do not
+#: meet.
+RUN = 1 + os.getpid() % 250
 
-GATEWAY = f"127.{OWN}.1.1"
-ASKER = f"127.{OWN}.1.11"
-STRANGER = f"127.{OWN}.5.5"
-VIP = f"127.{OWN}.1.100"
+GATEWAY = f"127.{RUN}.1.1"
+CLIENT = f"127.{RUN}.1.11"
+STRANGER = f"127.{RUN}.5.5"
+VIP = f"127.{RUN}.1.100"
 
 
-def outside(number: int) -> str:
-    """The address of a resolver outside."""
-    return f"127.{OWN}.9.{number}"
+def upstream_address(number: int) -> str:
+    """The address of an upstream server."""
+    return f"127.{RUN}.9.{number}"
 
 
 def free_port() -> int:
@@ -47,11 +48,11 @@ def free_port() -> int:
 
 
 def records(*, backends: int = 2) -> ForwardingTables:
-    """Service ``web`` in network ``front``, with its tasks, the first of which asks."""
+    """The service ``web`` in the network ``front``. Its first task is the client."""
     return tables(
-        network("front", f"127.{OWN}.1.0/24"),
+        network("front", f"127.{RUN}.1.0/24"),
         service("web", f"front={VIP}"),
-        *(task(f"web.{n}.t{n}", f"front=127.{OWN}.1.{10 + n}") for n in range(1, backends + 1)),
+        *(task(f"web.{n}.t{n}", f"front=127.{RUN}.1.{10 + n}") for n in range(1, backends + 1)),
     )
 
 
@@ -70,10 +71,10 @@ async def ask_udp(
     message: dns.message.Message | bytes,
     port: int,
     *,
-    by: str = ASKER,
+    by: str = CLIENT,
     to: str = GATEWAY,
 ) -> dns.message.Message:
-    """Ask once and wait; nothing is asked again."""
+    """Send one UDP query without retries, and return the response."""
     wire = message if isinstance(message, bytes) else message.to_wire()
     with trio.socket.socket(type=socket.SOCK_DGRAM) as sock:
         await sock.bind((by, 0))
@@ -85,7 +86,7 @@ async def ask_udp(
     return answer
 
 
-async def connect_tcp(port: int, *, by: str = ASKER, to: str = GATEWAY) -> trio.SocketStream:
+async def connect_tcp(port: int, *, by: str = CLIENT, to: str = GATEWAY) -> trio.SocketStream:
     sock = trio.socket.socket()
     try:
         await sock.bind((by, 0))
@@ -120,12 +121,12 @@ def addresses(message: dns.message.Message) -> list[str]:
     return [item.to_text() for rrset in message.answer for item in rrset]
 
 
-#: What a resolver outside says to a question: bytes, or nothing.
-Says = Callable[[bytes], list[bytes]]
+#: A scripted upstream server: its responses to a query.
+Responder = Callable[[bytes], list[bytes]]
 
 
-def says(address: str) -> Says:
-    """An honest answer, with a flag and a record that only an untouched answer still has."""
+def responds_with(address: str) -> Responder:
+    """Respond with this address, and with a flag and TTL that show any change on the way."""
 
     def answer(wire: bytes) -> list[bytes]:
         reply = dns.message.make_response(dns.message.from_wire(wire), recursion_available=True)
@@ -137,7 +138,7 @@ def says(address: str) -> Says:
     return answer
 
 
-def fails(rcode: int = dns.rcode.SERVFAIL) -> Says:
+def fails(rcode: int = dns.rcode.SERVFAIL) -> Responder:
     def answer(wire: bytes) -> list[bytes]:
         reply = dns.message.make_response(dns.message.from_wire(wire))
         reply.set_rcode(dns.rcode.Rcode(rcode))
@@ -150,14 +151,14 @@ def silent(_wire: bytes) -> list[bytes]:
     return []
 
 
-class Outside:
-    """A resolver outside. ``asked`` are the questions that it got."""
+class FakeUpstream:
+    """A scripted upstream server. ``queries`` records its input."""
 
-    def __init__(self, number: int, port: int, answer: Says) -> None:
-        self.address = outside(number)
+    def __init__(self, number: int, port: int, answer: Responder) -> None:
+        self.address = upstream_address(number)
         self.port = port
         self.answer = answer
-        self.asked: list[bytes] = []
+        self.queries: list[bytes] = []
         self.by_tcp = 0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -170,14 +171,14 @@ class Outside:
                 task_status.started()
                 while True:
                     wire, peer = await udp.recvfrom(4_096)
-                    self.asked.append(wire)
+                    self.queries.append(wire)
                     for answer in self.answer(wire):
                         await udp.sendto(answer, peer)
 
     async def _connection(self, stream: trio.SocketStream) -> None:
         head = await stream.receive_some(2)
         wire = await stream.receive_some(int.from_bytes(head, "big"))
-        self.asked.append(bytes(wire))
+        self.queries.append(bytes(wire))
         self.by_tcp += 1
         for answer in self.answer(bytes(wire)):
             await stream.send_all(len(answer).to_bytes(2, "big") + answer)

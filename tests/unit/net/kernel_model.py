@@ -1,4 +1,4 @@
-"""A kernel that obeys the commands of :mod:`swarmlet.net.plan.links`, as far as they go."""
+"""A model of the kernel that executes the commands of :mod:`swarmlet.net.plan.links`."""
 
 from msgspec.structs import replace
 from swarmlet.net.plan.links import (
@@ -13,8 +13,8 @@ from swarmlet.net.plan.links import (
 )
 
 
-class Model:
-    """Links that are changed by one command after the other."""
+class KernelModel:
+    """A mutable link state that executes commands one by one."""
 
     def __init__(self, links: LinkState) -> None:
         self.devices, self.tunnels = dict(links.devices), dict(links.tunnels)
@@ -36,7 +36,7 @@ class Model:
             hairpin=frozenset(self.hairpin),
         )
 
-    def lose(self, device: str) -> None:
+    def remove_device(self, device: str) -> None:
         left = without_device(self.links(), device)
         self.addresses, self.fdb = set(left.addresses), left.fdb
         self.neighbours, self.routes, self.sysctls = left.neighbours, left.routes, left.sysctls
@@ -57,28 +57,28 @@ class Model:
                 self.hairpin.add(port_)
             case ("del", name):
                 del self.devices[name]
-                self.lose(name)
+                self.remove_device(name)
             case _:
                 raise AssertionError(words)
 
     def tunnel(self, change: TunnelChange) -> None:
         if change.wanted is None:
             del self.tunnels[change.name]
-            self.lose(change.name)
+            self.remove_device(change.name)
             return
         assert change.exists == (change.name in self.tunnels)
-        if change.anew:
-            self.lose(change.name)
+        if change.recreate:
+            self.remove_device(change.name)
             self.tunnels[change.name] = replace(change.wanted, peers={})
         peers = dict(self.tunnels[change.name].peers)
         for key in change.gone:
             del peers[key]
-        now = replace(self.tunnels[change.name], mtu=change.wanted.mtu, up=True)
-        self.tunnels[change.name] = replace(now, peers=peers | change.peers)
+        updated = replace(self.tunnels[change.name], mtu=change.wanted.mtu, up=True)
+        self.tunnels[change.name] = replace(updated, peers=peers | change.peers)
 
     def address(self, verb: str, *words: str) -> None:
-        act = self.addresses.add if verb == "replace" else self.addresses.remove
-        act(OnDevice(words[0], words[2]))
+        change = self.addresses.add if verb == "replace" else self.addresses.remove
+        change(OnDevice(words[0], words[2]))
 
     def neigh(self, verb: str, address: str, *words: str) -> None:
         key = OnDevice(address, words[words.index("dev") + 1])
@@ -114,9 +114,9 @@ class Model:
             self.fdb[key] = words[words.index("dst") + 1]
 
 
-def obey(links: LinkState, changes: LinkChanges) -> LinkState:
-    """What is there after these."""
-    model = Model(links)
+def apply_changes(links: LinkState, changes: LinkChanges) -> LinkState:
+    """The link state after these changes."""
+    model = KernelModel(links)
     for tunnel in changes.tunnels:
         model.tunnel(tunnel)
     for lines in (changes.ip, changes.bridge, changes.removals):

@@ -1,4 +1,4 @@
-"""Small clusters as records, for tests of names."""
+"""Builders of forwarding records for DNS tests."""
 
 import ipaddress
 from typing import Any
@@ -19,33 +19,39 @@ def network(name: str, subnet: str, **more: Any) -> NetworkRecord:
     return NetworkRecord(id=f"id-{name}", name=name, subnet=subnet, gateway=gateway, **more)
 
 
-def at(*places: str) -> tuple[Attachment, ...]:
-    """``NETWORK=ADDRESS ALIAS ALIAS``: a place each."""
-    found = []
-    for place in places:
-        where, *aliases = place.split()
-        name, _, address = where.partition("=")
-        found.append(Attachment(f"id-{name}", address, tuple(aliases)))
-    return tuple(found)
+def attachments(*specs: str) -> tuple[Attachment, ...]:
+    """Attachments from strings of the form ``NETWORK=ADDRESS ALIAS ALIAS``."""
+    result = []
+    for spec in specs:
+        location, *aliases = spec.split()
+        name, _, address = location.partition("=")
+        result.append(Attachment(f"id-{name}", address, tuple(aliases)))
+    return tuple(result)
 
 
-def service(name: str, *places: str) -> ServiceRecord:
-    return ServiceRecord(id=f"id-{name}", name=name, attachments=at(*places))
+def service(name: str, *specs: str) -> ServiceRecord:
+    return ServiceRecord(id=f"id-{name}", name=name, attachments=attachments(*specs))
 
 
-def task(name: str, *places: str, node: int = 1, **more: Any) -> TaskRecord:
-    """``SERVICE.SLOT.ID``, which serves unless told otherwise."""
-    of, slot, task_id = name.split(".")
-    fields: dict[str, Any] = {"service_id": f"id-{of}", "slot": int(slot), "serving": True}
-    return TaskRecord(id=task_id, name=name, node=node, attachments=at(*places), **fields | more)
-
-
-def plain(name: str, *places: str, node: int = 1, **more: Any) -> TaskRecord:
-    """A plain container, which runs unless told otherwise."""
-    fields: dict[str, Any] = {"serving": True, "container_id": f"{name:0<64}"}
-    place = at(*places)
+def task(name: str, *specs: str, node: int = 1, **more: Any) -> TaskRecord:
+    """A task named ``SERVICE.SLOT.ID``, serving by default."""
+    service_name, slot, task_id = name.split(".")
+    fields: dict[str, Any] = {
+        "service_id": f"id-{service_name}",
+        "slot": int(slot),
+        "serving": True,
+    }
     return TaskRecord(
-        id=f"id-{name}", service_id="", name=name, node=node, attachments=place, **fields | more
+        id=task_id, name=name, node=node, attachments=attachments(*specs), **fields | more
+    )
+
+
+def plain(name: str, *specs: str, node: int = 1, **more: Any) -> TaskRecord:
+    """A plain container, running by default."""
+    fields: dict[str, Any] = {"serving": True, "container_id": f"{name:0<64}"}
+    attached = attachments(*specs)
+    return TaskRecord(
+        id=f"id-{name}", service_id="", name=name, node=node, attachments=attached, **fields | more
     )
 
 
@@ -54,15 +60,15 @@ def peer(number: int, **more: Any) -> PeerRecord:
 
 
 def tables(*records: ForwardingRecord, me: int = 1) -> ForwardingTables:
-    """Nodes 1 and 2 are there unless told otherwise."""
+    """Forwarding tables with these records, and with nodes 1 and 2 by default."""
     peers = {p.id: p for p in (peer(1), peer(2))}
-    found = ForwardingTables(me=me, peers=peers)
+    result = ForwardingTables(me=me, peers=peers)
     kinds: dict[type[ForwardingRecord], dict[str, Any]] = {
-        PeerRecord: found.peers,
-        NetworkRecord: found.networks,
-        ServiceRecord: found.services,
-        TaskRecord: found.tasks,
+        PeerRecord: result.peers,
+        NetworkRecord: result.networks,
+        ServiceRecord: result.services,
+        TaskRecord: result.tasks,
     }
     for record in records:
         kinds[type(record)][record.id] = record
-    return found
+    return result

@@ -1,4 +1,4 @@
-"""The loop around plan and kernel, with a kernel that obeys, and one that refuses."""
+"""The forwarder's reconciliation loop, with a fake kernel that can be made to fail."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -17,10 +17,10 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.net import forwarder as module
 from swarmlet.net.encryption import TUNNEL_RETRY
-from swarmlet.net.forwarder import LAST_RETRY, OWNERS_WITHIN, SYSCTL_INTERVAL, Forwarder
+from swarmlet.net.forwarder import LAST_RETRY, OWNERS_TIMEOUT, SYSCTL_INTERVAL, Forwarder
 from swarmlet.net.kernel import iptables, rtnetlink, stale_flows
 from swarmlet.net.kernel.host import BridgeState, KernelState
-from swarmlet.net.kernel.monitor import RECONCILE, InterfaceIndexes, KernelChange
+from swarmlet.net.kernel.monitor import FULL_RESYNC_INTERVAL, InterfaceIndexes, KernelChange
 from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
@@ -29,22 +29,22 @@ from swarmlet.net.plan.planner import MANY_TASKS
 from swarmlet.net.plan.ruleset import NftCommand, to_script
 
 from tests.unit.net.clusters import keys, large_service, network
-from tests.unit.net.kernel_model import obey
+from tests.unit.net.kernel_model import apply_changes
 
 
 class FakeKernel:
-    """Links that obey."""
+    """A fake kernel that applies link changes to a model."""
 
     def __init__(self) -> None:
         self.links = LinkState()
         self.facts = HostNetworkFacts()
         self.bridges: frozenset[str] = frozenset()
-        self.looks = 0
+        self.reads = 0
         self.broken = False
         self.no_tunnels = False
         self.private: dict[str, str] = {}
-        #: Who was given what is its.
-        self.seated: list[PortOwner] = []
+        #: The port owners that were pinned.
+        self.pinned: list[PortOwner] = []
 
     async def read_bridges(self) -> BridgeState:
         await trio.lowlevel.checkpoint()
@@ -52,18 +52,18 @@ class FakeKernel:
 
     async def pin_port_owners(self, ports: Mapping[str, BridgePort]) -> None:
         await trio.lowlevel.checkpoint()
-        self.seated += [port.owner for port in ports.values() if port.owner]
+        self.pinned += [port.owner for port in ports.values() if port.owner]
 
     async def ensure_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
         await trio.lowlevel.checkpoint()
         if changes.tunnels and self.no_tunnels:
             raise TunnelFailed("swlw0", "wg is not installed")
         self.private |= private
-        self.links = obey(self.links, LinkChanges(tunnels=changes.tunnels))
+        self.links = apply_changes(self.links, LinkChanges(tunnels=changes.tunnels))
 
     async def read_state(self, _tables: ForwardingTables, _sysctls: object = None) -> KernelState:
         await trio.lowlevel.checkpoint()
-        self.looks += 1
+        self.reads += 1
         return KernelState(self.facts, self.links, self.bridges, InterfaceIndexes())
 
     def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
@@ -76,24 +76,26 @@ class FakeKernel:
         self.links = replace(self.links, sysctls=self.links.sysctls | sysctls)
         return []
 
-    def others_set(self, key: str, value: str) -> None:
+    def set_sysctl(self, key: str, value: str) -> None:
         self.links = replace(self.links, sysctls=self.links.sysctls | {key: value})
 
     async def apply(self, changes: LinkChanges) -> None:
         await trio.lowlevel.checkpoint()
         if self.broken:
             raise ForwardingFailed("ip", "it is broken")
-        self.links = obey(self.links, replace(changes, tunnels=[], removals=[], gone_tunnels=[]))
+        self.links = apply_changes(
+            self.links, replace(changes, tunnels=[], removals=[], gone_tunnels=[])
+        )
 
     async def finish(self, changes: LinkChanges) -> None:
         await trio.lowlevel.checkpoint()
-        self.links = obey(
+        self.links = apply_changes(
             self.links, LinkChanges(removals=changes.removals, gone_tunnels=changes.gone_tunnels)
         )
 
 
 class FakeNft:
-    """Takes scripts; lists nothing."""
+    """Records nft scripts, and lists no tables."""
 
     def __init__(self) -> None:
         self.scripts: list[str] = []
@@ -116,17 +118,17 @@ class FakeNft:
 class Rig:
     def __init__(self, forwarder: Forwarder, kernel: FakeKernel, nft: FakeNft) -> None:
         self.forwarder, self.kernel, self.nft = forwarder, kernel, nft
-        self.walks = 0  # of all that the kernel tracks
+        self.dumps = 0  # dumps of the conntrack table
 
 
 @pytest.fixture
 def rig(tmp_path, monkeypatch):
-    async def deaf(*_: object, **__: object) -> None:
+    async def no_watch(*_: object, **__: object) -> None:
         await trio.sleep_forever()
 
-    async def forget(*_: object) -> None:
+    async def delete_flows(*_: object) -> None:
         await trio.lowlevel.checkpoint()
-        made.walks += 1
+        fixture.dumps += 1
 
     async def datagrams(*_: object) -> set[str]:
         await trio.lowlevel.checkpoint()
@@ -136,20 +138,20 @@ def rig(tmp_path, monkeypatch):
         await trio.lowlevel.checkpoint()
         return list(descriptors)
 
-    monkeypatch.setattr(module, "watch_links", deaf)
-    monkeypatch.setattr(module, "watch_rules", deaf)
-    monkeypatch.setattr(stale_flows, "delete_flows", forget)
+    monkeypatch.setattr(module, "watch_links", no_watch)
+    monkeypatch.setattr(module, "watch_rules", no_watch)
+    monkeypatch.setattr(stale_flows, "delete_flows", delete_flows)
     monkeypatch.setattr(stale_flows, "set_members", datagrams)
     monkeypatch.setattr(rtnetlink, "namespace_ids", numbers)
     forwarder, kernel, nft = Forwarder(tmp_path), FakeKernel(), FakeNft()
     monkeypatch.setattr(forwarder, "_kernel", kernel)
     monkeypatch.setattr(forwarder, "_nft", nft)
-    made = Rig(forwarder, kernel, nft)
-    return made
+    fixture = Rig(forwarder, kernel, nft)
+    return fixture
 
 
 def tables(*, serving: bool = True, weight: int = 1) -> ForwardingTables:
-    places = (Attachment("net1", "10.1.0.9"),)
+    attachments = (Attachment("net1", "10.1.0.9"),)
     return ForwardingTables(
         me=1,
         peers={f"p{n}": PeerRecord(id=f"p{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2)},
@@ -163,7 +165,7 @@ def tables(*, serving: bool = True, weight: int = 1) -> ForwardingTables:
                 service_id="s",
                 name=f"s.{n}",
                 node=2,
-                attachments=places if n == 1 else (Attachment("net1", "10.1.0.8"),),
+                attachments=attachments if n == 1 else (Attachment("net1", "10.1.0.8"),),
                 serving=serving or n > 1,
                 weight=weight,
             )
@@ -172,8 +174,7 @@ def tables(*, serving: bool = True, weight: int = 1) -> ForwardingTables:
     )
 
 
-async def test_what_is_given_is_applied_whole_and_then_by_changes(rig, nursery):
-    """The first time the tables are put in place; then only what changed."""
+async def test_the_first_plan_replaces_the_tables_and_later_plans_only_change_them(rig, nursery):
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
@@ -204,8 +205,7 @@ def encrypted() -> ForwardingTables:
     )
 
 
-async def test_tunnels_come_before_what_needs_them(rig, nursery):
-    """With the private key that belongs to the public one; and they go with their need."""
+async def test_tunnels_are_created_with_their_private_key_and_removed_when_unneeded(rig, nursery):
     await nursery.start(rig.forwarder.run)
     own = keys(1)
     rig.forwarder.set_tunnel(LocalTunnel(own), {own.lanes[0]: "private"})
@@ -220,8 +220,9 @@ async def test_tunnels_come_before_what_needs_them(rig, nursery):
     assert "10.1.0.9" in rig.kernel.links.routes
 
 
-async def test_other_networks_do_without_tunnels_that_cannot_be_made(rig, nursery, autojump_clock):
-    """Encrypted ones are refused meanwhile, with the reason; and it is tried again."""
+async def test_a_failed_tunnel_blocks_only_encrypted_networks_and_is_retried(
+    rig, nursery, autojump_clock
+):
     await nursery.start(rig.forwarder.run)
     rig.kernel.no_tunnels = True
     rig.forwarder.set_tunnel(LocalTunnel(keys(1)), {})
@@ -239,8 +240,7 @@ async def test_other_networks_do_without_tunnels_that_cannot_be_made(rig, nurser
     assert rig.forwarder.tunnel_problem() == ""
 
 
-async def test_a_burst_of_records_is_one_change(rig, nursery):
-    """Only the last one counts."""
+async def test_a_burst_of_records_is_applied_as_one_change(rig, nursery):
     await nursery.start(rig.forwarder.run)
     for weight in range(1, 50):
         rig.forwarder.set_tables(tables(weight=weight))
@@ -249,18 +249,18 @@ async def test_a_burst_of_records_is_one_change(rig, nursery):
     assert rig.forwarder.statistics().applied == 49
 
 
-async def test_a_node_that_does_not_know_itself_touches_nothing(rig, nursery):
-    """What an earlier life of it left in the kernel goes on."""
+async def test_a_node_without_a_number_leaves_the_kernel_unchanged(rig, nursery):
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(ForwardingTables())
     await rig.forwarder.wait_applied()
     assert rig.nft.scripts == []
-    assert rig.kernel.looks == 0
+    assert rig.kernel.reads == 0
 
 
 @pytest.mark.parametrize("broken", ["kernel", "nft"])
-async def test_what_fails_is_tried_until_it_works(rig, nursery, autojump_clock, broken):
-    """Said once, and then what the kernel holds is looked at anew."""
+async def test_a_failed_kernel_change_is_retried_until_it_succeeds(
+    rig, nursery, autojump_clock, broken
+):
     rig.kernel.broken = broken == "kernel"
     rig.nft.refuse = lambda _: broken == "nft"
     await nursery.start(rig.forwarder.run)
@@ -276,49 +276,48 @@ async def test_what_fails_is_tried_until_it_works(rig, nursery, autojump_clock, 
     assert "10.1.0.9" in rig.kernel.links.routes
 
 
-async def test_a_change_that_the_kernel_refuses_becomes_a_replacement(rig, nursery):
-    """Somebody took away what it builds on."""
+async def test_a_refused_incremental_change_falls_back_to_replacing_the_tables(rig, nursery):
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
     rig.nft.refuse = lambda script: "delete table" not in script
-    walks = rig.walks
+    dumps = rig.dumps
     rig.forwarder.set_tables(tables(serving=False))
     await rig.forwarder.wait_applied()
     assert "delete table ip swarmlet" in rig.nft.scripts[-1]
-    assert rig.walks == walks + 1  # the tables no longer know where flows went
+    assert rig.dumps == dumps + 1  # the new tables have empty sets of targets
     assert rig.forwarder.statistics().failures == 0
 
 
-@pytest.mark.parametrize("heard", [True, False])
-async def test_foreign_changes_are_repaired(rig, nursery, autojump_clock, heard):
-    """At once where they are heard of, within a minute where not."""
+@pytest.mark.parametrize("announced", [True, False])
+async def test_foreign_changes_are_repaired(rig, nursery, autojump_clock, announced):
+    """At once if netlink reports them, otherwise within a minute."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
     rig.kernel.links = replace(rig.kernel.links, routes={})
-    if heard:
+    if announced:
         rig.forwarder._on_foreign_change(KernelChange.LINKS)
-    await trio.sleep(2 if heard else RECONCILE + 1)
+    await trio.sleep(2 if announced else FULL_RESYNC_INTERVAL + 1)
     assert "10.1.0.9" in rig.kernel.links.routes
 
 
-@pytest.mark.parametrize(("news", "walks"), [(KernelChange.LINKS, 0), (KernelChange.RULES, 1)])
-async def test_all_flows_are_walked_only_when_rules_were_in_doubt(
-    rig, nursery, autojump_clock, news, walks
+@pytest.mark.parametrize(("change", "dumps"), [(KernelChange.LINKS, 0), (KernelChange.RULES, 1)])
+async def test_conntrack_is_dumped_after_a_foreign_rule_change_but_not_a_link_change(
+    rig, nursery, autojump_clock, change, dumps
 ):
-    """Each container that starts changes links; a walk takes milliseconds, however few flows."""
+    """Each new container changes links, and a dump takes milliseconds even with few flows."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
-    before = rig.walks
-    rig.forwarder._on_foreign_change(news)
+    before = rig.dumps
+    rig.forwarder._on_foreign_change(change)
     await trio.sleep(2)
-    assert rig.walks - before == walks
+    assert rig.dumps - before == dumps
 
 
 @pytest.mark.parametrize("other", ["nothing", "hairpin", "gateway", "legacy iptables"])
-async def test_a_new_port_alone_needs_no_look_at_the_whole_host(
+async def test_a_new_bridge_port_alone_does_not_cause_a_full_read_of_the_host(
     rig, nursery, autojump_clock, monkeypatch, other
 ):
     monkeypatch.setattr(iptables, "has_legacy_tables", lambda: other == "legacy iptables")
@@ -327,7 +326,7 @@ async def test_a_new_port_alone_needs_no_look_at_the_whole_host(
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
-    before = kernel.looks
+    before = kernel.reads
     kernel.facts = replace(kernel.facts, ports=ports)
     if other == "hairpin":
         kernel.links = replace(kernel.links, hairpin=frozenset())
@@ -337,30 +336,30 @@ async def test_a_new_port_alone_needs_no_look_at_the_whole_host(
     await trio.sleep(2)
     assert rig.forwarder.ports == ports
     assert kernel.links.hairpin == set(ports)
-    assert kernel.looks - before == (other != "nothing")
+    assert kernel.reads - before == (other != "nothing")
 
 
-async def test_a_changed_setting_is_noticed_though_nobody_tells_of_it(rig, nursery, autojump_clock):
+async def test_a_changed_sysctl_is_found_by_polling_and_repaired(rig, nursery, autojump_clock):
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
-    looks = rig.kernel.looks
+    reads = rig.kernel.reads
     await trio.sleep(3 * SYSCTL_INTERVAL)
-    assert rig.kernel.looks == looks
-    rig.kernel.others_set("net/ipv4/conf/swl0/send_redirects", "1")
+    assert rig.kernel.reads == reads
+    rig.kernel.set_sysctl("net/ipv4/conf/swl0/send_redirects", "1")
     await trio.sleep(SYSCTL_INTERVAL + 1)
     assert rig.kernel.links.sysctls["net/ipv4/conf/swl0/send_redirects"] == "0"
 
 
-@pytest.mark.parametrize("doubted", [False, True])
-async def test_clients_of_a_node_that_is_lost_are_made_to_speak(
-    rig, nursery, autojump_clock, monkeypatch, doubted
+@pytest.mark.parametrize("full_check", [False, True])
+async def test_idle_clients_are_probed_only_when_their_tasks_node_is_lost(
+    rig, nursery, autojump_clock, monkeypatch, full_check
 ):
-    """Also when all that the host holds is looked at in the same moment; and nobody else's are."""
-    asked: list[set[str]] = []
+    """Also when a full comparison runs in the same step."""
+    probed: list[set[str]] = []
 
-    def clients(left: set[str]) -> list[stale_flows.ConnectionTuple]:
-        asked.append(set(left))
+    def clients(addresses: set[str]) -> list[stale_flows.ConnectionTuple]:
+        probed.append(set(addresses))
         return []
 
     monkeypatch.setattr(stale_flows, "_clients", clients)
@@ -369,17 +368,16 @@ async def test_clients_of_a_node_that_is_lost_are_made_to_speak(
     await rig.forwarder.wait_applied()
     lost = replace(tables().peers["p2"], reach=Reachability.LOST)
     rig.forwarder.set_tables(replace(tables(), peers=tables().peers | {"p2": lost}))
-    await (rig.forwarder.repair() if doubted else rig.forwarder.wait_applied())
-    assert asked == [{"10.1.0.8", "10.1.0.9"}]
+    await (rig.forwarder.repair() if full_check else rig.forwarder.wait_applied())
+    assert probed == [{"10.1.0.8", "10.1.0.9"}]
     rig.forwarder.set_tables(replace(tables(), tasks={}))
     await rig.forwarder.wait_applied()
-    assert len(asked) == 1
+    assert len(probed) == 1
 
 
-async def test_bridges_that_begin_to_ask_iptables_are_noticed_though_nobody_tells_of_it(
+async def test_enabling_bridge_nf_is_found_by_polling_and_adds_its_chain(
     rig, nursery, autojump_clock
 ):
-    """A module is loaded: redirected packets between two tasks of this node would be lost."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
@@ -390,7 +388,7 @@ async def test_bridges_that_begin_to_ask_iptables_are_noticed_though_nobody_tell
 
 
 class Host:
-    """A host with a task of its own, with bridge-nf: what others do to it is heard."""
+    """A fake host with a local task and bridge-nf, whose foreign changes are reported."""
 
     bridge = bridge_name("net1")
     setting = f"net/ipv4/conf/{bridge}/rp_filter"
@@ -408,7 +406,7 @@ class Host:
         )
 
     async def repairs(self) -> int:
-        """How many things were repaired by the look that a change leads to."""
+        """Report a foreign change; return the number of repairs that follow."""
         before = self.forwarder.statistics().repairs
         self.forwarder._on_foreign_change(KernelChange.LINKS)
         await trio.sleep(2)
@@ -419,18 +417,17 @@ class Host:
 async def host(rig, nursery):
     host = Host(rig)
     await nursery.start(rig.forwarder.run)
-    there = tables()
-    rig.forwarder.set_tables(replace(there, me=2))
+    records = tables()
+    rig.forwarder.set_tables(replace(records, me=2))
     await rig.forwarder.wait_applied()
-    # Rules are no matter here: FakeNft lists none.
+    # Rules do not count here: FakeNft lists none.
     await host.repairs()
     return host
 
 
-async def test_what_comes_and_goes_with_tasks_is_no_damage(host, autojump_clock):
-    """A bridge that the engine has just made, a container that was plugged in, or that ended."""
+async def test_new_bridges_and_added_or_removed_ports_do_not_count_as_repairs(host, autojump_clock):
     host.kernel.bridges = frozenset({host.bridge})
-    host.kernel.others_set(host.setting, "1")
+    host.kernel.set_sysctl(host.setting, "1")
     assert await host.repairs() == 0
     assert host.kernel.links.sysctls[host.setting] == "2"
     host.ports("veth1", "veth2")
@@ -440,29 +437,31 @@ async def test_what_comes_and_goes_with_tasks_is_no_damage(host, autojump_clock)
     assert await host.repairs() == 0
 
 
-async def test_what_others_did_to_bridges_and_ports_is_damage(host, autojump_clock):
+async def test_foreign_changes_to_bridges_and_ports_count_as_repairs(host, autojump_clock):
     host.kernel.bridges = frozenset({host.bridge})
     host.ports("veth1")
     await host.repairs()
-    host.kernel.others_set(host.setting, "1")
+    host.kernel.set_sysctl(host.setting, "1")
     host.kernel.links = replace(host.kernel.links, hairpin=frozenset())
     assert await host.repairs() == 2
     host.kernel.bridges = frozenset()
     assert await host.repairs() == 1
 
 
-async def test_a_bridge_that_was_set_up_is_nobodys_to_change(host, autojump_clock):
-    """Before any look at it: who had it made sets it up at once."""
+async def test_a_foreign_change_to_a_newly_configured_bridge_counts_as_a_repair(
+    host, autojump_clock
+):
     host.kernel.bridges = frozenset({host.bridge})
     await host.forwarder.configure_bridge(network(1))
-    host.kernel.others_set(host.setting, "1")
+    host.kernel.set_sysctl(host.setting, "1")
     assert await host.repairs() == 1
 
 
-async def test_an_engine_whose_rules_were_flushed_is_said_once(host, capsys, autojump_clock):
-    """Until it has made them anew; one that never had any is no news."""
+async def test_missing_engine_firewall_rules_are_logged_once_per_disappearance(
+    host, capsys, autojump_clock
+):
     capsys.readouterr()
-    for chain, gone, said in (
+    for chain, gone, logged in (
         ("FORWARD", False, 0),
         ("DOCKER-USER", False, 0),
         ("", True, 1),
@@ -473,20 +472,19 @@ async def test_an_engine_whose_rules_were_flushed_is_said_once(host, capsys, aut
         host.kernel.facts = replace(host.kernel.facts, accept_chain=chain)
         await host.repairs()
         assert host.forwarder.engine_rules_gone is gone
-        assert capsys.readouterr().out.count("engine-firewall-rules-missing") == said
+        assert capsys.readouterr().out.count("engine-firewall-rules-missing") == logged
 
 
 OWNER = PortOwner("10.1.0.8", "02:42:0a:01:00:08")
 BRIDGE = bridge_name("net1")
 
 
-def plugged(kernel: FakeKernel, **ports: BridgePort) -> None:
+def set_ports(kernel: FakeKernel, **ports: BridgePort) -> None:
     kernel.facts = replace(kernel.facts, ports=ports)
 
 
-async def test_a_container_that_is_named_is_pinned_at_once(host, rig, autojump_clock):
-    """At the port that leads to its namespace, in that network; and gets what is its."""
-    plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1), veth2=BridgePort(BRIDGE, 8, 2))
+async def test_an_identified_container_is_pinned_to_its_port_at_once(host, rig, autojump_clock):
+    set_ports(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1), veth2=BridgePort(BRIDGE, 8, 2))
     scripts = len(rig.nft.scripts)
     elsewhere = PortOwner("10.2.0.8", "02:42:0a:02:00:08")
     await host.forwarder.set_port_owners([Sandbox(2, {BRIDGE: OWNER, "sl-net2": elsewhere})])
@@ -498,37 +496,37 @@ async def test_a_container_that_is_named_is_pinned_at_once(host, rig, autojump_c
         "veth2": OWNER,
     }
     await host.repairs()
-    assert rig.kernel.seated == [OWNER]
-    host.forwarder._on_foreign_change(KernelChange.RULES)  # somebody took them away
+    assert rig.kernel.pinned == [OWNER]
+    host.forwarder._on_foreign_change(KernelChange.RULES)  # another program deleted the rules
     await trio.sleep(2)
-    assert rig.kernel.seated == [OWNER, OWNER]
+    assert rig.kernel.pinned == [OWNER, OWNER]
 
 
-async def test_an_owner_goes_with_its_port(host, rig, autojump_clock):
-    """A number of a namespace is used again; who has it next is somebody else."""
-    plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
+async def test_a_port_owner_is_deleted_with_its_port_even_if_the_namespace_id_is_reused(
+    host, rig, autojump_clock
+):
+    set_ports(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
     await host.forwarder.set_port_owners([Sandbox(1, {BRIDGE: OWNER})])
-    plugged(rig.kernel, veth1=BridgePort(BRIDGE, 9, 1))
+    set_ports(rig.kernel, veth1=BridgePort(BRIDGE, 9, 1))
     assert await host.repairs() == 0
     assert host.forwarder.ports["veth1"].owner is None
     assert host.forwarder.plan.rules["bridge"].sets["taken"].items == {}
 
 
-@pytest.mark.parametrize("named", [True, False])
-async def test_rules_of_before_stay_until_it_is_known_whom_they_are_about(
-    rig, nursery, autojump_clock, named
+@pytest.mark.parametrize("identified", [True, False])
+async def test_existing_rules_stay_until_port_owners_are_known_or_a_timeout_passes(
+    rig, nursery, autojump_clock, identified
 ):
-    """But an engine that does not answer is not waited for for ever."""
-    plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
+    set_ports(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
     rig.forwarder.set_tables(replace(tables(), me=2))
     await nursery.start(rig.forwarder.run)
-    await trio.sleep(OWNERS_WITHIN / 2)
+    await trio.sleep(OWNERS_TIMEOUT / 2)
     assert rig.nft.scripts == []
-    if named:
+    if identified:
         await rig.forwarder.set_port_owners([Sandbox(1, {BRIDGE: OWNER})])
     await rig.forwarder.wait_applied()
-    assert (trio.current_time() < OWNERS_WITHIN) == named
-    assert (OWNER.mac in rig.nft.scripts[0]) == named
+    assert (trio.current_time() < OWNERS_TIMEOUT) == identified
+    assert (OWNER.mac in rig.nft.scripts[0]) == identified
 
 
 async def test_a_kernel_that_cannot_log_gets_all_other_rules(rig, nursery, autojump_clock):
@@ -554,8 +552,9 @@ async def test_tunnels_stay_for_a_sleeping_service_that_needs_them(rig, nursery,
     assert bool(rig.kernel.links.tunnels) == stay
 
 
-async def test_the_loop_runs_while_a_large_service_is_planned(rig, monkeypatch):
-    """And records that come meanwhile are not lost."""
+async def test_records_set_while_a_large_service_is_planned_in_a_thread_are_applied(
+    rig, monkeypatch
+):
     large, real = large_service(MANY_TASKS + 1, nodes=4), module.build_plan
     smaller = large_service(MANY_TASKS // 2, nodes=4)
 

@@ -1,4 +1,4 @@
-"""The relay's real process, on loopback. Servers at its target address stand for the tasks."""
+"""The relay's real process, on loopback. Servers at its target address stand in for tasks."""
 
 import contextlib
 import os
@@ -56,7 +56,7 @@ def port(task):
 
 @pytest.fixture
 def directory(tmp_path):
-    """Longer than the address of a socket may be. Relays end when their table is gone."""
+    """A relay directory whose path is too long for a socket address. Kills the relay afterwards."""
     path = tmp_path / ("long" * 30)
     yield path
     if record := files.read_record(path / "relay.json"):
@@ -78,10 +78,10 @@ async def daemon(directory: Path, records: ForwardingTables, version: str = "1")
 async def apply(relay: RelaySupervisor, records: ForwardingTables) -> None:
     relay.set_tables(records)
     await relay.wait_applied()
-    await eventually_async(lambda: is_well(relay))
+    await eventually_async(lambda: is_healthy(relay))
 
 
-async def is_well(relay: RelaySupervisor) -> bool:
+async def is_healthy(relay: RelaySupervisor) -> bool:
     return not await relay.problem()
 
 
@@ -110,7 +110,7 @@ def exchange(client: socket.socket, server: socket.socket, data: bytes = b"ping"
     return source
 
 
-async def test_each_direction_ends_by_itself_and_resets_are_passed_on(directory, task, port):
+async def test_tcp_half_closes_and_resets_are_relayed_in_both_directions(directory, task, port):
     async with daemon(directory, tables(port)):
         for first in (0, 1):
             with connection(task) as ends:
@@ -146,17 +146,17 @@ async def test_a_slow_reader_stops_its_writer_and_loses_nothing(directory, task,
             assert received == data[:sent]
 
 
-async def test_clients_go_on_without_the_daemon_and_through_an_upgrade(directory, task, port):
+async def test_relayed_clients_survive_a_daemon_restart_and_an_upgrade(directory, task, port):
     async with daemon(directory, tables(port)) as relay:
         first = files.read_record(relay.record)
-    with connection(task) as (client, server), udp_client(port) as asker:
-        source = exchange(asker, task[1], b"")
+    with connection(task) as (client, server), udp_client(port) as udp_socket:
+        source = exchange(udp_socket, task[1], b"")
         async with daemon(directory, tables(port)):
             assert files.read_record(relay.record) == first
         async with daemon(directory, tables(port), version="2") as relay:
             assert files.read_record(relay.record).pid != first.pid
             assert await relay.problems() == ()
-            assert exchange(asker, task[1], bytes(60_000)) == source
+            assert exchange(udp_socket, task[1], bytes(60_000)) == source
             client.sendall(b"old")
             assert server.recv(9) == b"old"
             with connection(task) as (_, newer):
@@ -170,12 +170,12 @@ async def test_a_killed_relay_resets_its_clients_and_is_replaced(directory, task
             os.kill(files.read_record(relay.record).pid, signal.SIGKILL)
             with pytest.raises(ConnectionResetError):
                 client.recv(1)
-        await eventually_async(lambda: is_well(relay))
+        await eventually_async(lambda: is_healthy(relay))
         with connection(task):
             pass
 
 
-async def test_a_port_of_another_program_is_named_and_left_to_it_for_a_restart(
+async def test_a_port_used_by_another_program_is_reported_and_not_taken_while_it_restarts(
     directory, task, port
 ):
     other = socket.create_server(("::1", port), family=socket.AF_INET6, reuse_port=True)
@@ -242,7 +242,7 @@ def small(port, monkeypatch):
         server.set_ports([])
 
 
-def test_connections_beyond_the_limit_of_files_are_reset_and_the_others_stay(small, port):
+def test_connections_beyond_the_file_limit_are_reset_and_existing_ones_stay(small, port):
     server, step = small
     with contextlib.ExitStack() as stack:
         clients = [
@@ -257,7 +257,9 @@ def test_connections_beyond_the_limit_of_files_are_reset_and_the_others_stay(sma
             clients[0].recv(1)
 
 
-def test_the_idlest_flow_gives_way_and_idle_flows_are_forgotten(small, task, port, monkeypatch):
+def test_the_least_recently_used_udp_flow_is_evicted_and_idle_flows_expire(
+    small, task, port, monkeypatch
+):
     server, step = small
 
     def source_of(client):
@@ -276,7 +278,7 @@ def test_the_idlest_flow_gives_way_and_idle_flows_are_forgotten(small, task, por
     assert not server._udp.flows
 
 
-def test_a_port_that_another_program_has_given_up_is_opened(small, task, port, monkeypatch):
+def test_a_port_is_opened_after_another_program_releases_it(small, task, port, monkeypatch):
     server, step = small
     server.set_ports([])
     with socket.create_server(("::1", port), family=socket.AF_INET6):

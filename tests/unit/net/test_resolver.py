@@ -1,4 +1,4 @@
-"""The resolver as a process, and its keeper: tables replaced, damaged, processes killed."""
+"""The resolver's process and its supervisor, with replaced and damaged tables and kills."""
 
 import contextlib
 import os
@@ -20,7 +20,7 @@ from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net import resolver
 from swarmlet.net.detached import files as process_files
-from swarmlet.net.detached import supervisor
+from swarmlet.net.detached import supervisor as process_supervisor
 from swarmlet.net.detached.files import ProcessRecord
 from swarmlet.net.detached.process import READY
 from swarmlet.net.dns import files
@@ -46,7 +46,7 @@ async def backends(port: int, *, patience: float = PATIENCE) -> int:
 
 async def until_backends(count: int, port: int) -> None:
     async def reached() -> bool:
-        # A question to a process that is being killed is lost: ask again, as resolvers do.
+        # A query to a process that is being killed is lost, so retry as clients do.
         return await backends(port, patience=0.5) == count
 
     await eventually_async(reached, what=f"{count} backends")
@@ -59,13 +59,13 @@ def with_backends(count: int, port: int) -> NameTable:
 # --- files --------------------------------------------------------------------------------------
 
 
-def test_table_is_read_back_as_it_was_written():
+def test_a_name_table_survives_encoding_and_decoding():
     whole = table(53, nameservers={"t1": ("192.0.2.53",)})
     assert files.decode_table(files.encode_table(whole)) == whole
 
 
 @given(st.data())
-def test_damaged_table_is_never_taken_for_a_good_one(data):
+def test_a_damaged_name_table_is_always_rejected(data):
     good = files.encode_table(with_backends(2, 53))
     at = data.draw(st.integers(0, len(good) - 1))
     bad = bytearray(good)
@@ -77,33 +77,33 @@ def test_damaged_table_is_never_taken_for_a_good_one(data):
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_as_a_table_are_damaged(raw):
+def test_random_bytes_are_rejected_as_a_name_table(raw):
     with pytest.raises(BadNameTable):
         files.decode_table(raw)
 
 
-def test_table_of_another_format_says_so():
+def test_a_name_table_of_another_format_is_rejected_with_its_format_number():
     with pytest.raises(BadNameTable, match="format 9"):
         files.decode_table(b"\x09" + files.encode_table(with_backends(1, 53))[1:])
 
 
-def test_table_is_its_owners_only(tmp_path):
+def test_a_table_file_is_readable_only_by_its_owner(tmp_path):
     process_files.replace(tmp_path / "new" / "file", b"x")
     assert (tmp_path / "new" / "file").stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "new").stat().st_mode & 0o777 == 0o700
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["file"]
 
 
-def test_record_names_a_running_process_only(tmp_path):
+def test_a_process_record_is_valid_only_while_that_process_runs(tmp_path):
     file = tmp_path / RECORD
     assert process_files.read_record(file) is None
-    mine = process_files.this_process("1")
-    file.write_bytes(process_files.encode_record(mine))
-    assert process_files.read_record(file) == mine
+    own = process_files.this_process("1")
+    file.write_bytes(process_files.encode_record(own))
+    assert process_files.read_record(file) == own
     for other in (
-        msgspec.structs.replace(mine, started=mine.started + 1),
-        msgspec.structs.replace(mine, boot="another boot"),
-        msgspec.structs.replace(mine, pid=2**22 + 1),
+        msgspec.structs.replace(own, started=own.started + 1),
+        msgspec.structs.replace(own, boot="another boot"),
+        msgspec.structs.replace(own, pid=2**22 + 1),
     ):
         file.write_bytes(process_files.encode_record(other))
         assert process_files.read_record(file) is None
@@ -148,7 +148,7 @@ def test_a_large_table_is_read_back():
     assert files.decode_table(raw) == large
 
 
-async def test_process_follows_a_large_table(tmp_path):
+async def test_the_resolver_reloads_a_large_table(tmp_path):
     port = dns_lab.free_port()
     write(tmp_path, with_backends(1, port))
     async with process(tmp_path):
@@ -159,7 +159,7 @@ async def test_process_follows_a_large_table(tmp_path):
         await until_backends(2, port)
 
 
-async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path):
+async def test_the_resolver_reloads_its_table_and_keeps_the_last_valid_one(tmp_path):
     port = dns_lab.free_port()
     write(tmp_path, with_backends(1, port))
     async with process(tmp_path):
@@ -179,20 +179,20 @@ async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path):
         await until_backends(3, port)
 
 
-async def test_process_ends_at_sigterm_and_takes_its_name_off_the_record(tmp_path):
+async def test_the_resolver_exits_on_sigterm_and_deletes_its_record(tmp_path):
     write(tmp_path, with_backends(1, dns_lab.free_port()))
     async with process(tmp_path, "--record", str(tmp_path / RECORD)) as running:
         record = process_files.read_record(tmp_path / RECORD)
         assert record is not None
         assert record.pid == running.pid
-        running.send_signal(signal.SIGHUP)  # a terminal that closes: nothing
+        running.send_signal(signal.SIGHUP)  # must be ignored
         running.terminate()
         with trio.fail_after(PATIENCE):
             assert await running.wait() == 0
     assert not (tmp_path / RECORD).exists()
 
 
-async def test_process_ends_when_another_is_the_resolver_and_no_question_is_lost(tmp_path):
+async def test_a_replaced_resolver_exits_without_losing_a_query(tmp_path):
     port = dns_lab.free_port()
     write(tmp_path, with_backends(1, port))
     record = ("--record", str(tmp_path / RECORD))
@@ -214,52 +214,52 @@ async def test_the_kernel_announces_each_new_table(tmp_path):
             assert await anext(changes) == signal.SIGIO
 
 
-async def test_process_without_a_table_ends(tmp_path, monkeypatch):
-    monkeypatch.setattr(resolver, "TABLE_WITHIN", 0.01)
+async def test_the_resolver_exits_if_no_table_appears(tmp_path, monkeypatch):
+    monkeypatch.setattr(resolver, "TABLE_TIMEOUT", 0.01)
     options = resolver.parse_args(["--table", str(tmp_path / TABLE)])
     assert await resolver._run(options) == 1
 
 
-# --- the keeper ---------------------------------------------------------------------------------
+# --- the supervisor -----------------------------------------------------------------------------
 
 
 @pytest.fixture
 def directory(tmp_path):
-    """Where a keeper keeps a resolver. It outlives its keeper, so it is killed here."""
+    """The resolver's directory. The resolver outlives its supervisor, so it is killed here."""
     yield tmp_path
     (tmp_path / TABLE).unlink(missing_ok=True)
     if (record := process_files.read_record(tmp_path / RECORD)) is not None:
         os.kill(record.pid, signal.SIGKILL)
-    (tmp_path / RECORD).unlink(missing_ok=True)  # so that any other one ends
+    (tmp_path / RECORD).unlink(missing_ok=True)  # makes any other resolver exit
 
 
 @contextlib.asynccontextmanager
-async def kept(
+async def supervised(
     directory: Path, port: int = 0, *, version: str = "1", extra: tuple[str, ...] = ()
 ) -> AsyncIterator[ResolverSupervisor]:
-    """A keeper that runs; leaving cancels it, as the end of the daemon does."""
+    """A running supervisor. Leaving the block cancels it, like the end of the daemon."""
     port = port or dns_lab.free_port()
-    keeper = ResolverSupervisor(directory, version=version, port=port, extra=extra)
+    supervisor = ResolverSupervisor(directory, version=version, port=port, extra=extra)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keeper.run)
-        yield keeper
+        nursery.start_soon(supervisor.run)
+        yield supervisor
         nursery.cancel_scope.cancel()
 
 
-async def running(keeper: ResolverSupervisor, *, but: int = 0) -> ProcessRecord:
-    """The record of the resolver that runs, once it is another than ``but``."""
+async def running(supervisor: ResolverSupervisor, *, but: int = 0) -> ProcessRecord:
+    """Wait for a running resolver whose process id is not ``but``; return its record."""
 
     def other() -> ProcessRecord | None:
-        found = process_files.read_record(keeper.record)
-        return found if found is not None and found.pid != but else None
+        record = process_files.read_record(supervisor.record)
+        return record if record is not None and record.pid != but else None
 
     with trio.fail_after(PATIENCE):
-        await keeper.wait_running()
+        await supervisor.wait_running()
     return await eventually(other)
 
 
-async def publish(keeper: ResolverSupervisor, count: int) -> None:
-    await keeper.publish(records(backends=count), [dns_lab.GATEWAY], {"t1": ["192.0.2.53"]})
+async def publish(supervisor: ResolverSupervisor, count: int) -> None:
+    await supervisor.publish(records(backends=count), [dns_lab.GATEWAY], {"t1": ["192.0.2.53"]})
 
 
 def alive(record: ProcessRecord) -> bool:
@@ -268,184 +268,182 @@ def alive(record: ProcessRecord) -> bool:
 
 async def test_first_table_starts_a_resolver(directory):
     port = dns_lab.free_port()
-    async with kept(directory, port) as keeper:
-        await publish(keeper, 2)
-        record = await running(keeper)
+    async with supervised(directory, port) as supervisor:
+        await publish(supervisor, 2)
+        record = await running(supervisor)
         assert await backends(port) == 2
         assert os.getsid(record.pid) not in (os.getsid(0), os.getpid())
-        await publish(keeper, 3)
+        await publish(supervisor, 3)
         await until_backends(3, port)
 
 
-async def test_resolver_outlives_its_keeper_and_the_next_keeper_keeps_it(directory):
+async def test_the_resolver_outlives_its_supervisor_and_the_next_one_adopts_it(directory):
     port = dns_lab.free_port()
-    async with kept(directory, port) as keeper:
-        await publish(keeper, 2)
-        first = await running(keeper)
+    async with supervised(directory, port) as supervisor:
+        await publish(supervisor, 2)
+        first = await running(supervisor)
     assert await backends(port) == 2
-    async with kept(directory, port) as keeper:
-        assert await running(keeper) == first
-        await publish(keeper, 3)
+    async with supervised(directory, port) as supervisor:
+        assert await running(supervisor) == first
+        await publish(supervisor, 3)
         await until_backends(3, port)
 
 
 async def test_killed_resolver_is_started_again(directory):
     port = dns_lab.free_port()
-    async with kept(directory, port) as keeper:
-        await publish(keeper, 2)
-        first = await running(keeper)
+    async with supervised(directory, port) as supervisor:
+        await publish(supervisor, 2)
+        first = await running(supervisor)
         os.kill(first.pid, signal.SIGKILL)
         await until_backends(2, port)
-        assert (await running(keeper, but=first.pid)).pid != first.pid
+        assert (await running(supervisor, but=first.pid)).pid != first.pid
 
 
 async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(directory):
     port = dns_lab.free_port()
-    async with kept(directory, port) as keeper:
-        await publish(keeper, 2)
-        first = await running(keeper)
+    async with supervised(directory, port) as supervisor:
+        await publish(supervisor, 2)
+        first = await running(supervisor)
     os.kill(first.pid, signal.SIGKILL)
-    await eventually(lambda: process_files.read_record(keeper.record) is None)
-    async with kept(directory, port) as keeper:
-        await running(keeper)
+    await eventually(lambda: process_files.read_record(supervisor.record) is None)
+    async with supervised(directory, port) as supervisor:
+        await running(supervisor)
         assert await backends(port) == 2
 
 
-async def test_resolver_of_another_version_is_succeeded_without_a_gap(directory):
+async def test_a_resolver_of_another_version_is_replaced_without_losing_a_query(directory):
     port = dns_lab.free_port()
-    async with kept(directory, port, version="1") as keeper:
-        await publish(keeper, 2)
-        first = await running(keeper)
-    async with kept(directory, port, version="2") as keeper:
+    async with supervised(directory, port, version="1") as supervisor:
+        await publish(supervisor, 2)
+        first = await running(supervisor)
+    async with supervised(directory, port, version="2") as supervisor:
 
-        async def succeeded() -> bool:
+        async def is_replaced() -> bool:
             assert await backends(port) == 2
             return not alive(first)
 
-        await eventually_async(succeeded)
+        await eventually_async(is_replaced)
         assert await backends(port) == 2
-        second = await running(keeper, but=first.pid)
+        second = await running(supervisor, but=first.pid)
         assert second.version == "2"
 
 
-async def test_stopped_resolver_ends_and_stays_ended_until_the_next_table(directory):
+async def test_a_stopped_resolver_stays_stopped_until_the_next_table(directory):
     port = dns_lab.free_port()
-    async with kept(directory, port) as keeper:
-        await publish(keeper, 2)
-        first = await running(keeper)
-        assert await keeper.problem() == ""
-        await keeper.stop()
-        assert await keeper.problem() == ""  # none is needed now
-        assert process_files.read_record(keeper.record) is None
+    async with supervised(directory, port) as supervisor:
+        await publish(supervisor, 2)
+        first = await running(supervisor)
+        assert await supervisor.problem() == ""
+        await supervisor.stop()
+        assert await supervisor.problem() == ""  # none is needed now
+        assert process_files.read_record(supervisor.record) is None
         assert await backends(port) == -1
-        assert not keeper.table.exists()
-        await publish(keeper, 2)
-        assert (await running(keeper, but=first.pid)).pid != first.pid
+        assert not supervisor.table.exists()
+        await publish(supervisor, 2)
+        assert (await running(supervisor, but=first.pid)).pid != first.pid
         assert await backends(port) == 2
 
 
-async def test_stop_ends_a_resolver_that_is_deaf(directory, monkeypatch):
-    monkeypatch.setattr(supervisor, "ENDS_WITHIN", 0.2)
-    async with kept(directory) as keeper:
-        await publish(keeper, 2)
-        first = await running(keeper)
+async def test_stop_kills_a_resolver_that_ignores_sigterm(directory, monkeypatch):
+    monkeypatch.setattr(process_supervisor, "EXIT_TIMEOUT", 0.2)
+    async with supervised(directory) as supervisor:
+        await publish(supervisor, 2)
+        first = await running(supervisor)
         os.kill(first.pid, signal.SIGSTOP)
-        await keeper.stop()
+        await supervisor.stop()
         await eventually(lambda: not alive(first))
 
 
 async def test_a_resolver_that_hangs_is_noticed_and_replaced(directory, monkeypatch):
-    """It has its process and its port, and no word comes from it."""
-    monkeypatch.setattr(supervisor, "ENDS_WITHIN", 0.2)
-    monkeypatch.setattr(dns_supervisor, "ANSWERS_WITHIN", 0.2)
-    async with kept(directory) as keeper:
-        await publish(keeper, 2)
-        first = await running(keeper)
+    monkeypatch.setattr(process_supervisor, "EXIT_TIMEOUT", 0.2)
+    monkeypatch.setattr(dns_supervisor, "ANSWER_TIMEOUT", 0.2)
+    async with supervised(directory) as supervisor:
+        await publish(supervisor, 2)
+        first = await running(supervisor)
         os.kill(first.pid, signal.SIGSTOP)
-        said = f"the resolver (process {first.pid}) does not answer at {dns_lab.GATEWAY}"
-        assert await keeper.problem() == said
-        monkeypatch.setattr(dns_supervisor, "ANSWERS_WITHIN", 5.0)
-        await keeper.restart()
-        assert (await running(keeper, but=first.pid)).pid != first.pid
-        await eventually_async(lambda: well(keeper))
+        problem = f"the resolver (process {first.pid}) does not answer at {dns_lab.GATEWAY}"
+        assert await supervisor.problem() == problem
+        monkeypatch.setattr(dns_supervisor, "ANSWER_TIMEOUT", 5.0)
+        await supervisor.restart()
+        assert (await running(supervisor, but=first.pid)).pid != first.pid
+        await eventually_async(lambda: is_healthy(supervisor))
 
 
-async def test_a_resolver_answers_for_itself_while_the_hosts_own_are_silent(directory):
-    """A host without a way to its name servers has a resolver that is well."""
+async def test_the_health_check_passes_while_the_upstream_servers_do_not_respond(directory):
     port = dns_lab.free_port()
-    (directory / "resolv.conf").write_text(f"nameserver {dns_lab.outside(1)}\n")
+    (directory / "resolv.conf").write_text(f"nameserver {dns_lab.upstream_address(1)}\n")
     with socket.socket(type=socket.SOCK_DGRAM) as silent:
-        silent.bind((dns_lab.outside(1), 0))
+        silent.bind((dns_lab.upstream_address(1), 0))
         extra = ["--resolv-conf", str(directory / "resolv.conf")]
         extra += ["--upstream-port", str(silent.getsockname()[1])]
-        async with kept(directory, port, extra=tuple(extra)) as keeper:
-            await publish(keeper, 2)
-            await running(keeper)
-            assert await keeper.problem() == ""
+        async with supervised(directory, port, extra=tuple(extra)) as supervisor:
+            await publish(supervisor, 2)
+            await running(supervisor)
+            assert await supervisor.problem() == ""
 
 
-async def well(keeper: ResolverSupervisor) -> bool:
-    return await keeper.problem() == ""
+async def is_healthy(supervisor: ResolverSupervisor) -> bool:
+    return await supervisor.problem() == ""
 
 
 async def test_resolver_that_cannot_start_is_tried_again(directory, monkeypatch):
-    monkeypatch.setattr(supervisor, "FIRST_PAUSE", 0.01)
+    monkeypatch.setattr(process_supervisor, "FIRST_PAUSE", 0.01)
     port = dns_lab.free_port()
     with monkeypatch.context() as patch:
         patch.setenv("PATH", str(directory))  # no setsid there
-        keeper = ResolverSupervisor(directory, port=port)
-        await publish(keeper, 2)
-        assert not await keeper._start()
-        assert await keeper.problem() == "the resolver does not run"
+        supervisor = ResolverSupervisor(directory, port=port)
+        await publish(supervisor, 2)
+        assert not await supervisor._start()
+        assert await supervisor.problem() == "the resolver does not run"
     broken = ResolverSupervisor(directory, extra=("--no-such-option",))
     assert not await broken._start()
-    async with kept(directory, port) as keeper:
-        await running(keeper)
+    async with supervised(directory, port) as supervisor:
+        await running(supervisor)
         assert await backends(port) == 2
 
 
 async def test_names_are_answered_once_they_are_published(directory):
     port = dns_lab.free_port()
-    async with kept(directory, port) as keeper:
+    async with supervised(directory, port) as supervisor:
         await trio.testing.wait_all_tasks_blocked()
-        await publish(keeper, 2)
+        await publish(supervisor, 2)
         assert await backends(port) == 2
 
 
-async def test_names_that_cannot_be_answered_keep_nobody_waiting(
+async def test_publish_times_out_if_the_resolver_cannot_start(
     tmp_path, autojump_clock, monkeypatch
 ):
-    async def never(_keeper: ResolverSupervisor) -> bool:
+    async def never(_self: ResolverSupervisor) -> bool:
         return False
 
     monkeypatch.setattr(ResolverSupervisor, "_start", never)
-    async with kept(tmp_path) as keeper:
+    async with supervised(tmp_path) as supervisor:
         await trio.testing.wait_all_tasks_blocked()
-        await publish(keeper, 2)
+        await publish(supervisor, 2)
         assert trio.current_time() < 60
 
 
-async def test_table_that_cannot_be_written_is_a_failure_of_the_disk(tmp_path):
+async def test_an_unwritable_table_raises_disk_failed(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(DiskFailed):
         await publish(ResolverSupervisor(tmp_path / "file"), 2)
 
 
 async def test_no_resolver_is_needed_before_the_cluster_uses_networks(tmp_path):
-    keeper = ResolverSupervisor(tmp_path)
-    await keeper.publish(ForwardingTables(me=1), [], {})
-    assert await keeper.problem() == ""
-    await keeper.publish(records(), [], {})
-    assert await keeper.problem() == "the resolver does not run"
-    await keeper.publish(ForwardingTables(me=1), [], {})
-    assert not files.decode_table(keeper.table.read_bytes()).tables.networks
+    supervisor = ResolverSupervisor(tmp_path)
+    await supervisor.publish(ForwardingTables(me=1), [], {})
+    assert await supervisor.problem() == ""
+    await supervisor.publish(records(), [], {})
+    assert await supervisor.problem() == "the resolver does not run"
+    await supervisor.publish(ForwardingTables(me=1), [], {})
+    assert not files.decode_table(supervisor.table.read_bytes()).tables.networks
 
 
 async def test_same_table_is_not_written_twice(tmp_path):
-    keeper = ResolverSupervisor(tmp_path)
-    await publish(keeper, 2)
-    before = keeper.table.stat()
-    await publish(keeper, 2)
-    assert keeper.table.stat().st_ino == before.st_ino
-    await publish(keeper, 3)
-    assert keeper.table.stat().st_ino != before.st_ino
+    supervisor = ResolverSupervisor(tmp_path)
+    await publish(supervisor, 2)
+    before = supervisor.table.stat()
+    await publish(supervisor, 2)
+    assert supervisor.table.stat().st_ino == before.st_ino
+    await publish(supervisor, 3)
+    assert supervisor.table.stat().st_ino != before.st_ino

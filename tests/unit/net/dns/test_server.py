@@ -1,4 +1,4 @@
-"""The server over real sockets, on loopback addresses: UDP, TCP, strangers, garbage, bounds."""
+"""The DNS server on real loopback sockets: UDP, TCP, unknown clients, garbage and limits."""
 
 import contextlib
 import random
@@ -19,31 +19,33 @@ from swarmlet.net.dns.upstreams import Upstreams
 
 from tests.unit.net import dns_lab
 from tests.unit.net.dns_lab import (
-    ASKER,
+    CLIENT,
     GATEWAY,
     STRANGER,
     VIP,
-    Outside,
+    FakeUpstream,
     addresses,
     ask_tcp,
     ask_udp,
-    outside,
     query,
     records,
-    says,
+    responds_with,
     silent,
     table,
+    upstream_address,
 )
 from tests.waiting import PATIENCE, eventually, eventually_async
 
-#: Where names that are not ours lead.
+#: The upstream server's answer for all other names.
 ELSEWHERE = "192.0.2.80"
 
 
 class Lab:
-    """A server, and one resolver outside that the host's resolv.conf names."""
+    """A DNS server, and the upstream server in its resolv.conf."""
 
-    def __init__(self, server: DnsServer, port: int, host: Outside, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, server: DnsServer, port: int, host: FakeUpstream, nursery: trio.Nursery
+    ) -> None:
         self.server, self.port, self.host, self.nursery = server, port, host, nursery
 
 
@@ -51,12 +53,12 @@ class Lab:
 async def lab_in(directory: Path) -> AsyncIterator[Lab]:
     port, upstream_port = dns_lab.free_port(), dns_lab.free_port()
     conf = directory / "resolv.conf"
-    conf.write_text(f"nameserver {outside(1)}\n")
+    conf.write_text(f"nameserver {upstream_address(1)}\n")
     rng = random.Random(5)
     server = DnsServer(Upstreams(rng, port=upstream_port, resolv_conf=conf), rng)
     server.set_table(table(port))
     async with trio.open_nursery() as nursery:
-        host = Outside(1, upstream_port, says(ELSEWHERE))
+        host = FakeUpstream(1, upstream_port, responds_with(ELSEWHERE))
         await nursery.start(host.run)
         await nursery.start(server.run)
         yield Lab(server, port, host, nursery)
@@ -65,8 +67,8 @@ async def lab_in(directory: Path) -> AsyncIterator[Lab]:
 
 @pytest.fixture
 async def lab(tmp_path):
-    async with lab_in(tmp_path) as made:
-        yield made
+    async with lab_in(tmp_path) as fixture:
+        yield fixture
 
 
 # --- ours ---------------------------------------------------------------------------------------
@@ -75,18 +77,18 @@ async def lab(tmp_path):
 async def test_service_is_answered_over_udp_and_tcp(lab):
     assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
     assert addresses(await ask_tcp(query("WEB."), lab.port)) == [VIP]
-    assert lab.host.asked == []
+    assert lab.host.queries == []
 
 
-async def test_answer_comes_again_from_what_was_kept(lab):
+async def test_a_repeated_query_is_answered_from_the_cache(lab):
     for _ in range(3):
         assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
 
 
-async def test_ipv6_of_a_known_name_is_empty(lab):
+async def test_an_aaaa_query_for_a_known_name_gets_an_empty_answer(lab):
     answer = await ask_udp(query("web.", "AAAA"), lab.port)
     assert (answer.rcode(), answer.answer) == (dns.rcode.NOERROR, [])
-    assert lab.host.asked == []
+    assert lab.host.queries == []
 
 
 async def test_reverse_lookup_of_the_virtual_address(lab):
@@ -94,7 +96,7 @@ async def test_reverse_lookup_of_the_virtual_address(lab):
     assert addresses(await ask_udp(query(name, "PTR"), lab.port)) == ["web.front."]
 
 
-async def test_what_does_not_fit_in_udp_is_marked_and_whole_over_tcp(lab):
+async def test_a_large_answer_is_truncated_over_udp_and_complete_over_tcp(lab):
     lab.server.set_table(table(lab.port, tables=records(backends=100)))
     cut = await ask_udp(query("tasks.web."), lab.port)
     assert cut.flags & dns.flags.TC
@@ -106,33 +108,32 @@ async def test_what_does_not_fit_in_udp_is_marked_and_whole_over_tcp(lab):
     assert len(addresses(whole)) == 100
 
 
-async def test_new_table_counts_from_the_next_question_on(lab):
+async def test_a_new_table_applies_to_the_next_query(lab):
     assert len(addresses(await ask_udp(query("tasks.web."), lab.port))) == 2
     lab.server.set_table(table(lab.port, tables=records(backends=3)))
     assert len(addresses(await ask_udp(query("tasks.web."), lab.port))) == 3
 
 
-async def test_stranger_is_refused_and_nobody_is_asked_for_it(lab):
+async def test_a_client_outside_our_networks_is_refused_and_not_forwarded(lab):
     for name in ("web.", "example.com."):
         assert (await ask_udp(query(name), lab.port, by=STRANGER)).rcode() == dns.rcode.REFUSED
-    assert lab.host.asked == []
+    assert lab.host.queries == []
 
 
-async def test_nothing_of_an_internal_network_goes_out_in_another_class(lab):
-    """Questions of a class that is not IN are not ours to answer, whatever their name."""
+async def test_queries_of_other_classes_from_internal_networks_are_not_forwarded(lab):
     question = query("web.", "TXT", rdclass="CH")
     assert addresses(await ask_udp(question, lab.port)) == [ELSEWHERE]
-    known = records()
-    networks = {key: replace(one, internal=True) for key, one in known.networks.items()}
-    lab.server.set_table(table(lab.port, tables=replace(known, networks=networks)))
-    assert len(lab.host.asked) == 1
+    tables = records()
+    networks = {key: replace(network, internal=True) for key, network in tables.networks.items()}
+    lab.server.set_table(table(lab.port, tables=replace(tables, networks=networks)))
+    assert len(lab.host.queries) == 1
     for ask in (ask_udp, ask_tcp):
         assert (await ask(question, lab.port)).rcode() == dns.rcode.REFUSED
     assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
-    assert len(lab.host.asked) == 1
+    assert len(lab.host.queries) == 1
 
 
-async def test_a_connection_carries_many_questions(lab):
+async def test_one_tcp_connection_carries_many_queries(lab):
     async with await dns_lab.connect_tcp(lab.port) as stream:
         assert addresses(await dns_lab.ask_stream(stream, query("web."))) == [VIP]
         assert addresses(await dns_lab.ask_stream(stream, query("a.example."))) == [ELSEWHERE]
@@ -143,7 +144,7 @@ async def test_a_connection_carries_many_questions(lab):
 
 
 async def answers(lab: Lab, address: str, *, tcp: bool = False) -> bool:
-    """Whether the server answers there."""
+    """Whether the server answers at this address."""
     try:
         answer = await (ask_tcp if tcp else ask_udp)(query("web."), lab.port, to=address)
     except OSError:
@@ -155,7 +156,7 @@ async def refuses(lab: Lab, address: str) -> bool:
     return not await answers(lab, address)
 
 
-async def test_addresses_come_and_go_with_the_table(lab):
+async def test_listening_addresses_follow_the_table(lab):
     second = GATEWAY.replace(".1.1", ".1.2")
     lab.server.set_table(table(lab.port, listen=(GATEWAY, second)))
     await eventually_async(partial(answers, lab, second))
@@ -164,26 +165,26 @@ async def test_addresses_come_and_go_with_the_table(lab):
     assert await answers(lab, second)
 
 
-async def test_address_that_another_program_has_is_taken_when_it_is_free(lab, monkeypatch):
-    monkeypatch.setattr(server, "LISTEN_AGAIN_AFTER", 0.01)
+async def test_an_address_in_use_is_bound_once_it_becomes_free(lab, monkeypatch):
+    monkeypatch.setattr(server, "BIND_RETRY", 0.01)
     busy = GATEWAY.replace(".1.1", ".1.3")
     with socket.socket(type=socket.SOCK_DGRAM) as other:
         other.bind((busy, lab.port))
         lab.server.set_table(table(lab.port, listen=(GATEWAY, busy)))
-        # TCP of it is free, and other addresses are not disturbed.
+        # Its TCP port is free, and other addresses are unaffected.
         await eventually_async(partial(answers, lab, busy, tcp=True))
         assert await answers(lab, GATEWAY)
     await eventually_async(partial(answers, lab, busy))
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
-def test_address_is_listened_on_before_the_node_has_it(kind):
+def test_an_address_can_be_bound_before_the_node_has_it(kind):
     """The bridge comes with the first task of its network, and goes when somebody removes it."""
     with server._open(("203.0.113.1", dns_lab.free_port()), kind) as sock:
         assert sock.getsockname()[0] == "203.0.113.1"
 
 
-async def test_two_servers_share_an_address_so_that_one_can_follow_the_other(lab, tmp_path):
+async def test_a_successor_can_listen_on_the_same_address_as_the_running_server(lab, tmp_path):
     rng = random.Random(6)
     successor = DnsServer(Upstreams(rng, resolv_conf=tmp_path / "none"), rng)
     successor.set_table(table(lab.port))
@@ -202,7 +203,7 @@ async def test_garbage_gets_no_answer_and_does_no_harm(lab):
     rng = random.Random(9)
     good = query("tasks.web.", use_edns=0).to_wire()
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
-        sock.bind((ASKER, 0))
+        sock.bind((CLIENT, 0))
         sock.setblocking(False)
         for number in range(500):
             wire = bytearray(rng.randbytes(rng.randrange(80)) if number % 2 else good)
@@ -215,18 +216,18 @@ async def test_garbage_gets_no_answer_and_does_no_harm(lab):
     assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
 
 
-async def test_what_is_no_question_is_dropped(lab):
-    """The answer to a question that was sent last is the first one that comes."""
-    asked = query("web.")
-    answer = dns.message.make_response(asked).to_wire()
+async def test_datagrams_that_are_not_queries_get_no_response(lab):
+    """So the first response is the one to the valid query, which is sent last."""
+    request = query("web.")
+    answer = dns.message.make_response(request).to_wire()
     with trio.socket.socket(type=socket.SOCK_DGRAM) as sock:
-        await sock.bind((ASKER, 0))
+        await sock.bind((CLIENT, 0))
         await sock.connect((GATEWAY, lab.port))
-        for wire in (b"", b"x", bytes(12)[:11], answer, bytes(5_000), asked.to_wire()):
+        for wire in (b"", b"x", bytes(12)[:11], answer, bytes(5_000), request.to_wire()):
             await sock.send(wire)
         with trio.fail_after(PATIENCE):
             first = dns.message.from_wire(await sock.recv(4_096))
-    assert first.id == asked.id
+    assert first.id == request.id
     assert addresses(first) == [VIP]
 
 
@@ -244,14 +245,14 @@ async def test_connection_with_garbage_is_closed(lab, sent):
     assert addresses(await ask_tcp(query("web."), lab.port)) == [VIP]
 
 
-async def test_a_mistake_of_ours_costs_one_question_only(lab, monkeypatch):
+async def test_an_internal_error_affects_only_one_query(lab, monkeypatch):
     def broken(_wire: bytes) -> None:
         raise ZeroDivisionError
 
     with monkeypatch.context() as patch:
         patch.setattr("swarmlet.net.dns.messages.parse_query", broken)
         with socket.socket(type=socket.SOCK_DGRAM) as sock:
-            sock.bind((ASKER, 0))
+            sock.bind((CLIENT, 0))
             sock.sendto(query("web.").to_wire(), (GATEWAY, lab.port))
         with contextlib.suppress(EOFError, trio.BrokenResourceError):
             await ask_tcp(query("web."), lab.port)
@@ -261,36 +262,36 @@ async def test_a_mistake_of_ours_costs_one_question_only(lab, monkeypatch):
 # --- bounds -------------------------------------------------------------------------------------
 
 
-async def test_one_asker_cannot_use_up_what_others_need(lab, monkeypatch):
+async def test_forwarded_queries_are_limited_per_client(lab, monkeypatch):
     lab.host.answer = silent
-    most = server.MAX_FORWARDED_PER_CLIENT
+    limit = server.MAX_FORWARDED_PER_CLIENT
     async with trio.open_nursery() as nursery:
-        for _ in range(most):
+        for _ in range(limit):
             nursery.start_soon(ask_udp, query("slow.example."), lab.port)
-        await eventually(lambda: len(lab.host.asked) >= most)
+        await eventually(lambda: len(lab.host.queries) >= limit)
         refused = await ask_udp(query("more.example."), lab.port)
         assert refused.rcode() == dns.rcode.SERVFAIL
-        assert not any(b"more" in wire for wire in lab.host.asked)
+        assert not any(b"more" in wire for wire in lab.host.queries)
         assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
-        lab.host.answer = says(ELSEWHERE)
-        other = ASKER.replace(".1.11", ".1.12")
+        lab.host.answer = responds_with(ELSEWHERE)
+        other = CLIENT.replace(".1.11", ".1.12")
         answer = await ask_udp(query("more.example."), lab.port, by=other)
         assert addresses(answer) == [ELSEWHERE]
 
 
-async def test_connections_of_one_asker_are_bounded(lab, monkeypatch):
+async def test_tcp_connections_are_limited_per_client(lab, monkeypatch):
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(server.MAX_CONNECTIONS_PER_CLIENT):
             stream = await stack.enter_async_context(await dns_lab.connect_tcp(lab.port))
             assert addresses(await dns_lab.ask_stream(stream, query("web."))) == [VIP]
         with pytest.raises((EOFError, trio.BrokenResourceError)):
             await ask_tcp(query("web."), lab.port)
-        other = ASKER.replace(".1.11", ".1.12")
+        other = CLIENT.replace(".1.11", ".1.12")
         assert addresses(await ask_tcp(query("web."), lab.port, by=other)) == [VIP]
 
 
 async def test_silent_connection_is_closed(lab, monkeypatch):
-    monkeypatch.setattr(server, "IDLE_FOR", 0.01)
+    monkeypatch.setattr(server, "IDLE_TIMEOUT", 0.01)
     async with await dns_lab.connect_tcp(lab.port) as stream:
         await stream.send_all(b"\0")
         with trio.fail_after(PATIENCE):
@@ -300,20 +301,20 @@ async def test_silent_connection_is_closed(lab, monkeypatch):
 # --- others' ------------------------------------------------------------------------------------
 
 
-async def test_other_names_are_asked_outside_and_the_answer_is_untouched(lab):
-    asked = query("wWw.example.com.", use_edns=0, payload=1_400, want_dnssec=True)
-    answer = await ask_udp(asked, lab.port)
-    assert answer.to_wire()[2:] == says(ELSEWHERE)(asked.to_wire())[0][2:]
-    assert lab.host.asked[-1][2:] == asked.to_wire()[2:]
+async def test_other_names_are_forwarded_and_the_response_is_relayed_unchanged(lab):
+    request = query("wWw.example.com.", use_edns=0, payload=1_400, want_dnssec=True)
+    answer = await ask_udp(request, lab.port)
+    assert answer.to_wire()[2:] == responds_with(ELSEWHERE)(request.to_wire())[0][2:]
+    assert lab.host.queries[-1][2:] == request.to_wire()[2:]
 
 
-async def test_asked_over_tcp_asks_over_tcp(lab):
+async def test_a_tcp_query_is_forwarded_over_tcp(lab):
     assert addresses(await ask_tcp(query("example.com."), lab.port)) == [ELSEWHERE]
     assert lab.host.by_tcp == 1
 
 
-async def test_truncated_answer_is_passed_on_so_that_the_asker_comes_by_tcp(lab):
-    honest = says(ELSEWHERE)
+async def test_a_truncated_upstream_response_is_relayed_so_that_the_client_retries_over_tcp(lab):
+    complete = responds_with(ELSEWHERE)
 
     def cut(wire: bytes) -> list[bytes]:
         reply = dns.message.make_response(dns.message.from_wire(wire))
@@ -322,40 +323,40 @@ async def test_truncated_answer_is_passed_on_so_that_the_asker_comes_by_tcp(lab)
 
     lab.host.answer = cut
     assert (await ask_udp(query("example.com."), lab.port)).flags & dns.flags.TC
-    lab.host.answer = honest
+    lab.host.answer = complete
     assert addresses(await ask_tcp(query("example.com."), lab.port)) == [ELSEWHERE]
 
 
-async def test_nobody_outside_answers(lab, monkeypatch):
+async def test_silent_upstream_servers_cause_servfail(lab, monkeypatch):
     monkeypatch.setattr("swarmlet.net.dns.upstreams.ANSWER_WITHIN", 0.05)
     lab.host.answer = silent
     assert (await ask_udp(query("example.com."), lab.port)).rcode() == dns.rcode.SERVFAIL
     assert (await ask_tcp(query("example.com."), lab.port)).rcode() == dns.rcode.SERVFAIL
 
 
-async def test_task_with_name_servers_of_its_own_has_them_asked(lab, monkeypatch):
-    own = Outside(2, lab.host.port, says("192.0.2.99"))
+async def test_a_task_with_custom_name_servers_is_forwarded_to_them(lab, monkeypatch):
+    own = FakeUpstream(2, lab.host.port, responds_with("192.0.2.99"))
     await lab.nursery.start(own.run)
-    # Only here: a loopback address of a service is never asked (test_upstreams).
+    # A service's loopback servers are normally skipped (test_upstreams).
     monkeypatch.setattr("swarmlet.net.dns.upstreams._is_loopback", lambda _address: False)
     lab.server.set_table(table(lab.port, nameservers={"t1": (own.address,)}))
     assert addresses(await ask_udp(query("example.com."), lab.port)) == ["192.0.2.99"]
-    other = ASKER.replace(".1.11", ".1.12")
+    other = CLIENT.replace(".1.11", ".1.12")
     assert addresses(await ask_udp(query("example.com."), lab.port, by=other)) == [ELSEWHERE]
 
 
-async def test_question_under_way_is_answered_before_the_server_retires(lab, monkeypatch):
-    monkeypatch.setattr(server, "RETIRE_WITHIN", PATIENCE)
+async def test_draining_waits_for_a_pending_forwarded_query(lab, monkeypatch):
+    monkeypatch.setattr(server, "DRAIN_TIMEOUT", PATIENCE)
     lab.host.answer = silent
-    got: list[dns.message.Message] = []
+    responses: list[dns.message.Message] = []
 
     async def ask() -> None:
-        got.append(await ask_udp(query("late.example."), lab.port))
+        responses.append(await ask_udp(query("late.example."), lab.port))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask)
-        await eventually(lambda: lab.host.asked)
-        lab.host.answer = says(ELSEWHERE)  # the next try is answered
+        await eventually(lambda: lab.host.queries)
+        lab.host.answer = responds_with(ELSEWHERE)  # the next try is answered
         await lab.server.drain()
-        assert len(lab.host.asked) == 2
-    assert addresses(got[0]) == [ELSEWHERE]
+        assert len(lab.host.queries) == 2
+    assert addresses(responses[0]) == [ELSEWHERE]

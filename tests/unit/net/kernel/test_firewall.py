@@ -1,4 +1,4 @@
-"""What rules of other programs do to our packets, read from nft's own listing."""
+"""Detection of other programs' firewall rules that block our packets, from nft's listing."""
 
 import json
 from collections.abc import Sequence
@@ -10,8 +10,8 @@ from swarmlet.net.kernel.firewall import FirewallRuleset, Packet, required_packe
 
 Json = Any
 
-WANTED = required_packets(data_port=4789, control_port=2377, underlay="eth0")
-INCOMING = [packet for packet in WANTED if packet.hook == "input"]
+REQUIRED = required_packets(data_port=4789, control_port=2377, underlay="eth0")
+INCOMING = [packet for packet in REQUIRED if packet.hook == "input"]
 
 
 def match(left: Json, right: Json, op: str = "==") -> Json:
@@ -32,7 +32,7 @@ def ruleset(
     policy: str = "accept",
     hooks: tuple[str, ...] = ("input", "forward"),
 ) -> FirewallRuleset:
-    """A table with a base chain for each hook, and further chains; rules by their chain."""
+    """A ruleset with a base chain for each hook, and with these rules by chain."""
     family, name = table
     where = {"family": family, "table": name}
     entries: list[Json] = [{"metainfo": {}}, {"table": {"family": family, "name": name}}]
@@ -45,8 +45,12 @@ def ruleset(
     return FirewallRuleset(json.dumps({"nftables": entries}).encode())
 
 
-def refused(found: FirewallRuleset, wanted: Sequence[Packet] = WANTED) -> set[tuple[str, str]]:
-    return {(r.chain.rpartition(" ")[2], r.traffic.value) for r in found.blocking_chains(wanted)}
+def refused(
+    firewall: FirewallRuleset, packets: Sequence[Packet] = REQUIRED
+) -> set[tuple[str, str]]:
+    return {
+        (r.chain.rpartition(" ")[2], r.traffic.value) for r in firewall.blocking_chains(packets)
+    }
 
 
 def firewalld(*opened: tuple[str, list[Json]]) -> FirewallRuleset:
@@ -80,19 +84,18 @@ EVERYTHING = {
 
 
 def test_a_host_without_rules_refuses_nothing():
-    assert FirewallRuleset(b'{"nftables": []}').blocking_chains(WANTED) == ()
+    assert FirewallRuleset(b'{"nftables": []}').blocking_chains(REQUIRED) == ()
 
 
-def test_encrypted_networks_need_ports_and_devices_of_their_own():
-    """Where there is none of them, they are not asked for."""
-    wanted = required_packets(data_port=4789, control_port=2377, underlay="eth0", encrypted=True)
+def test_encrypted_networks_need_their_own_ports_and_devices_opened():
+    packets = required_packets(data_port=4789, control_port=2377, underlay="eth0", encrypted=True)
 
     ours = {("input", "wireguard"), ("input", "encrypted"), ("forward", "encrypted")}
-    assert refused(firewalld(), wanted) == EVERYTHING | ours
-    one = ("input_public", [match(UDP, 4793), ACCEPT])
-    assert refused(firewalld(one), wanted) == EVERYTHING | ours  # the other lane's is refused
+    assert refused(firewalld(), packets) == EVERYTHING | ours
+    one_lane = ("input_public", [match(UDP, 4793), ACCEPT])
+    assert refused(firewalld(one_lane), packets) == EVERYTHING | ours  # the other lane's is refused
     both = ("input_public", [match(UDP, {"set": [4793, 4794]}), ACCEPT])
-    assert refused(firewalld(both), wanted) == EVERYTHING | ours - {("input", "wireguard")}
+    assert refused(firewalld(both), packets) == EVERYTHING | ours - {("input", "wireguard")}
 
 
 def test_a_zone_firewall_refuses_all_until_ports_and_devices_are_opened():
@@ -111,21 +114,21 @@ def test_a_zone_firewall_refuses_all_until_ports_and_devices_are_opened():
     )
     trusted = [(f"{hook}_trusted", [ACCEPT]) for hook in ("input", "forward")]
     assert refused(firewalld(*opened, *swl0, *bridges, *trusted)) == set()
-    # Only the answers of half the tasks would come through.
+    # Only one direction would pass.
     assert refused(firewalld(*opened, *swl0, *trusted)) == {
         ("forward", "tasks"),
         ("input", "names"),
     }
 
 
-def test_a_policy_refuses_what_no_rule_accepts():
+def test_a_drop_policy_blocks_all_packets_that_no_rule_accepts():
     assert refused(ruleset(policy="drop")) == EVERYTHING
-    # The engine's own: the rule that accepts what we marked is in its FORWARD's own way.
+    # As with the engine: FORWARD drops by default, and our rule accepts marked connections.
     marked = match({"&": [MARK, 0x1000_0000]}, 0x1000_0000)
     jump = ("forward", [{"jump": {"target": "DOCKER-USER"}}])
     user = ("DOCKER-USER", [marked, {"counter": {"packets": 1, "bytes": 1}}, ACCEPT])
-    found = ruleset(jump, user, table=("ip", "filter"), policy="drop", hooks=("forward",))
-    assert refused(found) == set()
+    firewall = ruleset(jump, user, table=("ip", "filter"), policy="drop", hooks=("forward",))
+    assert refused(firewall) == set()
 
 
 @pytest.mark.parametrize(
@@ -137,28 +140,25 @@ def test_a_policy_refuses_what_no_rule_accepts():
         [{"vmap": {"key": UDP, "data": "@ports"}}],
     ],
 )
-def test_what_is_not_understood_refuses_nothing_but_is_a_suspect(rule):
-    found = ruleset(("input", rule), policy="drop", hooks=("input",))
-    assert ("input", "vxlan") not in refused(found)
-    assert found.suspect_chains(INCOMING) == ("nft table inet wall, chain input",)
+def test_a_chain_with_an_unknown_rule_is_a_suspect_but_not_a_certain_block(rule):
+    firewall = ruleset(("input", rule), policy="drop", hooks=("input",))
+    assert ("input", "vxlan") not in refused(firewall)
+    assert firewall.suspect_chains(INCOMING) == ("nft table inet wall, chain input",)
 
 
-def test_the_program_is_named_where_its_chains_tell():
+def test_ufw_and_firewalld_are_recognised_by_their_chains():
     user = ("ufw-user-input", [{"xt": None}, ACCEPT])
     jump = ("INPUT", [{"jump": {"target": "ufw-user-input"}}])
-    found = ruleset(jump, user, table=("ip", "filter"), policy="drop", hooks=("INPUT",))
-    assert (
-        found.suspect_chains(INCOMING) == ()
-    )  # hooks are in small letters; such a chain meets nothing
-    found = ruleset(
+    firewall = ruleset(jump, user, table=("ip", "filter"), policy="drop", hooks=("INPUT",))
+    assert firewall.suspect_chains(INCOMING) == ()  # hook names are lower case
+    firewall = ruleset(
         ("input", jump[1]), user, table=("ip", "filter"), policy="drop", hooks=("input",)
     )
-    assert found.suspect_chains(INCOMING) == ("ufw",)
+    assert firewall.suspect_chains(INCOMING) == ("ufw",)
     assert firewalld().suspect_chains(INCOMING) == ("firewalld",)
 
 
-def test_a_chain_may_return_and_may_call_itself():
-    """As after a goto; and no listing, however odd, hangs the reader."""
+def test_return_after_goto_and_endless_jumps_are_evaluated_correctly():
     back = ruleset(
         ("input", [{"goto": {"target": "maybe"}}]),
         ("input", [DROP]),
@@ -172,17 +172,17 @@ def test_a_chain_may_return_and_may_call_itself():
     assert refused(endless) == set()
 
 
-def test_our_own_table_and_other_families_are_not_judged():
+def test_our_own_table_and_ipv6_tables_are_ignored():
     assert refused(ruleset(policy="drop", table=("ip", "swarmlet"))) == set()
     assert refused(ruleset(policy="drop", table=("ip6", "wall"))) == set()
-    found = ruleset(policy="drop").blocking_chains(WANTED)
+    firewall = ruleset(policy="drop").blocking_chains(REQUIRED)
     assert (
-        FirewallBlock(chain="nft table inet wall, chain input", traffic=TrafficKind.VXLAN) in found
+        FirewallBlock(chain="nft table inet wall, chain input", traffic=TrafficKind.VXLAN)
+        in firewall
     )
 
 
-def test_vxlan_is_not_tracked():
-    """A firewall that lets new connections in by their state does not see one."""
+def test_a_rule_for_new_connections_does_not_accept_untracked_vxlan():
     rule = ("input", [match(STATE, "new"), match(UDP, 4789), ACCEPT])
     assert ("input", "vxlan") in refused(ruleset(rule, policy="drop", hooks=("input",)))
     opened = ("input", [match(STATE, {"set": ["new", "untracked"]}), match(UDP, 4789), ACCEPT])

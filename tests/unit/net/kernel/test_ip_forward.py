@@ -20,7 +20,9 @@ ON = "net.ipv4.ip_forward = 1\n"
         (True, {"etc/systemd/network/wg0.network": "[Network]\nIPForward=ipv6\n"}, True),
     ],
 )
-def test_an_operator_who_asks_for_forwarding_gets_a_router(tmp_path, switched_on, files, is_ours):
+def test_ip_forwarding_is_not_ours_alone_if_the_operator_has_configured_it(
+    tmp_path, switched_on, files, is_ours
+):
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)

@@ -7,7 +7,7 @@ OURS = "-m connmark --mark 0x10000000/0x10000000 -j ACCEPT"
 
 
 @pytest.mark.parametrize(
-    ("held", "accept", "accept_chain", "guarded"),
+    ("listing", "accept", "accept_chain", "guarded"),
     [
         ({}, set(), "", set()),
         ({"FORWARD": ["-P FORWARD ACCEPT"]}, set(), "", set()),
@@ -32,9 +32,9 @@ OURS = "-m connmark --mark 0x10000000/0x10000000 -j ACCEPT"
         ({"raw PREROUTING": ["-A PREROUTING -i swl+ -j ACCEPT"]}, {"raw PREROUTING"}, "", set()),
     ],
 )
-def test_our_rule_is_needed_where_packets_would_be_refused(held, accept, accept_chain, guarded):
-    found = evaluate_chains(held)
-    assert (found.accept, found.accept_chain, found.guarded) == (accept, accept_chain, guarded)
+def test_our_rule_is_needed_where_packets_would_be_refused(listing, accept, accept_chain, guarded):
+    chains = evaluate_chains(listing)
+    assert (chains.accept, chains.accept_chain, chains.guarded) == (accept, accept_chain, guarded)
 
 
 INNER = "-A FORWARD -m connmark --mark 0x10000000/0x31000000 -j ACCEPT"
@@ -52,9 +52,9 @@ ENGINE = "-A FORWARD -j DOCKER-FORWARD"
         ([ENGINE, OUTER], {"FORWARD"}),
     ],
 )
-def test_our_rules_in_forward_count_only_around_the_operators_chain(rules, in_order):
-    found = evaluate_chains({"FORWARD": ["-P FORWARD DROP", *rules]})
-    assert found.accept - found.misplaced == in_order
+def test_our_forward_rules_are_in_order_only_around_the_jump_to_docker_user(rules, in_order):
+    chains = evaluate_chains({"FORWARD": ["-P FORWARD DROP", *rules]})
+    assert chains.accept - chains.misplaced == in_order
 
 
 @pytest.mark.parametrize(
@@ -66,5 +66,5 @@ def test_our_rules_in_forward_count_only_around_the_operators_chain(rules, in_or
         ("-A DOCKER-USER -i eth0 -g mine\n-A mine -j LOG\n-A mine -j DROP", True),
     ],
 )
-def test_a_chain_refuses_by_its_own_rules_or_those_that_it_calls(listing, refuses):
+def test_a_chain_can_refuse_through_its_own_rules_or_through_chains_that_it_calls(listing, refuses):
     assert can_refuse("DOCKER-USER", listing) is refuses

@@ -1,4 +1,4 @@
-"""What netlink says, in bytes as the kernel sends them."""
+"""Decoding of the kernel's netlink events."""
 
 import struct
 import sys
@@ -16,8 +16,8 @@ OURS, OTHERS = 100, 200
 NFT = 10 << 8
 
 
-def message(kind: int, body: bytes, asker: int = 0) -> bytes:
-    return HEADER.pack(HEADER.size + len(body), kind, 0, 0, asker) + body
+def message(kind: int, body: bytes, port_id: int = 0) -> bytes:
+    return HEADER.pack(HEADER.size + len(body), kind, 0, 0, port_id) + body
 
 
 def nft(kind: int, *parts: bytes) -> bytes:
@@ -33,7 +33,7 @@ def generation(pid: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("change", "pid", "news"),
+    ("change", "pid", "expected"),
     [
         (nft(7, text(1, "swarmlet"), text(2, "forward")), OTHERS, KernelChange.RULES),
         (nft(7, text(1, "swarmlet"), text(2, "forward")), OURS, KernelChange.NONE),
@@ -57,20 +57,20 @@ def generation(pid: int) -> bytes:
         ),
     ],
 )
-def test_foreign_rules_are_news(change, pid, news):
-    """In our tables, and in the iptables chains that concern us; not what we do ourselves."""
-    reader = RuleChangeDecoder(lambda asker: asker == OURS)
-    assert reader.read(change) == KernelChange.NONE  # who made it is said at the end
-    assert reader.read(generation(pid)) == news
-    assert reader.read(generation(OTHERS)) == KernelChange.NONE
+def test_only_foreign_changes_to_our_tables_and_chains_are_reported(change, pid, expected):
+    decoder = RuleChangeDecoder(lambda port_id: port_id == OURS)
+    assert decoder.read(change) == KernelChange.NONE  # the process is named at the end
+    assert decoder.read(generation(pid)) == expected
+    assert decoder.read(generation(OTHERS)) == KernelChange.NONE
 
 
-def test_a_transaction_may_come_in_pieces():
-    """Of several messages each."""
-    reader = RuleChangeDecoder(lambda asker: asker == OURS)
-    assert reader.read(nft(7, text(1, "docker")) + nft(7, text(1, "swarmlet"))) == KernelChange.NONE
-    assert reader.read(nft(7, text(1, "docker"))) == KernelChange.NONE
-    assert reader.read(generation(OTHERS)) == KernelChange.RULES
+def test_a_transaction_may_span_several_datagrams():
+    decoder = RuleChangeDecoder(lambda port_id: port_id == OURS)
+    assert (
+        decoder.read(nft(7, text(1, "docker")) + nft(7, text(1, "swarmlet"))) == KernelChange.NONE
+    )
+    assert decoder.read(nft(7, text(1, "docker"))) == KernelChange.NONE
+    assert decoder.read(generation(OTHERS)) == KernelChange.RULES
 
 
 def link(name: str, master: int = 0, index: int = 99) -> bytes:
@@ -88,7 +88,7 @@ def neighbour(index: int) -> bytes:
 
 
 def setting(index: int) -> bytes:
-    """Of an interface, of all (-1), or of those to come (-2)."""
+    """A netconf event for an interface, for all (-1), or for the default (-2)."""
     number = index.to_bytes(4, sys.byteorder, signed=True)
     return bytes(4) + encode_attribute(1, number) + encode_attribute(3, bytes(4))
 
@@ -120,27 +120,25 @@ def setting(index: int) -> bytes:
         (33, bytes(12) + encode_attribute(6, (32765).to_bytes(4, sys.byteorder)), False),
     ],
 )
-def test_foreign_links_are_news(kind, body, concerns):
-    """Ours, ports of our bridges, and what we put on them."""
+def test_only_foreign_changes_to_our_links_and_bridge_ports_are_reported(kind, body, concerns):
     indexes = InterfaceIndexes(frozenset({7}), frozenset({8}), 5)
-    reader = LinkChangeDecoder(lambda asker: asker == OURS, lambda: indexes)
-    assert bool(reader.read(message(kind, body, OTHERS))) is concerns
-    assert not reader.read(message(kind, body, OURS))
+    decoder = LinkChangeDecoder(lambda port_id: port_id == OURS, lambda: indexes)
+    assert bool(decoder.read(message(kind, body, OTHERS))) is concerns
+    assert not decoder.read(message(kind, body, OURS))
 
 
-def test_a_container_changes_ports_only():
-    reader = LinkChangeDecoder(
+def test_a_container_start_is_reported_as_a_change_of_ports_only():
+    decoder = LinkChangeDecoder(
         lambda _: False, lambda: InterfaceIndexes(bridges=frozenset({8}), underlay=5)
     )
     down = link("sl-red", index=8)
     up = down[:8] + struct.pack("=I", 1) + down[12:]
-    assert reader.read(message(16, link("veth1", master=8))) == KernelChange.PORTS
-    assert reader.read(message(16, up)) == KernelChange.PORTS
-    assert reader.read(message(16, down)) == KernelChange.LINKS
+    assert decoder.read(message(16, link("veth1", master=8))) == KernelChange.PORTS
+    assert decoder.read(message(16, up)) == KernelChange.PORTS
+    assert decoder.read(message(16, down)) == KernelChange.LINKS
 
 
-def test_attributes_survive_the_way():
-    """Padding and nesting are the kernel's; a message that is cut off ends the reading."""
+def test_attributes_round_trip_and_truncated_messages_are_skipped():
     body = (
         encode_attribute(1, b"abc")
         + encode_attribute(2, b"", nested=True)

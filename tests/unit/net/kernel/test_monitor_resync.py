@@ -1,10 +1,10 @@
-"""When a host is looked at: soon after news, not too often, and once a minute whatever happens."""
+"""When the kernel is compared with the plan: after a change, rate-limited, and each minute."""
 
 import pytest
 from swarmlet.net.kernel.monitor import (
+    FULL_RESYNC_INTERVAL,
     MIN_RESYNC_INTERVAL,
-    RECONCILE,
-    SETTLE,
+    SETTLE_TIME,
     KernelChange,
     ResyncSchedule,
 )
@@ -13,36 +13,35 @@ ALL = KernelChange.RULES | KernelChange.LINKS
 
 
 @pytest.fixture
-def doubts():
-    """Of a host that was looked at a second before 0."""
-    doubts = ResyncSchedule()
-    assert doubts.due(-MIN_RESYNC_INTERVAL, full=False) == ALL
-    doubts.begin_resync(-MIN_RESYNC_INTERVAL)
-    return doubts
+def schedule():
+    """A schedule whose last comparison was one second before time 0."""
+    schedule = ResyncSchedule()
+    assert schedule.due(-MIN_RESYNC_INTERVAL, full=False) == ALL
+    schedule.begin_resync(-MIN_RESYNC_INTERVAL)
+    return schedule
 
 
-def test_news_is_looked_at_when_it_has_settled(doubts):
-    """All of a burst by one look, and nothing but what it is about."""
-    assert doubts.invalidate(KernelChange.LINKS, 0.0)
-    assert not doubts.invalidate(KernelChange.LINKS, SETTLE / 2)
-    assert doubts.due(SETTLE / 2, full=False) == KernelChange.NONE
-    assert doubts.next_resync == SETTLE
-    assert doubts.due(SETTLE, full=False) == KernelChange.LINKS
+def test_a_burst_of_changes_causes_one_comparison_after_the_settle_time(schedule):
+    assert schedule.invalidate(KernelChange.LINKS, 0.0)
+    assert not schedule.invalidate(KernelChange.LINKS, SETTLE_TIME / 2)
+    assert schedule.due(SETTLE_TIME / 2, full=False) == KernelChange.NONE
+    assert schedule.next_resync == SETTLE_TIME
+    assert schedule.due(SETTLE_TIME, full=False) == KernelChange.LINKS
 
 
-def test_looks_keep_a_distance(doubts):
-    doubts.begin_resync(0.0)
-    doubts.invalidate(KernelChange.LINKS, 0.0)
-    assert doubts.next_resync == MIN_RESYNC_INTERVAL
+def test_comparisons_keep_a_minimum_interval(schedule):
+    schedule.begin_resync(0.0)
+    schedule.invalidate(KernelChange.LINKS, 0.0)
+    assert schedule.next_resync == MIN_RESYNC_INTERVAL
 
 
-def test_partial_looks_do_not_delay_the_full_one(doubts):
-    doubts.begin_resync(RECONCILE / 2, KernelChange.PORTS)
-    assert doubts.due(RECONCILE, full=False) == ALL
+def test_partial_comparisons_do_not_delay_the_full_one(schedule):
+    schedule.begin_resync(FULL_RESYNC_INTERVAL / 2, KernelChange.PORTS)
+    assert schedule.due(FULL_RESYNC_INTERVAL, full=False) == ALL
 
 
-def test_without_news_all_is_looked_at_once_a_minute(doubts):
-    at = RECONCILE - MIN_RESYNC_INTERVAL
-    assert doubts.next_resync == at
-    assert doubts.due(at - 1, full=False) == KernelChange.NONE
-    assert doubts.due(at, full=False) == ALL
+def test_a_full_comparison_is_due_once_a_minute_without_any_change(schedule):
+    at = FULL_RESYNC_INTERVAL - MIN_RESYNC_INTERVAL
+    assert schedule.next_resync == at
+    assert schedule.due(at - 1, full=False) == KernelChange.NONE
+    assert schedule.due(at, full=False) == ALL

@@ -1,4 +1,4 @@
-"""Who talks to nftables: what is left of a failure, and of a question."""
+"""The nftables client: recovery after an error, and the release of its socket."""
 
 import ctypes.util
 import errno
@@ -17,39 +17,39 @@ from swarmlet.net.plan.ruleset import IP_TABLE, AddRule, ChainCommand, Dnat
 COMMANDS = [ChainCommand("flush", IP_TABLE, "v_s_n")]
 
 
-class Kernel:
-    """A socket to one that has more to refuse than the socket can hold."""
+class FakeSocket:
+    """A fake netlink socket whose receive buffer overflows with errors."""
 
     def __init__(self) -> None:
         full = OSError(errno.ENOBUFS, "No buffer space available")
-        self.refusals: list[OSError | bytes] = [full, refusal()]
+        self.errors: list[OSError | bytes] = [full, error_message()]
 
     def setsockopt(self, *_: int) -> None:
         pass
 
-    def send(self, said: bytes) -> int:
-        return len(said)
+    def send(self, batch: bytes) -> int:
+        return len(batch)
 
     def recv(self, _: int) -> bytes:
-        if not self.refusals:
+        if not self.errors:
             raise BlockingIOError
-        found = self.refusals.pop(0)
-        if isinstance(found, OSError):
-            raise found
-        return found
+        result = self.errors.pop(0)
+        if isinstance(result, OSError):
+            raise result
+        return result
 
     def close(self) -> None:
         pass
 
 
-def refusal() -> bytes:
+def error_message() -> bytes:
     body = struct.pack("=i", -errno.ENOENT) + bytes(HEADER.size)
     return HEADER.pack(HEADER.size + len(body), 2, 0, 0, 0) + body
 
 
 async def test_an_unread_error_does_not_fail_the_next_transaction(monkeypatch):
-    sockets = [Kernel(), Kernel()]
-    sockets[1].refusals.clear()
+    sockets = [FakeSocket(), FakeSocket()]
+    sockets[1].errors.clear()
     monkeypatch.setattr(nft, "_open_socket", lambda: sockets.pop(0))
     client = Nft(CommandRunner())
     with pytest.raises(ForwardingFailed, match="buffer space"):
@@ -69,12 +69,12 @@ async def test_a_discarded_client_leaks_no_socket():
     if not ctypes.util.find_library("nftables"):
         pytest.skip("there is no libnftables")
 
-    async def ask() -> int:
+    async def count_descriptors() -> int:
         try:
             await Nft(CommandRunner()).list_json("ruleset")
         except ForwardingFailed:
             assert os.geteuid() != 0
         return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - how many
 
-    before = await ask()
-    assert [await ask() for _ in range(3)] == [before] * 3
+    before = await count_descriptors()
+    assert [await count_descriptors() for _ in range(3)] == [before] * 3

@@ -1,4 +1,4 @@
-"""Which UDP flows a plan sends another way than they went so far."""
+"""Which existing UDP flows a plan would route differently."""
 
 from typing import Any
 
@@ -61,15 +61,17 @@ def destination(address: str) -> RouteType:
     return RouteType.LOCAL if address in {HOST, GATEWAY} else RouteType.ELSEWHERE
 
 
-def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **more: Any) -> Flow:
-    """One that is not redirected, unless it is said who answers."""
+def flow(server: str, port: int, reply_address: str = "", reply_port: int = 0, **more: Any) -> Flow:
+    """A UDP flow, which is redirected if ``reply_address`` is given."""
     client = str(more.pop("client", OUTSIDE))
-    found = Flow(17, client, server, port, answers or server, answers_from or port, client, 0, b"")
-    return found._replace(**more)
+    udp_flow = Flow(
+        17, client, server, port, reply_address or server, reply_port or port, client, 0, b""
+    )
+    return udp_flow._replace(**more)
 
 
 @pytest.mark.parametrize(
-    ("found", "differs"),
+    ("udp_flow", "is_stale"),
     [
         # A published port: to the host, to the backend, to another port of it, to one that left.
         (flow(HOST, 514), True),
@@ -79,7 +81,7 @@ def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **mor
         # The same port of somebody else's address, and of the network around.
         (flow(OUTSIDE, 514, client=HOST), False),
         (flow("192.0.2.255", 514), False),
-        # Other ports of the host, the cluster's own, and the names that it tells containers.
+        # Other ports of the host, the cluster's own port, and DNS at the gateway.
         (flow(HOST, 515), False),
         (flow(HOST, 4789), False),
         (flow(GATEWAY, 53, client=TASK), False),
@@ -96,14 +98,17 @@ def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **mor
         (flow("10.1.9.8", 99, TASK), True),
         (flow(TASK, 99), False),
         (flow(DEAD, 99), True),
-        # A container's way out: as this node, and as nobody whom an answer would find.
+        # A container's outgoing flow: masqueraded, and not masqueraded.
         (flow(OUTSIDE, 99, client=TASK, seen_client=HOST), False),
         (flow(OUTSIDE, 99, client=TASK), True),
         (flow("10.1.255.255", 99, client=TASK), False),
     ],
 )
-def test_a_flow_goes_where_a_new_one_would(found, differs):
-    assert UdpRoutes(build_plan(TABLES, HostNetworkFacts()), destination).is_stale(found) is differs
+def test_a_udp_flow_is_stale_if_a_new_flow_would_be_routed_differently(udp_flow, is_stale):
+    assert (
+        UdpRoutes(build_plan(TABLES, HostNetworkFacts()), destination).is_stale(udp_flow)
+        is is_stale
+    )
 
 
 @pytest.mark.parametrize("address", ["", HOST])
@@ -115,27 +120,26 @@ def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address):
     )
     assert after.rules["ip"].chains["published"].rules[-1].endswith(f"515 dnat to {TASK}:5150")
     assert opens_udp_ports(before, after)
-    ways = UdpRoutes(after, destination)
-    assert ways.is_stale(flow(HOST, 515))
-    assert ways.is_stale(flow(GATEWAY, 515)) is (address == "")
-    assert not ways.is_stale(flow(HOST, 515, TASK, 5150))
-    assert not ways.is_stale(flow(OUTSIDE, 515, client=HOST))
+    routes = UdpRoutes(after, destination)
+    assert routes.is_stale(flow(HOST, 515))
+    assert routes.is_stale(flow(GATEWAY, 515)) is (address == "")
+    assert not routes.is_stale(flow(HOST, 515, TASK, 5150))
+    assert not routes.is_stale(flow(OUTSIDE, 515, client=HOST))
 
 
-def test_flows_of_the_host_are_looked_for_when_a_udp_port_opens():
-    """A walk through all flows is not cheap: nothing else is a reason."""
+def test_only_a_new_or_changed_udp_port_requires_a_dump_of_the_flows():
     service, task = TABLES.services["s"], TABLES.tasks["t"]
-    made = build_plan(TABLES, HostNetworkFacts())
+    plan = build_plan(TABLES, HostNetworkFacts())
 
     def changed(**fields: object) -> bool:
         tables = replace(TABLES, services={"s": replace(service, **fields)})
-        return opens_udp_ports(made, build_plan(tables, HostNetworkFacts(), made))
+        return opens_udp_ports(plan, build_plan(tables, HostNetworkFacts(), plan))
 
-    assert opens_udp_ports(build_plan(replace(TABLES, services={}), HostNetworkFacts()), made)
-    assert opens_udp_ports(build_plan(replace(TABLES, tasks={}), HostNetworkFacts()), made)
+    assert opens_udp_ports(build_plan(replace(TABLES, services={}), HostNetworkFacts()), plan)
+    assert opens_udp_ports(build_plan(replace(TABLES, tasks={}), HostNetworkFacts()), plan)
     assert changed(ports=(PublishedPort("udp", 514, 5141),))
     assert changed(publish_address=HOST)
     assert not changed(ports=(*service.ports, PublishedPort("tcp", 514, 80)))
     assert not changed(ports=())
     another = replace(TABLES, tasks={"t": task, "u": replace(task, id="u", attachments=())})
-    assert not opens_udp_ports(made, build_plan(another, HostNetworkFacts(), made))
+    assert not opens_udp_ports(plan, build_plan(another, HostNetworkFacts(), plan))

@@ -1,4 +1,4 @@
-"""What is read of WireGuard interfaces, without any."""
+"""Reading of WireGuard interfaces, with a fake ``wg``."""
 
 from swarmlet.net.kernel.commands import CommandOutput, CommandRunner
 from swarmlet.net.kernel.wireguard import WireGuard
@@ -9,8 +9,8 @@ ANNOUNCED = TunnelPeer("10.0.0.3:4793", "100.64.0.3", 20)
 DEVICE = {"ifname": "swlw0", "flags": ["UP"], "mtu": 1420}
 
 
-class Kernel(CommandRunner):
-    """One interface with one peer."""
+class FakeWg(CommandRunner):
+    """A fake ``wg`` that has one interface with one peer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,25 +23,25 @@ class Kernel(CommandRunner):
         return CommandOutput(0, f"private\town\t4793\toff\n{peer}\n".encode(), b"")
 
 
-async def test_a_peer_that_speaks_from_elsewhere_is_no_difference():
-    """WireGuard answers where it was spoken to from; the announced address may lead nowhere."""
-    kernel = Kernel()
-    wireguard = WireGuard(kernel)
+async def test_the_changed_endpoint_of_a_roaming_peer_is_not_drift():
+    """WireGuard replies to the packets' source. The announced address may be unreachable."""
+    wg = FakeWg()
+    wireguard = WireGuard(wg)
     wanted = Tunnel("own", 4793, 1420, peers={KEY: ANNOUNCED})
 
     async def differences(wanted: Tunnel) -> list[TunnelChange]:
-        have = LinkState(tunnels=await wireguard.read_tunnels([DEVICE]))
-        return diff_links(have, LinkState(tunnels={"swlw0": wanted})).tunnels
+        actual = LinkState(tunnels=await wireguard.read_tunnels([DEVICE]))
+        return diff_links(actual, LinkState(tunnels={"swlw0": wanted})).tunnels
 
     (first,) = await differences(wanted)
     await wireguard.configure(first, "private")
     assert await differences(wanted) == []
-    kernel.endpoint = "203.0.113.9:61000"
+    wg.endpoint = "203.0.113.9:61000"
     assert await differences(wanted) == []
-    # The node says that it moved: that is where a tunnel begins.
+    # A newly announced address does replace the endpoint.
     moved = Tunnel("own", 4793, 1420, peers={KEY: TunnelPeer("10.0.0.13:4793", "100.64.0.3", 20)})
     (second,) = await differences(moved)
     await wireguard.configure(second, "private")
-    assert kernel.endpoint == "10.0.0.13:4793"
-    kernel.endpoint = "(none)"
+    assert wg.endpoint == "10.0.0.13:4793"
+    wg.endpoint = "(none)"
     assert len(await differences(moved)) == 1

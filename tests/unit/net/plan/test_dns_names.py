@@ -1,4 +1,4 @@
-"""Which name means what, and to whom."""
+"""Which addresses a DNS name resolves to, for each client."""
 
 import random
 
@@ -34,17 +34,17 @@ SMALL = (FRONT, BACK, WEB, WEB_1, WEB_2, DB, DB_1, LONE)
 MX, TXT = 15, 16
 
 
-def asker(names: DnsIndex, address: str) -> DnsClient:
-    found = names.find_client(address)
-    assert found is not None, address
-    return found
+def client_at(names: DnsIndex, address: str) -> DnsClient:
+    client = names.find_client(address)
+    assert client is not None, address
+    return client
 
 
 def look_up(
     *records: ForwardingRecord, by: str = "10.0.1.99", name: str, rtype: int = A
 ) -> DnsAnswer:
     names = DnsIndex(tables(*records))
-    return names.lookup(asker(names, by), name, rtype)
+    return names.lookup(client_at(names, by), name, rtype)
 
 
 def addresses(*records: ForwardingRecord, by: str = "10.0.1.99", name: str) -> set[str]:
@@ -70,7 +70,7 @@ def test_tasks_names_mean_the_serving_tasks(name):
     assert answer.ttl == TASK_TTL
 
 
-def test_dnsrr_service_is_its_serving_tasks():
+def test_a_dnsrr_service_resolves_to_its_serving_tasks():
     rr = service("web", "front= www")
     answer = look_up(FRONT, BACK, rr, WEB_1, WEB_2, LONE, name="web")
     assert set(answer.addresses) == {"10.0.1.11", "10.0.1.12"}
@@ -91,26 +91,26 @@ def test_service_without_serving_task_keeps_its_virtual_address():
     assert look_up(FRONT, WEB, idle, LONE, name="tasks.web").kind is DnsAnswerKind.EMPTY
 
 
-def test_dnsrr_service_without_serving_task_is_known_and_empty():
-    """Forwarded, the name might get an address of somebody else's."""
+def test_a_dnsrr_service_without_serving_tasks_has_an_empty_answer():
+    """If the query were forwarded, it might get a foreign address."""
     assert look_up(FRONT, service("web", "front="), LONE, name="web").kind is DnsAnswerKind.EMPTY
 
 
 @pytest.mark.parametrize("reach", [Reachability.SUSPECT, Reachability.LOST])
-def test_tasks_of_a_node_that_is_not_ready_are_not_given_out(reach):
+def test_tasks_on_a_node_that_is_not_ready_are_not_resolved(reach):
     assert addresses(*SMALL, peer(2, reach=reach), name="tasks.web") == {"10.0.1.11"}
 
 
-def test_tasks_of_a_node_without_a_path_are_not_given_out():
+def test_tasks_on_a_node_without_a_path_are_not_resolved():
     peers = (peer(1, behind_nat=True), peer(2, behind_nat=True))
     assert addresses(*SMALL, *peers, name="tasks.web") == {"10.0.1.11"}
 
 
-def test_tasks_of_this_node_are_given_out_whatever_others_think_of_it():
+def test_local_tasks_are_resolved_even_if_this_node_is_declared_lost():
     assert "10.0.1.11" in addresses(*SMALL, peer(1, reach=Reachability.LOST), name="tasks.web")
 
 
-def test_tasks_of_an_unknown_node_are_not_given_out():
+def test_tasks_on_an_unknown_node_are_not_resolved():
     far = task("web.3.ac", "front=10.0.1.13", node=77)
     assert "10.0.1.13" not in addresses(*SMALL, far, name="tasks.web")
 
@@ -135,17 +135,17 @@ def test_a_name_may_have_dots():
 # --- networks -----------------------------------------------------------------------------------
 
 
-def test_names_of_networks_that_the_asker_is_not_in_are_foreign():
+def test_names_in_networks_of_other_clients_are_forwarded():
     for name in ("db", "tasks.db", "db.back", "db-1", "db.1.ba"):
         assert look_up(*SMALL, name=name).kind is DnsAnswerKind.FOREIGN, name
 
 
-def test_asker_in_two_networks_knows_the_names_of_both():
+def test_a_client_in_two_networks_resolves_the_names_of_both():
     assert addresses(*SMALL, by="10.0.1.11", name="db") == {"10.0.2.100"}
     assert addresses(*SMALL, by="10.0.2.11", name="web") == {"10.0.1.100"}
 
 
-def test_asker_gets_the_address_in_the_first_of_its_networks():
+def test_a_client_gets_the_address_in_its_first_network():
     both = service("web", "front=10.0.1.100", "back=10.0.2.101")
     swapped = task("sw.1.sa", "back=10.0.2.77", "front=10.0.1.77")
     records = (FRONT, BACK, both, WEB_1, swapped)
@@ -159,28 +159,31 @@ def test_a_name_that_is_empty_in_the_first_network_is_looked_up_in_the_next():
     assert addresses(FRONT, BACK, empty, full, WEB_1, by="10.0.1.11", name="app") == {"10.0.2.50"}
 
 
-def test_unknown_address_in_a_subnet_asks_as_a_member_of_that_network():
+def test_an_unknown_address_in_a_subnet_is_a_client_of_that_network():
     assert addresses(*SMALL, by="10.0.1.200", name="web") == {"10.0.1.100"}
     assert look_up(*SMALL, by="10.0.1.200", name="db").kind is DnsAnswerKind.FOREIGN
 
 
-def test_address_outside_of_all_networks_is_nobody():
+def test_an_address_outside_all_networks_is_not_a_client():
     for address in ("192.0.2.1", "10.0.3.1", "127.0.0.1", "no address", "::1"):
         assert DnsIndex(tables(*SMALL)).find_client(address) is None, address
 
 
-@pytest.mark.parametrize("of", ["ingress", "ingress-2"])
-def test_ingress_networks_have_no_names(of):
-    ingress = network(of, "10.255.0.0/16", ingress=of != "ingress")
-    a = service("a", f"{of}=10.255.0.100")
-    a_1, b_1 = task("a.1.aa", f"{of}=10.255.0.11"), task("b.1.ba", f"{of}=10.255.0.12")
-    for name in ("a", "tasks.a", "a.1.aa", f"a.{of}"):
+@pytest.mark.parametrize("ingress_name", ["ingress", "ingress-2"])
+def test_ingress_networks_have_no_names(ingress_name):
+    ingress = network(ingress_name, "10.255.0.0/16", ingress=ingress_name != "ingress")
+    a = service("a", f"{ingress_name}=10.255.0.100")
+    a_1, b_1 = (
+        task("a.1.aa", f"{ingress_name}=10.255.0.11"),
+        task("b.1.ba", f"{ingress_name}=10.255.0.12"),
+    )
+    for name in ("a", "tasks.a", "a.1.aa", f"a.{ingress_name}"):
         assert (
             look_up(ingress, a, a_1, b_1, by="10.255.0.12", name=name).kind is DnsAnswerKind.FOREIGN
         )
 
 
-def test_records_of_an_unknown_network_are_passed_over():
+def test_attachments_to_an_unknown_network_are_ignored():
     assert addresses(FRONT, WEB, WEB_1, LONE, by="10.0.1.11", name="web") == {"10.0.1.100"}
 
 
@@ -192,7 +195,7 @@ def test_container_and_host_names_mean_their_task(name):
     assert addresses(*SMALL, by="10.0.2.21", name=name) == {"10.0.2.21"}
 
 
-def test_members_of_a_group_find_each_other_before_they_serve():
+def test_host_names_resolve_before_their_tasks_serve():
     members = [
         task(f"db.{n}.b{n}", f"back=10.0.2.2{n}", hostname=f"db-{n}", serving=False)
         for n in (1, 2, 3)
@@ -208,12 +211,11 @@ def test_of_tasks_with_one_host_name_those_that_serve_are_preferred():
 
 
 def test_service_name_wins_over_host_names():
-    liar = task("x.1.xa", "front=10.0.1.66", "back=10.0.2.66", hostname="web")
-    assert addresses(*SMALL, liar, name="web") == {"10.0.1.100"}
+    impostor = task("x.1.xa", "front=10.0.1.66", "back=10.0.2.66", hostname="web")
+    assert addresses(*SMALL, impostor, name="web") == {"10.0.1.100"}
 
 
-def test_host_name_of_a_task_on_a_suspect_node_is_still_answered_on_a_lost_one_no_more():
-    """Nobody else can answer for it, so suspicion is no reason to hide it."""
+def test_a_task_name_resolves_on_a_suspect_node_but_not_on_a_lost_one():
     assert addresses(*SMALL, peer(2, reach=Reachability.SUSPECT), name="web.2.ab") == {"10.0.1.12"}
     assert (
         look_up(*SMALL, peer(2, reach=Reachability.LOST), name="web.2.ab").kind
@@ -222,8 +224,7 @@ def test_host_name_of_a_task_on_a_suspect_node_is_still_answered_on_a_lost_one_n
 
 
 @pytest.mark.parametrize("name", ["box", "host-1", "redis", "box000000000", "box.front"])
-def test_plain_container_answers_to_all_its_names(name):
-    """Wherever it runs."""
+def test_a_plain_container_resolves_by_all_its_names_on_any_node(name):
     for node in (1, 2):
         box = plain("box", "front=10.0.1.70 cache redis", hostname="host-1", node=node)
         assert addresses(FRONT, box, LONE, name=name) == {"10.0.1.70"}
@@ -231,24 +232,23 @@ def test_plain_container_answers_to_all_its_names(name):
 
 @pytest.mark.parametrize("name", ["box", "host-1", "redis", "box000000000"])
 def test_plain_container_has_no_names_while_it_does_not_run(name):
-    """But it may ask: its first question comes before managers know that it runs."""
+    """It can still query: its first query comes before the managers learn that it runs."""
     box = plain("box", "front=10.0.1.70 redis", hostname="host-1", serving=False)
     assert look_up(FRONT, box, LONE, name=name).kind is DnsAnswerKind.FOREIGN
     assert (
         look_up(FRONT, box, LONE, name=reverse("10.0.1.70"), rtype=PTR).kind is DnsAnswerKind.ABSENT
     )
     names = DnsIndex(tables(FRONT, BACK, box, WEB, WEB_1))
-    assert asker(names, "10.0.1.70").networks == ("id-front",)
+    assert client_at(names, "10.0.1.70").networks == ("id-front",)
 
 
-def test_plain_containers_are_in_no_service():
-    """Those of one alias share it; a service of that name has it alone."""
-    one, two = plain("one", "front=10.0.1.70 db"), plain("two", "front=10.0.1.71 db", node=2)
-    assert addresses(FRONT, one, two, LONE, name="db") == {"10.0.1.70", "10.0.1.71"}
+def test_plain_containers_share_an_alias_unless_a_service_has_that_name():
+    first, second = plain("one", "front=10.0.1.70 db"), plain("two", "front=10.0.1.71 db", node=2)
+    assert addresses(FRONT, first, second, LONE, name="db") == {"10.0.1.70", "10.0.1.71"}
     served = service("db", "front=10.0.1.100")
-    assert addresses(FRONT, one, two, LONE, served, name="db") == {"10.0.1.100"}
-    assert look_up(FRONT, one, LONE, name="tasks.db").kind is DnsAnswerKind.FOREIGN
-    assert look_up(FRONT, one, LONE, name=reverse("10.0.1.70"), rtype=PTR).name == "one.front"
+    assert addresses(FRONT, first, second, LONE, served, name="db") == {"10.0.1.100"}
+    assert look_up(FRONT, first, LONE, name="tasks.db").kind is DnsAnswerKind.FOREIGN
+    assert look_up(FRONT, first, LONE, name=reverse("10.0.1.70"), rtype=PTR).name == "one.front"
 
 
 # --- types --------------------------------------------------------------------------------------
@@ -259,12 +259,12 @@ def test_known_name_is_empty_for_other_types(rtype):
     assert look_up(*SMALL, name="web", rtype=rtype).kind is DnsAnswerKind.EMPTY
 
 
-def test_any_is_answered_with_addresses():
+def test_an_any_query_is_answered_with_addresses():
     assert look_up(*SMALL, name="web", rtype=ANY).addresses == ("10.0.1.100",)
 
 
 @pytest.mark.parametrize("name", ["example.com", "single", "host.docker.internal", "tasks", ""])
-def test_unknown_names_are_foreign(name):
+def test_unknown_names_are_forwarded(name):
     assert look_up(*SMALL, name=name).kind is DnsAnswerKind.FOREIGN
 
 
@@ -279,7 +279,7 @@ def reverse(address: str) -> str:
     ("address", "name"),
     [("10.0.1.100", "web.front"), ("10.0.1.12", "web.2.ab.front"), ("10.0.1.11", "web.1.aa.front")],
 )
-def test_addresses_have_names_with_their_network(address, name):
+def test_a_reverse_lookup_returns_the_name_with_its_network(address, name):
     answer = look_up(*SMALL, name=reverse(address), rtype=PTR)
     assert (answer.kind, answer.name) == (DnsAnswerKind.POINTER, name)
 
@@ -291,25 +291,25 @@ def test_reverse_name_leads_back_to_its_address():
 
 
 @pytest.mark.parametrize("address", ["10.0.1.250", "10.0.1.1", "10.0.2.100", "100.64.0.2"])
-def test_other_addresses_of_overlay_networks_have_no_name_for_this_asker(address):
-    """The free, the gateway's, another network's, a node's."""
+def test_a_reverse_lookup_of_other_cluster_addresses_gets_nxdomain(address):
+    """A free address, the gateway, an address in another network, and a node's."""
     assert look_up(*SMALL, name=reverse(address), rtype=PTR).kind is DnsAnswerKind.ABSENT
 
 
 @pytest.mark.parametrize("name", [reverse("192.0.2.1"), "2.1.in-addr.arpa", "x.in-addr.arpa"])
-def test_other_reverse_names_are_foreign(name):
+def test_other_reverse_lookups_are_forwarded(name):
     assert look_up(*SMALL, name=name, rtype=PTR).kind is DnsAnswerKind.FOREIGN
 
 
 # --- who may ask outside ------------------------------------------------------------------------
 
 
-def test_asker_in_internal_networks_only_has_no_questions_outside():
+def test_a_client_with_only_internal_networks_is_never_forwarded():
     inner = network("inner", "10.0.3.0/24", internal=True)
     ingress = network("ingress", "10.255.0.0/16")
-    shut = task("shut.1.sa", "inner=10.0.3.11", "ingress=10.255.0.9")
+    isolated = task("shut.1.sa", "inner=10.0.3.11", "ingress=10.255.0.9")
     half = task("half.1.ha", "inner=10.0.3.12", "front=10.0.1.31")
-    records = (inner, FRONT, ingress, shut, half)
+    records = (inner, FRONT, ingress, isolated, half)
     assert look_up(*records, by="10.0.3.11", name="example.com").kind is DnsAnswerKind.CLOSED
     assert look_up(*records, by="10.255.0.9", name="example.com").kind is DnsAnswerKind.CLOSED
     assert look_up(*records, by="10.0.3.77", name="example.com").kind is DnsAnswerKind.CLOSED
@@ -317,23 +317,23 @@ def test_asker_in_internal_networks_only_has_no_questions_outside():
     assert addresses(*records, by="10.0.3.11", name="half.1.ha") == {"10.0.3.12"}
 
 
-def test_task_brings_its_own_name_servers():
+def test_a_client_has_the_custom_name_servers_of_its_task():
     names = DnsIndex(tables(*SMALL), {"aa": ("192.0.2.53",)})
-    assert asker(names, "10.0.2.11").nameservers == ("192.0.2.53",)
-    assert asker(names, "10.0.1.99").nameservers == ()
+    assert client_at(names, "10.0.2.11").nameservers == ("192.0.2.53",)
+    assert client_at(names, "10.0.1.99").nameservers == ()
 
 
 # --- order --------------------------------------------------------------------------------------
 
 
 @given(st.lists(st.integers(), unique=True), st.integers(0, 12), st.randoms())
-def test_pick_gives_different_items_as_many_as_there_are(items, count, rng):
+def test_random_sample_returns_distinct_items_up_to_the_count(items, count, rng):
     picked = random_sample(items, count, rng)
     assert len(picked) == len(set(picked)) == min(count, len(items))
     assert set(picked) <= set(items)
 
 
-def test_each_item_is_picked_first_about_as_often():
+def test_random_sample_puts_each_item_first_about_equally_often():
     rng = random.Random(7)
     firsts = [random_sample(range(4), 4, rng)[0] for _ in range(4_000)]
     assert all(800 < firsts.count(item) < 1_200 for item in range(4))
@@ -373,29 +373,29 @@ def clusters(draw: st.DrawFn) -> tuple[ForwardingRecord, ...]:
 
 
 @given(clusters(), st.sampled_from(["a", "b", "s0", "s1", "tasks.s0", "tasks.a", "b.n1", "x"]))
-def test_answers_stay_in_the_networks_of_the_asker(records, name):
-    found = tables(*records)
-    names = DnsIndex(found)
-    for one in found.tasks.values():
-        mine = {place.network_id[-2:] for place in one.attachments}
-        for place in one.attachments:
-            answer = names.lookup(asker(names, place.address), name, A)
-            assert {f"n{a.split('.')[2]}" for a in answer.addresses} <= mine
+def test_answers_contain_only_addresses_in_the_clients_networks(records, name):
+    cluster = tables(*records)
+    names = DnsIndex(cluster)
+    for record in cluster.tasks.values():
+        own_networks = {attachment.network_id[-2:] for attachment in record.attachments}
+        for attachment in record.attachments:
+            answer = names.lookup(client_at(names, attachment.address), name, A)
+            assert {f"n{a.split('.')[2]}" for a in answer.addresses} <= own_networks
             assert (answer.kind is DnsAnswerKind.ADDRESSES) == bool(answer.addresses)
 
 
 @given(clusters())
 def test_tasks_names_have_serving_tasks_of_that_service_only(records):
-    found = tables(*records)
-    names = DnsIndex(found)
-    for of in found.services.values():
-        for place in of.attachments:
-            who = DnsClient((place.network_id,))
+    cluster = tables(*records)
+    names = DnsIndex(cluster)
+    for record in cluster.services.values():
+        for attachment in record.attachments:
+            client = DnsClient((attachment.network_id,))
             serving = {
                 p.address
-                for t in found.tasks.values()
-                if t.service_id == of.id and t.serving and t.node in (1, 2)
+                for t in cluster.tasks.values()
+                if t.service_id == record.id and t.serving and t.node in (1, 2)
                 for p in t.attachments
-                if p.network_id == place.network_id
+                if p.network_id == attachment.network_id
             }
-            assert set(names.lookup(who, f"tasks.{of.name}", A).addresses) == serving
+            assert set(names.lookup(client, f"tasks.{record.name}", A).addresses) == serving

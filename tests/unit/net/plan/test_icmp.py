@@ -1,4 +1,4 @@
-"""Echo requests as bytes, and both read from whatever arrives."""
+"""Encoding and parsing of ICMP echo packets."""
 
 import struct
 
@@ -8,7 +8,7 @@ from swarmlet.net.plan import icmp
 
 
 @given(st.integers(0, 0xFFFF), st.integers(0, 0xFFFF), st.integers(28, 9000))
-def test_a_request_has_the_size_that_was_asked_for_and_its_sum_is_right(ident, number, size):
+def test_an_echo_request_has_the_given_size_and_a_valid_checksum(ident, number, size):
     packet = icmp.echo_request(ident, number, size=size)
     assert len(packet) + icmp.IP_HEADER == size
     assert icmp.HEADER.unpack_from(packet)[3:] == (ident, number)
@@ -17,15 +17,15 @@ def test_a_request_has_the_size_that_was_asked_for_and_its_sum_is_right(ident, n
     assert (total & 0xFFFF) + (total >> 16) == 0xFFFF
 
 
-def test_a_reply_is_told_from_a_request_and_both_from_other_messages():
-    asked = bytes([0x45]) + bytes(19) + icmp.echo_request(7, 3, size=1450)
-    assert icmp.parse_echo(asked) == icmp.Echo(False, 7, 3, 1450)
-    answered = asked[:20] + b"\0" + asked[21:]
-    assert icmp.parse_echo(answered) == icmp.Echo(True, 7, 3, 1450)
-    unreachable = asked[:20] + b"\3" + asked[21:]
+def test_parsing_distinguishes_replies_requests_and_other_messages():
+    request = bytes([0x45]) + bytes(19) + icmp.echo_request(7, 3, size=1450)
+    assert icmp.parse_echo(request) == icmp.Echo(False, 7, 3, 1450)
+    reply = request[:20] + b"\0" + request[21:]
+    assert icmp.parse_echo(reply) == icmp.Echo(True, 7, 3, 1450)
+    unreachable = request[:20] + b"\3" + request[21:]
     assert icmp.parse_echo(unreachable) is None
 
 
 @given(st.binary(max_size=64))
-def test_rubbish_is_no_crash(packet):
+def test_parsing_random_bytes_never_raises(packet):
     icmp.parse_echo(packet)

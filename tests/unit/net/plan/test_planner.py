@@ -1,4 +1,4 @@
-"""What holds of every plan."""
+"""Properties of every forwarding plan."""
 
 import ipaddress
 import tracemalloc
@@ -30,7 +30,7 @@ from swarmlet.net.plan.ruleset import Dnat, diff_tables, expected_listing, repla
 
 from tests.examples import given_shared
 from tests.unit.net.clusters import clusters, hosts, network
-from tests.unit.net.kernel_model import obey
+from tests.unit.net.kernel_model import apply_changes
 
 
 def reach(tables: ForwardingTables, task: TaskRecord) -> Reachability:
@@ -40,14 +40,14 @@ def reach(tables: ForwardingTables, task: TaskRecord) -> Reachability:
 
 
 def addresses(tasks: "list[TaskRecord]") -> set[str]:
-    return {place.address for task in tasks for place in task.attachments}
+    return {attachment.address for task in tasks for attachment in task.attachments}
 
 
 def encrypted(tables: ForwardingTables, network: str) -> bool:
     return tables.networks[network].encrypted
 
 
-def exchanges(
+def can_reach(
     tables: ForwardingTables, host: HostNetworkFacts, task: TaskRecord, network: str
 ) -> bool:
     """Whether this node can reach a task in a network, encrypted if it must be."""
@@ -60,24 +60,23 @@ def reached(
     tables: ForwardingTables, host: HostNetworkFacts, tasks: "list[TaskRecord]"
 ) -> set[str]:
     return {
-        place.address
+        attachment.address
         for task in tasks
-        for place in task.attachments
-        if exchanges(tables, host, task, place.network_id)
+        for attachment in task.attachments
+        if can_reach(tables, host, task, attachment.network_id)
     }
 
 
-def observed(wanted: ForwardingPlan) -> ObservedHost:
+def observed(expected: ForwardingPlan) -> ObservedHost:
     return ObservedHost(
-        wanted.links,
-        {key: expected_listing(table) for key, table in wanted.rules.items()},
-        frozenset(bridge.name for bridge in wanted.bridges.values()),
+        expected.links,
+        {key: expected_listing(table) for key, table in expected.rules.items()},
+        frozenset(bridge.name for bridge in expected.bridges.values()),
     )
 
 
 @given(clusters(), hosts(), st.randoms())
-def test_the_same_records_give_the_same_plan(tables, host, order):
-    """To the byte, in whatever order the records came."""
+def test_the_plan_does_not_depend_on_the_order_of_the_records(tables, host, order):
     shuffled = {}
     for name in ("peers", "networks", "services", "tasks"):
         records = list(getattr(tables, name).items())
@@ -90,24 +89,24 @@ def test_the_same_records_give_the_same_plan(tables, host, order):
 
 
 @given(st.lists(st.tuples(clusters(), hosts()), min_size=2, max_size=3), st.data())
-def test_the_plan_before_changes_nothing(states, data):
-    """Whatever is taken from it: a plan is what it would be from scratch."""
-    made = ForwardingPlan()
+def test_reusing_the_previous_plan_does_not_change_the_result(states, data):
+    plan = ForwardingPlan()
     for state, host in states:
-        tables = replace(state, tasks=with_a_double(state.tasks, data))
-        made = build_plan(tables, host, made)
-        alone = build_plan(tables, host)
-        assert made == alone
+        tables = replace(state, tasks=with_duplicate_addresses(state.tasks, data))
+        plan = build_plan(tables, host, plan)
+        from_scratch = build_plan(tables, host)
+        assert plan == from_scratch
 
 
 @given(clusters(), hosts(), st.data())
-def test_a_series_of_small_changes_leads_to_the_whole_plan(tables, host, data):
-    """Nodes and networks stay, and most records: then only parts are exchanged, again and again."""
-    state, made = tables, build_plan(tables, host)
+def test_incremental_plans_after_task_and_service_changes_equal_plans_from_scratch(
+    tables, host, data
+):
+    state, plan = tables, build_plan(tables, host)
     for _ in range(data.draw(st.integers(2, 6))):
         state = with_a_change(state, tables, data)
-        made = build_plan(state, host, made)
-        assert made == build_plan(state, host)
+        plan = build_plan(state, host, plan)
+        assert plan == build_plan(state, host)
 
 
 def spread_over_nodes(services: int, replicas: int) -> ForwardingTables:
@@ -141,13 +140,13 @@ def spread_over_nodes(services: int, replicas: int) -> ForwardingTables:
 
 
 def test_an_update_of_a_large_service_does_not_fill_the_memory():
-    tables, made, used = spread_over_nodes(1, 600), ForwardingPlan(), []
+    tables, plan, used = spread_over_nodes(1, 600), ForwardingPlan(), []
     tracemalloc.start()
     try:
         for task in list(tables.tasks.values())[:80]:
             tasks = tables.tasks | {task.id: replace(task, serving=False)}
-            made = build_plan(replace(tables, tasks=tasks), HostNetworkFacts(), made)
-            expected_listing(made.rules["ip"])
+            plan = build_plan(replace(tables, tasks=tasks), HostNetworkFacts(), plan)
+            expected_listing(plan.rules["ip"])
             used.append(tracemalloc.get_traced_memory()[0])
     finally:
         tracemalloc.stop()
@@ -155,29 +154,31 @@ def test_an_update_of_a_large_service_does_not_fill_the_memory():
 
 
 @given(clusters(), hosts(), st.data())
-def test_a_series_of_changed_nodes_and_networks_leads_to_the_whole_plan(tables, host, data):
-    state, made = tables, build_plan(tables, host)
+def test_incremental_plans_after_node_and_network_changes_equal_plans_from_scratch(
+    tables, host, data
+):
+    state, plan = tables, build_plan(tables, host)
     for _ in range(data.draw(st.integers(2, 6))):
-        of = data.draw(st.sampled_from(["peers", "networks"]))
-        known, records = getattr(tables, of), dict(getattr(state, of))
+        kind = data.draw(st.sampled_from(["peers", "networks"]))
+        known, records = getattr(tables, kind), dict(getattr(state, kind))
         if not known:
             continue
         key = data.draw(st.sampled_from(sorted(known)))
         changes = (
             [{}, {"tunnel": None}, *({"reach": reach} for reach in Reachability)]
-            if of == "peers"
+            if kind == "peers"
             else [{}, {"mtu": 1300}, {"internal": True}, {"encrypted": not known[key].encrypted}]
         )
         change = data.draw(st.sampled_from([None, *changes]))
         records[key] = replace(known[key], **change or {})
         if change is None:
             del records[key]
-        state = replace(state, **{of: records})
-        made = build_plan(state, host, made)
-        assert made == build_plan(state, host)
+        state = replace(state, **{kind: records})
+        plan = build_plan(state, host, plan)
+        assert plan == build_plan(state, host)
 
 
-def test_a_node_or_network_that_changes_concerns_only_its_services():
+def test_a_changed_node_or_network_replans_only_the_services_that_use_it():
     tables = spread_over_nodes(3, 2)
     old = build_plan(tables, HostNetworkFacts())
     peers = tables.peers | {
@@ -199,8 +200,8 @@ def test_of_networks_that_overlap_the_first_is_used(subnets):
         networks[f"net{number}"] = replace(network(number), subnet=str(subnet))
         if not any(map(subnet.overlaps, used.values())):
             used[f"net{number}"] = subnet
-    made = build_plan(ForwardingTables(me=1, networks=networks), HostNetworkFacts())
-    assert list(made.parts.topology.networks) == list(used)
+    plan = build_plan(ForwardingTables(me=1, networks=networks), HostNetworkFacts())
+    assert list(plan.parts.topology.networks) == list(used)
 
 
 def test_networks_are_not_compared_in_pairs():
@@ -213,9 +214,9 @@ def test_networks_are_not_compared_in_pairs():
 def with_a_change(
     now: ForwardingTables, first: ForwardingTables, data: st.DataObject
 ) -> ForwardingTables:
-    """A record less, back, or another one; it may claim what a second one has, too."""
-    of = data.draw(st.sampled_from(["tasks", "services"]))
-    known, records = getattr(first, of), dict(getattr(now, of))
+    """Remove, restore or change one record, possibly so that it conflicts with another."""
+    kind = data.draw(st.sampled_from(["tasks", "services"]))
+    known, records = getattr(first, kind), dict(getattr(now, kind))
     if not known:
         return now
     key, other = (data.draw(st.sampled_from(sorted(known))) for _ in range(2))
@@ -226,27 +227,28 @@ def with_a_change(
             records[key] = known[key]
         case "double":
             records[key] = replace(known[key], attachments=known[other].attachments)
-        case "changed" if of == "tasks":
+        case "changed" if kind == "tasks":
             owner = known[other].service_id
             records[key] = replace(known[key], serving=not known[key].serving, service_id=owner)
         case "changed":
             records[key] = replace(known[key], ports=known[other].ports)
         case _:
             return replace(now, halted=now.halted ^ {key})
-    return replace(now, **{of: records})
+    return replace(now, **{kind: records})
 
 
-def with_a_double(tasks: dict[str, TaskRecord], data: st.DataObject) -> dict[str, TaskRecord]:
-    """Perhaps two of the tasks have the same addresses."""
+def with_duplicate_addresses(
+    tasks: dict[str, TaskRecord], data: st.DataObject
+) -> dict[str, TaskRecord]:
+    """The tasks, of which two may have the same addresses."""
     if not tasks or not data.draw(st.booleans()):
         return tasks
-    one, other = (data.draw(st.sampled_from(sorted(tasks))) for _ in range(2))
-    return tasks | {one: replace(tasks[one], attachments=tasks[other].attachments)}
+    first, other = (data.draw(st.sampled_from(sorted(tasks))) for _ in range(2))
+    return tasks | {first: replace(tasks[first], attachments=tasks[other].attachments)}
 
 
 @given(clusters(), hosts(), st.data())
-def test_only_the_part_of_who_changed_is_made_anew(tables, host, data):
-    """Those of other services are the same objects."""
+def test_a_changed_task_replans_only_its_own_service(tables, host, data):
     if not tables.tasks:
         return
     key = data.draw(st.sampled_from(sorted(tables.tasks)))
@@ -255,13 +257,13 @@ def test_only_the_part_of_who_changed_is_made_anew(tables, host, data):
     tasks = tables.tasks | {key: replace(task, weight=task.weight + 1)}
     after = build_plan(replace(tables, tasks=tasks), host, before)
     old = {id(part) for part in before.parts.each.values()}
-    (anew,) = (part for part in after.parts.each.values() if id(part) not in old)
-    assert key in anew.tasks
+    (replanned,) = (part for part in after.parts.each.values() if id(part) not in old)
+    assert key in replanned.tasks
 
 
 @given_shared(clusters(), hosts())
-def test_each_live_remote_task_has_one_route(tables, host):
-    """By its node; local tasks and those of lost nodes have none."""
+def test_each_live_remote_task_has_a_route_through_its_node(tables, host):
+    """Local tasks and the tasks of lost nodes have none."""
     routes = build_plan(tables, host).links.routes
     remote = [
         t
@@ -271,41 +273,46 @@ def test_each_live_remote_task_has_one_route(tables, host):
     to_tasks = {d for d in routes if str(d).startswith("10.")}
     assert to_tasks == reached(tables, host, remote)
     for task in remote:
-        for place in task.attachments:
-            if place.address not in to_tasks:
+        for attachment in task.attachments:
+            if attachment.address not in to_tasks:
                 continue
-            sealed = encrypted(tables, place.network_id)
+            is_encrypted = encrypted(tables, attachment.network_id)
             node = node_address(
-                task.node, NodeAddressKind.ENCRYPTED if sealed else NodeAddressKind.OVERLAY
+                task.node, NodeAddressKind.ENCRYPTED if is_encrypted else NodeAddressKind.OVERLAY
             )
-            device = ENCRYPTED_DEVICE if sealed else DEVICE
-            assert (routes[place.address].gateway, routes[place.address].device) == (node, device)
+            device = ENCRYPTED_DEVICE if is_encrypted else DEVICE
+            assert (routes[attachment.address].gateway, routes[attachment.address].device) == (
+                node,
+                device,
+            )
 
 
 @given_shared(clusters(), hosts())
-def test_what_is_not_live_is_dead(tables, host):
-    """The addresses of all tasks but those of lost nodes are alive, if they can be reached."""
+def test_all_reachable_tasks_are_live_except_those_of_lost_nodes(tables, host):
     living = [t for t in tables.tasks.values() if reach(tables, t) != Reachability.LOST]
     assert set(build_plan(tables, host).live) == reached(tables, host, living)
 
 
 @given(clusters(), hosts(), st.data())
-def test_what_has_no_process_is_as_good_as_gone(tables, host, data):
-    """To clients; but it may come back, so its places are kept."""
+def test_a_halted_task_is_not_live_and_no_backend_but_keeps_its_routes_and_bridges(
+    tables, host, data
+):
     own = [t for t in tables.tasks.values() if t.node == tables.me]
     dead = data.draw(st.sets(st.sampled_from(own))) if own else set()
     halted = frozenset(task.id for task in dead)
-    with_it, without = build_plan(replace(tables, halted=halted), host), build_plan(tables, host)
+    with_halted, without = (
+        build_plan(replace(tables, halted=halted), host),
+        build_plan(tables, host),
+    )
     gone = addresses([tables.tasks[ident] for ident in halted])
-    assert set(with_it.live) == set(without.live) - gone
+    assert set(with_halted.live) == set(without.live) - gone
     for frontend, backends in without.balanced.items():
-        assert with_it.balanced[frontend] == tuple(b for b in backends if b.address not in gone)
-    assert (with_it.links, with_it.bridges) == (without.links, without.bridges)
+        assert with_halted.balanced[frontend] == tuple(b for b in backends if b.address not in gone)
+    assert (with_halted.links, with_halted.bridges) == (without.links, without.bridges)
 
 
 @given_shared(clusters(), hosts())
-def test_backends_are_those_that_serve(tables, host):
-    """On nodes that are well, with their weights, in that network; all of them and no others."""
+def test_the_backends_are_exactly_the_serving_tasks_on_ready_nodes(tables, host):
     balanced = build_plan(tables, host).balanced
     for service in tables.services.values():
         serving = [
@@ -316,24 +323,25 @@ def test_backends_are_those_that_serve(tables, host):
             and t.weight
             and reach(tables, t) == Reachability.READY
         ]
-        for place in service.attachments:
-            if not place.address:
+        for attachment in service.attachments:
+            if not attachment.address:
                 continue
-            wanted = {
+            expected = {
                 WeightedBackend(p.address, t.weight)
                 for t in serving
                 for p in t.attachments
-                if p.network_id == place.network_id and exchanges(tables, host, t, p.network_id)
+                if p.network_id == attachment.network_id
+                and can_reach(tables, host, t, p.network_id)
             }
-            assert set(balanced[place.address]) == wanted
+            assert set(balanced[attachment.address]) == expected
         for port in service.ports:
             at = f"{service.publish_address} . " if service.publish_address else ""
             backends = balanced[f"{at}{port.protocol} . {port.published}"]
             outward = [p.network_id for p in service.attachments]
             outward = [n for n in outward if not tables.networks[n].internal] or outward
-            able = [t for t in serving if exchanges(tables, host, t, outward[0])]
-            assert len(backends) == len(able)
-            assert {b.address for b in backends} <= addresses(able)
+            reachable = [t for t in serving if can_reach(tables, host, t, outward[0])]
+            assert len(backends) == len(reachable)
+            assert {b.address for b in backends} <= addresses(reachable)
 
 
 @pytest.mark.parametrize(
@@ -346,10 +354,8 @@ def test_backends_are_those_that_serve(tables, host):
         ((), "10.1.0.10"),
     ],
 )
-def test_a_published_port_leads_to_tasks_from_before_the_service_changed_networks(
-    networks, reached
-):
-    """An update replaces them one after the other; meanwhile they are all that there is."""
+def test_a_published_port_reaches_old_tasks_after_the_service_changed_networks(networks, reached):
+    """During an update, they may be the only tasks."""
     tables = ForwardingTables(
         me=1,
         networks={f"net{n}": network(n, internal=n == 3) for n in (1, 2, 3)},
@@ -377,8 +383,7 @@ def test_a_published_port_leads_to_tasks_from_before_the_service_changed_network
 
 
 @given_shared(clusters(), hosts())
-def test_a_bridge_for_each_network_of_a_local_task(tables, host):
-    """With a name that the kernel takes, and room for VXLAN's headers."""
+def test_each_network_of_a_local_task_has_a_bridge_with_a_valid_name_and_mtu(tables, host):
     bridges = build_plan(tables, host).bridges
     local = [t for t in tables.tasks.values() if t.node == tables.me]
     assert bridges.keys() == {p.network_id for t in local for p in t.attachments}
@@ -389,8 +394,7 @@ def test_a_bridge_for_each_network_of_a_local_task(tables, host):
 
 
 @given_shared(clusters(), hosts())
-def test_only_own_addresses_come_from_a_bridge(tables, host):
-    """Of a local task, on each bridge that it is plugged into."""
+def test_a_bridge_allows_only_the_source_addresses_of_its_local_tasks(tables, host):
     rules = build_plan(tables, host).rules
     local = [t for t in tables.tasks.values() if t.node == tables.me]
     assert set(rules["ip"].sets["sources"].items) == {
@@ -402,8 +406,7 @@ def test_only_own_addresses_come_from_a_bridge(tables, host):
 
 
 @given_shared(clusters(), hosts())
-def test_a_port_brings_what_its_container_was_given(tables, host):
-    """Its hardware address, and all addresses of that task; others may have none of that."""
+def test_an_identified_port_is_pinned_to_its_containers_mac_and_addresses(tables, host):
     sets = build_plan(tables, host).rules["bridge"].sets
     owners = {name: port.owner for name, port in host.ports.items() if port.owner}
     local = [t for t in tables.tasks.values() if t.node == tables.me]
@@ -419,33 +422,32 @@ def test_a_port_brings_what_its_container_was_given(tables, host):
 
 
 @given_shared(clusters(), hosts())
-def test_applying_twice_changes_nothing(tables, host):
-    """From nothing to the plan; and from the plan, nothing is to be done, and nothing differs."""
-    wanted = build_plan(tables, host)
-    done = obey(LinkState(), diff_links(LinkState(), wanted.links))
-    assert done == wanted.links
-    again = diff_links(done, wanted.links)
+def test_an_applied_plan_leaves_no_further_commands_and_no_drift(tables, host):
+    expected = build_plan(tables, host)
+    done = apply_changes(LinkState(), diff_links(LinkState(), expected.links))
+    assert done == expected.links
+    again = diff_links(done, expected.links)
     assert not any(msgspec.structs.astuple(again))
-    assert diff_tables(wanted.rules, wanted.rules) == []
-    assert find_drift(wanted, observed(wanted)) == []
+    assert diff_tables(expected.rules, expected.rules) == []
+    assert find_drift(expected, observed(expected)) == []
 
 
 @given(clusters(), hosts(), clusters(), hosts())
-def test_any_plan_leads_to_any_other(tables, host, others, other_host):
-    """And back to nothing."""
+def test_link_commands_turn_any_plan_into_any_other_and_back_into_nothing(
+    tables, host, others, other_host
+):
     old, new = build_plan(tables, host), build_plan(others, other_host)
-    links = obey(old.links, diff_links(old.links, new.links))
-    # Hairpins and settings of what is no more needed stay with their device.
+    links = apply_changes(old.links, diff_links(old.links, new.links))
+    # Hairpin modes and sysctls that are no longer needed stay with their device.
     assert replace(links, hairpin=new.links.hairpin, sysctls=new.links.sysctls) == new.links
-    gone = obey(links, diff_links(links, LinkState()))
+    gone = apply_changes(links, diff_links(links, LinkState()))
     assert replace(gone, hairpin=frozenset(), sysctls={}) == LinkState()
     if old.tables.me != new.tables.me:
         assert find_drift(old, observed(new))
 
 
 @given(clusters(), hosts(), st.data())
-def test_one_task_changes_little(tables, host, data):
-    """Its service's chains and its own elements; never the whole."""
+def test_a_task_that_starts_or_stops_serving_changes_only_its_services_chains(tables, host, data):
     if not tables.tasks:
         return
     key = data.draw(st.sampled_from(sorted(tables.tasks)))
@@ -453,8 +455,8 @@ def test_one_task_changes_little(tables, host, data):
     new = replace(tables, tasks=tables.tasks | {key: replace(task, serving=not task.serving)})
     commands = diff_tables(build_plan(tables, host).rules, build_plan(new, host).rules)
     assert commands is not None
-    assert encode_transaction(commands) is not None  # and needs no look at all that is there
-    if task.is_plain:  # it can be reached before it runs: nothing changes but its names
+    assert encode_transaction(commands) is not None  # so libnftables is not needed
+    if task.is_plain:  # it is reachable before it runs, so only its DNS names change
         assert commands == []
         return
     service = tables.services[task.service_id]
@@ -466,8 +468,7 @@ def test_one_task_changes_little(tables, host, data):
 
 
 @given(clusters(), hosts(), clusters())
-def test_a_busy_flow_is_forgotten_when_its_backend_leaves(tables, host, others):
-    """Each that is no more behind what it was behind, or is dead; and only those."""
+def test_removed_backends_are_exactly_the_dead_tasks_and_former_backends(tables, host, others):
     old, new = build_plan(tables, host), build_plan(replace(others, me=tables.me), host)
     assert removed_backends(old, new) == (old.live.keys() - new.live.keys()) | {
         b.address
@@ -478,16 +479,15 @@ def test_a_busy_flow_is_forgotten_when_its_backend_leaves(tables, host, others):
     assert removed_backends(old, old) == set()
 
 
-def test_who_does_not_know_itself_plans_nothing():
-    """Records may come before the node's number does."""
+def test_a_node_without_a_number_has_an_empty_plan():
+    """Records may arrive before the node's number."""
     assert (
         build_plan(ForwardingTables(networks={"net1": network(1)}), HostNetworkFacts()).links
         == LinkState()
     )
 
 
-def test_contradictions_are_left_out_and_named():
-    """Nothing that a manager may say breaks the node's whole ruleset."""
+def test_invalid_and_conflicting_records_are_skipped_and_reported():
     tables = ForwardingTables(
         me=1,
         networks={
@@ -506,17 +506,16 @@ def test_contradictions_are_left_out_and_named():
             for key, address in (("a", "10.1.0.5"), ("b", "10.1.0.5"), ("c", "x; flush ruleset"))
         },
     )
-    made = build_plan(tables, HostNetworkFacts())
-    assert made.problems == (
+    plan = build_plan(tables, HostNetworkFacts())
+    assert plan.problems == (
         "network net-2: overlaps network net-1",
         "network net-3: no usable subnet",
         "10.1.0.5: both a and b have it",
     )
-    assert set(made.live) == {"10.1.0.5"}
+    assert set(plan.live) == {"10.1.0.5"}
 
 
-def test_a_port_of_two_services_is_the_first_ones():
-    """Whole: its chain, its backends; and it is said."""
+def test_a_port_claimed_by_two_services_goes_to_the_first_and_is_reported():
     tables = ForwardingTables(
         me=1,
         networks={"net1": network(1)},
@@ -536,10 +535,10 @@ def test_a_port_of_two_services_is_the_first_ones():
             for key, address in (("a", "10.1.0.5"), ("b", "10.1.0.6"))
         },
     )
-    made = build_plan(tables, HostNetworkFacts())
-    assert made.problems == ("tcp . 80: two services have it",)
-    assert made.balanced["tcp . 80"] == (WeightedBackend("10.1.0.5", 1),)
-    assert made.rules["ip"].chains["p_tcp_80"].rules[1] == Dnat("10.1.0.5", "tcp", 8080)
+    plan = build_plan(tables, HostNetworkFacts())
+    assert plan.problems == ("tcp . 80: two services have it",)
+    assert plan.balanced["tcp . 80"] == (WeightedBackend("10.1.0.5", 1),)
+    assert plan.rules["ip"].chains["p_tcp_80"].rules[1] == Dnat("10.1.0.5", "tcp", 8080)
 
 
 @pytest.mark.parametrize(
@@ -550,14 +549,13 @@ def test_a_port_of_two_services_is_the_first_ones():
         ({"accept": frozenset()}, "accepting rule in iptables chain FORWARD is missing"),
     ],
 )
-def test_differences_are_named(change, name):
-    """By what is missing, and whose it is."""
+def test_drift_is_reported_with_the_missing_object_and_its_task(change, name):
     task = TaskRecord(
         id="t", service_id="s", name="far", node=2, attachments=(Attachment("net1", "10.1.0.9"),)
     )
     peers = {f"p{n}": PeerRecord(id=f"p{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2)}
     tables = ForwardingTables(me=1, peers=peers, networks={"net1": network(1)}, tasks={"t": task})
-    wanted = build_plan(tables, HostNetworkFacts(accept_chain="DOCKER-USER"))
-    found = observed(wanted)
-    found = replace(found, links=replace(found.links, **change))
-    assert name in find_drift(wanted, found)
+    expected = build_plan(tables, HostNetworkFacts(accept_chain="DOCKER-USER"))
+    actual = observed(expected)
+    actual = replace(actual, links=replace(actual.links, **change))
+    assert name in find_drift(expected, actual)

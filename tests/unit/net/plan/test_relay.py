@@ -1,4 +1,4 @@
-"""From a service's labels to the ports of the relay and those of the kernel."""
+"""How a service's labels determine the ports of the relay and of the kernel."""
 
 import pytest
 from swarmlet.control.forwarding import published_at
@@ -63,7 +63,7 @@ def test_nothing_is_relayed_by_the_records_of_older_managers(version, ports):
     assert relay_ports(ForwardingTables(me=1, peers={"n": own}, services={"a": service})) == ports
 
 
-def test_only_ports_that_strangers_may_use_are_unlimited():
+def test_only_relayed_ports_open_to_all_other_machines_are_reported_as_unlimited():
     services = [
         ServiceRecord(id="a", name="open", ports=(WEB,)),
         ServiceRecord(id="b", name="limited", ports=(PublishedPort("tcp", 81, 80, ("::/0",)),)),

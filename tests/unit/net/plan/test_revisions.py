@@ -10,7 +10,7 @@ keys = st.sampled_from("abcde")
 
 
 @given(st.lists(st.tuples(st.sets(keys), st.dictionaries(keys, st.integers(0, 2))), max_size=4))
-def test_any_two_revisions_differ_as_their_items_do(changes):
+def test_the_diff_of_any_two_revisions_equals_the_diff_of_their_items(changes):
     versions = [{"a": 0}]
     for removed, updated in changes:
         base = versions[-1]

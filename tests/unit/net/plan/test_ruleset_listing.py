@@ -1,4 +1,4 @@
-"""The kernel's listing in nft's words."""
+"""Parsing of nft's listing, and the commands between two tables."""
 
 import msgspec
 from msgspec.structs import replace
@@ -62,13 +62,11 @@ LISTING = {
 }
 
 
-def test_a_listing_says_what_was_planned():
-    """In other words; what packets filled does not count."""
+def test_a_parsed_listing_equals_the_planned_table_except_for_dynamic_sets():
     assert parse_listing(msgspec.json.encode(LISTING), TABLE) == expected_listing(TABLE)
 
 
-def test_ranges_and_hooks_are_not_changed_in_place():
-    """A change of those is a replacement."""
+def test_changed_ranges_or_hooks_require_replacing_the_table():
     other = NftTable(
         "ip",
         "swarmlet",
@@ -81,8 +79,7 @@ def test_ranges_and_hooks_are_not_changed_in_place():
     assert diff_tables({}, {"ip": TABLE}) is None
 
 
-def test_chains_go_when_nothing_leads_to_them():
-    """Elements before chains when they go, after them when they come."""
+def test_a_chain_is_added_before_and_deleted_after_the_elements_that_refer_to_it():
     bare = NftTable(
         "ip",
         "swarmlet",

@@ -1,4 +1,4 @@
-"""A service in shards is forwarded as if it was planned whole, and a change concerns one shard."""
+"""Sharding does not change how a service is balanced, and a change affects one shard."""
 
 import re
 from collections import Counter
@@ -19,7 +19,7 @@ from swarmlet.net.plan.report import plan_to_json
 from swarmlet.net.plan.ruleset import diff_tables, to_script
 
 from tests.unit.net.clusters import clusters, hosts, large_service, replicas
-from tests.unit.net.kernel_model import obey
+from tests.unit.net.kernel_model import apply_changes
 from tests.unit.net.plan.test_planner import with_a_change
 
 HOST = HostNetworkFacts()
@@ -46,37 +46,38 @@ def crowded(draw):
 
 
 def outcomes(chains, name):
-    """The chance of each way through a chain: the rules that are met, and where they lead."""
+    """The probability of each path through a chain, as the rules on that path."""
     *before, last = map(str, chains[name].rules or ("",))
     choice = re.fullmatch(r"(.*)numgen random mod (\d+) v?map { (.*) }", last)
     if choice is None:
         return {(*before, last): 1}
-    found = Counter()
+    chances = Counter()
     for first, end, target in re.findall(r"(\d+)(?:-(\d+))? : ([^,]+)", choice[3]):
         chance = Fraction(int(end or first) - int(first) + 1, int(choice[2]))
         if target.startswith("goto "):
-            for way, share in outcomes(chains, target.removeprefix("goto ")).items():
-                found[*before, *way] += chance * share
+            for path, share in outcomes(chains, target.removeprefix("goto ")).items():
+                chances[*before, *path] += chance * share
         else:
-            found[*before, choice[1].replace("ip to", "to") + target.replace(" . ", ":")] += chance
-    return found
+            chances[*before, choice[1].replace("ip to", "to") + target.replace(" . ", ":")] += (
+                chance
+            )
+    return chances
 
 
 @given(crowded(), hosts())
-def test_shards_change_nothing_but_the_chains(tables, host):
-    """And through those, each backend has the same chance."""
+def test_sharding_changes_only_the_chains_and_keeps_each_backends_probability(tables, host):
     whole = build_plan(tables, host)
     with tiny_shards():
         sharded = build_plan(tables, host)
     assert (sharded.links, sharded.problems) == (whole.links, whole.problems)
     assert sharded.rules["ip"].sets == whole.rules["ip"].sets
-    for part in (lambda p: p.metered, lambda p: p.frontends.held, lambda p: p.sealed):
+    for part in (lambda p: p.metered, lambda p: p.frontends.held, lambda p: p.encrypted_nodes):
         assert part(sharded.parts.whole) == part(whole.parts.whole)
     for frontend, backends in whole.balanced.items():
         assert {b.address for b in sharded.balanced[frontend]} == {b.address for b in backends}
     for name in whole.parts.whole.frontends.chains:
-        wanted = outcomes(whole.rules["ip"].chains, name)
-        assert outcomes(sharded.rules["ip"].chains, name) == pytest.approx(wanted, abs=1e-6)
+        expected = outcomes(whole.rules["ip"].chains, name)
+        assert outcomes(sharded.rules["ip"].chains, name) == pytest.approx(expected, abs=1e-6)
 
 
 def with_any_change(state, first, data):
@@ -99,17 +100,20 @@ def with_any_change(state, first, data):
 
 
 @given(crowded(), hosts(), st.data())
-def test_a_series_of_changes_leads_to_the_whole_plan(tables, host, data):
-    """Also when the number of shards changes. Each step says all that the kernel must do."""
+def test_incremental_plans_of_a_sharded_service_equal_plans_from_scratch(tables, host, data):
+    """Also when the number of shards changes."""
     with tiny_shards():
-        state, made = tables, build_plan(tables, host)
+        state, plan = tables, build_plan(tables, host)
         for _ in range(data.draw(st.integers(2, 8))):
             state = with_any_change(state, tables, data)
-            old, made = made, build_plan(state, host, made)
-            alone = build_plan(state, host)
-            assert made == alone
-            assert obey(old.links, diff_links(old.links, made.links)).routes == alone.links.routes
-            assert removed_backends(old, made) == removed_backends(old, alone)
+            old, plan = plan, build_plan(state, host, plan)
+            from_scratch = build_plan(state, host)
+            assert plan == from_scratch
+            assert (
+                apply_changes(old.links, diff_links(old.links, plan.links)).routes
+                == from_scratch.links.routes
+            )
+            assert removed_backends(old, plan) == removed_backends(old, from_scratch)
 
 
 @pytest.mark.parametrize("change", ["stops serving", "is gone", "loses its node"])
@@ -136,7 +140,7 @@ def test_a_task_that_changes_concerns_one_shard(change):
 
 
 def test_a_sticky_service_has_no_shards():
-    """A client must meet the same backend on nodes of every release."""
+    """A client must get the same backend on nodes of every version."""
     service = large_service(0, nodes=1).services["s0"]
     assert shards.shard_count(service, 50_000) == shards.MAX_SHARDS
     assert shards.shard_count(replace(service, sticky=True), 50_000) == 0

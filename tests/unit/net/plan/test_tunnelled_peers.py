@@ -37,9 +37,9 @@ def cluster(encryption: Encryption = Encryption.OFF, **changes: dict) -> Forward
             encryption=encryption,
         )
         peers[peer.id] = replace(peer, **changes.get(peer.id, {}))
-        place = Attachment("net1", f"10.1.0.1{n}")
+        attachment = Attachment("net1", f"10.1.0.1{n}")
         tasks[f"t{n}"] = TaskRecord(
-            id=f"t{n}", service_id="s", name="t", node=n, attachments=(place,), serving=True
+            id=f"t{n}", service_id="s", name="t", node=n, attachments=(attachment,), serving=True
         )
     service = ServiceRecord(id="s", name="s", attachments=(Attachment("net1", VIP),))
     return ForwardingTables(
@@ -48,16 +48,16 @@ def cluster(encryption: Encryption = Encryption.OFF, **changes: dict) -> Forward
 
 
 def devices(plan) -> dict[int, str]:
-    """By node, the device that its task, its own address and replies to its clients all take."""
-    found = {}
+    """For each peer, the one device that leads to its task, its own address and its clients."""
+    by_node = {}
     for n in (2, 3):
         if route := plan.links.routes.get(f"10.1.0.1{n}"):
             others = (
                 plan.links.routes[key] for key in (f"100.64.0.{n}", reply_route(FIRST_TABLE + n))
             )
-            [found[n]] = {hop.device for hop in (route, *others)}
-    assert len(plan.balanced[VIP]) == len(found) + 1
-    return found
+            [by_node[n]] = {hop.device for hop in (route, *others)}
+    assert len(plan.balanced[VIP]) == len(by_node) + 1
+    return by_node
 
 
 def plain_hosts(plan) -> set[str]:
@@ -73,7 +73,7 @@ def test_only_a_peer_behind_nat_gets_a_tunnel_and_its_router_is_not_trusted():
     assert "nat_tunnels" in plan.rules["ip"].chains
 
 
-def test_a_node_behind_nat_keeps_all_lanes_open_and_does_not_reach_its_like():
+def test_a_node_behind_nat_keeps_all_lanes_open_and_cannot_reach_other_nodes_behind_nat():
     behind = {"behind_nat": True}
     plan = build_plan(cluster(n1=behind, n2={"tunnel": keys(2, both=True)}, n3=behind), HOST)
     assert devices(plan) == {2: "swl1"}
@@ -97,7 +97,7 @@ def test_each_stage_of_encryption_accepts_what_its_neighbours_send(stage, device
 
 
 @pytest.mark.parametrize("lack", [{"tunnel": None}, {"network_version": 0}])
-def test_a_cluster_that_encrypts_sends_nothing_to_a_node_that_cannot(lack):
+def test_with_all_traffic_encrypted_a_node_that_cannot_encrypt_gets_no_packets(lack):
     plan = build_plan(cluster(Encryption.ON, n3=lack), HOST)
     assert (devices(plan), plain_hosts(plan)) == ({2: "swl1"}, set())
 
@@ -108,7 +108,7 @@ def test_a_node_whose_tunnels_fail_does_not_fall_back_to_plain_packets():
     assert "wg fails" in plan.problems[0]
 
 
-def test_a_plan_that_follows_another_has_the_new_paths():
+def test_an_incremental_plan_uses_the_new_path_to_each_peer():
     versions = [*map(cluster, Encryption), cluster(n3={"behind_nat": True})]
     for old, new in itertools.permutations(versions, 2):
         changed = build_plan(replace(old, peers=new.peers), HOST, build_plan(old, HOST))
@@ -116,12 +116,12 @@ def test_a_plan_that_follows_another_has_the_new_paths():
 
 
 @pytest.mark.parametrize(("hostname", "is_old"), [("", False), ("w3", True)])
-def test_a_joining_node_does_not_count_as_an_older_release(hostname, is_old):
-    """The marks for older releases would come and go, each time with a reload of all rules."""
+def test_a_joining_node_does_not_count_as_an_older_version(hostname, is_old):
+    """The marks for older versions would come and go, each time with a reload of all rules."""
     plan = build_plan(cluster(n3={"network_version": 0, "hostname": hostname}), HOST)
     assert (diff_tables(plan.rules, build_plan(cluster(), HOST).rules) is None) == is_old
 
 
 @pytest.mark.parametrize(("stage", "mtu"), [(Encryption.RECEIVE, 1450), (Encryption.ON, 1370)])
-def test_a_bridge_that_is_made_while_all_is_encrypted_fits_the_tunnels(stage, mtu):
+def test_a_bridge_created_while_all_traffic_is_encrypted_has_the_mtu_of_the_tunnels(stage, mtu):
     assert [bridge.mtu for bridge in build_plan(cluster(stage), HOST).bridges.values()] == [mtu]
