@@ -159,7 +159,7 @@ class KernelCounters:
         return counters.sum_io(devices[name] for name in cards)
 
     def _namespace(self, pid: int | str) -> int:
-        return os.stat(f"{self._proc}/{pid}/ns/net").st_ino  # noqa: PTH116 - as _text
+        return os.stat(f"{self._proc}/{pid}/ns/net").st_ino  # noqa: PTH116 - as in _read_text
 
     def _read_proc(self, pid: int | str, name: str) -> str:
         return _read_text(f"{self._proc}/{pid}/{name}")

@@ -9,13 +9,14 @@ managers. Each connection carries one request; after it, bytes are relayed in bo
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final, Protocol
+from typing import Final
 from urllib.parse import urlsplit
 
 import h11
 import msgspec
 import trio
 
+from swarmlet.engine.client import Engine
 from swarmlet.engine.connection import CHUNK, Connector, splice
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.versions import clamp, format_version, parse_version
@@ -24,8 +25,6 @@ from swarmlet.errors import InvalidInput, NotAllowed, NotFound, SwarmletError
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.runtime.clock import Seconds
-
-Json = Any  # what the engine answers
 
 #: Timeout in seconds for the head of a manager's request.
 REQUEST_TIMEOUT: Final = Seconds(10.0)
@@ -71,27 +70,11 @@ _RAW: Final = re.compile(r"/(?:attach|start)$")
 _VERSIONED: Final = re.compile(r"/v(\d{1,3}\.\d{1,5})(/.*)", re.DOTALL)
 
 
-class EngineInspector(Protocol):
-    """The engine calls that the proxy needs to authorize a request."""
-
-    async def inspect(self, container: str) -> Json:
-        """Inspect a container. Raises NotFound."""
-        ...
-
-    async def inspect_exec(self, ident: str) -> Json:
-        """Inspect an exec instance. Raises NotFound."""
-        ...
-
-    async def volume(self, name: str) -> Json:
-        """Inspect a volume. Raises NotFound."""
-        ...
-
-
 class RemoteEngineProxy:
     """Proxies managers' requests to the local engine. ``api`` connects to this node's own API."""
 
     def __init__(
-        self, engine: EngineInspector, http: EngineHttpClient, *, api: Connector | None = None
+        self, engine: Engine, http: EngineHttpClient, *, api: Connector | None = None
     ) -> None:
         self._engine = engine
         self._http = http

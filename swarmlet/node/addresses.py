@@ -20,8 +20,6 @@ from swarmlet.net.plan.constants import BRIDGE_PREFIX, OUR_DEVICES
 log = structlog.get_logger()
 
 
-# --- addresses ----------------------------------------------------------------------------------
-
 DEFAULT_PORT: Final = 2377
 
 #: Docker's default port for an API with TLS.
@@ -61,7 +59,7 @@ def join_host_port(host: str, port: int) -> str:
 
 
 def parse_listen_addr(addr: str) -> tuple[str, int]:
-    """(address to bind, port) of a listen address; "" means every address."""
+    """Parse a ``--listen-addr`` into IP address and port; "" means all addresses."""
     host, port = split_host_port(addr or f"0.0.0.0:{DEFAULT_PORT}")
     return _literal(host or "0.0.0.0", "listen"), port  # noqa: S104 - the manager port is meant to be reached
 
@@ -244,7 +242,7 @@ _TRANSIENT_FLAGS: Final = ("deprecated", "tentative", "dadfailed", "temporary")
 
 
 class Interface(NamedTuple):
-    """An interface that may lead to other nodes."""
+    """A network interface with its global addresses."""
 
     name: str
     addresses: tuple[str, ...]

@@ -73,10 +73,7 @@ class AddressAdvertiser:
         self._set_address(addr, reason="--advertise-addr")
 
     async def listen_addr(self) -> str:
-        """The address to listen on at start-up, replacing a lost address if possible.
-
-        Raises DiskFailed or ForwardingFailed.
-        """
+        """The listen address, replaced if it is lost. Raises DiskFailed or ForwardingFailed."""
         for _ in range(STABLE_CHECKS):
             if self._can_listen():
                 break

@@ -302,10 +302,7 @@ class Agent:
         return bool(await self._transport.probe_readiness(node_id, addr))
 
     async def describe(self) -> NodeDescription:
-        """This node's description, cached while the engine restarts.
-
-        Raises EngineUnavailable or EngineError.
-        """
+        """Describe this node, from a cache in an outage. Raises EngineUnavailable, EngineError."""
         if self._description is None:
             self._description = await describe_node(self._engine)
         elif not self._worker.engine_downtime():  # a hung engine would block the session

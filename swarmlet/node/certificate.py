@@ -99,7 +99,7 @@ async def renew_when_due(
 class CertificateRenewer:
     """Holds this node's identity and renews its certificate, calling ``renewed`` each time."""
 
-    def __init__(  # noqa: PLR0913 - the membership wires it once
+    def __init__(  # noqa: PLR0913 - constructed in one place
         self,
         identity: Identity,
         identity_files: IdentityFiles,
@@ -221,7 +221,7 @@ class CertificateRenewer:
             self._install(renewed, by="this manager itself")
 
     def _signing_state(self, manager: Manager) -> Cluster | None:
-        """The cluster, if this node is a manager and may sign for itself with the CA in it."""
+        """The cluster object, if this manager may sign its own certificate with its CA."""
         cluster = manager.replica.view.cluster
         if cluster is None or self.identity.role is not Role.MANAGER:
             return None

@@ -55,8 +55,6 @@ from swarmlet.security.keyring import WrongUnlockKey
 log = structlog.get_logger()
 
 
-# --- lifecycle ----------------------------------------------------------------------------------
-
 #: Timeout in seconds for a joining node to get its session, and for a manager its vote.
 JOIN_TIMEOUT: Final = 20.0
 
@@ -119,10 +117,7 @@ class MembershipOperations:
             return await self._start_cluster(founded, file)
 
     async def restore(self, request: RestoreRequest) -> RestoreResult:
-        """Create a cluster from a backup, with this node as its manager.
-
-        Raises InvalidInput, or FailedPrecondition while the original cluster still runs.
-        """
+        """Restore a lost cluster from a backup. Raises InvalidInput or FailedPrecondition."""
         async with self._lock:
             self._require_no_cluster()
             store = bootstrap.read_backup(request.state)
@@ -227,7 +222,7 @@ class MembershipOperations:
                 raise failure
 
     async def _withdraw(self, membership: Membership) -> None:
-        """Undo a join, here and in the list of nodes."""
+        """Undo a join on this machine, and remove the node from the cluster."""
         await membership.send_goodbye(GoodbyeReason.LEAVE)
         await membership.agent.tear_down()
         await membership.agent.withdraw()
@@ -392,10 +387,7 @@ ANYWHERE: Final = "0.0.0.0:2377"
 
 
 async def force_new_cluster(membership: Membership, request: InitRequest) -> None:
-    """Make this manager the only one of its cluster. Containers are not touched.
-
-    Raises InvalidInput before anything has changed.
-    """
+    """Make this manager the cluster's only one; containers keep running. Raises InvalidInput."""
     file, node_id = membership.file, membership.identity.node_id
     if request.address_pools or request.data_port != DEFAULT_DATA_PORT:
         raise InvalidInput(

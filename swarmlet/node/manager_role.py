@@ -362,7 +362,7 @@ class RoleManager:
 
     async def _wait_reset_needed(self, manager: Manager) -> str:
         def is_stranded() -> bool:
-            # It has joined, so its address was stored. Only a demotion takes that away again.
+            # A manager that has joined leaves the list of managers only by a demotion.
             is_out = manager.member.removed or (manager.joined and self._was_demoted())
             should_be_manager = (
                 self._renewer.desired_role is Role.MANAGER and not self._node_file.file.alone
@@ -412,7 +412,7 @@ class RoleManager:
     # Raft membership.
 
     async def _probe_readiness(self, node_id: str, addr: str) -> bool | None:
-        """Whether a node, or this one, could run tasks; None if its daemon does not answer."""
+        """Whether a node can run tasks; None if its daemon does not answer."""
         if node_id == self._node_file.node_id:
             return self._transport.is_ready()
         return await self._transport.probe_readiness(node_id, addr)
@@ -426,7 +426,7 @@ class RoleManager:
         if not manager.is_voter():
             await self._call_until_done(self._join_request, "not-a-member-yet")
         manager.joined = True
-        # The entry that gave it its vote may have been lost with the leader that wrote it.
+        # The entry that made this member a voter may be lost with the leader that wrote it.
         while not (manager.has_committed_vote() or manager.member.removed):
             await trio.sleep(CONFIRM_TIMEOUT)
             if not (manager.has_committed_vote() or manager.member.removed):

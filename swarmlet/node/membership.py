@@ -31,7 +31,7 @@ from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.reachability import ReachabilityProbe
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
-from swarmlet.node.transport import NodeTransport
+from swarmlet.node.transport import NodeTransport, bind
 from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import AnnounceAddressRequest, AnnounceAddressResponse
 from swarmlet.rpc.channel import PeerUntrusted
@@ -169,9 +169,7 @@ class Membership:
         Raises Damaged, DiskFailed, or NodeRemoved when the cluster has removed this node.
         """
         await self.advertiser.apply_setting()
-        listeners = await self._transport.listen(
-            *addresses.split_host_port(await self.advertiser.listen_addr())
-        )
+        listeners = await bind(*addresses.split_host_port(await self.advertiser.listen_addr()))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._serve_port, listeners)
             if await self._is_clone():
@@ -262,9 +260,7 @@ class Membership:
                 while self.file.listen_addr == addr:
                     await self._rebind_requested.wait()
                 nursery.cancel_scope.cancel()
-            listeners = await self._transport.listen(
-                *addresses.split_host_port(self.file.listen_addr)
-            )
+            listeners = await bind(*addresses.split_host_port(self.file.listen_addr))
 
     async def _is_clone(self) -> bool:
         """Whether another machine runs with this node's identity at one of its former addresses.

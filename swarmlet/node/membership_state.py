@@ -55,10 +55,7 @@ class MembershipState:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Resume the membership stored in the state directory, and run it until cancelled.
-
-        Raises Damaged or DiskFailed, which must end the daemon.
-        """
+        """Run the stored membership until cancelled. Raises Damaged or DiskFailed, both fatal."""
         self._state.prepare()
         self.locked = self._state.locked_identity()
         identity = self._state.load_identity() if self.locked is None else None

@@ -60,10 +60,7 @@ class LocalNode:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Resume the membership stored in the state directory, and run it until cancelled.
-
-        Raises Damaged or DiskFailed, which must end the daemon.
-        """
+        """Run the stored membership until cancelled. Raises Damaged or DiskFailed, both fatal."""
         await self._membership_state.run(task_status=task_status)
 
     async def stop(self, *, host_stops: bool) -> None:

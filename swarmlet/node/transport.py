@@ -92,10 +92,6 @@ class NodeTransport:
 
     # Inbound.
 
-    async def listen(self, host: str, port: int) -> list[trio.SocketListener]:
-        """Bind the node's port. Raises InvalidInput if it is in use or not local."""
-        return await bind(host, port)
-
     async def serve(self, listener: trio.SocketListener) -> None:
         """Serve connections until cancelled."""
         handlers: dict[AlpnProtocol, ConnectionHandler] = {
@@ -123,7 +119,7 @@ class NodeTransport:
             raise NotAllowed(
                 f"node {caller.node_id} belongs to another cluster, which has the same CA"
             )
-        if caller.expired is not None and handler != self._on_manager:  # which renews it
+        if caller.expired is not None and handler != self._on_manager:  # where it is renewed
             raise NotAllowed(f"the certificate of node {caller.node_id} has expired")
         await handler(stream, caller)
 

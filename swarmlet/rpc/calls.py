@@ -58,7 +58,7 @@ class NodeKnownRequest(PositionedRequest, frozen=True, kw_only=True, tag="AskKno
 
 
 class NodeKnownResponse(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
-    """Whether the cluster has the node. ``compared``: the manager checked the node's position."""
+    """Whether a node is in the cluster. ``compared``: the manager checked the leader position."""
 
     known: bool
     compared: bool = False

@@ -109,10 +109,6 @@ class _Tagged(msgspec.Struct):
 _tagged: Final = msgspec.msgpack.Decoder(_Tagged)
 
 
-def _no_salvage(_payload: bytes) -> None:
-    return None
-
-
 class Channel(Generic[_In]):
     """Sends and receives msgpack messages. ``incoming`` is the union of types that may arrive.
 
@@ -127,7 +123,7 @@ class Channel(Generic[_In]):
         *,
         peer: str,
         limit: int = MAX_FRAME,
-        salvage: Callable[[bytes], _In | None] = _no_salvage,
+        salvage: Callable[[bytes], _In | None] = lambda _: None,
     ) -> None:
         self.stream = stream
         self.peer = peer

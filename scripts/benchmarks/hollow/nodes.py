@@ -31,7 +31,7 @@ from swarmlet.model.specs import Availability, Platform, Resources
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.node import join as node_join
 from swarmlet.node.certificate import CertificateRenewer
-from swarmlet.node.transport import NodeTransport
+from swarmlet.node.transport import NodeTransport, bind
 from swarmlet.rpc.core.messages import (
     Assignments,
     ForwardingUpdate,
@@ -148,7 +148,7 @@ class HollowNode:
 
     async def run(self) -> None:
         """Run the node's listener, session and tasks until cancelled."""
-        (listener,) = await self._transport.listen(self._addr, self.listen_port)
+        (listener,) = await bind(self._addr, self.listen_port)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._transport.serve, listener)
             nursery.start_soon(self.session.run)

@@ -260,7 +260,7 @@ class ForwardingUpdate(SessionMessage, frozen=True, kw_only=True, tag="Forwardin
     compressed: bytes = b""
 
     def decompress(self) -> "ForwardingUpdate":
-        """This update with its records in their fields. Raises RemoteProtocolError."""
+        """A copy of this update with its records decompressed. Raises RemoteProtocolError."""
         if not self.compressed:
             return self
         try:

@@ -152,7 +152,7 @@ async def test_expired_certificates_are_refused_and_those_that_begin_later_are_n
     """A clock that is behind, or was ahead, must lock nobody out; numbers are days from now."""
     first, second = _node(tmp_path, "m1", begins=caller), _node(tmp_path, "m2", begins=called)
     async with trio.open_nursery() as nursery:
-        [listener] = await second.listen("127.0.0.1", 0)
+        [listener] = await transport.bind("127.0.0.1", 0)
         nursery.start_soon(second.serve, listener)
         addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         assert await first.probe("m2", addr) is answered
@@ -167,7 +167,7 @@ async def test_fast_or_slow_clock_does_not_reject_a_certificate_that_is_renewed_
     monkeypatch.setattr(clock, "wall_clock", lambda: NOW + ahead * DAY)
     first, second = _node(tmp_path, "m1", begins=caller), _node(tmp_path, "m2", begins=called)
     async with trio.open_nursery() as nursery:
-        [listener] = await second.listen("127.0.0.1", 0)
+        [listener] = await transport.bind("127.0.0.1", 0)
         nursery.start_soon(second.serve, listener)
         assert await first.probe("m2", f"127.0.0.1:{listener.socket.getsockname()[1]}")
         nursery.cancel_scope.cancel()
@@ -181,7 +181,7 @@ async def test_nodes_still_connect_after_their_ca_has_expired(tmp_path):
     first = _node(tmp_path, "m1", begins=0, root=old)
     second = _node(tmp_path, "m2", begins=0, root=new)
     async with trio.open_nursery() as nursery:
-        [listener] = await first.listen("127.0.0.1", 0)
+        [listener] = await transport.bind("127.0.0.1", 0)
         nursery.start_soon(first.serve, listener)
         addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         assert not await second.probe("m1", addr)  # it trusts only the new CA
@@ -195,7 +195,7 @@ async def test_clone_detects_the_original_node_at_its_address(tmp_path):
     """A probe that returns to its sender, as behind NAT, is no conflict."""
     node, copy = _node(tmp_path / "a", "m1", begins=0), _node(tmp_path / "b", "m1", begins=0)
     async with trio.open_nursery() as nursery:
-        [listener] = await node.listen("127.0.0.1", 0)
+        [listener] = await transport.bind("127.0.0.1", 0)
         nursery.start_soon(node.serve, listener)
         addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         assert not await node.has_address_conflict("m1", addr)
