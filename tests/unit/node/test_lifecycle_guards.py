@@ -53,6 +53,21 @@ async def test_a_machine_outside_any_cluster_cannot_leave_but_can_force_an_init(
     assert await cluster_id(other) != await cluster_id(manager)
 
 
+@scenario("")
+async def test_a_machine_does_not_join_with_an_ipv6_address(manager, other):
+    token = (await manager.call("GET", "/swarm")).body["JoinTokens"]["Worker"]
+    body = {"JoinToken": token, "RemoteAddrs": [manager.address], "AdvertiseAddr": "[::1]:2377"}
+    assert (
+        "would join with the IPv6 address" in (await other.call("POST", "/swarm/join", body)).body
+    )
+
+
+@scenario()
+async def test_a_forced_cluster_keeps_its_address_pools(manager):
+    body = FORCE | {"DefaultAddrPool": ["10.9.0.0/16"], "SubnetSize": 24}
+    assert "keeps its address pools" in (await manager.call("POST", "/swarm/init", body)).body
+
+
 @scenario()
 async def test_the_last_manager_leaves_only_by_force(manager):
     assert "erases all current state" in (await manager.call("POST", "/swarm/leave")).body

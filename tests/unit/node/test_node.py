@@ -270,8 +270,10 @@ async def test_a_node_reports_a_manager_with_another_ca_once_and_keeps_its_tasks
 
 @scenario("Manager", "Manager")
 async def test_the_next_leader_gives_a_restarting_leader_its_grace_period(n1, n2):
+    """Its goodbye must not go into the session with itself, whose end it notices late here."""
     node_id = n1.node_id
     await trio.sleep(SETTLED)
+    n1.world.network.delay = lambda stream: 0.1 if stream.process is stream.peer.process else 0.001
     await n1.stop_daemon()
     await trio.sleep(RESTART_GRACE - 1)
     assert (await n2.call("GET", f"/nodes/{node_id}")).body["Status"]["State"] == "ready"

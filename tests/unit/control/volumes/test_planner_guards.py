@@ -2,18 +2,18 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.volumes import grouping, node_requests, operations, planner
-from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.control.volumes import grouping, node_requests, operations, planner, settings
+from swarmlet.model.objects import ContainerStatus, NodeState, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.model.volume_requests import NodeVolume, VolumeReply
+from swarmlet.model.volumes import BackupSpec, StaleData, VolumeCopy, VolumeGroup
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
-from swarmlet.model.volumes import StaleData, VolumeCopy, VolumeGroup
 from swarmlet.state import volumes
-from swarmlet.state.commands import DeleteNode, ReplaceVolumeGroups
+from swarmlet.state.commands import DeleteNode, ReplaceVolumeGroups, ReportTasks, TaskReport
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.fakes.world import START, a_secret
+from tests.fakes.world import START, a_node, a_secret
 from tests.unit.control.volumes.cluster import (
     change_group,
     deployed,
@@ -70,11 +70,8 @@ def test_a_failover_is_abandoned_when_the_primary_returns(phase):
     lose(world)
     assert (world.group().operation.kind, world.group().operation.phase) == (Kind.FAILOVER, phase)
     world.node_state("n1", NodeState.READY)
-    world.plan()
-    world.plan()
-    world.hanging = set()
     world.rest()
-    assert world.group().primary == "n1"
+    assert (world.group().primary, world.group().operation) == ("n1", None)
 
 
 def test_a_copy_replaces_a_removed_primary_even_without_tasks():
@@ -86,6 +83,14 @@ def test_a_copy_replaces_a_removed_primary_even_without_tasks():
     inputs = planner.PlannerInput(world.now, 10**12, world.format_of, world.new_id)
     (command,) = planner.plan(world.store, world.group(), inputs).commands
     assert command.groups[0].operation.kind is Kind.FAILOVER
+
+
+def test_the_copy_on_a_removed_node_no_longer_counts():
+    world = deployed(**COPIES)
+    world.failing = {Kind.COPY}
+    remove_node(world, "n2")
+    world.rest()
+    assert world.group().copies == ()
 
 
 def test_a_surplus_copy_is_kept_while_the_primary_is_down():
@@ -143,6 +148,45 @@ def test_an_install_waits_for_its_down_target_and_ends_when_that_node_is_removed
     remove_node(world, "n2")
     world.rest()
     assert world.group().operation is None
+
+
+@pytest.mark.parametrize("kind", [Kind.RESTORE, Kind.FAILOVER])
+def test_a_failed_install_without_a_primary_gives_way_to_other_data(kind):
+    world = deployed(**COPIES if kind is Kind.FAILOVER else {})
+    world.backups.append({"data": ("saved",)})
+    world.failing = {Kind.MOVE}
+    world.node_state("n1", NodeState.DOWN)
+    change_group(world, operation=operation(Kind.MOVE, "n3", phase=Phase.INSTALL, failed=True))
+    if kind is Kind.RESTORE:
+        request(world, Kind.RESTORE, "n2")
+    wait(world, 300)
+    assert world.group().primary == "n2"
+
+
+def test_a_move_waits_until_all_volumes_of_the_task_are_located():
+    world = deployed()
+    world.service(with_volumes("web", "data", "wal", replicas=2, volumes_policy="stay"))
+    world.run()
+    request(world, Kind.MOVE, "n2")
+    assert (runnable(world), world.group().operation) == ((), None)
+
+
+def test_a_backup_ends_when_a_move_stops_the_tasks():
+    world = deployed()
+    move = operation(Kind.MOVE, "n2", phase=Phase.INSTALL)
+    change_group(world, operation=move, background=operation(Kind.BACKUP, "n1", is_background=True))
+    runnable(world)
+    assert world.group().operations == [move]
+
+
+def test_a_restore_under_other_names_is_not_sent_to_a_node_of_an_older_version():
+    world = deployed()
+    world.old_nodes = {"n1"}
+    restore = operation(Kind.RESTORE, "n1", request_id="r")
+    renaming = replace(restore, backup=replace(restore.backup, sources={"data": "other"}))
+    change_group(world, requested=renaming)
+    assert runnable(world) == ()
+    assert "older release" in world.group().result(Kind.RESTORE).message
 
 
 def test_a_move_whose_install_fails_leaves_the_service_on_the_old_primary():
@@ -224,12 +268,13 @@ def test_a_backup_that_lacks_a_volume_does_not_take_the_group_from_a_live_primar
     assert (group.operation is not None) is is_installed
 
 
-def test_a_restore_does_not_claim_a_volume_that_has_got_data_meanwhile():
+@pytest.mark.parametrize(("primary", "names"), [("n3", ("data",)), ("", ("data", "wal"))])
+def test_a_restore_claims_another_volume_only_if_that_has_no_data(primary, names):
     world = deployed()
-    world.ok(operations.write(VolumeGroup(names=("wal",), primary="n3")))
+    world.ok(operations.write(VolumeGroup(names=("wal",), primary=primary)))
     install = operation(Kind.RESTORE, "n1", ("data", "wal"), phase=Phase.INSTALL)
     world.ok(operations.conclude(world.store, world.group(), install, VolumeReply(), world.now))
-    assert (world.group().names, world.group("wal").primary) == (("data",), "n3")
+    assert (world.group().names, world.group("wal").primary) == (names, primary or "n1")
 
 
 def test_a_new_leader_does_not_repeat_a_trial_that_has_begun():
@@ -237,6 +282,42 @@ def test_a_new_leader_does_not_repeat_a_trial_that_has_begun():
     assert operations.is_repeatable(trial)
     assert not operations.is_repeatable(replace(trial, attempt=5))
     assert operations.is_repeatable(replace(trial, attempt=5, phase=Phase.INSTALL))
+
+
+# --- backups --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("node_id", "service_id", "state", "container"),
+    [
+        ("n1", "web", TaskState.RUNNING, "c1"),
+        ("n2", "web", TaskState.RUNNING, ""),
+        ("n1", "other", TaskState.RUNNING, ""),
+        ("n1", "web", TaskState.FAILED, ""),
+    ],
+)
+def test_a_backup_command_runs_only_in_a_running_task_of_its_service_on_the_primary(
+    node_id, service_id, state, container
+):
+    """Without the command, only a pause makes the data consistent."""
+    world = deployed()
+    (task,) = world.running()
+    status = replace(task.status, state=state, container=ContainerStatus(container_id="c1"))
+    world.ok(ReportTasks(node_id="n1", reports=(TaskReport(task.id, status),)))
+    spec = BackupSpec(repository="/b", service_id=service_id, command="dump", pause=False)
+    backup = replace(operation(Kind.BACKUP, node_id), backup=spec)
+    ((_, sent),) = node_requests.requests(world.store, world.group(), backup, {})
+    assert (sent.container, sent.backup.pause) == (container, not container)
+
+
+def test_a_backup_is_verified_only_on_a_node_that_may_run_its_service():
+    world = deployed()
+    world.nodes(a_node("n4"), a_node("n5"))
+    world.availability("n2", Availability.DRAIN)
+    exclude_node(world, "n3")
+    service = world.store.service("web")
+    chosen = settings.choose_verifier(world.store, world.group(), service, lambda n: n != "n4")
+    assert chosen == "n5"
 
 
 # --- cleanups -------------------------------------------------------------------------------------
@@ -287,6 +368,14 @@ def test_the_node_of_a_failed_task_does_not_outrank_the_node_with_the_volume():
     world.report(task.id, TaskState.REJECTED)
     assert task.node_id != "n3"
     assert grouping.locate(world.store, "data", {"n3": [NodeVolume(name="data")]}).primary == "n3"
+
+
+def test_a_new_volume_stays_on_its_node_while_its_first_task_may_start():
+    world = VolumeWorld()
+    world.fates["app:1"] = TaskState.STARTING
+    world.service(with_volumes("web", "data", volumes_policy="stay"))
+    world.rest()
+    assert world.group().primary == world.wanted()[0].node_id != ""
 
 
 def test_a_task_waits_while_its_volumes_are_on_different_nodes():

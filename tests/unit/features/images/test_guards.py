@@ -1,15 +1,19 @@
 """The image store refuses bad records and names, and deletes nothing that is needed."""
 
+import http.server
 import json
 import os
 import stat
+import threading
 
 import pytest
+import trio
 from msgspec.structs import replace
-from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import BlobStore, NoSpace
-from swarmlet.model.images import MAX_BLOB_BYTES, MAX_BLOBS
+from swarmlet.features.images.upstream import UpstreamImage
+from swarmlet.model.images import MAX_BLOB_BYTES, MAX_BLOBS, ImageReference
 from swarmlet.model.manifests import digest_of
 from swarmlet.model.objects import StoredImage
 
@@ -186,3 +190,49 @@ def test_persisting_a_blob_syncs_its_file_and_then_its_folder(blobs, monkeypatch
 def test_a_blob_cannot_grow_beyond_the_size_limit(blobs):
     with pytest.raises(NoSpace, match="a layer has at most"):
         blobs.require_space(1, MAX_BLOB_BYTES)
+
+
+# --- the cache ------------------------------------------------------------------------------------
+
+
+class Upstream(http.server.BaseHTTPRequestHandler):
+    """A registry that answers from ``server.files``, by the last part of the path."""
+
+    def do_GET(self):
+        body = self.server.files[self.path.rpartition("/")[2]]
+        self.send_response_only(200)
+        self.send_header("Docker-Content-Digest", digest_of(body))
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body * (self.command == "GET"))
+
+    do_HEAD = do_GET  # noqa: N815 - the name that http.server calls
+
+
+async def cache(rig, files):
+    """Cache ``app:1`` by its digest, from a registry in which ``files`` replace the image's own."""
+    blobs = image_blobs(LAYER)
+    reference = ImageReference.parse(f"app:1@{digest_of(blobs[-1])}")
+    with http.server.HTTPServer(("127.0.0.1", 0), Upstream) as server:
+        server.files = {digest_of(blob): blob for blob in blobs} | {"1": blobs[-1]} | files
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        image = UpstreamImage(rig.nodes["m1"].store, url, reference)
+        try:
+            await trio.to_thread.run_sync(image.mirror, {"amd64"})
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(("files", "expected"), [({}, ("1",)), ({"1": b"another image"}, ())])
+async def test_a_cached_image_gets_a_tag_only_if_its_registry_confirms_it(rig, files, expected):
+    await cache(rig, files)
+    assert tags(rig) == [expected]
+
+
+@pytest.mark.parametrize("blob", image_blobs(LAYER), ids=["layer", "config", "manifest"])
+async def test_a_blob_that_does_not_match_its_digest_is_not_cached(rig, blob):
+    with pytest.raises(SwarmletError, match=digest_of(blob)):
+        await cache(rig, {digest_of(blob): blob[::-1]})
+    assert not rig.view.images
+    assert digest_of(blob) not in rig.files("m1")
