@@ -1,1 +1,1 @@
-"""The optional features. Each folder holds one's leader task, node part, routes and metrics."""
+"""Optional features, each in a folder with its leader task, node part, routes and metrics."""

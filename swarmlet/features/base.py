@@ -1,4 +1,4 @@
-"""What a feature consists of, and what it gets from its node. See docs/checklists/feature.md."""
+"""The base classes and the context of a feature. See docs/checklists/feature.md."""
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
@@ -34,7 +34,7 @@ class NodePart:
         """Work until cancelled. An exception ends the daemon."""
 
     async def metrics(self) -> Iterable[MetricSample]:
-        """This node's figures."""
+        """This feature's metrics on this node."""
         return ()
 
     async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:
@@ -42,7 +42,7 @@ class NodePart:
         return ()
 
     async def before_leave(self, *, force: bool) -> None:
-        """Hand over what only this node has. Raise FailedPrecondition to refuse the leave."""
+        """Hand over data that only this node has. Raise FailedPrecondition to refuse the leave."""
 
 
 class AgentParts(Protocol):
@@ -54,7 +54,7 @@ class AgentParts(Protocol):
     puller: ImagePuller
     pauser: ContainerPauser
     volume_ledger: VolumeLedger
-    #: Opens the cluster's image store for pulls. The feature that has the store sets it.
+    #: Opens the cluster's image store for pulls. The images feature sets it.
     open_images: OpenImages
 
     @property
@@ -67,19 +67,19 @@ class AgentParts(Protocol):
         ...
 
     async def wait_started(self) -> None:
-        """Wait until paused containers are resumed and the tasks' worker runs."""
+        """Wait until paused containers are resumed and the task worker runs."""
         ...
 
 
 class FeatureContext(NamedTuple):
-    """What a feature gets from its node."""
+    """The parts of a node that a feature can use."""
 
     nodes: NodeCalls
     engine: Engine
     #: An HTTP client for the engine of a node, by its ID. Raises Unavailable.
     engine_of: Callable[[str], Awaitable[EngineHttpClient]]
     agent: AgentParts
-    #: This node's manager, while it is one.
+    #: Returns this node's manager, or None on a worker.
     manager: Callable[[], Manager | None]
     #: The daemon's state directory.
     directory: Path

@@ -1,4 +1,4 @@
-"""Asks a Prometheus server, from the leader's host. Each query has its own connection."""
+"""A Prometheus query client for the leader. Each query has its own connection."""
 
 import math
 import ssl
@@ -13,11 +13,11 @@ import trio
 from swarmlet.model.prometheus import PrometheusServer, QueryFailed
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
 
-#: Seconds for a whole query, and bytes of its answer.
+#: Timeout in seconds for a whole query, and the size limit of its response in bytes.
 QUERY_TIMEOUT: Final = 5.0
 MAX_ANSWER: Final = 1 << 20
 
-#: Characters that are shown of a server's error.
+#: A server's error message is cut to this length.
 _MAX_ERROR: Final = 200
 
 #: Some versions of Prometheus list their hints on a query's style among the warnings.
@@ -31,7 +31,7 @@ _tls_context: Final = cache(ssl.create_default_context)
 
 
 async def query(server: PrometheusServer, expression: str) -> float:
-    """The present value of an expression: one finite number. Raises QueryFailed."""
+    """Run an instant query that must return one finite number. Raises QueryFailed."""
     return instant_value(*await _get(server, "query", query=expression))
 
 
@@ -82,9 +82,6 @@ async def _exchange(stream: trio.abc.Stream, host: str, target: str) -> tuple[in
         elif event is h11.NEED_DATA:
             connection.receive_data(bytes(await stream.receive_some()))
     return status, bytes(body)
-
-
-# --- answers --------------------------------------------------------------------------------------
 
 
 class _Series(msgspec.Struct):

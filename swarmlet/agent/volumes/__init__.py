@@ -1,1 +1,1 @@
-"""The files of local volumes on this node (docs/design/volumes.md)."""
+"""The parts of managed volumes that every agent needs (docs/design/volumes.md)."""

@@ -1,4 +1,4 @@
-"""What a node remembers of the cluster's volumes through a restart."""
+"""This node's persistent state about the cluster's volumes."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ log = structlog.get_logger(__name__)
 
 
 class PauseRecord(msgspec.Struct):
-    """One pause of a container, with the file that thaws it. ``ended_at`` is 0 while it lasts."""
+    """One pause of a container, with its cgroup's freezer file. ``ended_at`` is 0 until it ends."""
 
     freezer: str
     began_at: Instant
@@ -28,7 +28,7 @@ class _LedgerFile(msgspec.Struct):
 
 
 class VolumeLedger:
-    """The contents of ``volumes.json``."""
+    """This node's fencing tokens, protected volumes and container pauses, in ``volumes.json``."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -40,7 +40,7 @@ class VolumeLedger:
             pass
         except (OSError, msgspec.DecodeError) as exc:
             log.warning("volume-ledger-not-read", path=str(path), reason=str(exc))
-        #: The highest attempt at each volume.
+        #: The fencing token of each volume: the highest attempt number seen.
         self.attempts = self._file.attempts
         #: The volumes that prunes spare: primaries, also former ones, and data that is set aside.
         self.protected = self._file.protected
@@ -48,7 +48,7 @@ class VolumeLedger:
         self.pauses = self._file.pauses
 
     async def save(self) -> None:
-        """Write the file if the disk takes it: a full disk must not prevent a move away."""
+        """Write the file. Errors are only logged: a full disk must not block a volume's move."""
         async with self._lock:
             data = msgspec.json.encode(self._file)
             try:

@@ -1,4 +1,4 @@
-"""Pauses the containers on some volumes through their cgroups (docs/design/volumes.md#pauses)."""
+"""Pauses the containers that write to a volume, by cgroup (docs/design/volumes.md#pauses)."""
 
 import subprocess
 import sys
@@ -21,28 +21,28 @@ from swarmlet.runtime.clock import Instant
 PROC: Final = Path("/proc")
 CGROUPS: Final = Path("/sys/fs/cgroup")
 
-#: Seconds for the guard to end.
+#: Timeout in seconds for the guard process to exit.
 _GUARD_TIMEOUT: Final = 10.0
 
-#: Earlier pauses that are remembered for each container.
+#: Earlier pauses that are kept for each container.
 _HISTORY: Final = 16
 
 _STOPPING: Final = "a task on the volume is stopping, so it cannot be paused"
 
 
 class PauseExpired(FailedPrecondition):
-    """The work in a pause took longer than the pause may last."""
+    """The work done while containers were paused exceeded the time limit of the pause."""
 
 
 class ContainerPauser:
-    """A guard process freezes and thaws. The daemon thaws too, in case the guard was killed."""
+    """Pauses containers through a guard process, and thaws them itself if the guard is killed."""
 
     def __init__(self, engine: Engine, ledger: VolumeLedger) -> None:
         self._engine = engine
         self._ledger = ledger
         self._stopping: set[str] = set()
         self._scopes: dict[str, trio.CancelScope] = {}
-        #: Two groups of volumes may have a container in common.
+        #: Serialises pauses, since two volume groups may share a container.
         self._lock = trio.Lock()
 
     def was_paused(self, container: str, start: Instant, end: Instant) -> bool:
@@ -52,7 +52,7 @@ class ContainerPauser:
 
     @contextmanager
     def stopping(self, container: str) -> Iterator[None]:
-        """Inside, a container is not paused: it needs its grace period."""
+        """Prevent pauses of a container during the block, so that it gets its full grace period."""
         if container in self._scopes:
             self._scopes[container].cancel()
         self._stopping.add(container)
@@ -62,11 +62,11 @@ class ContainerPauser:
             self._stopping.discard(container)
 
     def between_pauses(self) -> trio.Lock:
-        """While this is held, no container of the node is paused."""
+        """A lock that prevents all pauses on this node while it is held."""
         return self._lock
 
     async def recover(self) -> None:
-        """End the pause that the previous daemon left open."""
+        """Thaw the containers that the previous daemon left paused."""
         async with self._lock:
             await self._thaw_all()
 
@@ -85,9 +85,10 @@ class ContainerPauser:
 
     @asynccontextmanager
     async def paused(self, names: Collection[str], seconds: float) -> AsyncGenerator[int | None]:
-        """Inside, no container writes to the volumes. Raises FailedPrecondition after ``seconds``.
+        """Pause all containers that write to the volumes, for the duration of the block.
 
-        Gives a process group whose members end before the containers go on.
+        Yields a process group that is killed before the thaw. Raises PauseExpired after
+        ``seconds``.
         """
         async with self._lock:
             freezers = {
@@ -112,7 +113,7 @@ class ContainerPauser:
 
     @asynccontextmanager
     async def _recorded(self, freezers: dict[str, str]) -> AsyncGenerator[None]:
-        """Inside, the ledger has open pauses of these containers, and a stop of one cancels."""
+        """Record the pauses in the ledger. Stopping one of the containers cancels the block."""
         if not self._stopping.isdisjoint(freezers):
             raise FailedPrecondition(_STOPPING)
         for container, freezer in freezers.items():

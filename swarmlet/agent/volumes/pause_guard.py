@@ -1,8 +1,7 @@
-"""A program that freezes cgroups until its input ends or its time is up, then thaws them.
+"""A program that freezes cgroups until its input ends or it times out, then thaws them.
 
 It outlives a daemon that crashes or hangs. Arguments: seconds, and each cgroup's ``freezer.state``
-(v1) or ``cgroup.freeze`` (v2). Before it thaws, it ends its process group: those programs rely on
-the pause.
+(v1) or ``cgroup.freeze`` (v2). It first kills its process group, which relies on the pause.
 """
 
 import os
@@ -13,26 +12,26 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-#: The exit status if the time was up.
+#: The exit status after a timeout.
 EXPIRED = 3
 
 _V1 = "freezer.state"
 
-#: Seconds between two looks whether all processes have stopped.
+#: Seconds between checks whether all processes are frozen.
 _POLL = 0.01
 
-#: v1 can stay at FREEZING if a process forks meanwhile. It gets a new try after so many seconds.
+#: Seconds until a v1 freeze is retried: it can hang at FREEZING if a process forks meanwhile.
 _FIRST_RETRY = 0.2
 
 
 def thaw(freezer: Path) -> None:
-    """Let the processes of a cgroup go on. One that is gone is fine."""
+    """Thaw a cgroup, unless it no longer exists."""
     with suppress(OSError):
         freezer.write_text("THAWED" if freezer.name == _V1 else "0")
 
 
 def _freeze(freezer: Path) -> bool:
-    """Returns whether all processes have stopped yet."""
+    """Request the freeze of a cgroup. Returns whether all its processes are frozen yet."""
     if freezer.name == _V1:
         freezer.write_text("FROZEN")
         return freezer.read_text().strip() == "FROZEN"
@@ -45,7 +44,7 @@ def _input_ends(within: float) -> bool:
 
 
 def main(seconds: float, freezers: list[Path]) -> int:
-    """Write one byte when all are frozen. Returns 0 if they were until the input ended."""
+    """Freeze the cgroups and write one byte. Returns 0 if the input ended before the timeout."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     deadline = time.monotonic() + seconds
     try:

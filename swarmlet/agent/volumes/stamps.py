@@ -1,7 +1,7 @@
-"""The number beside a volume's folder that tells it from other data of the same name.
+"""A volume's stamp: a counter in a file that distinguishes it from other data of the same name.
 
-Each install, copy and backup raises it, and the cluster remembers it. The engine removes it with
-the volume, and an older disk has an older one.
+Each install, copy and backup increases the stamp, and the cluster stores it. The engine removes the
+file with the volume, and a disk restored from a snapshot has a lower stamp.
 """
 
 from pathlib import Path
@@ -27,8 +27,8 @@ async def write_stamp(folder: Path, stamp: int) -> None:
     await trio.to_thread.run_sync(durable.replace_file, folder.with_name(FILE), b"%d\n" % stamp)
 
 
-def wrong_volume(name: str, found: int) -> str:
-    """What to say of a volume whose stamp is too low."""
-    if found:
+def wrong_volume(name: str, stamp: int) -> str:
+    """The error message for a volume whose stamp is lower than the cluster expects."""
+    if stamp:
         return f"volume {name} has gone back to older data, as with a disk from a snapshot"
     return f"volume {name} was removed and made anew, but not by swarmlet"

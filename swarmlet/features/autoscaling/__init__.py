@@ -1,1 +1,1 @@
-"""Services that scale with their load, and sleep without clients."""
+"""Services that scale with their load, and sleep while they have no clients."""

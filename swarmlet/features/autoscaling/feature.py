@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The autoscaling feature: the autoscaler, its reports and its dry run."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""The leader's autoscaler: it gathers figures, and commits what ``control.autoscaler`` decides.
+"""The leader's autoscaler: it collects load, and commits what ``control.autoscaler`` decides.
 
 Without an autoscaled service it has no timer. Services with the same interval are measured
 together, so each node gets one request for all of them.
@@ -37,13 +37,12 @@ from swarmlet.state import formats
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.store import ChangeSet, StoreView
 
-#: Queries that begin in a second, and at once.
+#: Rate limit of Prometheus queries: per second, and in a burst.
 QUERY_RATE: Final = 200
 QUERY_BURST: Final = 8
 
 #: Seconds before a wake-up that was refused is proposed again.
 WAKE_RETRY: Final = 0.05
-
 
 SCALE_MIN: Final = Metric(
     "swarmlet_autoscaler_min_replicas", "Fewest replicas (leader only).", ("service",)
@@ -77,7 +76,7 @@ class Autoscaler(LeaderTask):
         self._traffic.on_waiting = lambda service_id: self._mark_dirty({service_id})
         self._placement = PolicyIndex()
         self._scalers: dict[str, ServiceScaler] = {}
-        #: The services of each interval that has a timer.
+        #: Service IDs by scaling interval. Each interval here has a timer.
         self._by_interval: dict[float, set[str]] = {}
         self._measuring: set[str] = set()
         self._waking: set[str] = set()
@@ -86,7 +85,7 @@ class Autoscaler(LeaderTask):
         self._queries = RateLimiter(rate=QUERY_RATE, burst=QUERY_BURST)
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Take note of changed services."""
+        """Mark changed services as dirty."""
         if change.services:
             self._mark_dirty(change.services)
 
@@ -95,7 +94,7 @@ class Autoscaler(LeaderTask):
         self._has_dirty.set()
 
     async def run(self) -> None:
-        """Follow the services and their waiting clients, until cancelled."""
+        """React to changed services and to waiting clients, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._has_dirty.take()
@@ -136,7 +135,7 @@ class Autoscaler(LeaderTask):
         return wake_command(view, service, self._traffic, self._placement, self._now())
 
     async def _wake(self, service_id: str) -> None:
-        """A waiting client waits for no interval and no figures."""
+        """Wake a sleeping service at once, without waiting for the next measurement."""
         while command := self._wake_command(service_id):
             await self._committer.submit(command).wait()
             await trio.sleep(WAKE_RETRY)
@@ -221,11 +220,11 @@ class Autoscaler(LeaderTask):
     def _read_tasks(
         self, service_id: str, usage: Mapping[str, TaskUsage], counter: LoadCounter
     ) -> Iterator[None]:
-        """Give the tasks to the counter, one in each step."""
+        """Add each task's load to the counter, yielding after each task."""
         for task in list(self._replica.view.active_tasks(service_id)):
             figures: dict[str, float] = {}
-            if used := usage.get(task.id):
-                figures |= {"cpu": used.cpu, "memory": used.memory}
+            if task_usage := usage.get(task.id):
+                figures |= {"cpu": task_usage.cpu, "memory": task_usage.memory}
             if traffic := self._traffic.of_task(task):
                 figures |= {"connections": traffic.open, "rate": traffic.rate}
             counter.add(task, figures)
@@ -245,7 +244,7 @@ class Autoscaler(LeaderTask):
     # --- reports --------------------------------------------------------------------------------
 
     async def report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
-        """The present figures of a service, or a dry run with the labels of ``trial``."""
+        """The current load of a service, or a dry run with the labels of ``trial``."""
         if trial is not None:
             return await self._dry_run(service_id, trial)
         scaler = self._scalers.get(service_id)
@@ -293,7 +292,7 @@ class Autoscaler(LeaderTask):
         return ScalingReport(notes=tuple(notes), metrics=summaries, steps=tuple(steps))
 
     def metrics(self) -> Iterator[MetricSample]:
-        """The range and the load of each autoscaled service."""
+        """The replica limits and the load of each autoscaled service."""
         for service_id, scaler in list(self._scalers.items()):
             if (service := self._replica.view.service(service_id)) is None:
                 continue

@@ -1,4 +1,4 @@
-"""Gets the autoscaler's figures from the leader, which alone has them."""
+"""Fetches scaling reports from the leader, the only node that has them."""
 
 from contextlib import suppress
 from typing import Final
@@ -13,12 +13,12 @@ from swarmlet.model.scaling import scaling_policy
 from swarmlet.rpc.calls import ScalingRequest, ScalingResponse
 from swarmlet.rpc.legacy import SCALING
 
-#: Timeout in seconds for the leader's figures. ``service why`` must also work without a leader.
-FIGURES_TIMEOUT: Final = 1.0
+#: Timeout in seconds for the leader's report. ``service why`` must also work without a leader.
+REPORT_TIMEOUT: Final = 1.0
 
 
 class ScalingReports(NodePart):
-    """Answers requests for reports on the leader, and adds them to ``service why``."""
+    """Serves scaling reports on the leader, and adds them to ``service why``."""
 
     def __init__(self, context: FeatureContext) -> None:
         self._context = context
@@ -32,7 +32,7 @@ class ScalingReports(NodePart):
         """The current load of an autoscaled service."""
         manager = self._context.manager()
         if manager and manager.member.leadership.leader and scaling_policy(service.spec):
-            with trio.move_on_after(FIGURES_TIMEOUT), suppress(Unavailable):
+            with trio.move_on_after(REPORT_TIMEOUT), suppress(Unavailable):
                 request = ScalingRequest(service_id=service.id)
                 reply = await self._context.nodes.call_manager(SCALING, request)
                 return [("scaling", note) for note in reply.report.notes]

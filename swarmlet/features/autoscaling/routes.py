@@ -1,4 +1,4 @@
-"""The dry run of the autoscaler."""
+"""The route that shows what the autoscaler would have done with other settings."""
 
 from typing import Final
 

@@ -1,1 +1,1 @@
-"""What the dashboard shows: the board, and the resource usage of all nodes."""
+"""The dashboard's data: a stream of cluster changes, and the resource usage of all nodes."""

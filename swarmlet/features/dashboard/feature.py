@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The dashboard feature: its stream route and its usage monitor."""
 
 from typing import Final
 

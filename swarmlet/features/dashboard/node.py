@@ -1,7 +1,6 @@
-"""What all nodes use: managers ask them while somebody watches, and only then.
+"""Collects the resource usage of all nodes on a manager, only while a dashboard is open.
 
-Each node is followed once, however many watch. One that does not answer is left out, and asked
-again a little later.
+All dashboards share one stream per node. An unreachable node is left out, and retried later.
 """
 
 from collections import Counter
@@ -27,52 +26,50 @@ from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
-#: Seconds before nodes that do not answer, and new ones, are asked.
-ASK_AGAIN: Final = 5.0
+#: Seconds between attempts to connect to new and unreachable nodes.
+RECONNECT_EVERY: Final = 5.0
 
-#: Seconds of silence after which a node counts as one of those. It says something every two, but
-#: where looking takes it long.
-SILENCE: Final = 20.0
+#: Timeout in seconds for a node's next report. Nodes report every 2 s, unless sampling is slow.
+REPORT_TIMEOUT: Final = 20.0
 
-#: Seconds that who begins to watch waits for the first word of all nodes.
+#: Timeout in seconds for the first report of all nodes, when a dashboard opens.
 FIRST_SAMPLE_TIMEOUT: Final = 1.0
 
-#: Follows a node until the connection breaks, and hands on what it says. Raises SwarmletError, and
-#: MsgspecError for what is not understood.
+#: Passes a node's reports to a callback until disconnected. Raises SwarmletError or MsgspecError.
 UsageStreamer = Callable[[Peer, Callable[[NodeUsage], None]], Awaitable[None]]
 
 _usage_decoder: Final = msgspec.json.Decoder(NodeUsage)
 
 
 class UsageAggregator:
-    """What nodes have said, added up."""
+    """Sums the usage reports of all nodes."""
 
     def __init__(self) -> None:
-        self._now: dict[str, UsageSample] = {}
-        #: The sum of those, and how many nodes add to each of its services.
+        self._current: dict[str, UsageSample] = {}
+        #: The sum of the current samples, and the number of nodes that report each service.
         self._total = _empty_sample(Instant(0))
         self._reporters = Counter[str]()
         self._history: dict[Instant, UsageSample] = {}
-        self._until: dict[str, Instant] = {}
+        self._latest_at: dict[str, Instant] = {}
 
     def add(self, node_id: str, usage: NodeUsage) -> None:
-        """Add what a node says; a part of its past that it says again counts once."""
+        """Add a node's report. Past samples that the node sends again count only once."""
         self.mark_unreachable(node_id)
-        self._now[node_id] = usage.now
+        self._current[node_id] = usage.now
         _add(self._total, usage.now)
         self._reporters.update(usage.now.services.keys())
-        until = self._until.get(node_id, 0)
+        until = self._latest_at.get(node_id, 0)
         for sample in usage.past:
             if sample.at > until:
                 total = self._history.setdefault(sample.at, _empty_sample(sample.at))
                 _add(total, sample)
-                self._until[node_id] = sample.at
+                self._latest_at[node_id] = sample.at
         for timestamp in sorted(self._history)[:-PAST_SAMPLES]:
             del self._history[timestamp]
 
     def mark_unreachable(self, node_id: str) -> None:
-        """A node does not answer: what it uses now is not known."""
-        sample = self._now.pop(node_id, None)
+        """Remove a node's current usage from the total."""
+        sample = self._current.pop(node_id, None)
         if sample is None:
             return
         for ident in sample.nodes:
@@ -86,11 +83,11 @@ class UsageAggregator:
                 del self._reporters[ident], self._total.services[ident]
 
     def history(self) -> list[UsageSample]:
-        """The last minutes, by time."""
+        """The summed samples of the last minutes, the oldest first."""
         return [self._history[timestamp] for timestamp in sorted(self._history)]
 
     def current(self, timestamp: Instant) -> UsageSample:
-        """What all nodes use that answer."""
+        """The current usage of all reachable nodes."""
         total = _empty_sample(timestamp)
         _add(total, self._total)
         return total
@@ -101,7 +98,7 @@ def _empty_sample(timestamp: Instant) -> UsageSample:
 
 
 def _add(total: UsageSample, sample: UsageSample) -> None:
-    """A service may have tasks on several nodes; a node and a task are there once."""
+    """Add a sample to a total. Only services need summing, since they can span nodes."""
     total.nodes.update(sample.nodes)
     total.tasks.update(sample.tasks)
     for ident, usage in sample.services.items():
@@ -110,7 +107,7 @@ def _add(total: UsageSample, sample: UsageSample) -> None:
 
 
 class UsageSubscription:
-    """All nodes, followed from the first who watches to the last."""
+    """The usage streams of all nodes, shared by all open dashboards."""
 
     def __init__(
         self, nodes: Callable[[], Awaitable[Sequence[Peer]]], follow: UsageStreamer
@@ -118,76 +115,76 @@ class UsageSubscription:
         self.scope = trio.CancelScope()
         self._nodes = nodes
         self._follow = follow
-        self._sums = UsageAggregator()
+        self._aggregator = UsageAggregator()
         self._followed_ids: set[str] = set()
-        #: Of the first nodes, those of which nothing was heard yet; None: they are not known.
-        self._silent: set[str] | None = None
-        self._complete = trio.Event()
+        #: The initial nodes that have not reported yet; None until the nodes are listed.
+        self._awaited: set[str] | None = None
+        self._all_reported = trio.Event()
 
     async def run(self) -> None:
-        """Follow until ``scope`` is cancelled."""
+        """Stream usage from all nodes until ``scope`` is cancelled."""
         with self.scope:
             async with trio.open_nursery() as nursery:
                 while True:
                     await self._follow_new(nursery)
-                    await trio.sleep(ASK_AGAIN)
+                    await trio.sleep(RECONNECT_EVERY)
 
     async def _follow_new(self, nursery: trio.Nursery) -> None:
         nodes = await self._nodes()
-        if self._silent is None:
-            self._silent = {peer.id for peer in nodes}
+        if self._awaited is None:
+            self._awaited = {peer.id for peer in nodes}
         for peer in nodes:
             if peer.id not in self._followed_ids:
                 self._followed_ids.add(peer.id)
                 nursery.start_soon(self._follow_node, peer)
 
     async def _follow_node(self, peer: Peer) -> None:
-        with trio.move_on_after(SILENCE) as timeout_scope:
+        with trio.move_on_after(REPORT_TIMEOUT) as timeout_scope:
 
             def on_usage(usage: NodeUsage) -> None:
-                timeout_scope.deadline = trio.current_time() + SILENCE
-                self._sums.add(peer.id, usage)
+                timeout_scope.deadline = trio.current_time() + REPORT_TIMEOUT
+                self._aggregator.add(peer.id, usage)
                 self._mark_reported(peer.id)
 
             try:
                 await self._follow(peer, on_usage)
             except (SwarmletError, msgspec.MsgspecError) as exc:
                 log.info("usage-unavailable", node=peer.id, reason=str(exc))
-        self._sums.mark_unreachable(peer.id)
+        self._aggregator.mark_unreachable(peer.id)
         self._followed_ids.discard(peer.id)
         self._mark_reported(peer.id)
 
     def _mark_reported(self, node_id: str) -> None:
-        """A node has said something, or will not."""
-        if self._silent is not None:
-            self._silent.discard(node_id)
-            if not self._silent:
-                self._complete.set()
+        """Stop waiting for a node's first report, because it has arrived or the stream failed."""
+        if self._awaited is not None:
+            self._awaited.discard(node_id)
+            if not self._awaited:
+                self._all_reported.set()
 
     async def wait_ready(self) -> None:
-        """Wait for the first word of all nodes, or long enough."""
+        """Wait until all nodes have reported once, or for FIRST_SAMPLE_TIMEOUT."""
         with trio.move_on_after(FIRST_SAMPLE_TIMEOUT):
-            await self._complete.wait()
+            await self._all_reported.wait()
 
     def history(self) -> list[UsageSample]:
-        """What was used in the last minutes, by time."""
-        return self._sums.history()
+        """The summed samples of the last minutes, the oldest first."""
+        return self._aggregator.history()
 
     def current(self, timestamp: Instant) -> UsageSample:
-        """What is used, by all nodes that answer."""
-        return self._sums.current(timestamp)
+        """The current usage of all reachable nodes."""
+        return self._aggregator.current(timestamp)
 
 
 class UsageMonitor(NodePart):
-    """Follows the usage of all nodes while a dashboard is open, and reports this node's."""
+    """Collects the usage of all nodes while a dashboard is open, and serves this node's usage."""
 
     def __init__(self, context: FeatureContext) -> None:
         self._calls = context.nodes
         self._nodes = context.nodes.directory.live_nodes
         self._collector = context.agent.usage_collector
-        self._watchers = 0
+        self._subscribers = 0
         self._requested = Wakeup()
-        self._subscriptions = UsageSubscription(self._nodes, self._follow)
+        self._subscription = UsageSubscription(self._nodes, self._follow)
         context.nodes.handle_stream(USAGE, self._send_usage)
 
     async def _send_usage(self, _: None, _caller: RemoteNode, stream: trio.abc.Stream) -> None:
@@ -208,22 +205,22 @@ class UsageMonitor(NodePart):
                     await run_steps(map(on_usage, reports))
 
     async def run(self) -> None:
-        """Follow whenever somebody watches, until cancelled."""
+        """Run the subscription whenever it has a subscriber, until cancelled."""
         while True:
             await self._requested.wait()
-            await self._subscriptions.run()
+            await self._subscription.run()
 
     @contextmanager
     def subscribe(self) -> Iterator[UsageSubscription]:
-        """Watch inside. Who comes first begins anew."""
-        if not self._watchers:
-            self._subscriptions = UsageSubscription(self._nodes, self._follow)
+        """Subscribe to the usage of all nodes. The first subscriber starts a new subscription."""
+        if not self._subscribers:
+            self._subscription = UsageSubscription(self._nodes, self._follow)
             self._requested.set()
-        self._watchers += 1
+        self._subscribers += 1
         try:
-            yield self._subscriptions
+            yield self._subscription
         finally:
-            self._watchers -= 1
-            if not self._watchers:
+            self._subscribers -= 1
+            if not self._subscribers:
                 self._requested.clear()
-                self._subscriptions.scope.cancel()
+                self._subscription.scope.cancel()

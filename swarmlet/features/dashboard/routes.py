@@ -1,9 +1,7 @@
-"""``GET /swarmlet/board``: all that a dashboard shows, and then what changes.
+"""``GET /swarmlet/board``: streams the dashboard's data, then its changes (docs/design/cli.md).
 
-See docs/design/cli.md.
-
-Each line is made when the one before it was taken, of what has changed by then: a client that reads
-slowly gets fewer lines, and nothing waits for it but the identifiers of what changed.
+Each line is built after the previous one was sent, from all changes up to then. So a slow client
+gets fewer lines, and only the IDs of changed objects are buffered for it.
 """
 
 import math
@@ -34,13 +32,13 @@ from swarmlet.model.objects import Task
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
-#: Seconds between two lines at most: new samples have come by then.
+#: Longest interval between two lines, in seconds: the period of usage samples.
 TICK: Final = LIVE_STEP / SECOND
 
-#: Seconds between two lines at least. Nobody sees more, and one change is often followed by others.
+#: Shortest interval between two lines, in seconds. It batches bursts of changes.
 PACE: Final = 0.2
 
-#: Events that a line has at most: the newest. More are no news, but a flood.
+#: Limit of events per line. The newest are kept.
 MAX_EVENTS: Final = 200
 
 #: Waits for a change; see :meth:`swarmlet.api.backend.Backend.changes`.
@@ -56,37 +54,37 @@ async def stream_board(call: ApiCall) -> ApiResponse:
 
 
 class _BoardStream:
-    """One dashboard."""
+    """The response stream of one dashboard client."""
 
     def __init__(self, call: ApiCall) -> None:
         self._call = call
         self._backend = call.backend
         self._stale_reason = next(iter(call.doubts), "")
         self._tables = BoardTables()
-        self._place = 0  # in the event log
+        self._event_position = 0
         self._raft: RaftStatus | None = None
 
     async def run(self) -> None:
-        """Tell until the client leaves, or this is no manager any more."""
+        """Send lines until the client disconnects, or this node is no longer a manager."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._call.exchange.watch_client)
             with (
-                self._backend.changes() as changed,
+                self._backend.changes() as next_change,
                 self._backend.part(UsageMonitor).subscribe() as usage,
             ):
                 await usage.wait_ready()
-                await self._stream_changes(changed, usage)
+                await self._stream_changes(next_change, usage)
 
-    async def _stream_changes(self, changed: ChangeWaiter, usage: UsageSubscription) -> None:
+    async def _stream_changes(self, next_change: ChangeWaiter, usage: UsageSubscription) -> None:
         tick = math.inf
         while True:
             change, was_reset = ChangeSet(), False
             with trio.move_on_at(tick) as timeout_scope:
-                change, was_reset = await changed()
+                change, was_reset = await next_change()
             if timeout_scope.cancelled_caught:
                 self._stale_reason = await check_staleness(self._backend)
             if was_reset:
-                self._tables, self._place, self._raft = BoardTables(), 0, None
+                self._tables, self._event_position, self._raft = BoardTables(), 0, None
             sampled = was_reset or timeout_scope.cancelled_caught
             if sampled:
                 tick = trio.current_time() + TICK
@@ -96,7 +94,7 @@ class _BoardStream:
             await trio.sleep(PACE)
 
     def _line(self, change: ChangeSet, usage: UsageSubscription | None, *, full: bool) -> Fragments:
-        """What is news, as an encoded :class:`Board`."""
+        """Encode the changes since the last line as a :class:`Board`."""
         view, raft = self._backend.view(), self._backend.raft_status()
         change = full_change_set(view) if full else change
         delta = self._tables.apply_change(view, change, self._backend.manager_health())
@@ -132,10 +130,10 @@ class _BoardStream:
         yield from _newest(events)
 
     def _new_events(self, view: StoreView) -> list[BoardEvent]:
-        """What the event log has that is new. Who lost its place has missed what is old by now."""
+        """The events since the last line. Events that the log has already dropped are skipped."""
         event_log = self._backend.event_log()
-        page = event_log.page(self._place) if event_log else EventPage(0, ())
-        self._place = page.end
+        page = event_log.page(self._event_position) if event_log else EventPage(0, ())
+        self._event_position = page.end
         return [board.describe_event(event, view) for event in page.events]
 
 
@@ -143,6 +141,4 @@ def _newest(events: list[BoardEvent]) -> list[BoardEvent]:
     return sorted(events, key=attrgetter("at"))[-MAX_EVENTS:]
 
 
-ROUTES: Final = routes(
-    ("GET", "/swarmlet/board", stream_board),
-)
+ROUTES: Final = routes(("GET", "/swarmlet/board", stream_board))

@@ -1,1 +1,1 @@
-"""Checks of a node's networks, for ``network doctor``."""
+"""Network diagnostics: the checks of ``network doctor``, and the connection counts of tasks."""

@@ -19,17 +19,17 @@ from swarmlet.state.lookup import find_service
 
 log = structlog.get_logger(__name__)
 
-#: Seconds for each node to answer: counting takes milliseconds.
-ANSWERED_WITHIN: Final = Seconds(3.0)
+#: Timeout in seconds for each node's connection counts. Counting takes milliseconds.
+COUNT_TIMEOUT: Final = Seconds(3.0)
 
 
 async def service_connections(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/services/{id}/connections``: ask its nodes, and name the silent ones."""
+    """``GET /swarmlet/services/{id}/connections``: counts by task, and unreachable nodes."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     tasks: defaultdict[str, list[str]] = defaultdict(list)
     counts: dict[str, int] = {}
-    silent: list[str] = []
+    unreachable: list[str] = []
     canaries: list[str] = []
 
     def group() -> Iterator[None]:
@@ -43,20 +43,17 @@ async def service_connections(call: ApiCall) -> ApiResponse:
     async def count(node_id: str) -> None:
         request = ConnectionsRequest(tasks=tuple(tasks[node_id]))
         try:
-            with trio.fail_after(ANSWERED_WITHIN):
-                counts.update(
-                    (await call.backend.nodes().call(node_id, CONNECTIONS, request)).tasks
-                )
+            with trio.fail_after(COUNT_TIMEOUT):
+                reply = await call.backend.nodes().call(node_id, CONNECTIONS, request)
+                counts.update(reply.tasks)
         except (SwarmletError, trio.TooSlowError) as exc:
             log.info("connections-not-counted", node=node_id, reason=str(exc))
-            silent.append(node_id)
+            unreachable.append(node_id)
 
     await run_steps(group())
     await for_each_node(tasks, count)
     release = {"Canaries": canaries} if canaries else {}
-    return ApiResponse({"Connections": counts, "Silent": sorted(silent), **release})
+    return ApiResponse({"Connections": counts, "Silent": sorted(unreachable), **release})
 
 
-ROUTES: Final = routes(
-    ("GET", "/swarmlet/services/{id}/connections", service_connections),
-)
+ROUTES: Final = routes(("GET", "/swarmlet/services/{id}/connections", service_connections))

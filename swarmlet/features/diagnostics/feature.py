@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The diagnostics feature: its routes and its network checker."""
 
 from typing import Final
 

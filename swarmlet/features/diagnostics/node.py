@@ -28,16 +28,16 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import CHECK, CONNECTIONS
 from swarmlet.runtime.pacing import compute
 
-#: Control ports that are tried at the same time.
-AT_ONCE: Final = 32
+#: Control ports that are probed at the same time.
+PARALLEL_PROBES: Final = 32
 
-#: Pings to a node that does not answer, if all are pinged at once. Busy nodes begin seconds apart:
-#: the other may still repair itself, and only pings that overlap show which direction is blocked.
+#: Ping attempts per node, in a small cluster. Busy nodes start their checks seconds apart: the peer
+#: may still be repairing itself, and only overlapping pings show which direction is blocked.
 PING_TRIES: Final = 10
 
 
 class NetworkChecker(NodePart):
-    """Checks this node's networks, and has other nodes check theirs."""
+    """Checks this node's networks, and requests the same check from other nodes."""
 
     def __init__(self, context: FeatureContext) -> None:
         self._networking = context.agent.networking
@@ -57,7 +57,7 @@ class NetworkChecker(NodePart):
         return ConnectionsResponse(tasks=await self._networking.connections(request.tasks))
 
     async def plan(self) -> tuple[str, dict[str, Any], str]:
-        """This node's forwarding plan as text and as JSON, and why the kernel lacks it, or ""."""
+        """This node's forwarding plan as text and as JSON, and the error of applying it, or ""."""
         plan, failure = await self._networking.desired_plan()
         text, document = await compute(
             lambda: (report.format_plan(plan), report.plan_to_json(plan)),
@@ -82,7 +82,7 @@ class NetworkChecker(NodePart):
     async def check_local(
         self, peers: Sequence[Peer], *, fix: bool, quick: bool = False
     ) -> NodeCheck:
-        """Look at this node, then at its way to others; an address "" is not tried."""
+        """Check this node's networks, then its paths to peers. Empty addresses are not probed."""
         started_at = self._now()
         check = await self._networking.check(fix=fix)
         tables = self._networking.tables
@@ -90,9 +90,11 @@ class NetworkChecker(NodePart):
         overlay = PingResults({}, {})
         encrypted = PingResults({}, {})
         control: dict[str, Connectivity] = {}
-        ping = partial(self._ping, tries=TRIES if quick or len(peers) > AT_ONCE else PING_TRIES)
+        ping = partial(
+            self._ping, tries=TRIES if quick or len(peers) > PARALLEL_PROBES else PING_TRIES
+        )
         async with trio.open_nursery() as nursery:
-            for device, addresses in _overlay(tables, peers).items():
+            for device, addresses in _overlay_addresses(tables, peers).items():
                 mtu = check.mtu if device == DEVICE else check.encrypted_mtu or SMALL
                 nursery.start_soon(ping, addresses, mtu, overlay, device)
             if check.encrypted_mtu:
@@ -100,7 +102,7 @@ class NetworkChecker(NodePart):
                 nursery.start_soon(
                     ping, addresses, check.encrypted_mtu, encrypted, ENCRYPTED_DEVICE
                 )
-            limit = trio.CapacityLimiter(AT_ONCE)
+            limit = trio.CapacityLimiter(PARALLEL_PROBES)
             for peer in filter(lambda peer: peer.addr, peers):
                 nursery.start_soon(self._probe, peer, limit, control)
         return replace(
@@ -150,8 +152,10 @@ class NetworkChecker(NodePart):
             results[peer.id] = Connectivity.WELL if reachable else Connectivity.NONE
 
 
-def _overlay(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, dict[str, str]]:
-    """The addresses inside the overlay of the nodes that this one has a path to, by device."""
+def _overlay_addresses(
+    tables: ForwardingTables, peers: Sequence[Peer]
+) -> dict[str, dict[str, str]]:
+    """The overlay addresses of the peers that this node has a path to, by device and node ID."""
     known = {record.number: record for peer in peers if (record := tables.peers.get(peer.id))}
     return {
         device: {known[number].id: node_address(number) for number in numbers}
@@ -160,7 +164,7 @@ def _overlay(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, dict[
 
 
 def _encrypted_addresses(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, str]:
-    """The same in the overlay of encrypted networks: of nodes that must have tunnels as well."""
+    """The encrypted overlay addresses of the peers that this node must have a tunnel to."""
     hosting_nodes = {
         task.node
         for task in tables.tasks.values()
@@ -178,7 +182,7 @@ def _encrypted_addresses(tables: ForwardingTables, peers: Sequence[Peer]) -> dic
 
 
 def known_peers(tables: ForwardingTables, managers: Sequence[Peer]) -> list[Peer]:
-    """The nodes that a worker knows and that managers do not call lost; ports of managers only."""
+    """The peers that a worker checks: all but lost ones. Only managers have a control address."""
     addrs = {peer.id: peer.addr for peer in managers}
     return [
         Peer(peer.id, addrs.get(peer.id, ""))

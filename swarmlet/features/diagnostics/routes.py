@@ -1,4 +1,4 @@
-"""``/swarmlet/network/…``: diagnostics that every node answers."""
+"""``/swarmlet/network/…``: network diagnostics, served by workers too."""
 
 from typing import Any, Final
 
@@ -21,12 +21,12 @@ async def get_network_plan(call: ApiCall) -> ApiResponse:
 
 
 async def check_network(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/network/check``: look; ``?node=`` names another one, on a manager."""
+    """``GET /swarmlet/network/check``. On a manager, ``?node=`` selects another node."""
     return await _run_check(call, fix=False)
 
 
 async def repair_network(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/network/check``: have what differs repaired, and look again."""
+    """``POST /swarmlet/network/check``: repair differences from the plan, then check again."""
     return await _run_check(call, fix=True)
 
 
@@ -34,10 +34,10 @@ async def _run_check(call: ApiCall, *, fix: bool) -> ApiResponse:
     reference, own_id = call.query.get("node", ""), call.backend.local_state().node_id
     node_id = own_id if reference in {"", own_id} else find_node(call.backend.view(), reference).id
     check = await call.backend.part(NetworkChecker).check(node_id, fix=fix)
-    return ApiResponse(_shape(node_id, check))
+    return ApiResponse(_check_to_json(node_id, check))
 
 
-def _shape(node_id: str, check: NodeCheck) -> Json:
+def _check_to_json(node_id: str, check: NodeCheck) -> Json:
     return {
         "NodeID": node_id,
         "ClockOffset": check.offset / SECOND,

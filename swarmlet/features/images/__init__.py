@@ -1,1 +1,1 @@
-"""The image store: a registry on each node, with copies on others and a cache."""
+"""The image store: a replicated registry on each node, with a pull-through cache."""

@@ -1,8 +1,7 @@
 """Blobs on this node's disk, by digest. All calls block, and any thread may make them.
 
-``blobs/`` has verified files that are synced to disk. ``ingest/`` has the rest: uploads, and blobs
-from other nodes. After a restart, a file there is only the beginning of a transfer: it is hashed
-again before anybody gets it.
+``blobs/`` has verified files that are synced to disk. ``ingest/`` has uploads, and blobs from other
+nodes. After a restart, a file there counts as a partial transfer, and is hashed again before use.
 """
 
 import errno
@@ -22,24 +21,24 @@ from swarmlet.model.images import MAX_BLOB_BYTES
 from swarmlet.model.sizes import format_bytes
 from swarmlet.runtime import durable
 
-#: Bytes that are moved at once: few calls, and still within the processor's cache.
+#: Bytes per read or write: few system calls, and still within the CPU cache.
 CHUNK: Final = 512 * 1024
 
 #: Space that stays free for Raft and the engine; a tenth of the disk if that is less.
 RESERVE: Final = 1 << 30
 
-#: Written bytes go to the disk in such steps, so that a sync of Raft's log never waits for many.
+#: Bytes written between two syncs, so that a sync of Raft's log never waits for much data.
 _SYNC_STEP: Final = 16 << 20
 
 
 class NoSpace(SwarmletError):
-    """A blob is too large, for this disk or for any."""
+    """A blob exceeds the free disk space or the size limit."""
 
     code, http_status = "no-space", 413
 
 
 class DigestMismatch(InvalidInput):
-    """A digest is malformed, or not that of its bytes."""
+    """A digest is malformed, or does not match its data."""
 
     code = "digest-invalid"
 
@@ -54,7 +53,7 @@ class _Lease:
 
 
 class BlobStore:
-    """The files of one node. Callers pass only names that they have validated."""
+    """One node's blob files. Callers must validate the names that they pass."""
 
     def __init__(self, root: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self.clock = clock
@@ -71,7 +70,7 @@ class BlobStore:
         self._started_at = clock()
 
     def open(self, digest: str) -> BinaryIO | None:
-        """A verified blob, if it is here."""
+        """Open a verified blob, or return None if it is missing."""
         with self._lock, suppress(FileNotFoundError):
             folder = self.ingest if digest in self._verified else self._durable
             file = (folder / digest).open("rb", buffering=0)
@@ -80,14 +79,14 @@ class BlobStore:
         return None
 
     def size(self, digest: str) -> int | None:
-        """The size of a verified blob, if it is here."""
+        """The size of a verified blob, or None if it is missing."""
         if (file := self.open(digest)) is None:
             return None
         with file:
             return os.fstat(file.fileno()).st_size
 
     def require_space(self, more: int, present: int = 0) -> None:
-        """Raise NoSpace if a blob cannot grow by so many bytes."""
+        """Raise NoSpace if a blob of ``present`` bytes cannot grow by ``more``."""
         if present + more > MAX_BLOB_BYTES:
             raise NoSpace(f"a layer has at most {MAX_BLOB_BYTES >> 30} GiB")
         disk = shutil.disk_usage(self.ingest)
@@ -119,9 +118,9 @@ class BlobStore:
 
     @contextmanager
     def writer(self, name: str, *, sync: bool) -> Iterator["BlobWriter | None"]:
-        """Append to a file of ``ingest/``, one thread at a time. None: that blob is here already.
+        """Append to a file in ``ingest/``, one thread at a time. Yields None if the blob exists.
 
-        A file that does not fit or does not match its digest is removed.
+        A file that does not fit on the disk or does not match its digest is removed.
         """
         path = self.ingest / name
         with self._exclusive(name):
@@ -179,7 +178,7 @@ class BlobStore:
         durable.sync_directory(self._durable)
 
     def remove_if_damaged(self, digest: str) -> bool:
-        """Hash a blob again; return whether it was damaged."""
+        """Hash a blob again, and remove it on a mismatch. Returns whether it was removed."""
         if (file := self.open(digest)) is None:
             return False
         with file, self._exclusive(digest):
@@ -198,7 +197,7 @@ class BlobStore:
 
     @contextmanager
     def lease(self, repository: str, *names: str) -> Iterator[None]:
-        """Protect files that no image has yet, until the repository has been idle for a while."""
+        """Protect uncommitted files from sweeps, until the repository has been idle for a while."""
         with self._lock:
             lease = self._leases.setdefault(repository, _Lease())
             lease.names.update(names)
@@ -211,14 +210,14 @@ class BlobStore:
                 lease.ended_at = self.clock()
 
     def release(self, repository: str, digests: Collection[str]) -> None:
-        """The catalog protects these blobs from now on."""
+        """End the lease of blobs that a committed image now protects."""
         with self._lock:
             self._used_at.update(dict.fromkeys(digests, self.clock()))
             if (lease := self._leases.get(repository)) and not lease.users:
                 lease.names.difference_update(digests)
 
     def evict(self, digest: str) -> None:
-        """Remove a blob that was only passed on, unless a push or a copy relies on it."""
+        """Remove a blob that was only forwarded, unless a push or a copy relies on it."""
         with self._lock:
             if digest in self._verified and not self._is_in_use(digest):
                 self._verified.remove(digest)
@@ -228,7 +227,7 @@ class BlobStore:
         return name in self._writing or any(name in lease.names for lease in self._leases.values())
 
     def sweep(self, held: Collection[str], *, used_before: float, leased_before: float) -> None:
-        """Remove all other files that are idle. ``held`` must be newer than ``used_before``."""
+        """Remove idle files that are not ``held``. That list must be newer than ``used_before``."""
         with self._lock:
             self._leases = {
                 repository: lease
@@ -250,11 +249,11 @@ class BlobStore:
                     (folder / name).unlink(missing_ok=True)
 
     def not_persisted(self, digests: Iterable[str]) -> list[str]:
-        """Those of these blobs that a power cut could take, or that are not here."""
+        """The digests whose blobs are missing, or not yet synced to disk."""
         return [digest for digest in digests if not (self._durable / digest).exists()]
 
     def disk_usage(self) -> int:
-        """The bytes of all files."""
+        """The total size of all blob files, in bytes."""
         total = 0
         for path in self._files():
             with suppress(FileNotFoundError):
@@ -266,7 +265,7 @@ class BlobStore:
 
 
 class BlobWriter:
-    """The end of a file, with the hash of all its bytes. ``digest`` is set once it is verified."""
+    """Appends to a blob's file and hashes it. ``digest`` is set once the blob is verified."""
 
     def __init__(
         self, store: BlobStore, file: BinaryIO, checksum: "hashlib._Hash", *, sync: bool
@@ -290,7 +289,7 @@ class BlobWriter:
             self._synced = self.size
 
     def verify(self, digest: str) -> None:
-        """End the blob. Raises DigestMismatch."""
+        """Check the written bytes against a digest. Raises DigestMismatch."""
         if (actual := f"sha256:{self.checksum.hexdigest()}") != digest:
             raise DigestMismatch(f"the bytes of {digest} have the digest {actual}")
         self.digest = digest

@@ -1,4 +1,4 @@
-"""What any manager does with the catalog: it finds images, lists them and deletes them."""
+"""The image catalog, in which any manager finds, lists and deletes images."""
 
 from collections.abc import Collection
 from contextlib import suppress
@@ -27,15 +27,15 @@ from swarmlet.state.store import StoreView
 
 log = structlog.get_logger()
 
-#: Seconds for holders to free the space of deleted images.
-SWEEP_WITHIN: Final = 20.0
+#: Timeout in seconds for holders to free the space of deleted images.
+SWEEP_TIMEOUT: Final = 20.0
 
-#: Nodes that are remembered as further sources of an image.
+#: The number of recent readers that are kept as additional sources of an image.
 RECENT_READERS: Final = 8
 
 
 class ImageCatalog:
-    """The catalog on one manager."""
+    """Finds, lists and deletes the cluster's images on one manager."""
 
     def __init__(self, manager: Manager, nodes: NodeCalls) -> None:
         self.manager = manager
@@ -44,13 +44,13 @@ class ImageCatalog:
 
     @property
     def view(self) -> StoreView:
-        """The manager's replica."""
+        """The manager's view of the replicated state."""
         return self.manager.replica.view
 
     async def handle(self, request: messages.CatalogRequest, node_id: str) -> ImageReply:
         """Answer a node's request that needs no leader."""
         if isinstance(request, messages.ListHeldBlobs):
-            await self.manager.proposer.barrier()  # an old answer would delete new blobs
+            await self.manager.proposer.barrier()  # a stale answer would delete new blobs
             images = self.view.images.ordered()
             held = frozenset(decisions.held_blobs(images, node_id))
             return messages.HeldBlobs(held, frozenset(image.id for image in images))
@@ -90,7 +90,7 @@ class ImageCatalog:
         candidates = table.in_repository(repository) if repository else table.ordered()
         containing = [image for image in candidates if reference in image.blobs]
         if not containing:
-            raise _unknown(repository, reference)
+            raise _not_found(repository, reference)
         return max(containing, key=lambda image: len(decisions.live_holders(self.view, image)))
 
     async def _locate(self, image: StoredImage, node_id: str) -> messages.ImageLocation:
@@ -98,7 +98,7 @@ class ImageCatalog:
         self._readers[image.repository] = [node_id, *readers][:RECENT_READERS]
         peers = [peer for peer in await self.manager.addresses() if peer.id != node_id]
         holders = [peer for peer in peers if peer.id in image.holders]
-        # The leader's processor and link carry all heartbeats, so it sends only if it has to.
+        # The leader's CPU and link carry all heartbeats, so it is the last choice as a source.
         leader = self.manager.member.leadership.leader
         first = [peer for peer in holders if peer.id != leader] or holders
         others = [p for p in peers if (p in holders or p.id in readers) and p not in first]
@@ -107,20 +107,20 @@ class ImageCatalog:
     # --- deleting -------------------------------------------------------------------------------
 
     async def used(self) -> tuple[int, list[tuple[str, str]]]:
-        """An index of the log, and the images that services needed then, with these services."""
+        """The current log index, and an (image ID, service name) pair for each use of an image."""
         await self.manager.proposer.barrier()
         return self.view.index, await run_steps(decisions.image_users(self.view))
 
     async def remove(
         self, repository: str, reference: str, *, untag_only: bool = False
     ) -> list[str]:
-        """Remove a tag, and with the last one its image; returns the services that keep the image.
+        """Remove a tag, and with the last tag its image. Returns the services that use the image.
 
         Raises NotFound or FailedPrecondition.
         """
         index, used = await self.used()
         if (image := self.view.images.find(repository, reference)) is None:
-            raise _unknown(repository, reference)
+            raise _not_found(repository, reference)
         users = sorted({service for ident, service in used if ident == image.id})
         if reference in image.tags and (untag_only or users or len(image.tags) > 1):
             if not image.cached:
@@ -137,7 +137,7 @@ class ImageCatalog:
         return users
 
     def _require_pinned(self, repository: str, tag: str) -> None:
-        """A service without a digest would lose its image with the tag."""
+        """Refuse to remove a tag that a service uses without a digest."""
         for service in self.view.services():
             image = service.spec.template.container.image
             named, name = ImageReference.parse(image), service.spec.name
@@ -148,7 +148,7 @@ class ImageCatalog:
                 )
 
     async def prune(self, *, tagged: bool) -> list[str]:
-        """Delete unused images; with ``tagged`` also those with a tag. Returns which."""
+        """Delete unused images, tagged ones only with ``tagged``. Returns their IDs."""
         index, used = await self.used()
         ids = decisions.prunable(self.view.images.ordered(), dict(used), tagged=tagged)
         return await self.delete(ids, index, sweep=False)
@@ -156,30 +156,30 @@ class ImageCatalog:
     async def delete(
         self, ids: Collection[str], decided_at: int, *, sweep: bool = True
     ) -> list[str]:
-        """Delete images, and have their holders ``sweep``. Returns those that are gone."""
+        """Delete images and return their IDs. With ``sweep``, holders free the space now."""
         images = [image for image in map(self.view.images.get, ids) if image]
         if not images:
             return []
         await self.manager.proposer.propose(DeleteImages(ids=tuple(ids), decided_at=decided_at))
-        gone = [image for image in images if self.view.images.get(image.id) is None]
-        for image in gone:
+        deleted = [image for image in images if self.view.images.get(image.id) is None]
+        for image in deleted:
             log.info("image-deleted", image=image.id, tags=image.tags)
             self._readers.pop(image.repository, None)
         if sweep:
-            await self._sweep({node for image in gone for node in image.holders})
-        return [image.id for image in gone]
+            await self._sweep({node for image in deleted for node in image.holders})
+        return [image.id for image in deleted]
 
     async def _sweep(self, node_ids: Collection[str]) -> None:
         async def sweep(peer: Peer) -> None:
-            with suppress(SwarmletError):  # it sweeps by itself later
+            with suppress(SwarmletError):  # the node sweeps periodically anyway
                 await self.nodes.call(peer, messages.HOLDER, messages.SweepBlobs())
 
-        with trio.move_on_after(SWEEP_WITHIN):
+        with trio.move_on_after(SWEEP_TIMEOUT):
             peers = await self.manager.addresses()
             await for_each_node((peer for peer in peers if peer.id in node_ids), sweep)
 
 
-def _unknown(repository: str, reference: str) -> NotFound:
+def _not_found(repository: str, reference: str) -> NotFound:
     separator = "" if not repository else "@" if ":" in reference else ":"
     return NotFound(
         f"the cluster's store has no {repository}{separator}{reference}",

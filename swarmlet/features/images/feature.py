@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The image store feature: its routes, its node part and its leader task."""
 
 from typing import Final
 

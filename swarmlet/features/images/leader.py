@@ -1,4 +1,4 @@
-"""The leader's work for images: it commits them, has them copied, caches and collects them.
+"""The leader's part of the image store: commits, replication, caching and garbage collection.
 
 It keeps nothing that the next leader needs: transfers resume from the files on disk.
 """
@@ -32,7 +32,7 @@ log = structlog.get_logger()
 #: Copies an image from the registry at a URL, for these architectures.
 Mirror = Callable[[str, ImageReference, Collection[str]], Awaitable[None]]
 
-#: Copies that are made at once, and seconds until what failed is tried again.
+#: Image copies that run at the same time, and the retry delay in seconds after a failure.
 PARALLEL_COPIES: Final = 4
 RETRY_AFTER: Final = 30.0
 
@@ -42,30 +42,30 @@ LONG_POLL: Final = 5.0
 #: Seconds after its last request for which a node counts as leaving, and gets no images.
 LEAVE_WITHIN: Final = 120.0
 
-#: Seconds between two passes of the garbage collector, at most.
+#: The longest interval between garbage collections, in seconds.
 COLLECT_EVERY: Final = 3600
 
-#: Seconds for which changes of the state gather.
+#: Seconds for which changes of the state are batched.
 DEBOUNCE: Final = 0.5
 
 
 class ImageLeader:
-    """Runs for one leadership, once the cluster has images."""
+    """Replicates, caches and garbage-collects the cluster's images during one leadership."""
 
     def __init__(self, catalog: ImageCatalog, mirror: Mirror) -> None:
         self._catalog = catalog
         self._propose = catalog.manager.proposer.propose
         self._mirror = mirror
         self._due, self._progress = Wakeup(), Wakeup()
-        #: By image: the node that copies it.
+        #: By image ID: the node that is copying it, and the copy's cancel scope.
         self._copying: dict[str, tuple[str, trio.CancelScope]] = {}
         self._mirroring: set[str] = set()
         self._mirror_queue: list[tuple[str, ImageReference]] = []
         #: Recent failures by image, then by node; the node "" is the registry.
         self._failures: dict[str, dict[str, str]] = {}
-        #: By image: holders that are to confirm that they still have its files.
+        #: By image ID: the holders that must confirm that they still have its files.
         self._unconfirmed: dict[str, set[str]] = {}
-        #: Nodes that hand their images over, and those that leave, by the time of the last request.
+        #: The time of the last request of each node that hands its images over, or leaves.
         self._handing_over: dict[str, float] = {}
         self._leaving: dict[str, float] = {}
 
@@ -81,7 +81,7 @@ class ImageLeader:
     # --- requests -------------------------------------------------------------------------------
 
     async def handle(self, request: messages.LeaderRequest, node_id: str) -> ImageReply:
-        """Answer a node."""
+        """Handle a node's request to the leader."""
         match request:
             case messages.AwaitCopies():
                 return await self._poll(lambda: self._copy_progress(request.image_id))
@@ -94,7 +94,7 @@ class ImageLeader:
                 _validate(request.image)
                 await self._propose(PutImage(image=replace(request.image, holders=(node_id,))))
                 log.info("image-stored", image=request.image.id, tags=request.image.tags)
-                self._doubt_holders(request.image.id, besides=node_id)
+                self._recheck_holders(request.image.id, besides=node_id)
             case messages.CommitCopy():
                 if self._copying.get(request.image_id, ("",))[0] != node_id:
                     raise NotAllowed("this leader did not ask for the copy")
@@ -137,7 +137,7 @@ class ImageLeader:
             self._due.set()
         return ImageProgress(pending=True)
 
-    # --- nodes that go --------------------------------------------------------------------------
+    # --- handing images over --------------------------------------------------------------------
 
     async def _hand_over(self, request: messages.AwaitHandOver, caller: str) -> ImageProgress:
         node_id, now = request.node_id, trio.current_time()
@@ -145,7 +145,7 @@ class ImageLeader:
             raise NotAllowed(f"node {caller} is not a manager")
         if self._handing_over.get(node_id, -math.inf) + LEAVE_WITHIN < now:
             for image in self._held_by(node_id):
-                self._doubt_holders(image.id, besides=node_id)
+                self._recheck_holders(image.id, besides=node_id)
         self._handing_over[node_id] = now
         if request.leaves:
             self._leaving[node_id] = now
@@ -166,13 +166,13 @@ class ImageLeader:
     def _held_by(self, node_id: str) -> list[StoredImage]:
         return [image for image in self._catalog.view.images.ordered() if node_id in image.holders]
 
-    def _leavers(self) -> set[str]:
+    def _leaving_nodes(self) -> set[str]:
         since = trio.current_time() - LEAVE_WITHIN
         self._leaving = {node: at for node, at in self._leaving.items() if at > since}
         return set(self._leaving)
 
     def _hand_over_progress(self, node_id: str) -> ImageProgress:
-        view, leavers = self._catalog.view, self._leavers()
+        view, leavers = self._catalog.view, self._leaving_nodes()
         held = [image for image in self._held_by(node_id) if not image.cached]
         for image in held:
             is_safe = image_holders.has_staying_holder(view, image, leavers | {node_id})
@@ -189,16 +189,16 @@ class ImageLeader:
 
     # --- copies ---------------------------------------------------------------------------------
 
-    def _doubt_holders(self, image_id: str, *, besides: str) -> None:
-        """The catalog does not know of lost files. A holder that is told to copy gets them back."""
+    def _recheck_holders(self, image_id: str, *, besides: str) -> None:
+        """Have an image's holders confirm their copies, which also restores any lost files."""
         image = self._catalog.view.images.get(image_id)
         if image and (others := set(image.holders) - {besides}):
             self._unconfirmed.setdefault(image_id, set()).update(others)
 
     def _unconfirmed_holder(self, image: StoredImage) -> str | None:
-        doubted = self._unconfirmed.get(image.id, ())
+        unconfirmed = self._unconfirmed.get(image.id, ())
         return next(
-            (n for n in decisions.live_holders(self._catalog.view, image) if n in doubted), None
+            (n for n in decisions.live_holders(self._catalog.view, image) if n in unconfirmed), None
         )
 
     async def _reconcile(self) -> None:
@@ -222,7 +222,7 @@ class ImageLeader:
                     await self._due.wait()
 
     def _start_work(self, nursery: trio.Nursery) -> Iterator[ImageChange | None]:
-        """Start the transfers that are due, the latest push first; yields holders to forget."""
+        """Start due transfers, the latest push first. Yields the removals of surplus holders."""
         view = self._catalog.view
         while self._mirror_queue:
             nursery.start_soon(self._cache, *self._mirror_queue.pop())
@@ -239,18 +239,18 @@ class ImageLeader:
                 nursery.start_soon(self._copy, image.id)
             elif self._unconfirmed_holder(image):
                 continue
-            elif surplus := image_holders.surplus_holders(view, image, self._leavers()):
+            elif surplus := image_holders.surplus_holders(view, image, self._leaving_nodes()):
                 yield ImageChange(id=image.id, expect=image.version, remove_holders=surplus)
 
     def _next_holder(self, image: StoredImage) -> str | None:
         return self._unconfirmed_holder(image) or image_holders.next_holder(
-            self._catalog.view, image, self._failures.get(image.id, ()), self._leavers()
+            self._catalog.view, image, self._failures.get(image.id, ()), self._leaving_nodes()
         )
 
     async def _copy(self, image_id: str) -> None:
         node_id, scope = self._copying[image_id]
         problem = f"node {node_id} is down"
-        is_check = node_id in self._unconfirmed.get(image_id, ())
+        is_recheck = node_id in self._unconfirmed.get(image_id, ())
         try:
             with scope:
                 await self._catalog.nodes.call(
@@ -259,22 +259,22 @@ class ImageLeader:
                 problem = ""
         except SwarmletError as exc:
             problem = exc.message
-        if is_check:
-            await self._settle_doubt(image_id, node_id, has_failed=bool(problem))
+        if is_recheck:
+            await self._finish_recheck(image_id, node_id, has_failed=bool(problem))
         del self._copying[image_id]
         await self._finish(image_id, node_id, problem)
 
-    async def _settle_doubt(self, image_id: str, node_id: str, *, has_failed: bool) -> None:
-        """A holder that cannot confirm its copy is none, unless it is down or the last one."""
-        view, doubted = self._catalog.view, self._unconfirmed[image_id]
+    async def _finish_recheck(self, image_id: str, node_id: str, *, has_failed: bool) -> None:
+        """Remove a holder that failed to confirm its copy, unless it is down or the last one."""
+        view, unconfirmed = self._catalog.view, self._unconfirmed[image_id]
         image = view.images.get(image_id)
         live = decisions.live_holders(view, image) if image else []
         if has_failed and node_id in live and len(live) > 1:
             change = ImageChange(id=image_id, remove_holders=(node_id,))
             with suppress(SwarmletError):
                 await self._propose(ChangeImages(changes=(change,)))
-        doubted.discard(node_id)
-        if not doubted:
+        unconfirmed.discard(node_id)
+        if not unconfirmed:
             del self._unconfirmed[image_id]
 
     async def _cache(self, image_id: str, reference: ImageReference) -> None:
@@ -291,7 +291,7 @@ class ImageLeader:
         await self._finish(image_id, "", problem)
 
     async def _finish(self, image_id: str, node_id: str, problem: str) -> None:
-        """A transfer has ended. One that failed is not repeated for a while."""
+        """Wake the loop after a transfer. A failed transfer is not retried for RETRY_AFTER."""
         self._due.set()
         if not problem:
             return
@@ -315,7 +315,7 @@ class ImageLeader:
 
 
 def _validate(image: StoredImage) -> None:
-    """Digests become file names on other nodes. Raises InvalidInput."""
+    """Validate an image record, whose digests become file names. Raises InvalidInput."""
     if not (
         is_repository(image.repository)
         and image.digest in image.blobs

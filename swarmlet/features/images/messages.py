@@ -11,21 +11,21 @@ from swarmlet.rpc.nodes import Callers, NodeMethod
 
 
 class ImageMessage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Base of requests and replies."""
+    """Base class of the image store's requests and replies."""
 
 
-# To any manager.
+# Requests to any manager.
 
 
 class LocateImage(ImageMessage, frozen=True, tag="LocateImage"):
-    """Which image has this tag or contains this digest? The repository "" stands for all."""
+    """Find the image that has a tag or contains a digest. The repository "" matches all."""
 
     repository: str
     reference: str
 
 
 class ImageLocation(ImageMessage, frozen=True, tag="ImageLocation"):
-    """An image and its nodes. ``others`` are asked last: the leader, and recent readers."""
+    """An image and the nodes that hold it. ``others``, the leader and recent readers, come last."""
 
     image: StoredImage
     holders: tuple[Peer, ...]
@@ -45,18 +45,18 @@ class ImageList(ImageMessage, frozen=True, tag="ImageList"):
 
 
 class CheckPush(ImageMessage, frozen=True, tag="CheckPush"):
-    """Refuse this if I may not accept pushes."""
+    """Check whether the calling node may accept pushes."""
 
 
 class RemoveImage(ImageMessage, frozen=True, tag="RemoveImage"):
-    """Remove a tag, or the image of a digest."""
+    """Remove a tag, or the image with a digest."""
 
     repository: str
     reference: str
 
 
 class ListHeldBlobs(ImageMessage, frozen=True, tag="ListHeldBlobs"):
-    """List the blobs that I must keep, by what a quorum knows."""
+    """List the blobs that the calling node must keep, from a state confirmed by a quorum."""
 
 
 class HeldBlobs(ImageMessage, frozen=True, tag="HeldBlobs"):
@@ -66,37 +66,37 @@ class HeldBlobs(ImageMessage, frozen=True, tag="HeldBlobs"):
     image_ids: frozenset[str]
 
 
-# To the leader.
+# Requests to the leader.
 
 
 class CommitImage(ImageMessage, frozen=True, tag="CommitImage"):
-    """This image was pushed to me, and is on my disk."""
+    """Record an image that was pushed to the calling node and is on its disk."""
 
     image: StoredImage
 
 
 class CommitCopy(ImageMessage, frozen=True, tag="CommitCopy"):
-    """The copy that you asked for is on my disk."""
+    """Record that the calling node has finished the copy that the leader requested."""
 
     image_id: str
 
 
 class AwaitCopies(ImageMessage, frozen=True, tag="AwaitCopies"):
-    """Reply when an image has its copies, or cannot get them."""
+    """Wait until an image has enough copies, or cannot get them."""
 
     image_id: str
 
 
 class AwaitCached(ImageMessage, frozen=True, tag="AwaitCached"):
-    """Bring the image of this task of mine into the store."""
+    """Wait until the image of one of the caller's tasks is in the pull-through cache."""
 
     task_id: str
 
 
 class AwaitHandOver(ImageMessage, frozen=True, tag="AwaitHandOver"):
-    """Reply when nodes that stay hold the images of this node, or cannot.
+    """Wait until other nodes hold a node's images, or cannot copy them.
 
-    A node that ``leaves`` is then no holder any more; with ``force`` also of its last copies.
+    With ``leaves``, the node is then removed as a holder; with ``force`` even of last copies.
     """
 
     node_id: str
@@ -105,17 +105,20 @@ class AwaitHandOver(ImageMessage, frozen=True, tag="AwaitHandOver"):
 
 
 class ImageProgress(ImageMessage, frozen=True, tag="ImageProgress"):
-    """``pending``: ask again. ``problem`` says what did not work."""
+    """The reply to a long poll: repeat the request if ``pending``. ``problem`` is the error."""
 
     pending: bool = False
     problem: str = ""
 
 
-# To any node.
+# Requests to any node.
 
 
 class GetBlob(ImageMessage, frozen=True, tag="GetBlob"):
-    """Send a blob from an offset on. I pass it on at ``port``. ``insist``: do not redirect me."""
+    """Request a blob from an offset on. The caller serves it at ``port`` to other nodes.
+
+    ``insist`` forbids a redirect.
+    """
 
     digest: str
     offset: int
@@ -124,26 +127,26 @@ class GetBlob(ImageMessage, frozen=True, tag="GetBlob"):
 
 
 class BlobReply(ImageMessage, frozen=True, tag="BlobReply"):
-    """Whether the bytes follow. If not, ``redirect`` names nodes that receive them just now."""
+    """Whether the blob's bytes follow. If not, ``redirect`` lists nodes that are downloading it."""
 
     follows: bool = False
     redirect: tuple[Peer, ...] = ()
 
 
 class VerifyBlob(ImageMessage, frozen=True, tag="VerifyBlob"):
-    """What you sent did not match its digest: check your copy."""
+    """Have a node verify its copy of a blob, because the bytes it sent did not match the digest."""
 
     digest: str
 
 
 class CopyImage(ImageMessage, frozen=True, tag="CopyImage"):
-    """Become a holder of this image (managers)."""
+    """A manager's request that a node copy an image and become its holder."""
 
     image_id: str
 
 
 class SweepBlobs(ImageMessage, frozen=True, tag="SweepBlobs"):
-    """Images were deleted: free their space now (managers)."""
+    """A manager's request that a node free the space of deleted images now."""
 
 
 LeaderRequest = CommitImage | CommitCopy | AwaitCopies | AwaitCached | AwaitHandOver
@@ -153,7 +156,7 @@ HolderRequest = CopyImage | SweepBlobs
 
 
 def _method(request: object, callers: Callers) -> NodeMethod[Any, ImageReply]:
-    """A method of the store. The record of the largest image fits its limit."""
+    """Declare a node method of the image store, with a size limit that fits the largest image."""
     return NodeMethod("images/1", request, ImageReply, callers, limit=128 * 1024)
 
 

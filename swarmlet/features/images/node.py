@@ -26,10 +26,9 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-#: Seconds for which a node that leaves waits for copies of its images, and for a last answer.
-HAND_OVER_WITHIN: Final = 60.0
-_ANSWER_WITHIN: Final = 10.0
-
+#: Timeouts in seconds for a leaving node: for copies of its images, and for the last reply.
+HAND_OVER_TIMEOUT: Final = 60.0
+_REPLY_TIMEOUT: Final = 10.0
 
 IMAGE_STORE: Final = Metric("swarmlet_image_store_bytes", "Size of this node's image store.")
 IMAGE_RECEIVED: Final = Metric("swarmlet_image_received_bytes_total", "Layers from other nodes.")
@@ -40,7 +39,7 @@ IMAGES_SHORT: Final = Metric(
 
 
 class NodeImages(NodePart):
-    """Loads and starts the store on demand. ``running`` is the store, once it runs."""
+    """Loads and starts the image store on demand. ``running`` is None until then."""
 
     def __init__(self, context: FeatureContext) -> None:
         self.running: ImageService | None = None
@@ -55,7 +54,7 @@ class NodeImages(NodePart):
         context.nodes.handle_stream(messages.BLOB, self._send_blob)
 
     async def run(self) -> None:
-        """Hold the store's tasks until cancelled. A node that has used the store starts it now."""
+        """Host the store's tasks until cancelled. Starts the store if this node used it before."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -77,18 +76,18 @@ class NodeImages(NodePart):
         ]
 
     async def before_leave(self, *, force: bool) -> None:
-        """Before this node leaves and deletes its store, have other nodes hold its images.
+        """Have other nodes copy this node's images, since leaving deletes its store.
 
-        Raises FailedPrecondition for a last copy, unless ``force``. Without managers it may leave.
+        Raises FailedPrecondition for a last copy, unless ``force`` is set or no manager answers.
         """
         manager, node_id = self._context.manager(), self._context.nodes.node_id
         if not self._root.exists() or (manager and len(manager.replica.view.manager_addrs()) < 2):
             return  # the cluster ends with its last manager
         problem = "no manager answers"
-        with trio.move_on_after(HAND_OVER_WITHIN + _ANSWER_WITHIN):
+        with trio.move_on_after(HAND_OVER_TIMEOUT + _REPLY_TIMEOUT):
             try:
                 service = await self.service()
-                problem = await service.hand_over(node_id, HAND_OVER_WITHIN, force=force)
+                problem = await service.hand_over(node_id, HAND_OVER_TIMEOUT, force=force)
             except SwarmletError as exc:
                 problem = exc.message
             else:
@@ -102,10 +101,10 @@ class NodeImages(NodePart):
             log.warning("images-not-handed-over", reason=problem)
 
     async def service(self) -> "ImageService":
-        """The store. Raises SwarmletError if it cannot start."""
+        """Return the image store, starting it if needed. Raises SwarmletError."""
         async with self._starting:
             if self.running is None:
-                with trio.CancelScope(shield=True):  # a store that was made has the port
+                with trio.CancelScope(shield=True):  # once built, the store holds its port
                     self.running = await self._start()
             assert self.running is not None
             return self.running
@@ -115,7 +114,7 @@ class NodeImages(NodePart):
             raise Unavailable("this node is not an active member of a cluster")
 
         def load() -> "ImageService":
-            from swarmlet.features.images.service import ImageService  # noqa: PLC0415 - many never need it
+            from swarmlet.features.images.service import ImageService  # noqa: PLC0415 - loaded on demand
 
             return ImageService(self._root, self._context, nursery)
 
@@ -142,7 +141,7 @@ class NodeImages(NodePart):
 
 
 class ImageLeaderTask(LeaderTask):
-    """Runs the leader's part of the store, from the cluster's first image or push on."""
+    """Runs the leader's part of the image store, once the cluster has an image or a push."""
 
     def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
         self._replica = leader.replica
@@ -157,19 +156,19 @@ class ImageLeaderTask(LeaderTask):
             yield MetricSample(IMAGES_SHORT, count_short_of_copies(view))
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Take note of changed nodes and settings."""
+        """Wake the image leader when nodes or the cluster's settings change."""
         if change.nodes or change.cluster:
             self._changed.set()
 
     async def leader(self) -> "ImageLeader":
-        """The leader's part, started if need be. Raises SwarmletError."""
+        """Return the image leader, starting it if needed. Raises SwarmletError."""
         service = await self._images.service()
         self._leader = self._leader or service.new_leader()
         self._started.set()
         return self._leader
 
     async def run(self) -> None:
-        """Keep the cluster's images copied, until cancelled."""
+        """Keep the cluster's images replicated, until cancelled."""
         if self._replica.view.images:
             with _logged_failure():
                 await self.leader()

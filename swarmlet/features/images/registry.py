@@ -1,7 +1,7 @@
-"""The store's HTTP API: the OCI distribution specification, with one thread for each connection.
+"""The image store's HTTP API: the OCI distribution specification, with a thread per connection.
 
-One addition lets any client resume an upload: a blob's digest is the name of an upload that always
-exists. Its status waits for other writers, and is 201 if the blob is here by then.
+One extension lets any client resume an upload: a blob's digest names an upload that always exists.
+A status request for it waits for other writers, and returns 201 if the blob is then complete.
 """
 
 import hmac
@@ -32,12 +32,12 @@ from swarmlet.model.images import (
 from swarmlet.model.manifests import Descriptor, Manifest
 from swarmlet.model.objects import StoredImage
 
-#: Seconds that a client may be silent, and for which the body of a refused request is discarded.
-SILENCE: Final = 60.0
+#: In seconds: a client's idle timeout, and how long the body of a refused request is drained.
+IDLE_TIMEOUT: Final = 60.0
 LINGER: Final = 2.0
 
-#: A node that does not hold a layer of so many bytes removes it once its engine has read it.
-#: The file then seldom reaches the disk, and its memory serves the next layer.
+#: A layer of at least this size is evicted once the engine has read it, unless this node is a
+#: holder. The file then seldom reaches the disk, and its page cache serves the next layer.
 EVICT_FROM: Final = 16 << 20
 
 _PATH: Final = re.compile(r"/v2/(.+)/(blobs/uploads|blobs|manifests|tags|referrers)/([^/]*)")
@@ -54,15 +54,15 @@ _CODES: Final = {
     "manifest-blob-unknown": "MANIFEST_BLOB_UNKNOWN",
     "invalid": "UNSUPPORTED",
 }
-_UNKNOWN: Final = {
+_NOT_FOUND_CODES: Final = {
     "blobs": "BLOB_UNKNOWN",
     "blobs/uploads": "BLOB_UPLOAD_UNKNOWN",
     "manifests": "MANIFEST_UNKNOWN",
 }
 
 
-class _Refusal(Exception):
-    """An error that only the specification has."""
+class _RegistryError(Exception):
+    """An HTTP error with a code of the OCI specification, and no matching swarmlet error."""
 
     def __init__(self, status: int, code: str, message: str) -> None:
         self.status, self.code, self.message = status, code, message
@@ -73,7 +73,7 @@ def serve_registry(
 ) -> None:
     """Serve one connection. Each request needs this ``Authorization`` header, unless it is ""."""
     with suppress(OSError):
-        sock.settimeout(SILENCE)
+        sock.settimeout(IDLE_TIMEOUT)
         if sock.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE:  # engines try HTTPS first
             sock.recv(CHUNK)
             sock.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
@@ -100,7 +100,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         super().__init__(sock, ("", 0), None)  # type: ignore[arg-type]  # the server is not used
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base's name
-        """Clients are told what went wrong."""
+        """Log nothing: errors are sent to the client."""
 
     def _handle(self) -> None:
         self._has_replied = False
@@ -110,10 +110,10 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         try:
             self._authenticate()
             self._route()
-        except _Refusal as exc:
+        except _RegistryError as exc:
             self._refuse(exc.status, exc.code, exc.message)
         except NotFound as exc:
-            self._refuse(404, _UNKNOWN.get(self._kind, "NAME_UNKNOWN"), exc.message)
+            self._refuse(404, _NOT_FOUND_CODES.get(self._kind, "NAME_UNKNOWN"), exc.message)
         except SwarmletError as exc:
             code = _CODES.get(exc.code, "DENIED" if exc.http_status < 500 else "UNAVAILABLE")
             self._refuse(exc.http_status, code, "; ".join(filter(None, (exc.message, exc.advice))))
@@ -128,9 +128,11 @@ class _RegistryHandler(BaseHTTPRequestHandler):
     do_GET = do_HEAD = do_POST = do_PATCH = do_PUT = do_DELETE = _handle  # noqa: N815
 
     def _authenticate(self) -> None:
-        given = self.headers.get("Authorization", "").encode()
-        if self._authorization and not hmac.compare_digest(given, self._authorization):
-            raise _Refusal(401, "UNAUTHORIZED", "a login is needed: sudo swarmlet image login")
+        header = self.headers.get("Authorization", "").encode()
+        if self._authorization and not hmac.compare_digest(header, self._authorization):
+            raise _RegistryError(
+                401, "UNAUTHORIZED", "a login is needed: sudo swarmlet image login"
+            )
         self._on_login()
 
     def _route(self) -> None:
@@ -140,12 +142,12 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             self._reply_json({})
             return
         if (match := _PATH.fullmatch(unquote(path))) is None:
-            raise _Refusal(404, "UNSUPPORTED", "no such route")
+            raise _RegistryError(404, "UNSUPPORTED", "no such route")
         self._repository, self._kind, reference = match.groups()
         self._query = dict(parse_qsl(query))
         if not is_repository(self._repository):
             message = f"a name has up to {MAX_NAME} of a-z and 0-9, with . _ - / between them"
-            raise _Refusal(400, "NAME_INVALID", message)
+            raise _RegistryError(400, "NAME_INVALID", message)
         handler = {
             "GET blobs": self._get_blob,
             "POST blobs/uploads": self._start_upload,
@@ -160,9 +162,9 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             "GET referrers": self._list_referrers,
         }.get(f"{method} {self._kind}")
         if handler is None:
-            raise _Refusal(405, "UNSUPPORTED", f"{self._kind} do not support {method}")
+            raise _RegistryError(405, "UNSUPPORTED", f"{self._kind} do not support {method}")
         if (method != "GET" or self._kind == "blobs/uploads") and not self._may_push:
-            self._store.ask(messages.CheckPush())
+            self._store.call_catalog(messages.CheckPush())
             self._may_push = True
         handler(reference)
 
@@ -189,7 +191,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             self._blobs.evict(digest)
 
     def _lease_blob(self, digest: str) -> int:
-        """A client that hears of a blob will not upload it: fetch it and keep it."""
+        """Fetch and lease a blob, because a client skips the upload of a blob that exists."""
         with self._blobs.lease(self._repository, digest):
             try:
                 return self._store.fetch(digest, whole=False, sync=True)
@@ -212,7 +214,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             raise NotFound("no such upload")
 
     def _upload(self, name: str) -> None:
-        """Report on an upload, add to it, or end it."""
+        """Report an upload's status, append to it, or finish it."""
         is_last = self.command == "PUT" or (self.command == "POST" and "digest" in self._query)
         digest = _digest(self._query.get("digest", "")) if is_last else ""
         if not (is_shared := bool(DIGEST.fullmatch(name))):
@@ -240,11 +242,13 @@ class _RegistryHandler(BaseHTTPRequestHandler):
 
     def _append(self, writer: BlobWriter, *, may_overlap: bool) -> None:
         position = writer.size
-        if given := self.headers.get("Content-Range"):
-            match = _RANGE.fullmatch(given)
+        if content_range := self.headers.get("Content-Range"):
+            match = _RANGE.fullmatch(content_range)
             position = int(match[1]) if match and match[1] else -1
             if not (0 if may_overlap else writer.size) <= position <= writer.size:
-                raise _Refusal(416, "BLOB_UPLOAD_INVALID", f"the upload has {writer.size} bytes")
+                raise _RegistryError(
+                    416, "BLOB_UPLOAD_INVALID", f"the upload has {writer.size} bytes"
+                )
         self._blobs.require_space(position + self._content_length() - writer.size, writer.size)
         for piece in self._body():
             writer.write(piece[writer.size - position :])
@@ -277,7 +281,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             data += next(pieces, b"")
         if self._has_body:
             message = f"a manifest has at most {MAX_MANIFEST_BYTES >> 20} MiB"
-            raise _Refusal(413, "MANIFEST_INVALID", message)
+            raise _RegistryError(413, "MANIFEST_INVALID", message)
         tag = reference if TAG.fullmatch(reference) else ""
         if not tag and reference != manifests.digest_of(bytes(data)):
             raise DigestMismatch(f"{reference[:80]!r} is no tag, and not the manifest's digest")
@@ -288,7 +292,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         self._created("manifests", image.digest, headers)
 
     def _delete_manifest(self, reference: str) -> None:
-        self._store.ask(messages.RemoveImage(self._repository, reference))
+        self._store.call_catalog(messages.RemoveImage(self._repository, reference))
         self._reply(202, {})
 
     def _images(self) -> tuple[StoredImage, ...]:
@@ -396,7 +400,7 @@ def _number(text: str) -> int:
 
 
 def _requested_span(header: str, size: int) -> range | None:
-    """The bytes that a ``Range`` header asks for; None for all."""
+    """The byte range of a ``Range`` header, or None for the whole blob."""
     match = _RANGE.fullmatch(header)
     if match is None or not any(match.groups()):
         return None
@@ -404,5 +408,5 @@ def _requested_span(header: str, size: int) -> range | None:
     start = int(first) if first else max(size - int(last), 0)
     span = range(start, min(int(last) + 1, size) if first and last else size)
     if not span:
-        raise _Refusal(416, "SIZE_INVALID", f"the blob has {size} bytes")
+        raise _RegistryError(416, "SIZE_INVALID", f"the blob has {size} bytes")
     return span

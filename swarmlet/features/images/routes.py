@@ -1,4 +1,4 @@
-"""The cluster's image store: its own routes, and the engine's routes that may be about it."""
+"""The routes of the cluster's image store, and the engine routes that it intercepts."""
 
 import socket
 from collections import Counter
@@ -29,10 +29,10 @@ from swarmlet.state.store import StoreView
 if TYPE_CHECKING:
     from swarmlet.features.images.service import ImageService
 
-#: Seconds for which the forced removal of a node waits for its images. Clients wait sixty.
-REMOVAL_PATIENCE: Final = 45.0
+#: Timeout in seconds for copying a node's images before its forced removal. Clients wait 60 s.
+REMOVAL_TIMEOUT: Final = 45.0
 
-#: Seconds of silence after which a prune takes an unfinished push.
+#: Idle seconds after which a prune deletes an unfinished push.
 ABANDONED_AFTER: Final = 60.0
 
 
@@ -50,10 +50,10 @@ def _running_store(call: ApiCall) -> "ImageService | None":
 
 
 async def inspect_distribution(call: ApiCall) -> ApiResponse | None:
-    """``GET /distribution/{name}/json``, by which clients pin a tag.
+    """``GET /distribution/{name}/json``, which clients use to resolve a tag to a digest.
 
-    An image that was pushed counts before a registry. The cache answers for a tag only if its
-    registry fails and the client asks with ``cached``: other clients could not tell the two apart.
+    A pushed image takes precedence over a registry. The cache answers for a tag only if its
+    registry fails and the client passes ``cached``: other clients could not tell the two apart.
     """
     name = call.params["name"]
     try:
@@ -101,7 +101,7 @@ async def add_store_login(call: ApiCall) -> None:
 
 
 async def get_login(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/images/login``: starts this node's store, and says how to get in."""
+    """``POST /swarmlet/images/login``: start this node's store, and return its credentials."""
     service = await _store(call)
     return ApiResponse(
         {
@@ -133,13 +133,13 @@ async def connect(call: ApiCall) -> ApiResponse:
 
 
 async def get_usage(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/images/usage``: the bytes of this node's store."""
+    """``GET /swarmlet/images/usage``: the size of this node's store, in bytes."""
     service = _running_store(call)
     return ApiResponse({"Size": await service.disk_usage() if service else 0})
 
 
 async def sweep(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/images/sweep``: frees what this node need not hold."""
+    """``POST /swarmlet/images/sweep``: delete the blobs that this node need not keep."""
     if (service := _running_store(call)) is None:
         return ApiResponse({"SpaceReclaimed": 0})
     before = await service.disk_usage()
@@ -151,7 +151,7 @@ async def sweep(call: ApiCall) -> ApiResponse:
 
 
 async def list_images(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/images``: without the manifests that are only parts of an index."""
+    """``GET /swarmlet/images``: all images, except manifests that are only part of an index."""
     view = await fresh_view(call)
     users: dict[str, set[str]] = {}
     for image_id, service in await run_steps(decisions.image_users(view)):
@@ -191,7 +191,7 @@ def _image_to_json(view: StoreView, image: StoredImage) -> Json:
 
 
 async def remove_image(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/images/{name}``. If only the tag goes, ``KeptFor`` names the services."""
+    """``DELETE /swarmlet/images/{name}``. ``KeptFor`` lists the services that still use it."""
     await fresh_view(call)
     reference = ImageReference.parse(call.params["name"])
     catalog = (await _store(call)).catalog()
@@ -208,13 +208,13 @@ async def prune_images(call: ApiCall) -> ApiResponse:
     return ApiResponse({"ImagesDeleted": deleted})
 
 
-# --- nodes that go ------------------------------------------------------------------------------
+# --- drain and removal of nodes -----------------------------------------------------------------
 
 
 async def await_hand_over(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/image-copies``: waits briefly for a drained node's last copies.
+    """``GET /swarmlet/nodes/{id}/image-copies``: wait briefly for a drained node's hand-over.
 
-    ``Pending``: ask again. ``Problem``: which it keeps. ``Failed``: other nodes could take them.
+    ``Pending``: call again. ``Problem``: why last copies remain. ``Failed``: despite active nodes.
     """
     view = await fresh_view(call)
     node = find_node(view, call.params["id"])
@@ -223,7 +223,7 @@ async def await_hand_over(call: ApiCall) -> ApiResponse:
         try:
             progress = await (await _store(call)).await_hand_over(node.id)
             pending, problem = progress.pending, progress.problem
-        except Unavailable as exc:  # as from a leader of an older release
+        except Unavailable as exc:  # for example from a leader with an older version
             if lost := image_holders.last_copies(view := call.backend.view(), node.id):
                 problem = f"{image_holders.describe_loss(view, node.id, lost)}: {exc.message}"
     failed = bool(problem) and any(other.schedulable for other in call.backend.view().nodes())
@@ -231,7 +231,7 @@ async def await_hand_over(call: ApiCall) -> ApiResponse:
 
 
 async def remove_node(call: ApiCall) -> ApiResponse:
-    """``DELETE /nodes/{id}``: as the core's route, but a forced removal first saves images."""
+    """``DELETE /nodes/{id}``: the core route, but a forced removal first copies images away."""
     warnings: list[str] = []
     if call.flag("force"):
         warnings = await _hand_over(call, find_node(await fresh_view(call), call.params["id"]))
@@ -246,7 +246,7 @@ async def _hand_over(call: ApiCall, node: Node) -> list[str]:
         return []
     if node.id not in view.down_nodes():
         with suppress(SwarmletError):
-            await (await _store(call)).hand_over(node.id, REMOVAL_PATIENCE)
+            await (await _store(call)).hand_over(node.id, REMOVAL_TIMEOUT)
     lost = image_holders.last_copies(call.backend.view(), node.id)
     loss = image_holders.describe_loss(call.backend.view(), node.id, lost)
     return [f"{loss}; push again before a task needs another node"] if lost else []

@@ -30,7 +30,7 @@ from swarmlet.features.images.leader import ImageLeader
 from swarmlet.features.images.messages import CatalogRequest, ImageReply
 from swarmlet.features.images.registry import serve_registry
 from swarmlet.features.images.store import ImageStore
-from swarmlet.features.images.transfer import REPLY_WITHIN, BlobTransfers
+from swarmlet.features.images.transfer import REPLY_TIMEOUT, BlobTransfers
 from swarmlet.features.images.upstream import UpstreamImage
 from swarmlet.model.images import DIGEST, STORE_HOST, STORE_PORTS, STORE_USER, ImageReference
 from swarmlet.model.objects import ImageSource
@@ -47,22 +47,22 @@ T = TypeVar("T")
 #: Format of the store's directory.
 FORMAT: Final = 1
 
-#: Connections of local clients at once, those of them without a login, and seconds to show one.
+#: Limits on local connections: in total, not yet logged in, and the login timeout in seconds.
 MAX_CONNECTIONS: Final = 256
 MAX_ANONYMOUS: Final = 128
 LOGIN_WITHIN: Final = 10.0
 
-#: Seconds for which a request to the managers is repeated, as during an election.
-ASK_FOR: Final = 10.0
+#: Seconds for which a request to the managers is retried, for example during an election.
+CATALOG_RETRY_FOR: Final = 10.0
 
 #: Seconds from the start to the first sweep, and between two sweeps.
 FIRST_SWEEP: Final = 30.0
 SWEEP_EVERY: Final = 600.0
 
-#: Seconds from the loss of a damaged blob to its repair: the pull that found it goes first.
+#: Seconds between removing a damaged blob and repairing it, so that the waiting pull goes first.
 REPAIR_DELAY: Final = 2.0
 
-#: Seconds for which an idle blob stays on a node that is no holder, and an unfinished push stays.
+#: Seconds to keep an idle blob on a node that is not a holder, and to keep an unfinished push.
 CACHE_LIFE: Final = 600.0
 LEASE_LIFE: Final = 3600.0
 
@@ -75,10 +75,7 @@ class _StoreFile(msgspec.Struct):
 
 
 class ImageService:
-    """This node's part of the image store. Making one blocks; it raises SwarmletError.
-
-    Its tasks run in ``nursery``.
-    """
+    """This node's running image store. The constructor blocks, and raises SwarmletError."""
 
     def __init__(self, root: Path, context: FeatureContext, nursery: trio.Nursery) -> None:
         self.password = _load_password(root / "store.json")
@@ -94,7 +91,7 @@ class ImageService:
             port=context.agent.listen_port,
             rng=context.rng,
         )
-        self.store = ImageStore(blobs, self.transfers, partial(self._on_loop, self.ask))
+        self.store = ImageStore(blobs, self.transfers, partial(self._on_loop, self.call_catalog))
         self._listener = _listen()
         self.address = f"{STORE_HOST}:{self._listener.getsockname()[1]}"
         self._token: trio.lowlevel.TrioToken | None = None
@@ -125,12 +122,12 @@ class ImageService:
 
     @property
     def registry_auth(self) -> str:
-        """The ``X-Registry-Auth`` with which an engine gets in."""
+        """The ``X-Registry-Auth`` header with which the engine logs in to this store."""
         login = {"username": STORE_USER, "password": self.password, "serveraddress": self.address}
         return base64.urlsafe_b64encode(msgspec.json.encode(login)).decode()
 
     async def _serve_local(self, stream: trio.SocketStream) -> None:
-        """Any local user can connect, so a connection without a login is closed soon."""
+        """Serve a local connection. Any local user can connect, so the login has a timeout."""
         token = trio.lowlevel.current_trio_token()
         login = base64.b64encode(f"{STORE_USER}:{self.password}".encode()).decode()
         scope = trio.CancelScope(deadline=trio.current_time() + LOGIN_WITHIN)
@@ -162,7 +159,7 @@ class ImageService:
     async def pull(self, source: ImageSource, task_id: str) -> None:
         """Have the engine pull an image from this node. Raises SwarmletError."""
         while source.cached:
-            progress = await self.ask(messages.AwaitCached(task_id))
+            progress = await self.call_catalog(messages.AwaitCached(task_id))
             assert isinstance(progress, messages.ImageProgress)
             if progress.problem:
                 raise Unavailable(progress.problem)
@@ -189,16 +186,16 @@ class ImageService:
         for name in pulled:
             address, _, image_id = name.partition("/")
             if address == self.address and image_id not in held.image_ids:
-                with suppress(SwarmletError):  # a container has it
+                with suppress(SwarmletError):  # a container uses it
                     await self.engine.remove_image(name)
         return held
 
     async def disk_usage(self) -> int:
-        """The bytes of this node's blobs."""
+        """The total size of this node's blobs, in bytes."""
         return await _in_thread(self.store.blobs.disk_usage)
 
     def _repair_soon(self) -> None:
-        """Any thread may call this."""
+        """Schedule a repair of damaged blobs. Safe to call from any thread."""
         if self._token is not None:
             with suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(self._damaged.set)
@@ -217,18 +214,18 @@ class ImageService:
             except SwarmletError as exc:
                 log.info("images-not-swept", reason=exc.message)
 
-    # --- nodes that go --------------------------------------------------------------------------
+    # --- handing images over --------------------------------------------------------------------
 
     async def await_hand_over(
         self, node_id: str, *, leaves: bool = False, force: bool = False
     ) -> messages.ImageProgress:
-        """See :class:`.messages.AwaitHandOver`. Raises SwarmletError."""
-        progress = await self.ask(messages.AwaitHandOver(node_id, leaves, force))
+        """Send one :class:`.messages.AwaitHandOver` to the leader. Raises SwarmletError."""
+        progress = await self.call_catalog(messages.AwaitHandOver(node_id, leaves, force))
         assert isinstance(progress, messages.ImageProgress)
         return progress
 
     async def hand_over(self, node_id: str, seconds: float, *, force: bool = False) -> str:
-        """Have other nodes hold the images of one that leaves; returns what kept them from it.
+        """Have other nodes copy a leaving node's images. Returns the problem, or "".
 
         Raises SwarmletError if no leader answers.
         """
@@ -238,23 +235,25 @@ class ImageService:
                 return "other nodes are still copying the images of this node"
         return progress.problem
 
-    # --- asking other nodes ---------------------------------------------------------------------
+    # --- calls to other nodes -------------------------------------------------------------------
 
     async def _request_blob(self, peer: Peer, request: messages.GetBlob) -> socket.socket:
         return bulk.detach(await self._nodes.open(peer, messages.BLOB, request))
 
     async def _report_damage(self, peer: Peer, request: messages.VerifyBlob) -> None:
-        with trio.move_on_after(REPLY_WITHIN):
+        with trio.move_on_after(REPLY_TIMEOUT):
             await self._nodes.call(peer, messages.VERIFY, request)
 
-    async def ask(self, request: CatalogRequest) -> ImageReply:
-        """Call the first manager that can answer. Raises its refusal, or Unavailable."""
+    async def call_catalog(self, request: CatalogRequest) -> ImageReply:
+        """Send a catalog request to the managers. Raises their refusal, or Unavailable."""
         try:
-            return await self._nodes.call_manager(messages.CATALOG, request, retry_for=ASK_FOR)
+            return await self._nodes.call_manager(
+                messages.CATALOG, request, retry_for=CATALOG_RETRY_FOR
+            )
         except Unavailable as exc:
             raise Unavailable(f"the image store needs the managers: {exc.message}") from exc
 
-    # --- answering other nodes ------------------------------------------------------------------
+    # --- calls from other nodes -----------------------------------------------------------------
 
     async def send_blob(
         self, request: messages.GetBlob, caller: RemoteNode, stream: TlsStream
@@ -274,7 +273,7 @@ class ImageService:
             await _in_thread(partial(self.store.blobs.remove_if_damaged, request.digest))
 
     def catalog(self) -> ImageCatalog:
-        """The catalog. Raises Unavailable on a worker."""
+        """The image catalog of this node's manager. Raises Unavailable on a worker."""
         manager = self._manager()
         if manager is None or manager.replica.view.cluster is None:
             raise Unavailable("this node is not a manager")
@@ -300,7 +299,7 @@ async def _supervise(work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def _in_thread(work: Callable[[], T]) -> T:
-    """Not under trio's default limiter, which Raft's disk writes use. Raises DiskFailed."""
+    """Run disk work in a thread, outside the default limiter that Raft needs. Raises DiskFailed."""
     try:
         limiter = trio.CapacityLimiter(1)
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
@@ -318,7 +317,7 @@ def _listen() -> socket.socket:
 
 
 def _load_password(path: Path) -> str:
-    """The password of local clients. A file that is missing or damaged is made anew."""
+    """Load the password of local clients. A missing or damaged file gets a new password."""
     try:
         stored = msgspec.json.decode(path.read_bytes(), type=_StoreFile)
     except (OSError, ValueError):

@@ -1,4 +1,4 @@
-"""The image store as one node sees it: its own blobs, those of other nodes, and the catalog.
+"""One node's access to the image store: its own blobs, those of other nodes, and the catalog.
 
 All calls block, and any thread may make them.
 """
@@ -28,13 +28,12 @@ T = TypeVar("T")
 #: Blobs of one image that are fetched at once.
 PARALLEL_BLOBS: Final = 4
 
-#: Seconds for which a location serves the requests of a pull.
+#: Seconds for which an image's location is cached for the requests of a pull.
 LOCATION_LIFE: Final = 10.0
 
 _PLATFORM_CHARS: Final = 32
 
-
-#: Made here: msgspec can crash if two threads are the first to use a type.
+#: Built at import: msgspec can crash if two threads are the first to use a type.
 _PLATFORM_DECODER: Final = msgspec.json.Decoder(ImagePlatform)
 
 
@@ -45,29 +44,29 @@ class BlobMissing(InvalidInput):
 
 
 class ImageStore:
-    """``ask`` makes a request to the managers, and raises their refusal."""
+    """Reads and writes images. ``call_catalog`` calls the managers, and raises their refusal."""
 
     def __init__(
         self,
         blobs: BlobStore,
         transfers: BlobTransfers,
-        ask: Callable[[CatalogRequest], ImageReply],
+        call_catalog: Callable[[CatalogRequest], ImageReply],
     ) -> None:
         self.blobs = blobs
         self.transfers = transfers
-        self.ask = ask
+        self.call_catalog = call_catalog
         self._locations: list[tuple[float, ImageLocation]] = []
 
     def query(self, request: CatalogRequest, kind: type[T]) -> T:
-        """Ask the managers for a reply of this type."""
-        reply = self.ask(request)
+        """Send a catalog request, and return its reply as the expected type."""
+        reply = self.call_catalog(request)
         assert isinstance(reply, kind)
         return reply
 
     # --- reading --------------------------------------------------------------------------------
 
     def locate(self, repository: str, reference: str) -> ImageLocation:
-        """See :class:`.messages.LocateImage`. Raises NotFound."""
+        """Find an image and its holders by tag or digest. Raises NotFound."""
         location = self.query(messages.LocateImage(repository, reference), ImageLocation)
         self._locations = [(self.blobs.clock() + LOCATION_LIFE, location), *self._locations[:7]]
         return location
@@ -79,9 +78,10 @@ class ImageStore:
         return self.locate("", digest)
 
     def fetch(self, digest: str, *, whole: bool = True, sync: bool = False) -> int:
-        """Return the size of a blob once it is here; without ``whole``, once it begins to arrive.
+        """Download a blob if it is missing, and return its size.
 
-        Raises NotFound, NoSpace, Unavailable or DigestMismatch.
+        Without ``whole``, returns at the first bytes. Raises NotFound, NoSpace, Unavailable or
+        DigestMismatch.
         """
         if (size := self.blobs.size(digest)) is not None:
             return size
@@ -109,7 +109,7 @@ class ImageStore:
         raise NotFound(f"{digest} is not in the store")
 
     def prefetch(self, image_id: str) -> None:
-        """Bring all blobs of an image here, and replace damaged ones. Raises as :meth:`fetch`."""
+        """Download all missing or damaged blobs of an image. Raises as :meth:`fetch`."""
         image = self.locate(*image_id.split("@")).image
         in_parallel(self.blobs.remove_if_damaged, image.blobs)
         in_parallel(self.fetch, image.blobs)
@@ -117,7 +117,7 @@ class ImageStore:
     # --- writing --------------------------------------------------------------------------------
 
     def put_manifest(self, repository: str, tag: str, data: bytes) -> StoredImage:
-        """End a push: this node holds the image, and the catalog has it."""
+        """Finish a push: store the manifest, and commit the image with this node as its holder."""
         manifests.parse_manifest(data)
         root = Descriptor(manifests.digest_of(data), len(data))
         with self.blobs.lease(repository, root.digest):
@@ -131,18 +131,18 @@ class ImageStore:
         return image
 
     def await_copies(self, image_id: str) -> str:
-        """Wait until an image has its copies; return why it has not."""
+        """Wait until an image has enough copies. Returns the problem, or ""."""
         request = messages.AwaitCopies(image_id)
         while (progress := self.query(request, messages.ImageProgress)).pending:
             pass
         return progress.problem
 
     def copy(self, image_id: str) -> None:
-        """Become a holder of an image."""
+        """Copy an image to this node, and register the node as its holder."""
         self.hold(self.locate(*image_id.split("@")).image, messages.CommitCopy(image_id))
 
     def hold(self, image: StoredImage, commit: CatalogRequest) -> None:
-        """Bring all blobs of an image to this disk, then tell the leader."""
+        """Store all blobs of an image durably on this node, then send ``commit`` to the leader."""
 
         def require(digest: str) -> None:
             try:
@@ -156,13 +156,13 @@ class ImageStore:
         with self.blobs.lease(image.repository, *image.blobs):
             in_parallel(require, image.blobs)
             self.blobs.persist(image.blobs)
-            self.ask(commit)
+            self.call_catalog(commit)
         self.blobs.release(image.repository, image.blobs)
 
     # --- maintenance ----------------------------------------------------------------------------
 
     def sweep(self, *, cache_life: float, lease_life: float) -> messages.HeldBlobs:
-        """Remove the blobs that this node need not hold, if they are idle for so many seconds."""
+        """Remove the blobs that this node need not keep, once idle for the given seconds."""
         now = self.blobs.clock()
         held = self.query(messages.ListHeldBlobs(), messages.HeldBlobs)
         self.blobs.sweep(held.digests, used_before=now - cache_life, leased_before=now - lease_life)
@@ -179,7 +179,7 @@ class ImageStore:
 
 
 def in_parallel(work: Callable[[str], object], digests: Iterable[str]) -> None:
-    """Do something for each blob. Raises the first error."""
+    """Run ``work`` for each digest in a thread pool. Raises the first error."""
     with ThreadPoolExecutor(PARALLEL_BLOBS) as pool:
         list(pool.map(work, digests))
 
@@ -191,7 +191,7 @@ def describe_image(
     wanted: Callable[[ImagePlatform], bool] = lambda _: True,
     read_config: Callable[[str], bytes] | None = None,
 ) -> StoredImage:
-    """The catalog's record of a manifest, with the blobs of the ``wanted`` platforms."""
+    """Build a manifest's catalog record, with the blobs of the ``wanted`` platforms."""
     top = manifests.parse_manifest(read(root.digest))
     blobs, queue = {root.digest: root.size}, [top]
     platforms: list[ImagePlatform] = []
@@ -205,7 +205,7 @@ def describe_image(
         manifests.require_few_blobs(max(len(blobs), len(platforms)))
     if top.config is not None and top.config.size <= MAX_MANIFEST_BYTES:
         config = (read_config or read)(top.config.digest)
-        with suppress(ValueError, RecursionError):  # that of an artifact may be anything
+        with suppress(ValueError, RecursionError):  # an artifact's config may be anything
             platforms.append(_PLATFORM_DECODER.decode(config))
     runnable = (
         Platform(architecture=p.architecture[:_PLATFORM_CHARS], os=p.os[:_PLATFORM_CHARS])
@@ -222,7 +222,7 @@ def describe_image(
 
 
 def _is_wanted(entry: Descriptor, index: Manifest, wanted: Callable[[ImagePlatform], bool]) -> bool:
-    """An attestation goes with its image: newer engines pull both."""
+    """Whether to store an index entry. An attestation follows its image: engines pull both."""
     if entry.is_attestation:
         entry = next((e for e in index.manifests or () if e.digest == entry.attested), entry)
     return entry.platform is None or entry.is_attestation or wanted(entry.platform)

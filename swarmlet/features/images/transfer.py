@@ -1,7 +1,7 @@
-"""Blobs between nodes, in threads. A node passes a blob on while it still receives it.
+"""Transfers blobs between nodes, in threads. A node can forward a blob while receiving it.
 
-A node that sends a blob to :data:`FANOUT` others redirects further ones to these. So nodes that
-want a blob at the same time form a tree, without a coordinator.
+A node that is sending a blob to :data:`FANOUT` nodes redirects further requests to them. So nodes
+that need a blob at the same time form a tree, without a coordinator.
 """
 
 import os
@@ -25,26 +25,26 @@ from swarmlet.runtime.clock import Rng
 
 log = structlog.get_logger()
 
-#: Nodes that get a blob from one node at a time. Below this size a redirect costs more than a blob.
+#: Receivers of a blob per sender, and the size below which a redirect costs more than it saves.
 FANOUT: Final = 2
 SMALL_BLOB: Final = 1 << 20
 
 #: Redirects that are followed in one round. A tree of 4,095 nodes is 12 deep.
 MAX_REDIRECTS: Final = 32
 
-#: Seconds for a source to reply, and that it may be silent afterwards.
-REPLY_WITHIN: Final = 15.0
-SILENCE: Final = 5.0
+#: Timeouts in seconds for a source's reply, and for a stall afterwards.
+REPLY_TIMEOUT: Final = 15.0
+IDLE_TIMEOUT: Final = 5.0
 
-#: Seconds for which a transfer that has begun looks for another source, and between two rounds.
-PATIENCE: Final = 60.0
+#: Seconds for which an interrupted download tries other sources, and the delay between rounds.
+RESUME_TIMEOUT: Final = 60.0
 RETRY_PAUSE: Final = 1.0
 
 _REPLY_BYTES: Final = 4096
 
 
 class BlobDownload:
-    """A blob on its way here. ``available`` reaches ``size`` only when the blob is verified."""
+    """A blob download. ``available`` reaches ``size`` only when the blob is verified."""
 
     def __init__(self, digest: str, size: int) -> None:
         self.digest, self.size = digest, size
@@ -55,19 +55,19 @@ class BlobDownload:
         self._changed = threading.Condition()
 
     def advance(self, written: int) -> None:
-        """So many bytes are in the file."""
+        """Record how many bytes are in the file, and wake the readers."""
         with self._changed:
             self.available = min(written, self.size - 1)
             self._changed.notify_all()
 
     def end(self, error: SwarmletError | None) -> None:
-        """The blob is verified, or will not come."""
+        """Mark the download as verified or failed, and wake the readers."""
         with self._changed:
             self.available, self.ended, self.error = self.size, True, error
             self._changed.notify_all()
 
     def wait_beyond(self, offset: int) -> int:
-        """Wait for more bytes than ``offset``, or for the end. Raises why the download failed."""
+        """Wait for more than ``offset`` bytes, or for the end. Raises the download's error."""
         with self._changed:
             self._changed.wait_for(lambda: self.available > offset or self.ended)
             if self.error is not None:
@@ -76,10 +76,9 @@ class BlobDownload:
 
 
 class BlobTransfers:
-    """Downloads and uploads of one node, whose own port is ``port``.
+    """The blob downloads and uploads of one node, which listens at ``port``.
 
-    ``connect`` sends a request for a blob, and ``report`` tells a node that its blob is damaged.
-    Both raise Unavailable.
+    ``connect`` requests a blob, and ``report`` reports a damaged one. Both raise Unavailable.
     """
 
     def __init__(
@@ -106,7 +105,7 @@ class BlobTransfers:
     # --- receiving ------------------------------------------------------------------------------
 
     def download(self, digest: str, location: ImageLocation, *, sync: bool) -> BlobDownload:
-        """Begin to fetch a blob of an image, unless it is on its way."""
+        """Start downloading a blob, or return its running download."""
         with self._lock:
             if digest not in self._downloads:
                 download = BlobDownload(digest, location.image.blobs[digest])
@@ -139,12 +138,12 @@ class BlobTransfers:
     def _receive_all(
         self, download: BlobDownload, writer: BlobWriter, location: ImageLocation
     ) -> None:
-        deadline = self._blobs.clock() + PATIENCE
+        deadline = self._blobs.clock() + RESUME_TIMEOUT
         while writer.size < download.size:
             before = writer.size
             reason = self._try_sources(download, writer, location)
             if writer.size > before:
-                deadline = self._blobs.clock() + PATIENCE
+                deadline = self._blobs.clock() + RESUME_TIMEOUT
             elif (
                 not download.sources
                 or self._blobs.clock() > deadline
@@ -158,7 +157,7 @@ class BlobTransfers:
     def _try_sources(
         self, download: BlobDownload, writer: BlobWriter, location: ImageLocation
     ) -> str:
-        """Ask each source once; return why the last one did not do."""
+        """Try each source once. Returns the error of the last one that failed."""
         holders = self._shuffled(location.holders)
         queue = [(peer, False) for peer in holders]
         queue += [(peer, True) for peer in (*holders, *location.others)]
@@ -184,7 +183,7 @@ class BlobTransfers:
     def _receive(
         self, peer: Peer, request: GetBlob, download: BlobDownload, writer: BlobWriter
     ) -> tuple[Peer, ...]:
-        """Take the rest of a blob from a node, or return its redirect. Raises Unavailable."""
+        """Download the rest of a blob from a node, or return its redirect. Raises Unavailable."""
         with self._connect(peer, request) as sock:
             reply = _read_reply(sock, peer)
             if reply.redirect:
@@ -192,7 +191,7 @@ class BlobTransfers:
             if not reply.follows:
                 raise Unavailable(f"{peer.addr} does not have it")
             download.sources.add(peer)
-            sock.settimeout(SILENCE)
+            sock.settimeout(IDLE_TIMEOUT)
             buffer = memoryview(bytearray(CHUNK))
             while writer.size < download.size and not self.closed.is_set():
                 wanted = buffer[: download.size - writer.size]
@@ -214,12 +213,12 @@ class BlobTransfers:
     # --- sending --------------------------------------------------------------------------------
 
     def serve(self, request: GetBlob, receiver: Peer, sock: socket.socket) -> None:
-        """Answer another node."""
+        """Send the requested blob to another node, or redirect that node."""
         digest = request.digest
         download, size = self._downloads.get(digest), None
         if DIGEST.fullmatch(digest):
             size = download.size if download else self._blobs.size(digest)
-        with suppress(OSError, SwarmletError):  # the receiver goes on elsewhere
+        with suppress(OSError, SwarmletError):  # the receiver tries another source
             if size is None or not 0 <= request.offset <= size:
                 _send(sock, BlobReply())
                 return
@@ -231,7 +230,7 @@ class BlobTransfers:
 
     @contextmanager
     def _slot(self, digest: str, receiver: Peer, *, force: bool) -> Iterator[tuple[Peer, ...]]:
-        """Count a receiver of a blob; or give those that take all slots."""
+        """Take a sending slot for a blob. If all are taken, yields their receivers instead."""
         with self._lock:
             others = [p for d, p in self._receivers if d == digest and p.id != receiver.id]
             busy = () if force or len(others) < FANOUT else tuple(others[-FANOUT:])
@@ -245,7 +244,7 @@ class BlobTransfers:
                     self._receivers.remove((digest, receiver))
 
     def send(self, sock: socket.socket, digest: str, span: range) -> Iterator[int]:
-        """Send bytes of a blob that is here or on its way; yields the size of each piece."""
+        """Send a range of a stored or still arriving blob. Yields the size of each piece."""
         offset, download = span.start, self._downloads.get(digest)
         with self._open(digest, download) as file:
             while offset < span.stop:
@@ -275,7 +274,7 @@ class BlobTransfers:
         return file
 
 
-#: Made here: msgspec can crash if two threads are the first to use a type.
+#: Built at import: msgspec can crash if two threads are the first to use a type.
 _REPLY_DECODER: Final = msgspec.msgpack.Decoder(BlobReply)
 
 
@@ -284,10 +283,10 @@ def _send(sock: socket.socket, message: msgspec.Struct) -> None:
 
 
 def _read_reply(sock: socket.socket, peer: Peer) -> BlobReply:
-    """Read nothing beyond the reply. Raises Unavailable."""
+    """Read one reply frame, and none of the blob's bytes after it. Raises Unavailable."""
     buffer = memoryview(bytearray(_REPLY_BYTES))
     try:
-        sock.settimeout(REPLY_WITHIN)
+        sock.settimeout(REPLY_TIMEOUT)
         size = int.from_bytes(buffer[: _fill(sock, buffer[:4])])
         return _REPLY_DECODER.decode(buffer[: _fill(sock, buffer[:size])])
     except (OSError, msgspec.DecodeError) as exc:
@@ -295,7 +294,7 @@ def _read_reply(sock: socket.socket, peer: Peer) -> BlobReply:
 
 
 def _fill(sock: socket.socket, buffer: memoryview) -> int:
-    """Fill a buffer; fewer bytes mean that the connection ended, broke or fell silent."""
+    """Fill a buffer and return the count, which is short after EOF, an error or a timeout."""
     filled = 0
     with suppress(OSError):
         while filled < len(buffer) and (count := sock.recv_into(buffer[filled:])):

@@ -1,6 +1,6 @@
 """Copies an image from a public registry into the store. All calls block.
 
-This client never has a login. So the cache holds only what anybody may pull.
+This client never logs in, so the cache holds only images that anybody may pull.
 """
 
 import http.client
@@ -24,12 +24,12 @@ from swarmlet.model import manifests
 from swarmlet.model.constraints import normalize_architecture
 from swarmlet.model.images import HUB, INDEX_TYPES, MAX_MANIFEST_BYTES, ImageReference
 
-#: Seconds that a registry may be silent, and tries for one blob.
-SILENCE: Final = 20.0
+#: A registry's idle timeout in seconds, and the download attempts for one blob.
+IDLE_TIMEOUT: Final = 20.0
 TRIES: Final = 3
 
 _ACCEPT: Final = ", ".join((*INDEX_TYPES, *manifests.MANIFEST_TYPES))
-_BROKEN: Final = (OSError, http.client.HTTPException, ValueError)
+_TRANSFER_ERRORS: Final = (OSError, http.client.HTTPException, ValueError)
 
 
 class _Token(msgspec.Struct):
@@ -37,12 +37,12 @@ class _Token(msgspec.Struct):
     access_token: str = ""
 
 
-#: Made here: msgspec can crash if two threads are the first to use a type.
+#: Built at import: msgspec can crash if two threads are the first to use a type.
 _TOKEN_DECODER: Final = msgspec.json.Decoder(_Token)
 
 
 class UpstreamImage:
-    """An image with a digest, at the registry that has this URL."""
+    """An image in an upstream registry, pinned by its digest."""
 
     def __init__(self, store: ImageStore, url: str, reference: ImageReference) -> None:
         path = reference.name.removeprefix(f"{reference.registry}/")
@@ -71,15 +71,18 @@ class UpstreamImage:
             )
             with self._store.blobs.lease(reference.repository, *image.blobs):
                 in_parallel(lambda digest: self._fetch(digest, image.blobs[digest]), image.blobs)
-        except _BROKEN as exc:
+        except _TRANSFER_ERRORS as exc:
             raise Unavailable(f"{self._url}: {exc}") from exc
         image = replace(image, cached=True, tags=self._confirmed_tags())
         self._store.hold(image, CommitImage(image))
 
     def _confirmed_tags(self) -> tuple[str, ...]:
-        """A spec may write any tag before a digest."""
+        """The reference's tag, if the registry confirms it: a spec may pair any tag and digest."""
         if tag := self._reference.tag:
-            with suppress(*_BROKEN), self._open(f"manifests/{tag}", method="HEAD") as response:
+            with (
+                suppress(*_TRANSFER_ERRORS),
+                self._open(f"manifests/{tag}", method="HEAD") as response,
+            ):
                 if response.headers["Docker-Content-Digest"] == self._reference.digest:
                     return (tag,)
         return ()
@@ -97,7 +100,7 @@ class UpstreamImage:
         with suppress(NotFound, Unavailable):  # another image of the store may have this layer
             self._store.fetch(digest, sync=True)
         for _ in range(TRIES - 1):
-            with suppress(*_BROKEN):
+            with suppress(*_TRANSFER_ERRORS):
                 return self._download(digest, size)
         return self._download(digest, size)
 
@@ -146,7 +149,7 @@ def _request(
     if token:  # registries redirect to storage services, which refuse it
         request.add_unredirected_header("Authorization", f"Bearer {token}")
     try:
-        response: http.client.HTTPResponse = urllib.request.urlopen(request, timeout=SILENCE)  # noqa: S310
+        response: http.client.HTTPResponse = urllib.request.urlopen(request, timeout=IDLE_TIMEOUT)  # noqa: S310
     except HTTPError as refusal:
         refusal.close()
         raise

@@ -1,1 +1,1 @@
-"""Placement by measured use, and rebalancing."""
+"""Placement by measured resource usage, and rebalancing."""

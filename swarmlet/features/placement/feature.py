@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The placement feature: the rebalance routes and the usage recorder."""
 
 from typing import Final
 

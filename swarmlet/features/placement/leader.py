@@ -1,4 +1,4 @@
-"""Records what tasks use, for services that are placed by their measured use."""
+"""Records the resource usage of tasks, for services that are placed by measured usage."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -25,7 +25,6 @@ from swarmlet.state.store import ChangeSet, StoreView
 #: Seconds between two measurements.
 MEASURE_EVERY: Final = 30.0
 
-
 TASKS_MOVING: Final = Metric(
     "swarmlet_tasks_moving", "Tasks that a drain or a rebalance has yet to move (leader only)."
 )
@@ -35,7 +34,7 @@ TASKS_PREEMPTING: Final = Metric(
 
 
 class UsageRecorder(LeaderTask):
-    """Measures the tasks of such services. It has no timer while no service needs the figures."""
+    """Records task usage for placement. It has no timer while no service needs measurements."""
 
     def __init__(self, leader: LeaderContext, _node: FeatureContext) -> None:
         self._replica = leader.replica
@@ -51,7 +50,7 @@ class UsageRecorder(LeaderTask):
         yield MetricSample(TASKS_PREEMPTING, sum(bool(t.nominated_node) for t in view.unassigned()))
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Follow the placement labels."""
+        """Update the index of placement policies."""
         self._policies.update(view, change.services, cluster=change.cluster)
         if self._policies.uses_measurements:
             self._needs_usage.notify()
@@ -74,7 +73,7 @@ class UsageRecorder(LeaderTask):
     def _changes(
         self, current: set[str], previous: set[str], measured: Mapping[str, TaskUsage]
     ) -> Iterator[TaskAnnotation | None]:
-        """New figures; services that are no longer measured lose theirs."""
+        """Yield new usage annotations, and clear those of services that are no longer measured."""
         for service_id in current | previous:
             for task in list(self._replica.view.active_tasks(service_id)):
                 if service_id in current:
@@ -82,6 +81,6 @@ class UsageRecorder(LeaderTask):
                 elif task.usage is not None:
                     yield TaskAnnotation(id=task.id, usage=Resources())
 
-    async def _write(self, notes: list[TaskAnnotation]) -> None:
-        for start in range(0, len(notes), STEP_ITEMS):
-            await self._proposer.propose(*annotation_commands(notes[start : start + STEP_ITEMS]))
+    async def _write(self, annotations: list[TaskAnnotation]) -> None:
+        for i in range(0, len(annotations), STEP_ITEMS):
+            await self._proposer.propose(*annotation_commands(annotations[i : i + STEP_ITEMS]))

@@ -21,7 +21,7 @@ from swarmlet.state.store import StoreView, task_batches
 
 
 class RebalanceBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """``POST /swarmlet/rebalance``. No services means all of them."""
+    """The body of ``POST /swarmlet/rebalance``. An empty ``services`` means all services."""
 
     services: tuple[str, ...] = ()
     dry_run: bool = False
@@ -71,7 +71,7 @@ def _move_to_json(view: StoreView, task: Task, target: str) -> Json:
 
 
 async def inspect_rebalance(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/rebalance``: by task, the moves that are open and why others failed."""
+    """``GET /swarmlet/rebalance``: the tasks still to move, and why other moves were cancelled."""
     view = await fresh_view(call)
     open_ = [task.id for task in evictions.rebalancing_tasks(view)]
     cancelled = await run_steps(map(_cancelled_moves, task_batches(view.tasks())))
@@ -88,16 +88,16 @@ def _cancelled_moves(tasks: list[Task]) -> list[tuple[str, str]]:
 
 async def cancel_rebalance(call: ApiCall) -> ApiResponse:
     """``DELETE /swarmlet/rebalance``: drop the moves that have not started."""
-    notes = [
+    annotations = [
         evictions.advance(
             task, EvictionState.CANCELLED, f"the move of {evictions.slot_name(task)} was cancelled"
         )
         for task in evictions.rebalancing_tasks(await fresh_view(call))
         if not task.is_leaving
     ]
-    if notes:
-        await call.backend.propose(*evictions.annotation_commands(notes))
-    return ApiResponse({"Cancelled": len(notes)})
+    if annotations:
+        await call.backend.propose(*evictions.annotation_commands(annotations))
+    return ApiResponse({"Cancelled": len(annotations)})
 
 
 ROUTES: Final = routes(

@@ -1,1 +1,1 @@
-"""Releases in steps, judged by their traffic."""
+"""Canary releases: rollouts in steps that are judged by their traffic."""

@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The feature of canary releases: its monitor on the leader."""
 
 from typing import Final
 

@@ -17,9 +17,8 @@ from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.state.store import ChangeSet, StoreView
 
-#: A service, and the canary version of its release.
+#: A service ID, and the canary version of its release.
 _ReleaseKey = tuple[str, int]
-
 
 RELEASE_SHARE: Final = Metric(
     "swarmlet_release_share",
@@ -34,17 +33,17 @@ RELEASE_ROLLED_BACK: Final = Metric(
 
 
 class ReleaseMonitor(LeaderTask):
-    """Runs one analysis for each release. Without a release it never wakes."""
+    """Runs one analysis for each canary release. It is idle while there is none."""
 
     def __init__(self, leader: LeaderContext, _node: FeatureContext) -> None:
         self._replica = leader.replica
         self._proposer = leader.proposer
         self._traffic = leader.traffic
-        self._known: set[_ReleaseKey] = set()
-        self._start, self._started = trio.open_memory_channel[_ReleaseKey](math.inf)
+        self._monitored: set[_ReleaseKey] = set()
+        self._send, self._receive = trio.open_memory_channel[_ReleaseKey](math.inf)
 
     def metrics(self) -> Iterator[MetricSample]:
-        """The share of each release, and the releases that were rolled back."""
+        """Each release's share of connections, and the releases that were rolled back."""
         for service in list(self._replica.view.services()):
             if service.release:
                 yield MetricSample(RELEASE_SHARE, service.release.share / 100, (service.spec.name,))
@@ -52,16 +51,16 @@ class ReleaseMonitor(LeaderTask):
                 yield MetricSample(RELEASE_ROLLED_BACK, 1, (service.spec.name,))
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Notice releases that are new to this leader."""
+        """Queue an analysis for each release that has none yet."""
         for service in map(view.service, change.services):
-            if (key := _key(service)) and key not in self._known:
-                self._known.add(key)
-                self._start.send_nowait(key)
+            if (key := _key(service)) and key not in self._monitored:
+                self._monitored.add(key)
+                self._send.send_nowait(key)
 
     async def run(self) -> None:
         """Analyse releases until cancelled."""
         async with trio.open_nursery() as nursery:
-            async for key in self._started:
+            async for key in self._receive:
                 nursery.start_soon(self._analyse, key, ReleaseAnalysis(self._traffic.of_task))
 
     def _service(self, key: _ReleaseKey) -> Service | None:
@@ -71,22 +70,22 @@ class ReleaseMonitor(LeaderTask):
     async def _analyse(self, key: _ReleaseKey, analysis: ReleaseAnalysis) -> None:
         while service := self._service(key):
             query = analysis.due_query(self._replica.view, service, trio.current_time())
-            result = await _ask(service, query) if query else None
+            result = await _query(service, query) if query else None
             if service := self._service(key):
                 command = analysis.observe(self._replica.view, service, trio.current_time(), result)
                 if command is not None:
                     with suppress(SwarmletError):  # the next observation decides again
                         await self._proposer.propose_with_outcomes(command)
             await trio.sleep(INTERVAL)
-        self._known.remove(key)
+        self._monitored.remove(key)
 
 
 def _key(service: Service | None) -> _ReleaseKey | None:
     return (service.id, service.release.canary_version) if service and service.release else None
 
 
-async def _ask(service: Service, query: str) -> float | str:
-    """The result of a query, or why it has none."""
+async def _query(service: Service, query: str) -> float | str:
+    """The result of a Prometheus query, or its error message."""
     server = PROMETHEUS.read(service.spec.labels)
     if server is None:
         return f"the label {PROMETHEUS.name} names no server"

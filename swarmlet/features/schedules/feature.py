@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The feature of scheduled jobs: its routes and its log collector."""
 
 from typing import Final
 

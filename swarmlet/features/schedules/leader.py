@@ -1,4 +1,4 @@
-"""Copies the end of the log of each ended run into the history of its job. Runs on the leader."""
+"""Stores the log tail of each finished run in its job's history. Runs on the leader."""
 
 import math
 from collections.abc import Iterator
@@ -20,13 +20,12 @@ from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import UpdateSchedule
 from swarmlet.state.store import ChangeSet, StoreView
 
-#: Seconds before each try to read a log, for one try, and between two tries to store it.
+#: In seconds: the delays before attempts to read a log, their timeout, and the commit retry delay.
 READ_DELAYS: Final = (0, 1, 4, 10)
 READ_TIMEOUT: Final = 10
 STORE_RETRY: Final = 0.2
 
 PARALLEL_READS: Final = 8
-
 
 JOB_RUNS: Final = Metric(
     "swarmlet_job_runs_total", "Runs of a scheduled job (leader only).", ("service", "state")
@@ -39,7 +38,7 @@ JOB_LAST_SUCCESS: Final = Metric(
 
 
 class JobLogCollector(LeaderTask):
-    """Sleeps until a run without a log ends."""
+    """Stores the log tails of finished job runs. It is idle until a run ends."""
 
     def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
         self._replica = leader.replica

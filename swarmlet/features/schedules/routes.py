@@ -21,7 +21,7 @@ from swarmlet.state.store import StoreView
 
 _T = TypeVar("_T")
 
-#: Tries of a change: the leader may record a run at that moment.
+#: Attempts at a change, which can conflict with the leader recording a run.
 _TRIES: Final = 5
 
 
@@ -36,7 +36,7 @@ async def list_jobs(call: ApiCall) -> ApiResponse:
 
 
 async def inspect_job(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/jobs/{id}``: with its runs, the newest first."""
+    """``GET /swarmlet/jobs/{id}``: a job with its runs, the newest first."""
     view = await fresh_view(call)
     service, policy = _find_job(view, call.params["id"])
     status = view.schedule(service.id) or ScheduleStatus()

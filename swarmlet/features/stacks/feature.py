@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The feature of stack deployments: its routes and its supervisor loop."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Drives deployments to their end on the leader, also when their client has gone."""
+"""Completes stack deployments on the leader, even if their client has disconnected."""
 
 from swarmlet.control.decision import Decision
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor

@@ -29,14 +29,14 @@ from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeplo
 from swarmlet.state.deployments import earlier_specs, is_removed, stack_services
 from swarmlet.state.store import StoreView
 
-#: Characters of the reason for a failure that are stored.
+#: A stored failure message is cut to this length.
 _MESSAGE_CHARS: Final = 500
 
 _UNCHANGED: Final = frozenset({Action.KEEP, Action.SKIP_JOB})
 
 
 class DeploymentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A new deployment: the names of the services that must run, and nanoseconds for that."""
+    """A new deployment: the names of the services that must run, and a timeout in nanoseconds."""
 
     services: tuple[str, ...] = ()
     obsolete: tuple[str, ...] = ()
@@ -45,14 +45,14 @@ class DeploymentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
 
 
 class ProgressBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What a client knows of its deployment."""
+    """A client's report on the progress of its deployment."""
 
     state: Literal["applying", "converging", "succeeded", "failed"]
     message: str = ""
 
 
 class RollbackBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """Without a version, a stack returns to the newest earlier one that succeeded."""
+    """A rollback request. ``to`` defaults to the newest earlier version that succeeded."""
 
     to: int | None = None
     dry_run: bool = False
@@ -68,7 +68,7 @@ async def list_deployments(call: ApiCall) -> ApiResponse:
 
 
 def _history(view: StoreView, call: ApiCall) -> tuple[Deployment, ...]:
-    """Raises NotFound for a stack that has neither services nor a history."""
+    """The deployments of a stack. Raises NotFound if it has neither services nor a history."""
     _require_supported(view)
     stack = call.params["name"]
     history = view.deployments.get(stack, ())
@@ -131,7 +131,7 @@ async def list_needed_files(call: ApiCall) -> ApiResponse:
     return ApiResponse(sorted(ids))
 
 
-async def forget_deployments(call: ApiCall) -> ApiResponse:
+async def delete_deployments(call: ApiCall) -> ApiResponse:
     """``DELETE /swarmlet/stacks/{name}/deployments``."""
     stack = call.params["name"]
     if stack in (await fresh_view(call)).deployments:
@@ -143,10 +143,7 @@ async def forget_deployments(call: ApiCall) -> ApiResponse:
 
 
 async def begin_deployment(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/stacks/{name}/deployments``.
-
-    Each write of a service then names it in the parameter ``deployment``.
-    """
+    """``POST /swarmlet/stacks/{name}/deployments``: service writes then pass its ID along."""
     _require_supported(await fresh_view(call))
     body = await call.body(DeploymentBody)
     deployment = Deployment(
@@ -162,7 +159,7 @@ async def begin_deployment(call: ApiCall) -> ApiResponse:
 
 
 async def inspect_deployment(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/stacks/{name}/deployments/{id}``: with what it waits for, without changes."""
+    """``GET /swarmlet/stacks/{name}/deployments/{id}``: its progress, without its changes."""
     view = await fresh_view(call)
     deployment = _find(view, call.params["name"], call.params["id"])
     verdict = (
@@ -182,11 +179,11 @@ def _find(view: StoreView, stack: str, ident: str) -> Deployment:
 
 
 async def report_progress(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/stacks/{name}/deployments/{id}``. Only the newest one takes reports."""
+    """``POST /swarmlet/stacks/{name}/deployments/{id}``: update the newest deployment's state."""
     view, body = await fresh_view(call), await call.body(ProgressBody)
     stack, ident = call.params["name"], call.params["id"]
     deployment, state = _find(view, stack, ident), DeploymentState(body.state)
-    # The leader would have found the same failure: the history says it in one way.
+    # Prefer the leader's wording of a failure, so that the history is consistent.
     failure = written_failure(view, deployment) if state is DeploymentState.FAILED else ""
     message = (failure or body.message)[:_MESSAGE_CHARS]
     await call.backend.propose(
@@ -199,9 +196,9 @@ async def report_progress(call: ApiCall) -> ApiResponse:
 
 
 async def roll_back(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/stacks/{name}/rollback``: the plan, which the leader then carries out.
+    """``POST /swarmlet/stacks/{name}/rollback``: return the plan, which the leader carries out.
 
-    ``ID`` is that of the new deployment; "" in a dry run, or if there is nothing to do.
+    ``ID`` names the new deployment. It is "" in a dry run, or if there is nothing to do.
     """
     return await retry_on_conflict(lambda: _roll_back(call))
 
@@ -298,7 +295,7 @@ def _image_warning(view: StoreView, spec: ServiceSpec) -> str:
 ROUTES: Final = routes(
     ("GET", "/swarmlet/stacks/{name}/deployments", list_deployments),
     ("POST", "/swarmlet/stacks/{name}/deployments", begin_deployment),
-    ("DELETE", "/swarmlet/stacks/{name}/deployments", forget_deployments),
+    ("DELETE", "/swarmlet/stacks/{name}/deployments", delete_deployments),
     ("GET", "/swarmlet/stacks/{name}/deployments/{id}", inspect_deployment),
     ("POST", "/swarmlet/stacks/{name}/deployments/{id}", report_progress),
     ("GET", "/swarmlet/stacks/{name}/files", list_needed_files),

@@ -1,4 +1,4 @@
-"""How a manager asks nodes about their volumes."""
+"""A manager's client for the volume requests of nodes."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -18,20 +18,20 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import ENGINE
 from swarmlet.rpc.nodes import NodeCalls, for_each_node
 
-#: Seconds for a node to measure its volumes, and to list them.
+#: Timeouts in seconds for a node's list of volumes, with sizes and without.
 MEASURE_TIMEOUT: Final = 20.0
 LIST_TIMEOUT: Final = 10.0
 
 
 class VolumeSurvey(NamedTuple):
-    """The volumes of the nodes that answered, and why others that are not down did not."""
+    """The volumes of each node that replied, and the errors of the other live nodes."""
 
     listings: dict[str, Sequence[NodeVolume]]
     errors: dict[str, str]
 
 
 class VolumeClient:
-    """A manager's calls about volumes."""
+    """Sends a manager's volume requests to nodes."""
 
     def __init__(self, nodes: NodeCalls) -> None:
         self._nodes = nodes
@@ -57,7 +57,7 @@ class VolumeClient:
             ) from exc
 
     async def survey(self, name: str = "", *, sizes: bool = False) -> VolumeSurvey:
-        """List the volumes of one name, or all, on all nodes."""
+        """List the volumes on all live nodes, optionally only those with one name."""
         survey = VolumeSurvey({}, {})
 
         async def list_on(peer: Peer) -> None:
@@ -73,7 +73,7 @@ class VolumeClient:
         seconds = MEASURE_TIMEOUT if request.sizes else LIST_TIMEOUT
         with suppress(ConnectionLost), trio.move_on_after(seconds):
             return (await self.call(peer.id, request, {peer.id: peer.addr})).volumes
-        # The node has too many files to measure, or runs an older release.
+        # The node has too many files to measure, or runs an older version.
         engine = EngineHttpClient(partial(self._nodes.open, peer, ENGINE, None))
         answer = await engine.request("GET", "/volumes", seconds=LIST_TIMEOUT)
         try:

@@ -1,4 +1,4 @@
-"""The parts of this feature."""
+"""The feature of managed volumes: its routes, its server on each node and its controller."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Runs the operations on volumes while this manager leads: a task for each group that has work."""
+"""Runs volume operations on the leader, with one trio task for each volume group that has work."""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -38,14 +38,14 @@ from swarmlet.state.volumes import tasks_of
 
 log = structlog.get_logger()
 
-#: Seconds after a refused proposal, and after a survey that some node did not answer.
+#: Retry delays in seconds after a refused proposal, and after a node failed to list its volumes.
 _CONFLICT_PAUSE: Final = 0.05
 _SURVEY_RETRY: Final = 2.0
 
-#: The longest sleep towards a time of day, since the clock may jump.
+#: The longest sleep in seconds before a scheduled time, since the wall clock may jump.
 _MAX_SLEEP: Final = 60.0
 
-#: Characters of a node's answer that are stored, and how many of its warnings.
+#: Limits on what is stored of a node's reply: characters per message, and number of warnings.
 _MAX_MESSAGE: Final = 1000
 _MAX_WARNINGS: Final = 5
 
@@ -53,7 +53,7 @@ _NEED_IMAGES: Final = frozenset({OperationKind.MOVE, OperationKind.FAILOVER})
 
 
 class _Attempt:
-    """One try of a phase. ``reply`` is set when it has ended."""
+    """One attempt at a phase of a volume operation. ``reply`` is set when it has ended."""
 
     def __init__(self, operation: VolumeOperation) -> None:
         self.operation = operation
@@ -62,7 +62,7 @@ class _Attempt:
 
 
 class VolumeController(LeaderTask):
-    """Commits what :mod:`swarmlet.control.volumes.planner` decides, and asks the nodes."""
+    """Commits what :mod:`swarmlet.control.volumes.planner` decides, and calls the nodes."""
 
     def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
         self._replica = leader.replica
@@ -76,12 +76,12 @@ class VolumeController(LeaderTask):
         self._wakeups: dict[str, Wakeup] = {}
         self._unlocated: set[str] = set()
         self._lost_since: dict[str, float] = {}
-        #: By group and node of a copy: what the last check was of, and the checks under way.
+        #: By group and node of a copy: the inputs of its last check, and the checks in progress.
         self._checked: dict[str, dict[str, object]] = {}
         self._checking: set[tuple[str, str]] = set()
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Follow a change of the state."""
+        """Mark the volumes that a change affects as dirty."""
         for node_id in change.nodes if self._lost_since else ():
             if not is_lost(view, node_id):
                 self._lost_since.pop(node_id, None)
@@ -89,7 +89,7 @@ class VolumeController(LeaderTask):
             self._mark_dirty(names)
 
     def metrics(self) -> Iterator[MetricSample]:
-        """The age of copies and backups, and what fails."""
+        """The age of copies and backups, and failure counts."""
         return volume_metrics(self._replica.view, self._now())
 
     def _mark_dirty(self, names: Iterable[str]) -> None:
@@ -97,7 +97,7 @@ class VolumeController(LeaderTask):
         self._has_dirty.set()
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Reconcile dirty volumes until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._has_dirty.take()
@@ -129,7 +129,7 @@ class VolumeController(LeaderTask):
         return False
 
     async def _locate(self) -> None:
-        """Give new volumes their groups. One survey serves all that wait."""
+        """Find new volumes on the nodes and create their groups, with one listing for all."""
         while self._unlocated:
             names = list(self._unlocated)
             survey = await self._client.survey(names[0] if len(names) == 1 else "")
@@ -146,7 +146,7 @@ class VolumeController(LeaderTask):
                         self._unlocated.remove(name)
 
     def _plan(self, ident: str, attempts: list[_Attempt]) -> planner.VolumePlan:
-        """As the planner, but ``runnable`` is the one operation that the commands claim."""
+        """Plan a group's next step. ``runnable`` has only the operation that is being claimed."""
         view, group, now = self._replica.view, self._group(ident), self._now()
         for attempt in list(attempts):
             if group is None or attempt.operation not in group.operations:
@@ -162,10 +162,10 @@ class VolumeController(LeaderTask):
         if is_lost(view, group.primary):
             clock = trio.current_time()
             lost_for = clock - self._lost_since.setdefault(group.primary, clock)
-        given = planner.PlannerInput(now, int(lost_for * SECOND), self._format_of, self._new_id)
-        plan = planner.plan(view, group, given)
-        begun = [attempt.operation for attempt in attempts]
-        if op := next((op for op in plan.runnable if op not in begun), None):
+        inputs = planner.PlannerInput(now, int(lost_for * SECOND), self._format_of, self._new_id)
+        plan = planner.plan(view, group, inputs)
+        started = [attempt.operation for attempt in attempts]
+        if op := next((op for op in plan.runnable if op not in started), None):
             if not operations.is_repeatable(op):
                 return planner.VolumePlan(
                     (operations.write(operations.without_operation(group, op)),)
@@ -198,7 +198,7 @@ class VolumeController(LeaderTask):
     async def _execute(self, ident: str, attempt: _Attempt) -> None:
         with attempt.scope:
             try:
-                reply = await self._ask_nodes(ident, attempt.operation)
+                reply = await self._call_nodes(ident, attempt.operation)
             except SwarmletError as exc:
                 outdated = isinstance(exc, VolumeOutdated)
                 reply = VolumeReply(error=exc.message[:_MAX_MESSAGE], outdated=outdated)
@@ -207,19 +207,19 @@ class VolumeController(LeaderTask):
             attempt.reply = replace(reply, message=reply.message[:_MAX_MESSAGE], warnings=warnings)
             self._mark_dirty([ident])
 
-    async def _ask_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
+    async def _call_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
         reply, addrs = VolumeReply(), await self._client.addresses()
         view, group = self._replica.view, self._group(ident)
         if group is None or op not in group.operations:
-            return reply  # nobody waits for it any more
+            return reply  # the operation was cancelled
         calls = node_requests.requests(view, group, op, addrs)
-        # No task is stopped, and no data given up, for a node that cannot get the images.
+        # Pull the images first, so that no task stops and no data is lost if the target cannot.
         if op.phase is OperationPhase.PREPARE and op.kind in _NEED_IMAGES:
-            images = _images_of(view, group, in_use=op.kind is OperationKind.MOVE)
+            images = _prefetch_request(view, group, in_use=op.kind is OperationKind.MOVE)
             await self._client.call(op.target, images, addrs)
         for node_id, request in calls:
             message = (
-                _verification(view, group, op, request)
+                _verify_request(view, group, op, request)
                 if isinstance(request, TryVolumes)
                 else request
             )
@@ -227,26 +227,26 @@ class VolumeController(LeaderTask):
         return reply
 
     def _start_copy_checks(self, nursery: trio.Nursery, ident: str) -> None:
-        """Ask the node of a copy after each round, update and return. Copies do not wait for it."""
+        """Check each copy after a new snapshot, an image change or its node's return."""
         view, group = self._replica.view, self._group(ident)
         if group is None or not group.copies or view.format < formats.V0_3:
             return
-        request = _images_of(view, group, in_use=False)
+        request = _prefetch_request(view, group, in_use=False)
         images = {task.spec.container.image for task in request.tasks}
         checked = self._checked.setdefault(ident, {})
         for node_id, copy in {copy.node_id: copy for copy in group.copies}.items():
             node = view.node(node_id)
-            subject = (copy.snapshot, images, node and node.status.since)
-            is_due = is_ready(view, node_id) and checked.get(node_id) != subject
+            inputs = (copy.snapshot, images, node and node.status.since)
+            is_due = is_ready(view, node_id) and checked.get(node_id) != inputs
             if is_due and (ident, node_id) not in self._checking:
-                checked[node_id] = subject
+                checked[node_id] = inputs
                 self._checking.add((ident, node_id))
                 nursery.start_soon(self._check_copy, ident, copy, request)
 
     async def _check_copy(self, ident: str, copy: VolumeCopy, request: PrefetchImages) -> None:
-        """Could the tasks start on a copy? A node that does not answer is asked the next time."""
+        """Record whether tasks could start on a copy. An unreachable node is checked next time."""
         with suppress(SwarmletError):
-            is_there, error = await self._ask_holder(copy, request)
+            is_there, error = await self._probe_copy(copy, request)
             while group := self._group(ident):
                 view = self._replica.view
                 command = operations.note_copy(
@@ -257,8 +257,8 @@ class VolumeController(LeaderTask):
         self._checking.remove((ident, copy.node_id))
         self._mark_dirty([ident])
 
-    async def _ask_holder(self, copy: VolumeCopy, request: PrefetchImages) -> tuple[bool, str]:
-        """Whether a node has its copy, and why it cannot get the images. Raises SwarmletError."""
+    async def _probe_copy(self, copy: VolumeCopy, request: PrefetchImages) -> tuple[bool, str]:
+        """Whether a copy exists, and its node's image pull error. Raises SwarmletError."""
         addrs = await self._client.addresses()
         listed = (await self._client.call(copy.node_id, ListVolumes(), addrs)).volumes
         if not {v.name for v in listed if copy.snapshot in v.snapshots}.issuperset(copy.names):
@@ -272,28 +272,28 @@ class VolumeController(LeaderTask):
         return True, ""
 
 
-def _images_of(view: StoreView, group: VolumeGroup, *, in_use: bool) -> PrefetchImages:
-    """A request for the images of the wanted tasks; with ``in_use``, only of those that run."""
-    wanted = [task for task in tasks_of(view, *group.names) if task.is_active]
+def _prefetch_request(view: StoreView, group: VolumeGroup, *, in_use: bool) -> PrefetchImages:
+    """A request to pull the images of a group's active tasks; with ``in_use``, of running ones."""
+    active = [task for task in tasks_of(view, *group.names) if task.is_active]
     if in_use:
-        wanted = [task for task in wanted if task.running_at]
-    elif successors := [t for t in wanted if not (t.node_id and is_lost(view, t.node_id))]:
-        wanted = successors
-    tasks = {task.spec.container.image: task for task in wanted}.values()
+        active = [task for task in active if task.running_at]
+    elif successors := [t for t in active if not (t.node_id and is_lost(view, t.node_id))]:
+        active = successors
+    tasks = {task.spec.container.image: task for task in active}.values()
     return PrefetchImages(tuple(build_assignment(view, task) for task in tasks))
 
 
-def _verification(
+def _verify_request(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, trial: TryVolumes
 ) -> VerifyBackup:
-    """Add what a node needs to start the service. Raises NotFound."""
+    """Build a VerifyBackup request with the service's task and secrets. Raises NotFound."""
     service = view.service(op.backup.service_id) if op.backup else None
     if service is None:
         raise NotFound("its service was removed")
     tasks = [task for task in tasks_of(view, *group.names) if task.service_id == service.id]
     slot = dict(group.owners).get(service.id) or next((task.number for task in tasks), 1)
     task = service_assignment(view, service, slot, op.target)
-    # The image store serves a cached image only for a task that it knows.
-    known = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
-    task = replace(task, task_id=next(known, ""))
+    # The image store serves a cached image only for an existing task.
+    same_image = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
+    task = replace(task, task_id=next(same_image, ""))
     return VerifyBackup(trial, task, all_payloads(view, task.spec))

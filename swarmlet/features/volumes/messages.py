@@ -23,7 +23,7 @@ class PrefetchImages(msgspec.Struct, frozen=True, tag=True):
 
 
 class VerifyBackup(msgspec.Struct, frozen=True, tag=True):
-    """A trial, with the container that it starts."""
+    """Restore a backup into temporary volumes, and test it by starting the task's container."""
 
     trial: TryVolumes
     task: Assignment
@@ -31,7 +31,7 @@ class VerifyBackup(msgspec.Struct, frozen=True, tag=True):
 
 
 class TransferStep(msgspec.Struct, frozen=True):
-    """What a sender asks of the receiver, each on a stream of its own."""
+    """A request from the sender of a volume to its receiver. Each has its own stream."""
 
     action: Literal["token", "rsync", "flush", "seal"]
     name: VolumeName
@@ -41,7 +41,7 @@ class TransferStep(msgspec.Struct, frozen=True):
 
 
 class VolumeOutdated(FailedPrecondition):
-    """A primary's volume is missing, or is not the one that the cluster has stamped."""
+    """A primary volume is missing, or its stamp is lower than the one stored in the cluster."""
 
 
 ManagerRequest = VolumeRequest | PrefetchImages | VerifyBackup

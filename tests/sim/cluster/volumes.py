@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 from swarmlet.agent.volumes import pause
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import clones, files, still, transfer
+from swarmlet.features.volumes.node import clones, files, quiesce, transfer
 
 from tests.sim.cluster.edges import here, returning
 from tests.sim.cluster.engine import WRITES
@@ -42,7 +42,7 @@ class Volumes:
             (files, "_SPACE_CHECK", 5.0),
             (files, "SETTLE_TIME", -1),  # each write changes the size of its file
             (files, "changed_between", returning([])),
-            (still, "has_reflinks", lambda _: here().name in {"n1", "n3"}),
+            (quiesce, "has_reflinks", lambda _: here().name in {"n1", "n3"}),
             (clones.FolderCloner, "prepare", lambda _: None),
             (clones.FolderCloner, "finish", lambda own, clone: shutil.copytree(own._source, clone)),
             (transfer, "_run_on", lambda stream, program: program(stream)),

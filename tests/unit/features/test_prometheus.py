@@ -1,4 +1,4 @@
-"""Queries give one finite number or a reason."""
+"""A Prometheus query returns one finite number, or fails with a reason."""
 
 import json
 from contextlib import suppress
@@ -54,17 +54,17 @@ WRONG = {
 
 
 @pytest.mark.parametrize("reason", WRONG)
-async def test_any_other_answer_is_explained(nursery, reason):
+async def test_an_unusable_prometheus_response_fails_with_its_reason(nursery, reason):
     with pytest.raises(QueryFailed, match=reason):
         await prometheus.query(await serve(nursery, WRONG[reason]), "up")
 
 
-async def test_a_server_that_hangs_is_given_up(nursery, autojump_clock):
+async def test_a_query_to_a_hanging_server_times_out(nursery, autojump_clock):
     with pytest.raises(QueryFailed, match="did not answer within 5 s"):
         await prometheus.query(await serve(nursery, None), "up")
 
 
-async def test_a_range_has_only_finite_values(nursery):
+async def test_a_range_query_drops_values_that_are_not_finite(nursery):
     values = [[10, "1"], [20, "NaN"], [30, "+Inf"]]
     server = await serve(nursery, answer("matrix", [{"values": values}]))
     assert await prometheus.query_range(server, "up", start=10, end=30, step=10) == {10: 1}
@@ -77,6 +77,6 @@ def test_a_url_has_a_default_port_and_a_prefix():
 @pytest.mark.parametrize(
     "url", ["", "p:9090", "ftp://p", "http://", "http://p:x", "http://p/a b", "http://a:b@p"]
 )
-def test_other_urls_are_refused(url):
+def test_malformed_prometheus_urls_are_refused(url):
     with pytest.raises(ValueError, match="URL"):
         parse_server(url)

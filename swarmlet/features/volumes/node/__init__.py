@@ -1,1 +1,1 @@
-"""What a node does with its volumes: copy, back up, restore and remove them."""
+"""A node's work on its volumes: copies, backups, restores and removal."""

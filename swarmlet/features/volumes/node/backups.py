@@ -16,8 +16,8 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository, RepositoryMissing
-from swarmlet.features.volumes.node.still import StillVolumes
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.retention import Retention
 from swarmlet.model.volume_labels import is_archive
@@ -26,38 +26,42 @@ from swarmlet.model.volumes import BackupRecord
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND, Instant
 
-#: Seconds for the command before a backup.
+#: Timeout in seconds for the command that runs before a backup.
 COMMAND_TIMEOUT: Final = 3600.0
 
 TAR: Final = ("tar", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 
-#: Without a pause, files vanish under restic. So many passes may find that.
+#: Attempts at a backup without a pause, during which files may vanish under restic.
 _LIVE_PASSES: Final = 3
 
 
 class _Saved(NamedTuple):
-    """A snapshot that has all files. Only one with the time of reading can be a parent."""
+    """A complete restic snapshot. It can be a parent only with ``read``, its period of reading."""
 
     id: str
     read: tuple[int, int] | None = None
 
 
 class VolumeBackups:
-    """The backups of one node. Methods raise SwarmletError or OSError."""
+    """Backs up this node's volumes. Methods raise SwarmletError or OSError."""
 
     def __init__(
-        self, engine: Engine, storage: VolumeStorage, pauser: ContainerPauser, still: StillVolumes
+        self,
+        engine: Engine,
+        storage: VolumeStorage,
+        pauser: ContainerPauser,
+        quiescer: VolumeQuiescer,
     ) -> None:
         self._engine = engine
         self._storage = storage
         self._pauser = pauser
-        self._still = still
+        self._quiescer = quiescer
 
     async def back_up(self, request: BackUpVolumes) -> VolumeReply:
-        """Run the command, if a task runs, and make a backup."""
+        """Run the backup command, if a task is running, and make a backup."""
         spec = request.backup
         if request.is_scheduled and spec.pause:
-            await self._still.refuse_futile_pause(request.names, request.max_pause, "backup")
+            await self._quiescer.refuse_futile_pause(request.names, request.max_pause, "backup")
         write = self._to_archive if is_archive(spec.repository) else self._to_repository
         reply = await write(request)
         if spec.command and not request.container:
@@ -99,11 +103,11 @@ class VolumeBackups:
 
         try:
             if request.backup.pause:
-                clone = await self._still.can_clone(request.names)
-                async with self._still.held(
+                clone = await self._quiescer.can_clone(request.names)
+                async with self._quiescer.quiesce(
                     request.names, request.max_pause, purpose="backup", clone=clone
-                ) as still:
-                    await write(still.folders.values())
+                ) as quiesced:
+                    await write(quiesced.folders.values())
             else:  # tar ends with 1 if files changed, and with 2 if it could not read some
                 await write([await self._storage.folder(name) for name in request.names], [1])
             await files.run("sync", str(partial))
@@ -135,10 +139,10 @@ class VolumeBackups:
                 "name; they are kept, and swarmlet volume backups lists them"
             )
         retention = spec.retention or Retention(last=spec.keep)
-        doomed = expired(backups, names, retention, since) - {request.verified_id}
+        expired_ids = expired(backups, names, retention, since) - {request.verified_id}
         try:
-            await repository.forget(names, backups, doomed)
-        except FailedPrecondition as exc:  # it needs the repository for itself
+            await repository.forget(names, backups, expired_ids)
+        except FailedPrecondition as exc:  # a prune needs an exclusive lock
             warnings.append(f"older ones stay until the next backup: {exc.message}")
         ident = backups[-1].id
         return VolumeReply(
@@ -157,9 +161,11 @@ class VolumeBackups:
     ) -> _Saved:
         names, seconds = request.names, request.max_pause
         after = earlier[-1].data_at if earlier else Instant(0)
-        if request.backup.pause and await self._still.can_clone(names):
-            async with self._still.held(names, seconds, purpose="backup", clone=True) as still:
-                clones = still.folders.values()
+        if request.backup.pause and await self._quiescer.can_clone(names):
+            async with self._quiescer.quiesce(
+                names, seconds, purpose="backup", clone=True
+            ) as quiesced:
+                clones = quiesced.folders.values()
                 return _Saved(await repository.save("unchecked", clones, parent="", after=after))
         folders = [await self._storage.folder(name) for name in names]
         parent = await self._trusted_parent(folders, earlier)
@@ -169,27 +175,31 @@ class VolumeBackups:
         if not request.backup.pause:
             ident = await _save_live(repository, folders, parent, after)
             return _Saved(ident, (began_at, files.file_clock()))
-        # The first pass runs beside the tasks, so the pause covers only what changed since.
+        # The first pass runs while tasks do, so the pause covers only what changed since.
         parent = await repository.save(
             "warm-up", folders, parent=parent, after=after, allowed=[INCOMPLETE]
         )
         settled = {name: scan.settled for name, scan in before.items()}
-        async with self._still.held(
+        async with self._quiescer.quiesce(
             names, seconds, purpose="backup", clone=False, signatures=settled
-        ) as still:
-            for name, folder in still.folders.items():
-                await files.renew_ctimes(folder, still.scans[name].changed)
-                still.scans[name] = await files.scan(folder)
+        ) as quiesced:
+            for name, folder in quiesced.folders.items():
+                await files.renew_ctimes(folder, quiesced.scans[name].changed)
+                quiesced.scans[name] = await files.scan(folder)
             ident = await repository.save(
-                "unchecked", folders, parent=parent, after=after, process_group=still.process_group
+                "unchecked",
+                folders,
+                parent=parent,
+                after=after,
+                process_group=quiesced.process_group,
             )
         return _Saved(ident, (began_at, files.file_clock()))
 
     async def _trusted_parent(self, folders: Sequence[Path], earlier: Sequence[Backup]) -> str:
-        """The backup whose files restic need not read again, if their ctimes are the same.
+        """Return the parent backup, whose files restic skips if their ctimes are unchanged.
 
-        A write to a mapped page that is dirty already sets no ctime. So the files that changed
-        while that backup was read get a new one.
+        A write to a mapped page that is already dirty sets no ctime. So the files that changed
+        while the parent was read get a new ctime here.
         """
         parent = earlier[-1] if earlier else None
         if parent is None or parent.read is None:
@@ -197,7 +207,7 @@ class VolumeBackups:
         began_at, ended_at = parent.read
         changed = {f: await files.changed_between(f, began_at, ended_at) for f in folders}
         if any(changed.values()):
-            async with self._pauser.between_pauses():  # a copy would take it for a write
+            async with self._pauser.between_pauses():  # else a copy would see it as a write
                 for folder, paths in changed.items():
                     await files.renew_ctimes(folder, paths)
             await trio.sleep(files.SETTLE_TIME / SECOND)  # else they are read in the pause
@@ -205,7 +215,7 @@ class VolumeBackups:
 
 
 async def _open_as_before(repository: Repository, request: BackUpVolumes) -> str:
-    """Make a repository only for the first backup. Returns its identifier."""
+    """Open the repository of the earlier backups, or create the first one. Returns its ID."""
     last = None if request.backup.is_new else request.last
     advice = (
         "mount or restore its storage, or begin anew: "
@@ -229,7 +239,7 @@ async def _open_as_before(repository: Repository, request: BackUpVolumes) -> str
 async def _save_live(
     repository: Repository, folders: Sequence[Path], parent: str, after: Instant
 ) -> str:
-    """Without a pause: only a pass that could read every file that it found counts."""
+    """Back up without a pause, retrying until one pass can read every file that it finds."""
     for _ in range(_LIVE_PASSES - 1):
         try:
             return await repository.save("unchecked", folders, parent=parent, after=after)
@@ -242,9 +252,9 @@ async def _save_live(
 def expired(
     backups: Sequence[Backup], names: Collection[str], retention: Retention, since: Instant
 ) -> set[str]:
-    """The backups of these volumes that ``retention`` does not keep.
+    """The IDs of the backups of these volumes that ``retention`` does not keep.
 
-    The newest one of each volume stays, also of one that is no longer saved with them.
+    Each volume's newest backup stays, even if that volume has left the group.
     """
     own = [b for b in backups if b.data_at >= since and not set(names).isdisjoint(b.names)]
     kept = set({name: backup.id for backup in backups for name in backup.names}.values())

@@ -1,9 +1,8 @@
-"""Clones files by reflink, so that little of the work is left for the pause. All of it blocks.
+"""Clones files by reflink, leaving little work for the pause of containers. All calls block.
 
-A reflink takes time for each extent, and each write to a file that has a clone makes new ones. A
-database of 2 GiB soon has a hundred thousand, which take seconds. So such a file is cloned in
-advance, piece by piece, while its tasks run. A block that two files share is never written in
-place: during the pause, only those ranges are cloned again whose blocks differ.
+A reflink takes time for each extent, and each write to a cloned file makes new extents. A database
+of 2 GiB soon has 100,000, which take seconds. So such a file is cloned in advance, while its tasks
+run. A shared block is never written in place, so the pause clones only the ranges that differ.
 """
 
 import ctypes
@@ -30,19 +29,19 @@ _RANGE: Final = struct.Struct("qQQQ")
 _MAP: Final = struct.Struct("QQIIII")
 _EXTENT: Final = struct.Struct("QQQ16xI12x")
 
-#: The flags "last" and "shared". With any other, the address does not say what an extent holds.
+#: The flags "last" and "shared". With any other, an extent's address does not identify its data.
 _PLAIN: Final = 0x1 | 0x2000
 
-#: Extents in one question to the kernel.
+#: Extents per FIEMAP call.
 _BATCH: Final = 1024
 
-#: Bytes in one step. Writers to the file wait for a step, so it is kept to milliseconds.
+#: Bytes per clone call. Writers to the file wait for each call, so it must take milliseconds.
 _STEP: Final = 16 << 20
 
 #: Files with fewer extents are cloned as a whole.
 MANY_EXTENTS: Final = 256
 
-#: Passes in advance. The second catches up with the writes during the first.
+#: Clone passes before the pause. The second catches up with the writes during the first.
 _PASSES: Final = 2
 
 
@@ -57,7 +56,7 @@ def has_reflinks(folder: Path) -> bool:
 
 @contextmanager
 def _opened(path: Path, flags: int) -> Generator[int]:
-    """A task may have put a link or a pipe in the place of a file."""
+    """Open a file without following links or blocking: a task may have replaced the file."""
     descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, 0o600)
     try:
         yield descriptor
@@ -68,16 +67,16 @@ def _opened(path: Path, flags: int) -> Generator[int]:
 def _extents(descriptor: int) -> Iterator[tuple[int, int, int]]:
     """Start, end and address of each plain extent of a file, in order."""
     ioctl = ctypes.CDLL(None, use_errno=True).ioctl
-    buffer, start, found = bytearray(_MAP.size + _BATCH * _EXTENT.size), 0, _BATCH
-    while found == _BATCH:
+    buffer, start, mapped = bytearray(_MAP.size + _BATCH * _EXTENT.size), 0, _BATCH
+    while mapped == _BATCH:
         _MAP.pack_into(buffer, 0, start, (1 << 62) - start, 0, 0, _BATCH, 0)
-        # It may wait for the file's lock, and fcntl.ioctl would hold Python's with a large buffer.
+        # The call may wait for the file's lock, and fcntl.ioctl holds the GIL with a large buffer.
         if ioctl(
             descriptor, ctypes.c_ulong(_FIEMAP), (ctypes.c_char * len(buffer)).from_buffer(buffer)
         ):
             raise OSError(ctypes.get_errno(), "the extents of a file cannot be read")
-        found = _MAP.unpack_from(buffer)[3]
-        records = buffer[_MAP.size : _MAP.size + found * _EXTENT.size]
+        mapped = _MAP.unpack_from(buffer)[3]
+        records = buffer[_MAP.size : _MAP.size + mapped * _EXTENT.size]
         for offset, address, length, flags in _EXTENT.iter_unpack(records):
             start = offset + length
             if not flags & ~_PLAIN:
@@ -104,14 +103,14 @@ def differences(
 
 
 class _EarlyClone:
-    """A clone that was made while its file was written. It knows its own extents."""
+    """A clone made while its source was still being written, with a record of its extents."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._numbers = array("Q")
 
     def catch_up(self, source: int, *, is_last: bool) -> None:
-        """Make it equal to the file, if nothing writes to that meanwhile. Raises OSError."""
+        """Clone the ranges that differ from the source. Exact if nothing writes. Raises OSError."""
         os.fdatasync(source)  # else a write may have no block of its own yet
         status = os.fstat(source)
         # The last block may be partial, and can be cloned only as the end of a file.
@@ -143,11 +142,11 @@ class FolderCloner:
         self._early: dict[int, _EarlyClone] = {}
 
     def _files(self) -> Iterator[tuple[str, os.stat_result]]:
-        found = walk(os.fsencode(self._source))
-        return ((os.fsdecode(path), s) for path, s in found if stat.S_ISREG(s.st_mode))
+        entries = walk(os.fsencode(self._source))
+        return ((os.fsdecode(path), s) for path, s in entries if stat.S_ISREG(s.st_mode))
 
     def prepare(self) -> None:
-        """Clone the fragmented files, while tasks run. What fails now is done in the pause."""
+        """Clone fragmented files while tasks run. Files that fail are cloned during the pause."""
         if _has_slow_extent_maps(self._source):
             return
         self._scratch.mkdir()
@@ -160,10 +159,10 @@ class FolderCloner:
                     early.catch_up(source, is_last=False)
 
     def finish(self, target: Path) -> None:
-        """Put the regular files below ``target``, without their attributes. Raises OSError.
+        """Clone the regular files into ``target``, without their attributes. Raises OSError.
 
-        Each name becomes a file of its own. ``cp --attributes-only`` links them again, and before
-        coreutils 9.0 it would empty a file that has several names already.
+        Hard links become separate files. ``cp --attributes-only`` links them again, and before
+        coreutils 9.0 it would empty a file that already has several links.
         """
         target.mkdir(parents=True)
         for relative, status in self._files():
@@ -179,12 +178,9 @@ class FolderCloner:
 
 
 def _has_slow_extent_maps(folder: Path) -> bool:
-    """Before Linux 6.1, btrfs takes longer to list shared extents than to clone them.
-
-    Unlike XFS, it gives its files no number of a real device.
-    """
+    """Whether this is btrfs before Linux 6.1, where listing extents is slower than cloning."""
     kernel = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-    return kernel < (6, 1) and os.major(folder.stat().st_dev) == 0
+    return kernel < (6, 1) and os.major(folder.stat().st_dev) == 0  # XFS has a real device
 
 
 def _is_fragmented(descriptor: int) -> bool:

@@ -18,13 +18,13 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.sizes import format_bytes
 from swarmlet.runtime import packages
 
-#: A file that changed less than so many nanoseconds ago may change again with the same ctime.
+#: A file that changed within this many nanoseconds may change again with the same ctime.
 SETTLE_TIME: Final = 1_100_000_000
 
 #: Bytes that a transfer leaves free on the target, whose tasks and Raft log need the disk too.
 RESERVE: Final = 256 << 20
 
-#: Seconds between two looks at a disk that is being filled.
+#: Seconds between checks of the free space on a disk that is being filled.
 _SPACE_CHECK: Final = 0.05
 
 #: Bytes that count as progress. An idle program's runtime reads and writes a few.
@@ -36,22 +36,21 @@ _T = TypeVar("_T")
 
 
 def file_clock() -> int:
-    """The time by the clock that the kernel stamps files with."""
+    """The current time of the clock that the kernel uses for file timestamps."""
     return time.time_ns()
 
 
 class FileScan:
-    """One walk through a folder.
+    """The files of a folder that changed since an earlier scan, found by their signatures.
 
-    The signature of a file is a hash of its path, inode, size and ctime. Unlike an mtime, a ctime
-    cannot be set back.
+    A signature hashes a file's path, inode, size and ctime, which unlike mtime cannot be set back.
     """
 
     def __init__(self, root: Path, signatures: Iterable[int]) -> None:
         #: Relative paths whose signatures are new, and the disk space that they take.
         self.changed: list[bytes] = []
         self.changed_size = 0
-        #: The given signatures that are still there, and the new ones that can be relied on.
+        #: The earlier signatures that still match, and the new ones older than SETTLE_TIME.
         self.unchanged = array("q")
         self.settled = array("q")
         self.fingerprint = 0
@@ -74,7 +73,7 @@ class FileScan:
 
 
 def walk(root: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
-    """All that is below a folder, each with its relative path. Only for a thread of trio."""
+    """Yield the relative path and status of everything in a folder. Call it in a trio thread."""
     folders = [root]
     while folders:
         trio.from_thread.check_cancelled()
@@ -91,45 +90,37 @@ def walk(root: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
 
 
 async def in_own_thread(work: Callable[[], _T]) -> _T:
-    """Do long work on files. Raft's writes to disk must not queue behind it."""
+    """Run long file work in a thread of its own, so that Raft's writes do not queue behind it."""
     return await trio.to_thread.run_sync(work, limiter=trio.CapacityLimiter(1))
 
 
 async def scan(root: Path, signatures: Iterable[int] = ()) -> FileScan:
-    """Walk a folder in a thread."""
+    """Scan a folder in a thread, for files that match none of the ``signatures``."""
     return await in_own_thread(lambda: FileScan(root, signatures))
 
 
 async def changed_between(root: Path, start: int, end: int) -> list[bytes]:
-    """The regular files whose last change was about within a time of :func:`file_clock`."""
+    """The regular files whose ctime is between two times, give or take SETTLE_TIME."""
     times = range(start - SETTLE_TIME, end + SETTLE_TIME)
-    found = walk(os.fsencode(root))
+    entries = walk(os.fsencode(root))
     return await in_own_thread(
-        lambda: [path for path, s in found if stat.S_ISREG(s.st_mode) and s.st_ctime_ns in times]
+        lambda: [path for path, s in entries if stat.S_ISREG(s.st_mode) and s.st_ctime_ns in times]
     )
 
 
 async def renew_ctimes(root: Path, paths: Collection[bytes]) -> None:
     """Give files a new ctime, so that restic reads them again. Only their atime changes with it."""
-    argv = (
-        "xargs",
-        "--null",
-        "--no-run-if-empty",
-        "touch",
-        "-a",
-        "--no-create",
-        "--no-dereference",
-    )
-    await run(*argv, stdin=b"\0".join(paths), cwd=root)
+    touch = ("touch", "-a", "--no-create", "--no-dereference")
+    await run("xargs", "--null", "--no-run-if-empty", *touch, stdin=b"\0".join(paths), cwd=root)
 
 
 async def dig_holes(root: Path, from_size: int) -> None:
-    """Make the zeros of large files holes. Programs are left alone: it drops their capabilities."""
-    found = walk(os.fsencode(root))
+    """Make large files sparse, except executables, which would lose their capabilities."""
+    entries = walk(os.fsencode(root))
     large = await in_own_thread(
         lambda: [
             (root / os.fsdecode(path), s)
-            for path, s in found
+            for path, s in entries
             if stat.S_ISREG(s.st_mode) and s.st_size >= from_size and not s.st_mode & 0o111
         ]
     )
@@ -140,7 +131,7 @@ async def dig_holes(root: Path, from_size: int) -> None:
 
 
 def relative_folders(folders: Iterable[Path]) -> list[str]:
-    """``NAME/_data`` of each: what a backup calls the folder of a volume."""
+    """The path of each volume's folder in a backup: ``NAME/_data``."""
     return [f"{folder.parent.name}/{folder.name}" for folder in folders]
 
 
@@ -158,7 +149,7 @@ def require_program(name: str) -> None:
 
 
 class ProgramFailed(FailedPrecondition):
-    """A program has ended with an error."""
+    """A subprocess exited with an error status."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -189,7 +180,7 @@ class _Watchdog:
 
 
 async def _bytes_moved(pid: int) -> int:
-    """What a process has read and written, in files and sockets; -1 if the kernel does not say."""
+    """The bytes that a process has read and written, or -1 if the kernel does not report them."""
     try:
         words = (await trio.Path(f"/proc/{pid}/io").read_text()).split()
     except OSError:
@@ -203,17 +194,17 @@ async def run(
     silence: float = math.inf,
     **options: Any,  # noqa: ANN401 - those of Popen
 ) -> bytes:
-    """Run a program and return its output. Raises ProgramFailed with what it said.
+    """Run a program and return its output. Raises ProgramFailed with its stderr.
 
-    It is ended if it makes no progress for ``silence`` seconds, at the latest after twice that.
+    It is killed if it makes no progress for ``silence`` seconds, at the latest after twice that.
     """
     watchdog = _Watchdog(silence)
-    # A cancellation closes the pipes, and SIGPIPE would end a program that says it is cleaning up.
+    # A cancellation closes the pipes, and SIGPIPE would kill a program that logs its cleanup.
     cleans_up = "deliver_cancel" in options
     with os.fdopen(os.memfd_create("stderr"), "rb") as errors:  # noqa: ASYNC231 - in memory
         options |= {"stderr": errors} if cleans_up else {"capture_stderr": True}
-        async with _beside(watchdog.run):
-            done = await trio.run_process(
+        async with _in_background(watchdog.run):
+            process = await trio.run_process(
                 argv,
                 capture_stdout="stdout" not in options,
                 check=False,
@@ -221,19 +212,19 @@ async def run(
                 **options,
             )
         errors.seek(0)
-        stderr = errors.read() if cleans_up else done.stderr
-    if done.returncode and done.returncode not in allowed:
-        said = " ".join(stderr.decode(errors="replace").split())[:_MAX_ERROR]
-        end = f"ended with status {done.returncode}"
+        stderr = errors.read() if cleans_up else process.stderr
+    if process.returncode and process.returncode not in allowed:
+        detail = " ".join(stderr.decode(errors="replace").split())[:_MAX_ERROR]
+        end = f"ended with status {process.returncode}"
         if watchdog.has_killed:
             end = f"made no progress for {silence:g} s"
-        raise ProgramFailed(f"{argv[0]} {end}{said and ': '}{said}", done.returncode)
-    return done.stdout
+        raise ProgramFailed(f"{argv[0]} {end}{detail and ': '}{detail}", process.returncode)
+    return process.stdout
 
 
 @asynccontextmanager
-async def _beside(watch: Callable[[], Awaitable[None]]) -> AsyncGenerator[None]:
-    """Run a watcher while the body runs. The body's error is raised as it is, not in a group."""
+async def _in_background(watch: Callable[[], Awaitable[None]]) -> AsyncGenerator[None]:
+    """Run ``watch`` during the block. The block's error is raised as it is, not in a group."""
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch)
@@ -253,7 +244,7 @@ async def free_space(folder: Path) -> int:
 
 @asynccontextmanager
 async def keeping_reserve(folder: Path) -> AsyncGenerator[None]:
-    """End the body with FailedPrecondition before the disk of a folder is full."""
+    """Cancel the block with FailedPrecondition if a folder's disk has less than RESERVE free."""
     failure = FailedPrecondition(
         f"it would leave less than {format_bytes(RESERVE)} free in {folder}"
     )
@@ -267,7 +258,7 @@ async def keeping_reserve(folder: Path) -> AsyncGenerator[None]:
 
     if await free_space(folder) < RESERVE:
         raise failure
-    async with _beside(watch):
+    async with _in_background(watch):
         with scope:
             yield
     if scope.cancelled_caught:
@@ -280,6 +271,6 @@ async def flush(path: Path) -> None:
 
 
 async def remove(*paths: Path) -> None:
-    """Remove folders of any depth."""
+    """Remove folders recursively."""
     if paths:
         await run("rm", "-rf", "--one-file-system", "--", *paths)

@@ -1,9 +1,8 @@
-"""A repository of restic, from version 0.12 on.
+"""A client for a restic repository, for restic 0.12 and later.
 
-restic saves a snapshot even if it could not read all files. So each one begins as
-``unchecked:NAME`` and gets the tag ``volume:NAME`` when it is known to be whole. A change of tags
-needs the repository for itself; while the lock of a lost node prevents that, a small second
-snapshot with the tag ``confirms:ID`` says the same.
+restic saves a snapshot even if it could not read all files. So each is tagged ``unchecked:NAME``
+first, and ``volume:NAME`` once it is known to be complete. Retagging needs an exclusive lock; while
+a lost node's lock prevents that, a small snapshot tagged ``confirms:ID`` marks it instead.
 """
 
 import datetime as dt
@@ -25,22 +24,21 @@ from swarmlet.model.volume_labels import parse_backup_secret
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant
 
-#: The status if some files could not be read.
+#: restic's exit status if some files could not be read.
 INCOMPLETE: Final = 3
 
-#: Seconds without reads or writes after which a store counts as silent: at the first question, and
-#: during work, when restic may also compute for a long time.
-FIRST_SILENCE: Final = 45.0
-SILENCE: Final = 300.0
+#: Idle timeouts in seconds: for restic's first request, and for work, which may compute for long.
+FIRST_TIMEOUT: Final = 45.0
+IDLE_TIMEOUT: Final = 300.0
 
-#: What all versions say if they find no repository. Only 0.17 and later have a status for it, and
-#: they ask again for 15 minutes if a bucket is missing.
+#: The error text of all versions for a missing repository. Only 0.17 and later have an exit status
+#: for it, and they retry for 15 minutes if a bucket is missing.
 _NO_REPOSITORY: Final = re.compile("unable to open config file|bucket does not exist")
 
 #: Seconds for a cancelled restic to remove its lock.
 _UNLOCK_TIME: Final = 5.0
 
-#: Files from this size on are worth a look for holes.
+#: Files of at least this size are made sparse after a restore.
 _LARGE_FILE: Final = 4 << 20
 
 
@@ -52,7 +50,7 @@ class _Snapshot(msgspec.Struct):
     original: str = ""
 
     def values(self, kind: str) -> list[str]:
-        """What follows the colon in its tags of one kind."""
+        """The values of the snapshot's tags of the form ``kind:value``."""
         return [tag.partition(":")[2] for tag in self.tags if tag.startswith(f"{kind}:")]
 
 
@@ -80,7 +78,7 @@ class _File(msgspec.Struct):
 
 
 class Backup(NamedTuple):
-    """A snapshot that is whole. ``read`` is when its files were read, by the node's own clock."""
+    """A complete restic snapshot. ``read`` is the period of reading, by the node's own clock."""
 
     id: str
     data_at: Instant
@@ -89,9 +87,9 @@ class Backup(NamedTuple):
 
 
 def time_options(latest: Instant, now: Instant) -> tuple[str, ...]:
-    """Options of restic that date a backup after the latest one, also if a clock was wrong.
+    """The restic options that date a backup after the latest one, even if a clock was wrong.
 
-    Their times say which backups are forgotten, and which one is restored.
+    The order of backups decides which ones expire, and which one is restored.
     """
     if latest < now:
         return ()
@@ -100,7 +98,7 @@ def time_options(latest: Instant, now: Instant) -> tuple[str, ...]:
 
 
 class Repository:
-    """Methods raise FailedPrecondition with restic's words."""
+    """A restic repository. Methods raise FailedPrecondition with restic's error message."""
 
     def __init__(self, location: str, secret: bytes, cache: Path) -> None:
         files.require_program("restic")
@@ -112,7 +110,7 @@ class Repository:
         self._env = {**os.environ, **credentials, **settings}
         self._snapshots: list[_Snapshot] = []
 
-    async def _run(self, *argv: str, silence: float = SILENCE, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
+    async def _run(self, *argv: str, silence: float = IDLE_TIMEOUT, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
         if options.get("process_group") is None:  # else paused tasks would wait for its end
             options["deliver_cancel"] = _interrupt
         return await files.run("restic", *argv, env=self._env, silence=silence, **options)
@@ -120,31 +118,31 @@ class Repository:
     # --- the repository -------------------------------------------------------------------------
 
     async def open(self, *, create: bool) -> str:
-        """Prepare to write, and return the repository's identifier."""
+        """Open or create the repository for writing, and return its ID."""
         try:
-            config = await self._run("cat", "config", "--no-lock", silence=FIRST_SILENCE)
+            config = await self._run("cat", "config", "--no-lock", silence=FIRST_TIMEOUT)
         except FailedPrecondition as exc:
             if not _NO_REPOSITORY.search(exc.message):
                 raise
             if not create:
                 raise RepositoryMissing(exc.message) from exc
             with trio.CancelScope(shield=True):  # a key without its config ruins the next try
-                await self._run("init", silence=FIRST_SILENCE)
+                await self._run("init", silence=FIRST_TIMEOUT)
             return await self.open(create=False)
         await self._run("unlock")  # only the locks of dead processes
         return msgspec.json.decode(config, type=_Config).id
 
     async def backups(self) -> list[Backup]:
         """The complete backups of all volumes, the oldest first."""
-        output = await self._run("snapshots", "--json", "--no-lock", silence=FIRST_SILENCE)
+        output = await self._run("snapshots", "--json", "--no-lock", silence=FIRST_TIMEOUT)
         self._snapshots = msgspec.json.decode(output, type=list[_Snapshot] | None) or []
         confirmed = {ident for s in self._snapshots for ident in s.values("confirms")}
-        found = [
+        complete = [
             Backup(snapshot.id, parse_instant(snapshot.time), tuple(names), _read_times(snapshot))
             for snapshot in self._snapshots
             if (names := snapshot.values("unchecked" if snapshot.id in confirmed else "volume"))
         ]
-        return sorted(found, key=lambda backup: backup.data_at)
+        return sorted(complete, key=lambda backup: backup.data_at)
 
     # --- writing --------------------------------------------------------------------------------
 
@@ -157,7 +155,7 @@ class Repository:
         after: Instant,
         **options: Any,  # noqa: ANN401 - those of files.run
     ) -> str:
-        """Make a snapshot that is dated ``after`` a time; returns the start of its identifier.
+        """Make a snapshot with a time later than ``after``, and return its short ID.
 
         Files count as unchanged if their size, inode and ctime are those in ``parent``.
         """
@@ -176,7 +174,7 @@ class Repository:
     async def confirm(
         self, ident: str, names: Iterable[str], read: tuple[int, int] | None
     ) -> list[Backup]:
-        """Make a snapshot count as a backup; returns all backups, this one last."""
+        """Mark a snapshot as a complete backup. Returns all backups, this one last."""
         tags = [
             *(f"volume:{name}" for name in names),
             *([f"read:{read[0]}-{read[1]}"] if read else ()),
@@ -196,22 +194,17 @@ class Repository:
     async def forget(
         self, names: Collection[str], backups: Sequence[Backup], expired: Collection[str]
     ) -> None:
-        """Remove expired backups, and the snapshots of these volumes that never were backups."""
+        """Remove expired backups, and these volumes' snapshots that were never confirmed."""
         kept = {backup.id for backup in backups}.difference(expired)
-        doomed = [
+        ids = [
             snapshot.id
             for snapshot in self._snapshots
             if snapshot.id in expired
             or any(ident not in kept for ident in snapshot.values("confirms"))
-            or (
-                snapshot.id not in kept
-                and not {*snapshot.values("warm-up"), *snapshot.values("unchecked")}.isdisjoint(
-                    names
-                )
-            )
+            or (snapshot.id not in kept and _is_unconfirmed(snapshot, names))
         ]
-        if doomed:
-            await self._run("forget", *(["--prune"] if expired else []), *doomed)
+        if ids:
+            await self._run("forget", *(["--prune"] if expired else []), *ids)
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -234,7 +227,7 @@ class Repository:
         return [f"sparse file {file.path} {left_out}" for file in too_large]
 
     async def _too_large(self, backup: Backup, names: Collection[str], folder: Path) -> list[_File]:
-        """The largest files, without which the rest fits on the disk. They may be mostly holes."""
+        """The largest files, which must be left out for a restore to fit. They may be sparse."""
         room = await files.free_space(folder) - 2 * files.RESERVE
         output = await self._run("stats", "--json", "--no-lock", backup.id)
         if msgspec.json.decode(output, type=_Statistics).total_size <= room:
@@ -257,21 +250,25 @@ class Repository:
             '>(exec dd of="$3" bs=64K iflag=fullblock conv=sparse,excl status=none)'
         )
         argv = ("bash", "--norc", "-c", script, "restic", backup.id, file.path, str(target))
-        await files.run(*argv, env=self._env, silence=SILENCE)
+        await files.run(*argv, env=self._env, silence=IDLE_TIMEOUT)
         if (await target.stat()).st_size != file.size:
             raise FailedPrecondition(f"{file.path} could not be written in full")
         await trio.to_thread.run_sync(_set_attributes, Path(target), file)
 
 
 class RepositoryMissing(FailedPrecondition):
-    """There is no repository at a place, or it cannot be reached."""
+    """A restic repository does not exist, or cannot be reached."""
 
 
 async def _interrupt(process: trio.Process) -> None:
-    """Before 0.17, restic removes its lock only at SIGINT. Other nodes would wait for it."""
+    """Stop restic with SIGINT first: before 0.17, any other signal leaves its lock behind."""
     process.send_signal(signal.SIGINT)
     await trio.sleep(_UNLOCK_TIME)
     process.kill()
+
+
+def _is_unconfirmed(snapshot: _Snapshot, names: Collection[str]) -> bool:
+    return not {*snapshot.values("warm-up"), *snapshot.values("unchecked")}.isdisjoint(names)
 
 
 def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:

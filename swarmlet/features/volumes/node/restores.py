@@ -1,4 +1,4 @@
-"""Lists backups, and unpacks one: into snapshots, or into volumes that verify it."""
+"""Lists backups, and unpacks them into snapshots or into temporary volumes for verification."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
@@ -17,19 +17,19 @@ from swarmlet.model.volume_requests import FetchVolumes, ListBackups, ListedBack
 from swarmlet.model.volumes import BackupRecord
 from swarmlet.runtime.clock import Instant, format_time
 
-#: Starts the service with other volumes in place of its own; returns what it has passed.
+#: Starts a service on substitute volumes, and returns a description of the checks that passed.
 TryService = Callable[[VerifyBackup, Mapping[str, str]], Awaitable[str]]
 
 
 class _Unpacked(NamedTuple):
-    """A backup whose volumes are in ``NAME/_data`` below a folder."""
+    """An unpacked backup, whose volumes are in ``NAME/_data`` below a work folder."""
 
     backup: ListedBackup
     warnings: list[str]
 
 
 class VolumeRestores:
-    """The restores of one node. Methods raise SwarmletError or OSError."""
+    """Restores and verifies backups on this node. Methods raise SwarmletError or OSError."""
 
     def __init__(self, storage: VolumeStorage, try_service: TryService) -> None:
         self._storage = storage
@@ -42,11 +42,11 @@ class VolumeRestores:
     async def list_backups(self, request: ListBackups) -> VolumeReply:
         """The complete backups of a volume, the oldest first."""
         if is_archive(request.backup.repository):
-            found = [await _describe_archive(request.backup.repository)]
+            listed = [await _describe_archive(request.backup.repository)]
         else:
             backups = await (await self._repository(request)).backups()
-            found = [ListedBackup(backup.id, backup.data_at, backup.names) for backup in backups]
-        return VolumeReply(backups=tuple(b for b in found if request.name in b.names))
+            listed = [ListedBackup(backup.id, backup.data_at, backup.names) for backup in backups]
+        return VolumeReply(backups=tuple(b for b in listed if request.name in b.names))
 
     async def fetch(self, request: FetchVolumes) -> VolumeReply:
         """Unpack a backup into a snapshot of each of the volumes that it holds."""
@@ -55,7 +55,7 @@ class VolumeRestores:
         async with self._storage.work_folder() as work:
             backup, warnings = await self._unpack(request, work)
             folders = await _folders(request, work)
-            # Found out now, before tasks are stopped in vain.
+            # Check this now, before tasks are stopped in vain.
             await self._storage.require_only_tasks(replaced, running=True)
             for name, folder in folders.items():
                 await self._storage.adopt_snapshot(name, request.attempt, folder)
@@ -74,13 +74,13 @@ class VolumeRestores:
         )
 
     async def verify(self, request: VerifyBackup) -> VolumeReply:
-        """Start the service on a backup that was fetched."""
+        """Verify a fetched backup by starting the service on it."""
         trial = request.trial
         folders = {name: await self._storage.data(name, trial.snapshot) for name in trial.names}
         async with self._storage.temporary_volumes(folders, trial.attempt) as volumes:
             scans = [await files.scan(await self._storage.folder(v)) for v in volumes.values()]
             if not any(scan.has_files for scan in scans):
-                raise FailedPrecondition("it holds no file")  # a database would begin anew
+                raise FailedPrecondition("it holds no file")  # a database would initialise itself
             return VolumeReply(message=await self._try_service(request, volumes))
 
     async def _unpack(self, request: FetchVolumes, work: Path) -> _Unpacked:
@@ -105,7 +105,7 @@ class VolumeRestores:
         return _Unpacked(ListedBackup(chosen.id, chosen.data_at, chosen.names), warnings)
 
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
-        """Take volumes of this node for a backup. They stay as they are."""
+        """Copy local volumes into the work folder, as if they were an unpacked backup."""
         await self._storage.require_unused(names)
         modified_at = 0
         for name in names:
@@ -125,13 +125,13 @@ async def _describe_archive(path: str) -> ListedBackup:
 
 
 async def _folders(request: FetchVolumes, work: Path) -> dict[str, Path]:
-    """The unpacked data of each volume that the backup holds. It must hold the first."""
-    root, found = await trio.Path(work).resolve(), dict[str, Path]()
+    """The unpacked folder of each requested volume. Raises NotFound if the first is missing."""
+    root, folders = await trio.Path(work).resolve(), dict[str, Path]()
     for name in request.names:
         source = request.backup.sources.get(name, name)
         path = root / source / "_data"
         if await path.resolve() == path and await path.is_dir():  # a link would lead out of it
-            found[name] = Path(path)
-        elif not found:
+            folders[name] = Path(path)
+        elif not folders:
             raise NotFound(f"the backup does not hold volume {source}")
-    return found
+    return folders

@@ -22,8 +22,8 @@ from swarmlet.features.volumes.messages import (
     VolumeOutdated,
 )
 from swarmlet.features.volumes.node.backups import VolumeBackups
+from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
-from swarmlet.features.volumes.node.still import StillVolumes
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.features.volumes.node.transfer import VolumeReceiver, VolumeSender
 from swarmlet.features.volumes.node.verification import VerificationRunner
@@ -37,17 +37,17 @@ from swarmlet.runtime.clock import Instant
 
 log = structlog.get_logger(__name__)
 
-#: Transfers, and backups, that a node does at once; a drain may ask for dozens.
+#: Limit of parallel transfers, and of parallel backups. A drain may request dozens.
 PARALLEL: Final = 4
 
-#: Seconds between two tries to remove leftovers, while the engine is away.
+#: Retry delay in seconds for the removal of leftovers, while the engine is unavailable.
 _SWEEP_RETRY: Final = 10.0
 
 _SUPERSEDED: Final = "a later attempt has taken over"
 
 
 class VolumeServer(NodePart):
-    """This node's part in the operations on volumes."""
+    """Carries out volume operations on this node, for managers and for sending nodes."""
 
     def __init__(self, context: FeatureContext) -> None:
         self._engine = engine = context.engine
@@ -57,9 +57,9 @@ class VolumeServer(NodePart):
         self.protected: Collection[str] = self._ledger.protected
         self._storage = VolumeStorage(engine, self._ledger)
         self._receiver = VolumeReceiver(self._storage)
-        still = StillVolumes(self._storage, agent.pauser)
-        self._sender = VolumeSender(self._storage, still, context.nodes)
-        self._backups = VolumeBackups(engine, self._storage, agent.pauser, still)
+        quiescer = VolumeQuiescer(self._storage, agent.pauser)
+        self._sender = VolumeSender(self._storage, quiescer, context.nodes)
+        self._backups = VolumeBackups(engine, self._storage, agent.pauser, quiescer)
         verifier = VerificationRunner(engine, agent.puller, agent.payloads)
         self._restores = VolumeRestores(self._storage, verifier.run)
         self._locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
@@ -70,7 +70,7 @@ class VolumeServer(NodePart):
         context.nodes.handle_stream(TRANSFER, self._serve_sender)
 
     async def run(self) -> None:
-        """Remove the unfinished work of the last daemon, if this node has worked on volumes."""
+        """Remove the previous daemon's unfinished work, if this node has worked on volumes."""
         await self._agent.wait_started()
         while self._ledger.attempts:
             with suppress(SwarmletError, OSError):
@@ -84,12 +84,11 @@ class VolumeServer(NodePart):
         try:
             return await self.handle(request)
         except (SwarmletError, OSError, msgspec.DecodeError) as exc:
-            return _refusal(exc)
+            return _error_reply(exc)
 
     async def _serve_sender(
         self, step: TransferStep, caller: RemoteNode, stream: TlsStream
     ) -> None:
-        """Serve one step of a transfer."""
         channel: Channel[TransferStep] = Channel(stream, TransferStep, peer=caller.host)
         try:
             self._receiver.authorize(step, caller.node_id)
@@ -100,7 +99,7 @@ class VolumeServer(NodePart):
                     if step.action == "rsync" and await stream.receive_some(1):
                         await self._receiver.serve_rsync(step.name, stream)
         except (SwarmletError, OSError) as exc:
-            await channel.send(_refusal(exc))
+            await channel.send(_error_reply(exc))
 
     def _cancel(self, fences: Collection[str]) -> None:
         for scope, held in self._running.items():
@@ -109,7 +108,7 @@ class VolumeServer(NodePart):
 
     @asynccontextmanager
     async def _fenced(self, names: Sequence[str], attempt: int) -> AsyncGenerator[None]:
-        """Inside, nothing else works on these volumes. A later attempt ends this one."""
+        """Lock these volumes for an attempt. A later attempt cancels the block."""
         attempts = self._ledger.attempts
         if any(attempts.get(name, 0) > attempt for name in names):
             raise FailedPrecondition(_SUPERSEDED)
@@ -167,7 +166,7 @@ class VolumeServer(NodePart):
     async def _on_primary(
         self, request: rpc.SendVolumes | rpc.BackUpVolumes | rpc.ProtectVolumes
     ) -> VolumeReply:
-        """Only the data that the cluster has stamped may replace a copy, or become a backup."""
+        """Send, back up or protect primary volumes, after checking and raising their stamps."""
         await self._storage.require_stamp(request.names, request.stamp)
         stamp = await self._storage.stamp(request.names, request.attempt)
         reply = VolumeReply()
@@ -186,7 +185,7 @@ class VolumeServer(NodePart):
         return replace(reply, stamp=stamp)
 
     async def _change(self, request: rpc.FencedRequest) -> VolumeReply:
-        """Install, clean up or remove."""
+        """Install, clean up or remove volumes."""
         self._receiver.forget_incoming(request.names)
         replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
         self._cancel(_background_fences(replaced, "backup"))
@@ -237,11 +236,11 @@ def _background_fences(names: Sequence[str], work: str) -> list[str]:
 
 
 def _fences(request: rpc.FencedRequest) -> Sequence[str]:
-    """What the attempts of a request are counted by. Background work does not end other work."""
+    """The fencing keys of a request. Background work has its own, so it cancels no other work."""
     work = {rpc.BackUpVolumes: "backup", rpc.FetchVolumes: "fetch"}.get(type(request), "trial")
     return _background_fences(request.names, work) if request.is_background else request.names
 
 
-def _refusal(exc: Exception) -> VolumeReply:
+def _error_reply(exc: Exception) -> VolumeReply:
     error = exc.message if isinstance(exc, SwarmletError) else str(exc)
     return VolumeReply(error=error, outdated=isinstance(exc, VolumeOutdated))

@@ -35,7 +35,7 @@ INCOMING: Final = "incoming"
 #: Below the folder of snapshots: clones, and backups that are being unpacked.
 _WORK: Final = ".work"
 
-#: Seconds for the engine to remove what a verification has left.
+#: Timeout in seconds for the engine to remove a verification's containers and volumes.
 _REMOVAL_TIMEOUT: Final = 600.0
 
 _STOPPED: Final = frozenset({"created", "exited", "dead", "stopped"})
@@ -57,7 +57,7 @@ class VolumeStorage:
     # --- volumes --------------------------------------------------------------------------------
 
     async def find(self, name: str) -> Path | None:
-        """The folder of a volume, if the engine has that."""
+        """The folder of a volume, or None if the engine has no such volume."""
         try:
             volume = await self._engine.volume(name)
         except NotFound:
@@ -74,19 +74,19 @@ class VolumeStorage:
         return folder
 
     async def require_stamp(self, names: Collection[str], stamp: int) -> None:
-        """Raise VolumeOutdated unless the volumes are those that the cluster has stamped."""
+        """Raise VolumeOutdated if a volume is missing, or its stamp is lower than ``stamp``."""
         for name in names:
             try:
-                found = await read_stamp(await self.folder(name))
+                actual = await read_stamp(await self.folder(name))
             except NotFound as exc:
                 raise VolumeOutdated(exc.message) if stamp else exc from None
-            if found < stamp:
-                raise VolumeOutdated(wrong_volume(name, found))
+            if actual < stamp:
+                raise VolumeOutdated(wrong_volume(name, actual))
 
     async def stamp(self, names: Collection[str], at_least: int) -> int:
-        """Raise the stamps, if the disk takes that; returns the lowest one that they have now.
+        """Increase the volumes' stamps, ignoring disk errors. Returns the lowest resulting stamp.
 
-        They may be ahead of the log, if they are from an earlier cluster.
+        Stamps from an earlier cluster may be ahead of the log index.
         """
         folders = [await self.folder(name) for name in names]
         async with self._stamp_lock:
@@ -110,7 +110,7 @@ class VolumeStorage:
             raise _in_use(containers[0])
 
     async def require_only_tasks(self, names: Collection[str], *, running: bool = False) -> None:
-        """Raise FailedPrecondition if a plain container mounts a volume, or only if one runs."""
+        """Refuse volumes that a plain container mounts; with ``running``, only while it runs."""
         find = self.running_users if running else self._engine.volume_users
         for container in await find(names) if names else ():
             if not convert.task_id_of(container):
@@ -146,16 +146,18 @@ class VolumeStorage:
         return aside
 
     async def describe(self, name: str, *, sizes: bool) -> list[NodeVolume]:
-        """The volumes and snapshots of one name, or of all ("")."""
-        found = [(parse_volume(v), Path(v["Mountpoint"])) for v in await self._engine.volumes()]
+        """List the volumes and snapshots with a name, or all for ""."""
+        candidates = [
+            (parse_volume(v), Path(v["Mountpoint"])) for v in await self._engine.volumes()
+        ]
         for folder in await _entries(await self.root()):
             paths = [p for p in await _entries(folder) if await trio.Path(p, "data").is_dir()]
             if paths and not folder.name.startswith("."):
                 times = await _completion_times(paths)
                 volume = NodeVolume(name=folder.name, is_snapshot=True, snapshots=times)
-                found.append((volume, folder))
+                candidates.append((volume, folder))
         volumes: list[NodeVolume] = []
-        for volume, folder in found:
+        for volume, folder in candidates:
             if name in {"", volume.name} and volume.name != SNAPSHOTS:
                 is_measured = sizes and not volume.storage
                 listed = await _measure(volume, folder) if is_measured else volume
@@ -175,7 +177,7 @@ class VolumeStorage:
         return self._root
 
     async def data(self, name: str, snapshot: int | str = INCOMING) -> Path:
-        """Where the files of a snapshot are."""
+        """The folder with the files of a snapshot."""
         return await self.root() / name / str(snapshot) / "data"
 
     async def restic_cache(self) -> Path:
@@ -185,7 +187,7 @@ class VolumeStorage:
     async def prune(
         self, name: str, keep: Collection[int | str] = (), *, before: float = math.inf
     ) -> None:
-        """Remove the other snapshots of a volume, but none of an attempt from ``before`` on."""
+        """Remove a volume's snapshots, except ``keep`` and those of attempts from ``before`` on."""
         folder, kept = await self.root() / name, set(map(str, keep))
         paths = (path for path in await _entries(folder) if path.name not in kept)
         await files.remove(*(p for p in paths if not p.name.isdecimal() or int(p.name) < before))
@@ -193,9 +195,9 @@ class VolumeStorage:
             await trio.Path(folder).rmdir()
 
     async def begin(self, name: str, basis: Collection[int] = ()) -> str:
-        """Make the incoming snapshot, of hard links into the newest in ``basis``.
+        """Create the incoming snapshot from hard links into the newest snapshot of ``basis``.
 
-        Returns what its files come from: a snapshot, INCOMING if it was there, or "".
+        Returns the origin of its files: a snapshot, INCOMING if it already existed, or "".
         """
         incoming = await self.data(name)
         if await trio.Path(incoming).exists():
@@ -218,7 +220,7 @@ class VolumeStorage:
         await self._seal((await self.data(name)).parent, name, snapshot, labels)
 
     async def adopt_snapshot(self, name: str, snapshot: int, folder: Path) -> None:
-        """Make a complete snapshot of a folder, which is alone in a part of a work folder."""
+        """Turn a folder into a complete snapshot. It must be the only entry of its parent."""
         await trio.Path(folder).rename(folder.with_name("data"))
         await self._seal(folder.parent, name, snapshot, {})
 
@@ -255,7 +257,7 @@ class VolumeStorage:
             await self.prune(name, [snapshot])  # the others share files with the volume
         return list(filter(None, asides))
 
-    # --- what lasts only for one request ----------------------------------------------------------
+    # --- temporary folders and volumes ----------------------------------------------------------
 
     async def sweep(self) -> None:
         """Remove, once, the work folders and verifications that an earlier daemon has left."""
@@ -283,7 +285,7 @@ class VolumeStorage:
     async def temporary_volumes(
         self, folders: Mapping[str, Path], attempt: int
     ) -> AsyncGenerator[dict[str, str]]:
-        """Make a volume of each folder; gives their names. Their containers go with them."""
+        """Yield a temporary volume for each folder. They are removed with their containers."""
         names = {name: f"swarmlet-verify-{attempt}-{name}" for name in folders}
         await self.sweep()
         try:

@@ -19,7 +19,7 @@ from swarmlet.errors import FailedPrecondition, NotAllowed
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep, require_success
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.files import FileScan
-from swarmlet.features.volumes.node.still import PAUSE_ADVICE, StillVolumes
+from swarmlet.features.volumes.node.quiesce import PAUSE_ADVICE, VolumeQuiescer
 from swarmlet.features.volumes.node.storage import INCOMING, VolumeStorage
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.volume_requests import ReceiveVolumes, SendVolumes, VolumeReply
@@ -28,12 +28,12 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.rpc.tls_stream import TlsStream
 
-#: Passes beside running tasks: at most so many, until one takes less than so many seconds.
+#: Limit of passes while tasks run, and the seconds below which a pass is the last.
 _LIVE_PASSES: Final = 3
 _SHORT_PASS: Final = 2.0
 
-#: Seconds after which a transfer that stands still fails. The target may be rewriting a huge file.
-_SILENCE: Final = 600.0
+#: Idle timeout of a transfer, in seconds. The target may be rewriting a huge file.
+_IDLE_TIMEOUT: Final = 600.0
 
 _RSYNC: Final = (
     *("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--sparse", "--numeric-ids"),
@@ -41,7 +41,7 @@ _RSYNC: Final = (
 )
 _LISTED: Final = ("--ignore-times", "--from0", "--files-from=-", "--ignore-missing-args")
 
-#: What rsync ends with if files shrink or vanish under it.
+#: rsync's exit statuses if files shrink or vanish during a transfer.
 _FILES_CHANGED: Final = (23, 24)
 
 #: The chroot keeps the sender inside the snapshot.
@@ -61,7 +61,7 @@ gid = 0
 
 
 class _Lineage(NamedTuple):
-    """``token`` stays while only ``source`` has written the files, which are in ``snapshot``."""
+    """The origin of a snapshot's files. ``token`` lasts while only ``source`` has written them."""
 
     source: str
     snapshot: str
@@ -69,7 +69,7 @@ class _Lineage(NamedTuple):
 
 
 class VolumeReceiver:
-    """The target's side. Tokens are not kept on disk: a power cut may undo unflushed writes."""
+    """Receives volume transfers. Its tokens stay in memory, as a power cut may undo writes."""
 
     def __init__(self, storage: VolumeStorage) -> None:
         self._storage = storage
@@ -82,7 +82,7 @@ class VolumeReceiver:
         ``fetched`` are the snapshots that a restore may be about to install.
         """
         files.require_program("rsync")
-        if request.installs:  # found out now, before tasks are stopped in vain
+        if request.installs:  # check now, before tasks are stopped in vain
             await self._storage.require_unused(request.names)
         for name in request.names:
             await self._storage.find(name)
@@ -94,7 +94,7 @@ class VolumeReceiver:
             self._grants[name] = (request.source, request.attempt)
 
     def forget_incoming(self, names: Sequence[str]) -> None:
-        """Something else is about to change the incoming snapshots."""
+        """Revoke the transfers into these incoming snapshots, which are about to change."""
         for name in names:
             self._grants.pop(name, None)
             if name in self._lineages and self._lineages[name].snapshot == INCOMING:
@@ -106,7 +106,7 @@ class VolumeReceiver:
             raise NotAllowed(f"the target does not expect volume {step.name}")
 
     async def handle(self, step: TransferStep) -> VolumeReply:
-        """Do a step, but for rsync itself."""
+        """Carry out a transfer step. For an rsync step, only check the free space."""
         name, lineage = step.name, self._lineages[step.name]
         folder = await self._storage.data(name)
         if step.action == "rsync":
@@ -143,11 +143,11 @@ class VolumeReceiver:
 
 
 class VolumeSender:
-    """The primary's side."""
+    """Sends this node's primary volumes to snapshots on other nodes."""
 
-    def __init__(self, storage: VolumeStorage, still: StillVolumes, nodes: NodeCalls) -> None:
+    def __init__(self, storage: VolumeStorage, quiescer: VolumeQuiescer, nodes: NodeCalls) -> None:
         self._storage = storage
-        self._still = still
+        self._quiescer = quiescer
         self._nodes = nodes
         #: By volume and target: the receiver's token, and the signatures of the files that it has.
         self._sent: dict[str, dict[str, tuple[str, Sequence[int]]]] = {}
@@ -157,9 +157,11 @@ class VolumeSender:
     async def send(self, request: SendVolumes) -> None:
         """Bring the incoming snapshots of the target up to date."""
         files.require_program("rsync")
-        await self._still.refuse_futile_pause(request.names, request.max_pause, "copy")
+        await self._quiescer.refuse_futile_pause(request.names, request.max_pause, "copy")
         for name in request.names:
-            token = (await self._ask(request, TransferStep("token", name, request.attempt))).token
+            token = (
+                await self._send_step(request, TransferStep("token", name, request.attempt))
+            ).token
             sent = self._sent.setdefault(name, {})
             if request.target not in sent or sent[request.target][0] != token:
                 sent[request.target] = (token, ())
@@ -177,13 +179,13 @@ class VolumeSender:
         names, limit = request.names, request.max_pause
         if not limit:
             await self._storage.require_only_tasks(names)
-        is_pause_short = bool(limit) and await self._still.can_clone(names)
+        is_pause_short = bool(limit) and await self._quiescer.can_clone(names)
         sending = 0.0
         for _ in range(1 if is_pause_short else _LIVE_PASSES):
             started_at, sending = trio.current_time(), 0.0
             for name in names:
-                sending += await self._send_beside_tasks(request, name)
-                await self._ask(request, TransferStep("flush", name, request.attempt))
+                sending += await self._live_pass(request, name)
+                await self._send_step(request, TransferStep("flush", name, request.attempt))
             if trio.current_time() - started_at < min(_SHORT_PASS, limit / 2 or _SHORT_PASS):
                 break
         if limit and not is_pause_short and sending > limit:  # the final pass would take as long
@@ -192,8 +194,8 @@ class VolumeSender:
                 f"so the tasks were not paused; {PAUSE_ADVICE}"
             )
 
-    async def _send_beside_tasks(self, request: SendVolumes, name: str) -> float:
-        """Returns the seconds that the changed files took."""
+    async def _live_pass(self, request: SendVolumes, name: str) -> float:
+        """Send a volume's changes while its tasks run. Returns the seconds that sending took."""
         folder = await self._storage.folder(name)
         token, signatures = self._sent[name][request.target]
         scan = await files.scan(folder, signatures)
@@ -210,19 +212,21 @@ class VolumeSender:
         names, seconds = request.names, request.max_pause
         if not seconds:
             await self._storage.require_unused(names)
-        async with self._still.held(
+        async with self._quiescer.quiesce(
             names,
             seconds,
             purpose="copy",
-            clone=bool(seconds) and await self._still.can_clone(names),
+            clone=bool(seconds) and await self._quiescer.can_clone(names),
             signatures={name: self._sent[name][request.target][1] for name in names},
-        ) as still:
-            for name, folder in still.folders.items():
-                await self._send_changes(request, name, folder, still.scans[name])
+        ) as quiesced:
+            for name, folder in quiesced.folders.items():
+                await self._send_changes(request, name, folder, quiesced.scans[name])
                 await self._rsync(request, name, folder, 0, "--delete")
-        for name, scan in still.scans.items():
+        for name, scan in quiesced.scans.items():
             labels = await self._storage.labels(name)
-            await self._ask(request, TransferStep("seal", name, request.attempt, labels=labels))
+            await self._send_step(
+                request, TransferStep("seal", name, request.attempt, labels=labels)
+            )
             self._moved[name] = (request.attempt, scan.fingerprint)
 
     async def _send_changes(
@@ -233,10 +237,9 @@ class VolumeSender:
         if listed := b"\0".join(scan.changed):
             await self._rsync(request, name, folder, scan.changed_size, *_LISTED, listed=listed)
 
-    async def _ask(self, request: SendVolumes, step: TransferStep) -> VolumeReply:
-        async with await self._nodes.open(
-            Peer(request.target, request.addr), TRANSFER, step
-        ) as stream:
+    async def _send_step(self, request: SendVolumes, step: TransferStep) -> VolumeReply:
+        target = Peer(request.target, request.addr)
+        async with await self._nodes.open(target, TRANSFER, step) as stream:
             return require_success(await TRANSFER.read_reply(stream, request.addr))
 
     async def _rsync(
@@ -254,21 +257,20 @@ class VolumeSender:
                 *(*_RSYNC, *options, shell, f"{folder}/", "target::volume"),
                 stdin=listed,
                 pass_fds=[fd],
-                silence=_SILENCE,
+                silence=_IDLE_TIMEOUT,
                 allowed=() if request.final else _FILES_CHANGED,
             )
 
         step = TransferStep("rsync", name, request.attempt, size)
-        async with await self._nodes.open(
-            Peer(request.target, request.addr), TRANSFER, step
-        ) as stream:
+        target = Peer(request.target, request.addr)
+        async with await self._nodes.open(target, TRANSFER, step) as stream:
             require_success(await TRANSFER.read_reply(stream, request.addr))
-            await stream.send_all(b"!")  # the answer is read, so rsync may speak
+            await stream.send_all(b"!")  # the reply is read, so rsync may start
             await _run_on(stream, client)
 
 
 async def _run_on(stream: TlsStream, program: Callable[[int], Awaitable[object]]) -> None:
-    """Run a program with a descriptor that leads to the stream."""
+    """Run a program with a file descriptor that is relayed to the stream."""
     ours, theirs = socket.socketpair()
     failure: Exception | None = None
 

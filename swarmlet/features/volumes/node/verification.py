@@ -1,4 +1,4 @@
-"""Starts a service on a restored backup, shut off from production, and checks that it works."""
+"""Starts a service on a restored backup, isolated from production, and checks that it works."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -18,8 +18,7 @@ from swarmlet.model.volume_labels import VERIFY_COMMAND
 from swarmlet.model.volume_requests import VERIFY_LABEL
 from swarmlet.runtime.clock import SECOND
 
-#: In seconds: the least time for a service to start, the pause between tries, the command's
-#: timeout.
+#: In seconds: the shortest start timeout, the retry delay, and the command's timeout.
 START_TIME: Final = 60.0
 _RETRY: Final = 1.0
 COMMAND_TIMEOUT: Final = 3600.0
@@ -110,9 +109,8 @@ class VerificationRunner:
         while True:
             status, outcome = None, f"did not end within {run_limit:g} s"
             try:
-                status = await self._engine.wait_exit_code(
-                    await self._engine.execute(container_id, argv), run_limit
-                )
+                exec_id = await self._engine.execute(container_id, argv)
+                status = await self._engine.wait_exit_code(exec_id, run_limit)
             except (EngineError, NotFound) as exc:
                 outcome = f"could not be run: {exc.message}"
             if status == 0:
@@ -126,7 +124,7 @@ class VerificationRunner:
 
 
 def _start_time(check: HealthCheck) -> float:
-    """Seconds until an engine would call the container unhealthy."""
+    """Seconds until an engine would mark a starting container as unhealthy."""
     return max((check.start_period + check.retries * check.interval) / SECOND, START_TIME)
 
 

@@ -23,7 +23,7 @@ from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
 
-#: The leader writes a group several times for each operation.
+#: Attempts at a change, since the leader updates a volume group several times per operation.
 TRIES: Final = 10
 
 _LIST_ALL: Final = "swarmlet volume ls lists all volumes"
@@ -38,7 +38,7 @@ def volume_name(call: ApiCall) -> str:
 
 
 def no_such_volume(name: str) -> NotFound:
-    """The error for a name that no node knows."""
+    """The error for a volume that no node has."""
     return NotFound(f"no node has a volume {name}", advice=_LIST_ALL)
 
 
@@ -46,7 +46,7 @@ def no_such_volume(name: str) -> NotFound:
 
 
 async def _survey(call: ApiCall, name: str = "", *, sizes: bool) -> tuple[VolumeSurvey, StoreView]:
-    """What the nodes list. A stamp that has grown meanwhile does not make a listing look bad."""
+    """List the volumes of all nodes. A stamp raised meanwhile does not make one look outdated."""
     groups = (await fresh_view(call)).volumes.ordered()
     before = {(name, g.primary): g.stamp for g in groups for name in g.names}
     survey = await VolumeClient(call.backend.nodes()).survey(name, sizes=sizes)
@@ -99,7 +99,7 @@ def _warnings(view: StoreView, survey: VolumeSurvey) -> list[str]:
 def _entries(
     view: StoreView, survey: VolumeSurvey, stored: list[str], now: Instant
 ) -> Iterator[Json]:
-    """What nodes list, and what the cluster knows beyond that."""
+    """The volumes that nodes list, then those that exist only in the cluster's state."""
     seen: set[tuple[str, str, bool]] = set()
     for node_id, volumes in survey.listings.items():
         for volume in volumes:
@@ -172,7 +172,7 @@ def _entry(view: StoreView, node_id: str, volume: NodeVolume, now: Instant) -> J
         services.update(service.spec.name for service in settings.services_of(view, group))
     is_main = group and not volume.is_snapshot and group.primary in {"", node_id}
     if group and role == "primary" and volume.stamp < group.stamp:
-        group = replace(group, outdated=True)  # the leader learns it with the next task or copy
+        group = replace(group, outdated=True)  # the leader detects it at the next task or copy
     return {
         "Name": volume.name,
         "Node": node_name(view, node_id),
@@ -205,7 +205,7 @@ def _protection(view: StoreView, group: VolumeGroup, now: Instant) -> Json:
 
 
 async def list_protection(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volume-protection``: an entry for each group. No node is asked."""
+    """``GET /swarmlet/volume-protection``: an entry for each group, without calling nodes."""
     view, now = await fresh_view(call), call.backend.now()
     entries = (
         {
@@ -221,7 +221,7 @@ async def list_protection(call: ApiCall) -> ApiResponse:
 async def list_losses(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/nodes/{id}/volume-losses``: the data that no other node has.
 
-    With ``LastCopyFailed``, the node is drained and says why that data has no copy.
+    For a drained node, ``LastCopyFailed`` is the reason why that data has no copy.
     """
     view = await fresh_view(call)
     return ApiResponse(
@@ -233,7 +233,7 @@ async def list_losses(call: ApiCall) -> ApiResponse:
 
 
 async def list_moving(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/moving-volumes``: a line for each that a drain has yet to move."""
+    """``GET /swarmlet/nodes/{id}/moving-volumes``: the volumes that a drain has yet to move."""
     view = await fresh_view(call)
     return ApiResponse(list(notes.drain_lines(view, find_node(view, call.params["id"]).id)))
 
@@ -242,7 +242,7 @@ async def list_moving(call: ApiCall) -> ApiResponse:
 
 
 async def remove_volume(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/volumes/{name}``; ``node`` picks one of several of that name."""
+    """``DELETE /swarmlet/volumes/{name}``. ``node`` chooses between volumes of the same name."""
     name, view = volume_name(call), await fresh_view(call)
     chosen = find_node(view, call.query["node"]).id if call.query.get("node") else ""
     group = view.volumes.get(name)
@@ -273,7 +273,7 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
 
 
 async def remove_managed(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
-    """Remove a volume of a group with its copies. ``force``: despite services and lost nodes."""
+    """Remove a managed volume and its copies; with ``force``, despite services and lost nodes."""
     for _ in range(TRIES - 1):
         try:
             return await _remove_group_data(call, group, name, force=force)
@@ -300,11 +300,11 @@ async def _remove_group_data(call: ApiCall, group: VolumeGroup, name: str, *, fo
     for node_id in (node_id for node_id in nodes if node_id not in lost):
         await _remove_from(call, node_id, name, snapshots_only=node_id != group.primary)
 
-    async def forget() -> None:
+    async def drop_from_state() -> None:
         if commands := user_requests.forget(await fresh_view(call), name, backend.new_id):
             await backend.propose(*commands)
 
-    await retry_on_conflict(forget, tries=TRIES)
+    await retry_on_conflict(drop_from_state, tries=TRIES)
 
 
 async def _remove_from(

@@ -1,7 +1,7 @@
 """``/volumes`` of the local engine, and the removal of a stack's volumes on all nodes.
 
-Clients speak a newer API than some engines. What an older one does not know it ignores: it would
-make an ordinary volume of a cluster volume, and prune volumes that have names.
+Clients use a newer API than some engines. An older engine ignores unknown fields: it would create a
+cluster volume as an ordinary one, and prune named volumes.
 """
 
 import re
@@ -25,14 +25,12 @@ from swarmlet.model.volume_requests import ASIDE_LABEL
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.runtime.clock import Seconds
 
-# --- volumes ------------------------------------------------------------------------------------
-
-#: From this API version on a prune spares volumes that have names, unless all are asked for.
+#: From this API version on, a prune spares named volumes unless the filter ``all`` is set.
 _SPARES_NAMED: Final = (1, 42)
 
 _FILTERS: Final = frozenset({"label", "label!", "all"})
 
-#: What engines call a volume that nobody named.
+#: The name that engines give an anonymous volume.
 _ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 
 
@@ -60,17 +58,16 @@ class _Disk(msgspec.Struct, rename="pascal"):
 async def create_volume(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/create``."""
     if (await call.body(_CreateVolumeBody)).cluster_volume_spec is not None:
-        _refuse()
+        _refuse_csi()
     return None
 
 
-async def update_volume(call: ApiCall) -> ApiResponse:
-    """``PUT /volumes/{name}``: only cluster volumes can be changed."""
-    del call
-    _refuse()
+async def update_volume(_call: ApiCall) -> ApiResponse:
+    """``PUT /volumes/{name}``: refused, since it applies only to CSI cluster volumes."""
+    _refuse_csi()
 
 
-def _refuse() -> NoReturn:
+def _refuse_csi() -> NoReturn:
     raise NotSupported(
         "cluster volumes (CSI) are not supported by swarmlet",
         advice="create a volume with a driver on each node, or mount one with the options of its "
@@ -85,7 +82,7 @@ def _protected(call: ApiCall) -> Collection[str]:
 
 
 async def remove_volume(call: ApiCall) -> ApiResponse | None:
-    """``DELETE /volumes/{name}``: the engine's, unless the cluster relies on the volume."""
+    """``DELETE /volumes/{name}``: passed to the engine, unless the cluster manages the volume."""
     if (name := call.params["name"]) in _protected(call):
         raise FailedPrecondition(
             f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
@@ -94,7 +91,7 @@ async def remove_volume(call: ApiCall) -> ApiResponse | None:
 
 
 async def prune_volumes(call: ApiCall) -> ApiResponse | None:
-    """``POST /volumes/prune``: the engine's, if that spares what client and cluster expect."""
+    """``POST /volumes/prune``: passed to the engine, unless it would remove too much."""
     newest = (await call.engine.versions()).newest
     protected, is_old_client = _protected(call), call.version < _SPARES_NAMED
     if not protected and (is_old_client or newest >= _SPARES_NAMED):
@@ -124,13 +121,9 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
 
 
 # --- volumes of a stack -------------------------------------------------------------------------
-# ``DELETE /swarmlet/stacks/{name}/volumes``: the data that a stack leaves on all nodes.
-#
-# The Engine API knows the volumes of one engine only. Those of stacks carry their label
-# (``com.docker.stack.namespace``).
 
-#: For an engine to list or to remove: disks are slow, engines that hang are not waited for.
-_WITHIN: Final = Seconds(30.0)
+#: Timeout in seconds for an engine to list or remove volumes. Disks can be slow.
+_ENGINE_TIMEOUT: Final = Seconds(30.0)
 
 
 class _VolumeName(msgspec.Struct, rename="pascal"):
@@ -142,7 +135,7 @@ class _Volumes(msgspec.Struct, rename="pascal"):
 
 
 class VolumeRemoval(msgspec.Struct, rename="pascal"):
-    """A volume of a node; ``error`` says why it is still there. Without a name: the node's own."""
+    """The outcome of removing a volume on a node. Without ``name``, the whole node failed."""
 
     node: str
     name: str
@@ -150,7 +143,7 @@ class VolumeRemoval(msgspec.Struct, rename="pascal"):
 
 
 async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
-    """Remove them; what is in use, or on a node that does not answer, is told with the reason."""
+    """``DELETE /swarmlet/stacks/{name}/volumes``: remove them on all nodes, with each outcome."""
     stack = call.params["name"]
     view = await fresh_view(call)
     outcomes: list[VolumeRemoval] = []
@@ -159,11 +152,8 @@ async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
         outcomes.extend(await _remove_on_node(call, node, stack))
 
     await for_each_node(list(view.nodes()) if is_service_name(stack) else (), clear)
-    return ApiResponse(
-        sorted(
-            msgspec.to_builtins(outcomes), key=lambda outcome: (outcome["Node"], outcome["Name"])
-        )
-    )
+    outcomes.sort(key=lambda outcome: (outcome.node, outcome.name))
+    return ApiResponse(msgspec.to_builtins(outcomes))
 
 
 async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeRemoval]:
@@ -175,7 +165,7 @@ async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeR
         engine = call.engine
         if node.id != call.backend.local_state().node_id:
             engine = await call.backend.engine_of(node.id)
-        answer = await engine.request("GET", f"/volumes?{query}", seconds=_WITHIN)
+        answer = await engine.request("GET", f"/volumes?{query}", seconds=_ENGINE_TIMEOUT)
     except SwarmletError as exc:
         return [VolumeRemoval(name, "", exc.message)]
     outcomes = []
@@ -186,7 +176,7 @@ async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeR
                 await remove_managed(call, group, volume.name, force=False)
             else:
                 path = f"/volumes/{quote(volume.name, safe='')}"
-                await engine.request("DELETE", path, seconds=_WITHIN)
+                await engine.request("DELETE", path, seconds=_ENGINE_TIMEOUT)
         except SwarmletError as exc:
             outcomes.append(VolumeRemoval(name, volume.name, exc.message))
         else:

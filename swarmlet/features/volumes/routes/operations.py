@@ -36,7 +36,7 @@ from swarmlet.state.store import StoreView
 
 _MAX_COMMAND: Final = 10_000
 
-#: Seconds for a node to list the backups in a repository, and for that before a restore.
+#: Timeouts in seconds for a node's list of backups: on request, and before a restore.
 _LIST_TIMEOUT: Final = 120.0
 _PREVIEW_TIMEOUT: Final = 20.0
 
@@ -55,7 +55,7 @@ class _BackupBody(msgspec.Struct, rename="pascal"):
     new_repository: bool = False
     backup: str = ""
     node: str = ""
-    #: Another name for the volume that is restored.
+    #: Restore into a new volume with this name.
     name: str = ""
 
 
@@ -90,7 +90,7 @@ async def _submit(
     *,
     creates: bool = False,
 ) -> ApiResponse:
-    """Change the group of a volume, which is made if need be. ``ID`` is "" if nothing is to do."""
+    """Change a volume's group, creating it if needed. ``ID`` is "" if there is nothing to do."""
     ident, backend = call.backend.new_id(), call.backend
 
     async def write() -> VolumeGroup:
@@ -117,10 +117,10 @@ async def _locate(call: ApiCall, name: str) -> VolumeGroup:
     return grouping.locate(view, name, survey.listings)
 
 
-def _require_upgraded(view: StoreView, what: str) -> None:
+def _require_upgraded(view: StoreView, action: str) -> None:
     if view.format < formats.V0_3:
         raise FailedPrecondition(
-            f"{what} needs this release of swarmlet on all managers",
+            f"{action} needs this release of swarmlet on all managers",
             advice="upgrade the other managers",
         )
 
@@ -185,13 +185,13 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
         repository = labels.parse_repository(body.repository) if body.repository else None
     except ValueError as exc:
         raise InvalidInput(f"invalid place for backups: {exc}") from exc
-    given = {
+    overrides = {
         labels.REPOSITORY.name: repository,
         labels.SECRET.name: body.secret or None,
         labels.COMMAND.name: body.command,
         labels.PAUSE.name: None if body.pause is None else str(body.pause).lower(),
     }
-    spec = settings.backup_spec(view, group, {k: v for k, v in given.items() if v is not None})
+    spec = settings.backup_spec(view, group, {k: v for k, v in overrides.items() if v is not None})
     return replace(spec, backup_id=body.backup)
 
 
@@ -199,13 +199,13 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
 
 
 async def list_backups(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volumes/{name}/backups``: those that are complete, the oldest first."""
+    """``GET /swarmlet/volumes/{name}/backups``: the complete backups, the oldest first."""
     name, view = volume_name(call), await fresh_view(call)
     repository, secret, node = (call.query.get(key, "") for key in ("repository", "secret", "node"))
     body = _BackupBody(repository=repository, secret=secret, node=node)
     group = view.volumes.get(name) or VolumeGroup(names=(name,))
     backup = _backup_spec(view, group, body)
-    found = await _read_backups(call, _reader(call, group, body), name, backup, _LIST_TIMEOUT)
+    backups = await _read_backups(call, _reader(call, group, body), name, backup, _LIST_TIMEOUT)
     entries = [
         {
             "ID": listed.id,
@@ -215,21 +215,19 @@ async def list_backups(call: ApiCall) -> ApiResponse:
             if listed.id and listed.id == group.verified_id
             else "",
         }
-        for listed in found
+        for listed in backups
     ]
     return ApiResponse({"Repository": backup.repository, "Backups": entries})
 
 
 def _reader(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
-    """The node that reads a repository: the one that is named, the volume's own, or this one."""
+    """The node that reads a repository: the requested one, the primary, or else this one."""
     view = call.backend.view()
     if body.node:
         return find_node(view, body.node).id
-    return (
-        call.backend.local_state().node_id
-        if settings.is_lost(view, group.primary)
-        else group.primary
-    )
+    if settings.is_lost(view, group.primary):
+        return call.backend.local_state().node_id
+    return group.primary
 
 
 async def _read_backups(
@@ -249,31 +247,30 @@ async def _read_backups(
     )
 
 
-async def _saved_with(
+async def _volumes_in_backup(
     call: ApiCall, group: VolumeGroup, backup: BackupSpec, body: _BackupBody, seconds: float
 ) -> tuple[str, ...]:
     """The volumes in the backup that is to be restored; none if there is no such backup."""
-    found = await _read_backups(
-        call, _reader(call, group, body), volume_name(call), backup, seconds
-    )
-    chosen = [b.names for b in found if not b.id or b.id.startswith(backup.backup_id)]
+    node_id = _reader(call, group, body)
+    backups = await _read_backups(call, node_id, volume_name(call), backup, seconds)
+    chosen = [b.names for b in backups if not b.id or b.id.startswith(backup.backup_id)]
     return tuple(n for n in chosen[-1] if re.fullmatch(labels.VOLUME_NAME, n)) if chosen else ()
 
 
 async def restore_volume(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/volumes/{name}/restore``; with ``Name``, into a new volume."""
     body, name, view = await call.body(_BackupBody), volume_name(call), await fresh_view(call)
-    known = view.volumes.get(name) or VolumeGroup(names=(name,))
+    stored = view.volumes.get(name) or VolumeGroup(names=(name,))
     node_id = body.node and find_node(view, body.node).id
     if re.fullmatch(labels.VOLUME_NAME, body.repository) and not body.name:
-        return await _restore_from_volume(call, known, body.repository, node_id)
+        return await _restore_from_volume(call, stored, body.repository, node_id)
     if body.name:
-        return await _restore_beside(call, known, body, node_id)
+        return await _restore_as(call, stored, body, node_id)
     saved: tuple[str, ...] = ()
     if view.format >= formats.V0_3:
         with suppress(SwarmletError):  # the restore fails for the same reason, or names the rest
-            backup = _backup_spec(view, known, body)
-            saved = await _saved_with(call, known, backup, body, _PREVIEW_TIMEOUT)
+            backup = _backup_spec(view, stored, body)
+            saved = await _volumes_in_backup(call, stored, backup, body, _PREVIEW_TIMEOUT)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         names = (name, *user_requests.restorable_with(view, set(saved) - {name}))
@@ -293,14 +290,14 @@ def _restore(node_id: str, names: Sequence[str], backup: BackupSpec, ident: str)
     )
 
 
-async def _restore_beside(
+async def _restore_as(
     call: ApiCall, source: VolumeGroup, body: _BackupBody, node_id: str
 ) -> ApiResponse:
-    """Other volumes of the backup get the new name before their own."""
+    """Restore under a new name, which also prefixes the names of the backup's other volumes."""
     view, name = call.backend.view(), volume_name(call)
     _require_upgraded(view, "volume restore --as")
     backup = _backup_spec(view, source, body)
-    saved = await _saved_with(call, source, backup, body, _LIST_TIMEOUT)
+    saved = await _volumes_in_backup(call, source, backup, body, _LIST_TIMEOUT)
     if not saved:
         raise NotFound(
             f"there is no such backup of volume {name}",
@@ -313,9 +310,8 @@ async def _restore_beside(
                 f"{quote_input(new)} is no name of a volume",
                 advice="use 2 to 220 letters, digits, _, . and -, beginning with a letter or digit",
             )
-        if not operations.is_vacant(
-            call.backend.view().volumes.get(new) or await _locate(call, new)
-        ):
+        existing = call.backend.view().volumes.get(new) or await _locate(call, new)
+        if not operations.is_vacant(existing):
             raise AlreadyExists(f"volume {new} exists already", advice="choose another name")
     target, backup = node_id or _reader(call, source, body), replace(backup, sources=sources)
 
@@ -326,9 +322,9 @@ async def _restore_beside(
 
 
 async def _restore_from_volume(
-    call: ApiCall, known: VolumeGroup, source: str, node_id: str
+    call: ApiCall, stored: VolumeGroup, source: str, node_id: str
 ) -> ApiResponse:
-    """Take the data of another volume, and of those that were set aside or restored with it."""
+    """Restore from another volume, and from those that were set aside or restored with it."""
     name, survey = volume_name(call), await VolumeClient(call.backend.nodes()).survey()
     view = call.backend.view()
     _require_upgraded(view, "a restore from a volume")
@@ -340,7 +336,7 @@ async def _restore_from_volume(
     holders = [
         ident
         for ident, volumes in plain.items()
-        if source in volumes and (source != name or ident != known.primary)
+        if source in volumes and (source != name or ident != stored.primary)
     ]
     if not holders:
         raise InvalidInput(
@@ -352,7 +348,7 @@ async def _restore_from_volume(
         raise FailedPrecondition(
             f"several nodes have a volume {source}: {nodes}", advice="choose one with --node"
         )
-    sources = user_requests.sources_for(known, name, source, plain[holders[0]])
+    sources = user_requests.sources_for(stored, name, source, plain[holders[0]])
     backup = BackupSpec(repository="", sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:

@@ -1,4 +1,4 @@
-"""The leader's autoscaler, with figures from agents and from Prometheus."""
+"""The leader's autoscaler, with load reported by agents and by Prometheus."""
 
 from contextlib import asynccontextmanager
 
@@ -87,7 +87,7 @@ async def leading(replicas, level=FORMAT, reads=FORMAT, **labels):
         yield scene
 
 
-async def test_it_grows_by_what_agents_report_and_says_why(autojump_clock):
+async def test_a_service_scales_up_by_reported_cpu_and_the_event_gives_the_reason(autojump_clock):
     async with leading(1, cpu="50%") as scene:
         scene.usage = {"t1": TaskUsage(cpu=SECOND)}
         await trio.sleep(10)
@@ -97,7 +97,7 @@ async def test_it_grows_by_what_agents_report_and_says_why(autojump_clock):
         assert [s.value for s in scene.autoscaler.metrics()] == [1, 20, 0, 2]
 
 
-async def test_a_steady_service_writes_nothing_and_a_removed_one_asks_nothing(autojump_clock):
+async def test_a_steady_service_is_not_rewritten_and_a_removed_one_is_not_polled(autojump_clock):
     async with leading(1, cpu="100%") as scene:
         scene.usage = {"t1": TaskUsage(cpu=SECOND)}
         before = scene.service
@@ -108,14 +108,14 @@ async def test_a_steady_service_writes_nothing_and_a_removed_one_asks_nothing(au
         assert len(scene.requests) == 6
 
 
-async def test_an_old_worker_is_not_asked_and_its_tasks_stay(autojump_clock):
+async def test_an_old_worker_is_not_polled_for_usage_and_its_tasks_are_kept(autojump_clock):
     async with leading(2, reads=5, cpu="50%", down_window="0s") as scene:
         await trio.sleep(60)
         assert (scene.requests, scene.service.spec.replicas) == ([], 2)
         assert scene.service.scaling.problem == "cpu: some tasks have no figures"
 
 
-async def test_it_sleeps_and_wakes_between_two_decisions(autojump_clock):
+async def test_an_idle_service_sleeps_and_a_waiting_client_wakes_it_at_once(autojump_clock):
     async with leading(1, min=0, max=1, idle="15s") as scene:
         scene.report({"t1": TaskTraffic()})
         await trio.sleep(10)
@@ -175,7 +175,7 @@ async def test_a_node_that_cannot_log_keeps_a_service_awake_and_is_named(autojum
         assert scene.service.scaling.problem == ""
 
 
-async def test_nothing_is_proposed_before_all_managers_can_read_it(autojump_clock):
+async def test_no_service_is_woken_before_all_managers_are_upgraded(autojump_clock):
     async with leading(0, level=5, min=0, max=1) as scene:
         scene.report(waiting={"s1": "192.0.2.1"})
         await trio.sleep(30)
@@ -202,7 +202,7 @@ async def test_other_metrics_work_while_prometheus_hangs(autojump_clock, monkeyp
         )
 
 
-async def test_a_dry_run_has_the_past_hour_of_a_service_without_labels(autojump_clock):
+async def test_a_dry_run_uses_the_past_hour_of_a_service_without_scaling_labels(autojump_clock):
     async with leading(1, max=None) as scene:
         report = await scene.autoscaler.report("s1", autoscaled(cpu="1").spec)
         assert [(m.metric, m.peak) for m in report.metrics] == [("cpu", "3"), ("memory", "1KiB")]

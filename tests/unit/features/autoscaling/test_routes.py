@@ -1,4 +1,4 @@
-"""What people write to a service, and what the autoscaler writes, do not conflict."""
+"""Updates by users and writes of the autoscaler do not conflict."""
 
 import pytest
 from swarmlet.api.routes import port_conflicts
@@ -43,18 +43,22 @@ async def grown(api, backend):
     ("labels", "replicas"),
     [({}, 6), ({"max": 4}, 4), ({"min": 8}, 8), ({"min": None, "max": None}, 2)],
 )
-async def test_a_file_keeps_the_number_within_its_range(grown, api, backend, labels, replicas):
+async def test_a_deploy_keeps_the_autoscaled_replicas_within_the_new_range(
+    grown, api, backend, labels, replicas
+):
     assert (await update(api, "web", from_file(**labels))).status == 200
     assert service(backend).spec.replicas == replicas
 
 
-async def test_our_deploy_sees_no_change_and_the_list_shows_the_range(grown, api):
+async def test_stack_deploy_ignores_autoscaled_replicas_and_service_ls_shows_the_range(grown, api):
     [listed] = await get(api, "/services?status=true")
     assert DesiredService(from_file(), listed, None, {}).changed is None
     assert format_replicas(listed) == "6/6 (auto 2-9)"
 
 
-async def test_an_update_is_not_overtaken_by_decisions(grown, api, backend, monkeypatch):
+async def test_an_update_does_not_conflict_with_concurrent_autoscaling(
+    grown, api, backend, monkeypatch
+):
     async def meanwhile(_backend, requested, _service):
         await autoscale(backend, service(backend).spec.replicas + 1)
         return requested, []
@@ -68,7 +72,7 @@ async def test_an_update_is_not_overtaken_by_decisions(grown, api, backend, monk
     assert service(backend).spec.labels == from_file()["Labels"]
 
 
-async def test_rollback_and_history_know_only_what_people_did(grown, api, backend):
+async def test_rollback_and_history_ignore_changes_by_the_autoscaler(grown, api, backend):
     await update(api, "web", await read(api) | {"TaskTemplate": template(Image="two")})
     for replicas in (7, 8):
         await autoscale(backend, replicas)
@@ -81,13 +85,13 @@ async def test_rollback_and_history_know_only_what_people_did(grown, api, backen
 
 
 @pytest.mark.parametrize(("replicas", "manual"), [(2, -1), (9, 1), (0, 0)])
-async def test_a_number_by_hand_counts_and_outlasts_a_deploy(grown, api, backend, replicas, manual):
+async def test_a_manual_replica_count_survives_a_deploy(grown, api, backend, replicas, manual):
     await update(api, "web", await read(api) | mode(replicas))
     await update(api, "web", from_file(3))
     assert (service(backend).spec.replicas, service(backend).scaling.manual) == (replicas, manual)
 
 
-async def test_a_number_beyond_the_range_needs_a_pause(grown, api, backend):
+async def test_scaling_beyond_the_range_needs_the_autoscaler_to_be_paused(grown, api, backend):
     refused = await update(api, "web", await read(api) | mode(12))
     assert refused.status == 400
     assert b"set swarmlet.scale.max=12 first" in refused.body
@@ -99,7 +103,7 @@ async def test_a_number_beyond_the_range_needs_a_pause(grown, api, backend):
     assert b"shrinks from 12 to 9 replicas" in answer.body
 
 
-async def test_switching_it_on_does_not_shrink_a_service(grown, api, backend):
+async def test_enabling_autoscaling_does_not_shrink_a_service(grown, api, backend):
     await update(api, "web", spec(**mode(7)))
     await update(api, "web", from_file(1))
     assert service(backend).spec.replicas == 7

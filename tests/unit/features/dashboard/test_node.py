@@ -1,4 +1,4 @@
-"""What all nodes use, for as many as watch, and for as long."""
+"""A manager collects the usage of all nodes, only while a dashboard is subscribed."""
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
@@ -9,9 +9,9 @@ import pytest
 import trio
 from swarmlet.errors import EngineUnavailable
 from swarmlet.features.dashboard.node import (
-    ASK_AGAIN,
     FIRST_SAMPLE_TIMEOUT,
-    SILENCE,
+    RECONNECT_EVERY,
+    REPORT_TIMEOUT,
     UsageAggregator,
     UsageMonitor,
 )
@@ -33,23 +33,23 @@ def sample(node: str, seconds: int = 0, **services: ResourceUsage) -> UsageSampl
 
 
 class Nodes:
-    """Nodes that say something when they are asked, and again when the test wants that."""
+    """Fake nodes that report their usage on connect, and again when the test triggers it."""
 
     def __init__(self, *names: str) -> None:
         self.names = list(names)
         self.dead: set[str] = set()
-        self.asked: list[str] = []
+        self.connected: list[str] = []
         self.followed: dict[str, Callable[[NodeUsage], None]] = {}
 
     async def listed(self) -> Sequence[Peer]:
         return [Peer(name, f"{name}:2377") for name in self.names]
 
-    async def follow(self, peer: Peer, take: Callable[[NodeUsage], None]) -> None:
-        self.asked.append(peer.id)
+    async def follow(self, peer: Peer, on_usage: Callable[[NodeUsage], None]) -> None:
+        self.connected.append(peer.id)
         if peer.id in self.dead:
             raise EngineUnavailable("no way")
-        take(NodeUsage(now=sample(peer.id, web=ONE)))
-        self.followed[peer.id] = take
+        on_usage(NodeUsage(now=sample(peer.id, web=ONE)))
+        self.followed[peer.id] = on_usage
         try:
             await trio.sleep_forever()
         finally:
@@ -62,97 +62,103 @@ def nodes():
 
 
 @pytest.fixture
-def metering(nodes, nursery, monkeypatch):
+def usage_monitor(nodes, nursery, monkeypatch):
     monkeypatch.setattr(UsageMonitor, "_follow", nodes.follow)
     monitor = UsageMonitor(feature_context(nodes=Mock(directory=Mock(live_nodes=nodes.listed))))
     nursery.start_soon(monitor.run)
     return monitor
 
 
-async def test_nodes_are_asked_once_and_only_while_somebody_watches(
-    metering, nodes, autojump_clock
+async def test_subscribers_share_one_stream_per_node_that_ends_with_the_last_of_them(
+    usage_monitor, nodes, autojump_clock
 ):
     await trio.sleep(60)
-    assert nodes.asked == []
-    with metering.subscribe() as usage:
+    assert nodes.connected == []
+    with usage_monitor.subscribe() as usage:
         await usage.wait_ready()
-        with metering.subscribe() as other:
+        with usage_monitor.subscribe() as other:
             await other.wait_ready()
-        await trio.sleep(ASK_AGAIN * 3)
-        assert sorted(nodes.asked) == ["n1", "n2"]
+        await trio.sleep(RECONNECT_EVERY * 3)
+        assert sorted(nodes.connected) == ["n1", "n2"]
         assert usage.current(NOW).services == {"web": ONE + ONE}
         assert usage.current(NOW).tasks == {"n1-web": ONE, "n2-web": ONE}
     await trio.sleep(1)
     assert nodes.followed == {}
 
 
-async def test_who_comes_again_begins_anew(metering, nodes, autojump_clock):
+async def test_a_subscriber_after_the_last_one_left_reconnects_to_all_nodes(
+    usage_monitor, nodes, autojump_clock
+):
     for _ in range(2):
-        with metering.subscribe() as usage:
+        with usage_monitor.subscribe() as usage:
             await usage.wait_ready()
             assert set(usage.current(NOW).nodes) == {"n1", "n2"}
-    assert len(nodes.asked) == 4
+    assert len(nodes.connected) == 4
 
 
-async def test_a_node_that_does_not_answer_is_left_out_and_asked_again(
-    metering, nodes, autojump_clock
+async def test_an_unreachable_node_is_left_out_of_the_usage_and_retried(
+    usage_monitor, nodes, autojump_clock
 ):
     nodes.dead.add("n2")
-    with metering.subscribe() as usage:
+    with usage_monitor.subscribe() as usage:
         await usage.wait_ready()
         assert set(usage.current(NOW).nodes) == {"n1"}
         nodes.dead.clear()
-        await trio.sleep(ASK_AGAIN + 1)
+        await trio.sleep(RECONNECT_EVERY + 1)
         assert set(usage.current(NOW).nodes) == {"n1", "n2"}
 
 
-async def test_a_node_that_falls_silent_is_left_out(metering, nodes, autojump_clock):
-    with metering.subscribe() as usage:
+async def test_a_node_that_stops_reporting_is_left_out_of_the_usage(
+    usage_monitor, nodes, autojump_clock
+):
+    with usage_monitor.subscribe() as usage:
         await usage.wait_ready()
         nodes.dead.add("n2")
-        await trio.sleep(SILENCE / 2)
+        await trio.sleep(REPORT_TIMEOUT / 2)
         nodes.followed["n1"](NodeUsage(now=sample("n1")))
-        await trio.sleep(SILENCE / 2 + 1)
+        await trio.sleep(REPORT_TIMEOUT / 2 + 1)
         assert set(usage.current(NOW).nodes) == {"n1"}
 
 
-async def test_a_node_that_hangs_is_not_waited_for(metering, nodes, autojump_clock):
+async def test_a_hanging_node_delays_the_first_usage_sample_only_until_a_timeout(
+    usage_monitor, nodes, autojump_clock
+):
 
-    async def hang(peer: Peer, take: Callable[[NodeUsage], None]) -> None:
+    async def hang(peer: Peer, on_usage: Callable[[NodeUsage], None]) -> None:
         if peer.id == "n2":
             await trio.sleep_forever()
-        await Nodes.follow(nodes, peer, take)
+        await Nodes.follow(nodes, peer, on_usage)
 
-    metering._follow = hang
-    with metering.subscribe() as usage:
+    usage_monitor._follow = hang
+    with usage_monitor.subscribe() as usage:
         began = trio.current_time()
         await usage.wait_ready()
         assert trio.current_time() - began == pytest.approx(FIRST_SAMPLE_TIMEOUT, abs=0.1)
         assert set(usage.current(NOW).nodes) == {"n1"}
 
 
-def test_the_past_of_nodes_is_added_up_by_time():
-    sums = UsageAggregator()
+def test_the_usage_history_of_nodes_is_summed_by_timestamp():
+    aggregator = UsageAggregator()
     for node in ("n1", "n2"):
         past = tuple(sample(node, at, web=ONE) for at in (0, 10))
-        sums.add(node, NodeUsage(past=past, now=sample(node)))
-    assert [one.services for one in sums.history()] == [{"web": ONE + ONE}] * 2
-    assert [set(one.nodes) for one in sums.history()] == [{"n1", "n2"}] * 2
+        aggregator.add(node, NodeUsage(past=past, now=sample(node)))
+    assert [total.services for total in aggregator.history()] == [{"web": ONE + ONE}] * 2
+    assert [set(total.nodes) for total in aggregator.history()] == [{"n1", "n2"}] * 2
 
 
-def test_a_node_that_tells_its_past_again_is_not_counted_twice():
-    sums = UsageAggregator()
+def test_usage_history_that_a_node_sends_again_is_not_counted_twice():
+    aggregator = UsageAggregator()
     for until in (10, 20):
         past = tuple(sample("n1", at, web=ONE) for at in range(0, until + 1, 10))
-        sums.add("n1", NodeUsage(past=past, now=sample("n1")))
-    assert [one.services for one in sums.history()] == [{"web": ONE}] * 3
+        aggregator.add("n1", NodeUsage(past=past, now=sample("n1")))
+    assert [total.services for total in aggregator.history()] == [{"web": ONE}] * 3
 
 
-def test_the_past_does_not_grow():
-    sums = UsageAggregator()
+def test_the_usage_history_has_a_bounded_length():
+    aggregator = UsageAggregator()
     for at in range(PAST_SAMPLES + 9):
-        sums.add("n1", NodeUsage(past=(sample("n1", at * 10),), now=sample("n1")))
-    assert len(sums.history()) == PAST_SAMPLES
+        aggregator.add("n1", NodeUsage(past=(sample("n1", at * 10),), now=sample("n1")))
+    assert len(aggregator.history()) == PAST_SAMPLES
 
 
 async def test_a_manager_adds_another_nodes_usage_to_its_own(nursery):

@@ -1,4 +1,4 @@
-"""``/swarmlet/board``: first everything, then what changes."""
+"""``/swarmlet/board`` streams the whole cluster first, then its changes."""
 
 import math
 import re
@@ -42,18 +42,18 @@ DIGEST = "@sha256:" + "a" * 64
 
 
 def service(backend: FakeBackend, name: str = "web", **fields: Any) -> Service:
-    """A service whose tasks run."""
+    """Create or update a service, and run its tasks."""
     template = fields.pop(
         "template", TaskSpec(container_spec=ContainerSpec(image="web:1" + DIGEST))
     )
-    known = backend.store.service_by_name(name)
+    existing = backend.store.service_by_name(name)
     spec = ServiceSpec(name=name, task_template=template, **fields)
-    new = replace(known, spec=spec) if known else Service(id=backend.new_id(), spec=spec)
+    new = replace(existing, spec=spec) if existing else Service(id=backend.new_id(), spec=spec)
     backend.apply(PutService(service=new, expect=new.version))
     backend.work()
-    found = backend.store.service_by_name(name)
-    assert found is not None
-    return found
+    stored = backend.store.service_by_name(name)
+    assert stored is not None
+    return stored
 
 
 def tasks(backend: FakeBackend, of: Service) -> list[Task]:
@@ -66,7 +66,7 @@ def observe(backend: FakeBackend, task: Task, state: TaskState, err: str = "") -
 
 
 class Dashboard:
-    """Somebody who follows a board."""
+    """A client that reads the board stream."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -81,7 +81,7 @@ class Dashboard:
         return msgspec.json.decode(text, type=Board)
 
     async def until(self, wanted: Callable[[Board], object]) -> Board:
-        """The next line of which something is true."""
+        """The next line that satisfies a predicate."""
         with trio.fail_after(60):
             while not wanted(line := await self.line()):
                 pass
@@ -99,7 +99,7 @@ async def dashboard(api):
         yield Dashboard(client)
 
 
-async def test_the_first_line_has_everything(backend, api):
+async def test_the_first_line_of_the_board_has_the_whole_cluster(backend, api):
     limits = ResourceRequirements(limits=Resources(nano_cpus=5, memory_bytes=7))
     template = TaskSpec(container_spec=ContainerSpec(image="web:1" + DIGEST), resources=limits)
     ports = (
@@ -149,7 +149,7 @@ async def test_the_first_line_has_everything(backend, api):
         ),
     ],
 )
-async def test_a_service_wants_as_many_tasks_as_shall_run(
+async def test_a_service_row_shows_the_desired_task_count_of_its_mode(
     backend, dashboard, mode, expected, autojump_clock
 ):
     backend.add_node("n2")
@@ -159,7 +159,7 @@ async def test_a_service_wants_as_many_tasks_as_shall_run(
     assert (row.mode, row.wanted) == expected
 
 
-async def test_only_what_changed_is_told_again(backend, dashboard, autojump_clock):
+async def test_later_lines_of_the_board_have_only_changed_rows(backend, dashboard, autojump_clock):
     web = service(backend, mode=ServiceMode(replicated=Replicated(replicas=3)))
     await dashboard.until(lambda line: line.rows.tasks)
     first = tasks(backend, web)[0]
@@ -178,7 +178,7 @@ async def test_only_what_changed_is_told_again(backend, dashboard, autojump_cloc
 
 
 async def test_tasks_of_a_former_version_are_not_current(backend, dashboard, autojump_clock):
-    """Nothing was written of them: their service wants something else."""
+    """The tasks themselves are unchanged: only their service's spec has changed."""
     web = service(backend)
     await dashboard.until(lambda line: line.rows.tasks)
     template = TaskSpec(container_spec=ContainerSpec(image="web:2"))
@@ -192,8 +192,10 @@ async def test_tasks_of_a_former_version_are_not_current(backend, dashboard, aut
     assert [event.text for event in line.events] == ["image web:1 → web:2"]
 
 
-async def test_a_task_that_waits_says_so_once(backend, dashboard, autojump_clock):
-    """The reason changes with each node that comes or goes."""
+async def test_a_changing_scheduling_error_produces_only_one_event(
+    backend, dashboard, autojump_clock
+):
+    """The error text changes whenever a node joins or leaves."""
     web = service(backend)
     [task] = tasks(backend, web)
     await dashboard.until(lambda line: line.rows.tasks)
@@ -205,8 +207,9 @@ async def test_a_task_that_waits_says_so_once(backend, dashboard, autojump_clock
     assert line.events == ()
 
 
-async def test_a_quiet_cluster_is_heard_all_the_same(backend, api, autojump_clock):
-    """Samples come every two seconds, and a doubt as long as it lasts."""
+async def test_an_idle_board_still_sends_samples_and_staleness_warnings(
+    backend, api, autojump_clock
+):
     async with connected(api.http) as client:
         head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
         await client.send(head, h11.EndOfMessage())
@@ -226,7 +229,9 @@ async def test_a_quiet_cluster_is_heard_all_the_same(backend, api, autojump_cloc
         assert (await dashboard.line()).doubt == ""
 
 
-async def test_samples_come_while_much_happens(backend, dashboard, nursery, autojump_clock):
+async def test_usage_samples_are_sent_during_constant_changes(
+    backend, dashboard, nursery, autojump_clock
+):
     async def change() -> None:
         while True:
             backend.add_node("n2")
@@ -239,7 +244,7 @@ async def test_samples_come_while_much_happens(backend, dashboard, nursery, auto
     assert trio.current_time() - began <= board.TICK + 2 * board.PACE
 
 
-async def test_nodes_are_asked_only_while_somebody_watches(backend, api):
+async def test_the_usage_subscription_ends_when_the_dashboard_disconnects(backend, api):
     async with connected(api.http) as client:
         head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
         await client.send(head, h11.EndOfMessage())
@@ -249,8 +254,8 @@ async def test_nodes_are_asked_only_while_somebody_watches(backend, api):
     assert backend.used.watchers == 0
 
 
-async def test_a_client_that_does_not_read_is_cut_off(backend, api, autojump_clock):
-    """What changes meanwhile must not be kept for it for ever."""
+async def test_a_dashboard_that_stops_reading_is_disconnected(backend, api, autojump_clock):
+    """Otherwise changes would be buffered for it without limit."""
     near, far = trio.testing.lockstep_stream_pair()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(api.http.serve_stream, far)
@@ -263,14 +268,16 @@ async def test_a_client_that_does_not_read_is_cut_off(backend, api, autojump_clo
         nursery.cancel_scope.cancel()
 
 
-async def test_it_ends_with_the_managers_part(backend, dashboard, autojump_clock):
+async def test_the_board_stream_ends_when_the_manager_is_demoted(
+    backend, dashboard, autojump_clock
+):
     await dashboard.line()
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     with pytest.raises((AssertionError, h11.RemoteProtocolError)):
         await dashboard.until(lambda line: False)
 
 
-async def test_workers_have_none(backend, api):
+async def test_a_worker_refuses_the_board_route(backend, api):
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/swarmlet/board")).status == 503
 
@@ -290,14 +297,14 @@ async def test_workers_have_none(backend, api):
         ("network", {}, "changed", False),
     ],
 )
-def test_events_are_told_in_words(kind, attributes, text, bad):
-    known = {"name": "x", **attributes}
-    event = ClusterEvent(kind=kind, action="update", id="1", attributes=known, at=Instant(5))
-    told = BoardEvent(at=Instant(5), kind=kind, name="x", text=text, bad=bad)
-    assert api_board.describe_event(event, Store()) == told
+def test_cluster_events_are_described_in_plain_text(kind, attributes, text, bad):
+    named = {"name": "x", **attributes}
+    event = ClusterEvent(kind=kind, action="update", id="1", attributes=named, at=Instant(5))
+    expected = BoardEvent(at=Instant(5), kind=kind, name="x", text=text, bad=bad)
+    assert api_board.describe_event(event, Store()) == expected
 
 
-def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(backend):
+def test_a_join_event_without_a_name_shows_the_current_node_name(backend):
     node = backend.add_node("w1")
     joined = ClusterEvent(
         kind="node", action="create", id=node.id, attributes={"name": ""}, at=Instant(5)

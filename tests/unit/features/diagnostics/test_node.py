@@ -1,4 +1,4 @@
-"""What a node looks at when it is asked, and whom it answers."""
+"""A node's network checks, run locally and at a manager's request."""
 
 from collections.abc import Callable, Collection, Sequence
 from random import Random
@@ -20,9 +20,7 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.net.kernel.ping import ANSWER_WITHIN, PingResults
-from swarmlet.rpc.calls import (
-    ConnectionsRequest,
-)
+from swarmlet.rpc.calls import ConnectionsRequest
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import CONNECTIONS
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
@@ -51,7 +49,7 @@ TABLES = ForwardingTables(
 
 
 class Networks:
-    """This node's networks, which are well."""
+    """Fake networks of this node, without problems."""
 
     tables = TABLES
 
@@ -71,10 +69,10 @@ class Networks:
 
 @pytest.fixture(autouse=True)
 def pinged(monkeypatch):
-    """The addresses that were pinged; the last byte of those that answer is odd."""
+    """Records the pinged addresses. Only those with an odd last byte answer."""
     pinged: list[str] = []
 
-    async def passages(
+    async def ping_peers(
         addresses: Sequence[str], *, mtu: int, rng: Random, device: str, tries: int
     ) -> PingResults:
         await trio.lowlevel.checkpoint()
@@ -83,7 +81,7 @@ def pinged(monkeypatch):
         odd = {a: Connectivity.WELL if int(a[-1]) % 2 else Connectivity.NONE for a in addresses}
         return PingResults(odd, dict.fromkeys(addresses, Connectivity.SMALL))
 
-    monkeypatch.setattr(network_probe, "ping_peers", passages)
+    monkeypatch.setattr(network_probe, "ping_peers", ping_peers)
     return pinged
 
 
@@ -104,7 +102,7 @@ def a_checker(*seconds, reachable=(), networks=None, nodes=None):
 
 
 @pytest.mark.parametrize(("quick", "expected"), [(False, "well"), (True, "none")])
-async def test_a_check_outlasts_a_peer_that_repairs_itself(monkeypatch, quick, expected):
+async def test_a_full_check_keeps_pinging_while_a_peer_repairs_itself(monkeypatch, quick, expected):
     async def answers_after_two_seconds(addresses, *, tries, **_):
         await trio.lowlevel.checkpoint()
         result = Connectivity.WELL if tries * ANSWER_WITHIN > 2 else Connectivity.NONE
@@ -115,11 +113,11 @@ async def test_a_check_outlasts_a_peer_that_repairs_itself(monkeypatch, quick, e
     assert check.peers[0].overlay.value == expected
 
 
-async def test_a_node_tries_both_ways_to_each_peer(pinged):
-    """A peer that it was not told of has no address in the overlay; one without port is pinged."""
+async def test_a_check_probes_the_control_port_and_the_overlay_of_each_peer(pinged):
+    """An unknown peer has no overlay address to ping. A peer without a control port is pinged."""
     peers = [Peer("m1", "10.0.0.1:2377"), Peer("w2", ""), Peer("w9", "10.0.0.9:2377")]
-    found = await a_checker(10, 11, reachable={"m1"}).check_local(peers, fix=False)
-    assert found.peers == (
+    check = await a_checker(10, 11, reachable={"m1"}).check_local(peers, fix=False)
+    assert check.peers == (
         PeerCheck(
             id="m1",
             hostname="host-m1",
@@ -138,11 +136,10 @@ async def test_a_node_tries_both_ways_to_each_peer(pinged):
         ),
     )
     assert pinged == ["100.64.0.1", "100.64.0.3"]
-    assert (found.began, found.ended) == (10 * SECOND, 11 * SECOND)
+    assert (check.began, check.ended) == (10 * SECOND, 11 * SECOND)
 
 
-async def test_encrypted_networks_are_tried_where_they_lead(pinged):
-    """To nodes with a key and with a task in one: others need have no tunnel."""
+async def test_the_encrypted_overlay_is_pinged_only_on_nodes_with_a_task_in_it(pinged):
     networks = Networks()
     networks.encrypted_mtu = 1370
     keyed = {
@@ -157,8 +154,8 @@ async def test_encrypted_networks_are_tried_where_they_lead(pinged):
     )
     networks.tables = replace(TABLES, peers=keyed, networks={"n": hidden}, tasks={"t": task})
     checker = a_checker(10, 11, networks=networks)
-    found = await checker.check_local([Peer("m1", ""), Peer("w2", "")], fix=False)
-    assert [peer.encrypted for peer in found.peers] == [Connectivity.WELL, Connectivity.UNTRIED]
+    check = await checker.check_local([Peer("m1", ""), Peer("w2", "")], fix=False)
+    assert [peer.encrypted for peer in check.peers] == [Connectivity.WELL, Connectivity.UNTRIED]
     assert sorted(pinged) == ["100.64.0.1", "100.64.0.3", "100.64.16.1"]
 
 
@@ -170,7 +167,7 @@ async def test_a_manager_gets_the_connections_of_a_nodes_tasks(nursery):
 
 
 async def test_a_remote_check_repairs_and_compares_the_clocks(nursery):
-    """It took a second there and half a second each way, by clocks that are 1.5 s apart."""
+    """The check takes 1 s and the call 0.5 s each way. The clocks are 1.5 s apart."""
     network, networks = NodeNetwork(nursery, "m1", "w1"), Networks()
     a_checker(12, 13, nodes=network.add("w1"), networks=networks)
     check = await a_checker(10, 12, nodes=network.add("m1")).check("w1", fix=True)
@@ -179,11 +176,11 @@ async def test_a_remote_check_repairs_and_compares_the_clocks(nursery):
     assert networks.fixed
 
 
-def test_what_the_way_takes_is_no_difference_of_clocks():
+def test_network_latency_does_not_count_as_clock_offset():
     times = [Instant(n) for n in (100, 1110, 1150, 160)]
     assert clock_offset(*times) == Nanos(1000)
 
 
-def test_a_worker_tries_whom_it_knows_but_the_lost():
+def test_a_worker_checks_all_known_peers_except_lost_ones():
     managers = [Peer("m1", "10.0.0.1:2377")]
     assert known_peers(TABLES, managers) == [Peer("m1", "10.0.0.1:2377"), Peer("w2", "")]

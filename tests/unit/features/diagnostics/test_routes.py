@@ -1,4 +1,4 @@
-"""``/swarmlet/network/…``: what every node says of itself, and managers of all."""
+"""``/swarmlet/network/…``: each node checks itself, and managers can check any node."""
 
 from swarmlet.api.backend import LocalState
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
@@ -15,7 +15,7 @@ def become_worker(backend: FakeBackend) -> None:
     backend.become(LocalState(state="active", node_id="w1", role=Role.WORKER))
 
 
-async def test_every_node_shows_its_plan_without_a_quorum(api, backend):
+async def test_every_node_shows_its_network_plan_without_a_quorum(api, backend):
     backend.quorum = False
     become_worker(backend)
     reply = await ask(api, "GET", "/v1.47/swarmlet/network/plan")
@@ -26,13 +26,13 @@ async def test_every_node_shows_its_plan_without_a_quorum(api, backend):
     assert backend.barriers == 0
 
 
-async def test_a_node_in_no_swarm_has_no_plan(api, backend):
+async def test_a_node_outside_a_swarm_has_no_network_plan(api, backend):
     backend.become(LocalState(state="inactive"))
     reply = await ask(api, "GET", "/swarmlet/network/plan")
     assert (reply.status, reply.message) == (503, "This node is not part of a swarm")
 
 
-async def test_a_check_is_shown_in_full(api, backend):
+async def test_the_check_route_returns_every_field_of_the_result(api, backend):
     peer = PeerCheck(id="w1", hostname="h", addr="10.0.0.2:2377", overlay=Connectivity.SMALL)
     backend.checker.result = NodeCheck(
         offset=Nanos(1_500_000_000),
@@ -76,7 +76,7 @@ async def test_a_check_is_shown_in_full(api, backend):
     }
 
 
-async def test_a_manager_asks_others_by_name_and_repairs_when_posted_to(api, backend):
+async def test_a_manager_checks_a_node_by_name_and_repairs_on_post(api, backend):
     own, other = backend.local_state().node_id, backend.add_node("w1").id
     await ask(api, "GET", f"{CHECK}?node=w1")
     await ask(api, "POST", f"{CHECK}?node={own}")
@@ -84,7 +84,7 @@ async def test_a_manager_asks_others_by_name_and_repairs_when_posted_to(api, bac
     assert (await ask(api, "GET", f"{CHECK}?node=nobody")).status == 404
 
 
-async def test_a_worker_asks_only_itself(api, backend):
+async def test_a_worker_can_check_only_itself(api, backend):
     become_worker(backend)
     assert (await ask(api, "GET", f"{CHECK}?node=w1")).status == 200
     reply = await ask(api, "GET", f"{CHECK}?node=w2")
@@ -93,5 +93,5 @@ async def test_a_worker_asks_only_itself(api, backend):
     assert backend.checker.checks == [(backend.local_state().node_id, False)]
 
 
-async def test_what_is_not_there_is_not_the_engines(api):
+async def test_an_unknown_swarmlet_route_is_not_passed_to_the_engine(api):
     assert (await ask(api, "GET", "/swarmlet/nothing")).status == 404

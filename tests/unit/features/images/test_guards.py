@@ -49,7 +49,7 @@ def tags(rig):
 )
 async def test_the_leader_refuses_a_malformed_record_of_an_image(rig, fields):
     with pytest.raises(InvalidInput, match="malformed"):
-        await rig.nodes["m1"].ask(messages.CommitImage(replace(IMAGE, **fields)))
+        await rig.nodes["m1"].call_catalog(messages.CommitImage(replace(IMAGE, **fields)))
     assert not rig.view.images
 
 

@@ -1,4 +1,4 @@
-"""Who reaches a node's image store, and when it starts."""
+"""Access to a node's image store, and its start on demand."""
 
 import subprocess
 import sys

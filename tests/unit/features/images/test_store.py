@@ -43,7 +43,7 @@ NODES = ("m1", "w1", "w2", "w3")
 
 
 class Rig:
-    """It is the manager and its proposer, too."""
+    """A cluster of image stores. It also stands in for the manager and its proposer."""
 
     def __init__(self, root, nursery):
         self.root, self.nursery = root, nursery
@@ -168,12 +168,12 @@ async def test_a_push_ends_when_its_copies_are_on_disk_and_sends_only_new_layers
     assert after - before == 2 * sum(map(len, image_blobs(LAYER, b"new")[1:]))
 
 
-async def test_the_leader_sends_only_if_no_other_holder_does(rig):
+async def test_the_leader_sends_a_layer_only_if_no_other_holder_can(rig):
     rig.set(copies="2")
     await rig.push(LAYER)
     _, holder = rig.view.images.find("app", "1").holders
     first, second = sorted({*NODES} - {"m1", holder})
-    location = await rig.nodes[first].ask(messages.LocateImage("app", "1"))
+    location = await rig.nodes[first].call_catalog(messages.LocateImage("app", "1"))
     assert [peer.id for peer in location.holders] == [holder]
     rig.stop(holder)
     assert (await rig.http(second, "GET", BLOB)).body == LAYER
@@ -193,7 +193,7 @@ async def test_a_download_continues_after_the_bytes_on_disk(rig):
     assert (await rig.http("w2", "GET", BLOB, Range="bytes=5-9")).body == LAYER[5:10]
 
 
-async def test_a_large_layer_stays_only_where_it_is_held_or_promised(rig, monkeypatch):
+async def test_a_large_layer_is_evicted_unless_the_node_holds_or_leased_it(rig, monkeypatch):
     monkeypatch.setattr(registry, "EVICT_FROM", len(LAYER))
     await rig.push(LAYER)
     await rig.http("w1", "HEAD", BLOB)
@@ -204,7 +204,7 @@ async def test_a_large_layer_stays_only_where_it_is_held_or_promised(rig, monkey
     assert (await rig.http("w2", "GET", BLOB)).body == LAYER
 
 
-async def test_a_transfer_that_breaks_off_continues_at_its_byte(rig, monkeypatch):
+async def test_an_interrupted_transfer_resumes_at_its_offset(rig, monkeypatch):
     await rig.push(LAYER)
     send = rig.nodes["m1"].transfers.send
     monkeypatch.setattr(
@@ -313,7 +313,7 @@ async def test_a_worker_cannot_make_another_node_give_up_its_images(rig):
         await rig.nodes["w1"].hand_over("m1", 60, force=True)
 
 
-async def test_the_tag_of_an_image_in_use_goes_unless_a_service_needs_the_tag(rig):
+async def test_the_tag_of_an_image_in_use_is_removed_unless_a_service_has_no_digest(rig):
     await rig.push(LAYER)
     image, catalog = rig.view.images.find("app", "1"), rig.nodes["m1"].catalog()
     rig.view.put_service(a_service(image="app:1"))
@@ -333,7 +333,7 @@ def test_the_cache_takes_the_attestations_of_its_platforms(architecture, count):
     assert len(stored.blobs) == count
 
 
-async def test_a_blob_that_all_nodes_lost_is_asked_for_at_the_next_push(rig):
+async def test_a_blob_that_all_nodes_lost_is_reported_missing_so_it_is_pushed_again(rig):
     await rig.push(LAYER)
     (rig.store("m1") / "blobs" / DIGEST).unlink()
     assert (await rig.http("m1", "HEAD", BLOB)).status == 404
@@ -350,7 +350,7 @@ async def test_an_upload_resumes_after_a_restart_and_may_overlap(rig):
     assert (await rig.http("m1", "GET", path)).status == 201
 
 
-async def test_bad_requests_are_refused_and_leave_nothing(rig):
+async def test_bad_registry_requests_are_refused_and_leave_no_files(rig):
     upload, call = f"app/blobs/uploads/?digest={DIGEST}", partial(rig.http, "m1")
     for reply, expected in [
         (await call("GET", BLOB, Authorization=""), (401, "UNAUTHORIZED")),
@@ -372,7 +372,7 @@ async def test_bad_requests_are_refused_and_leave_nothing(rig):
     assert not rig.view.images
 
 
-async def test_a_worker_writes_only_if_the_cluster_allows_it(rig):
+async def test_a_worker_accepts_pushes_only_if_the_cluster_allows_it(rig):
     await rig.push(b"layer")
     image = rig.view.images.find("app", "1")
     assert error_of(await rig.upload(b"x", name="w1")) == (403, "DENIED")
@@ -383,12 +383,12 @@ async def test_a_worker_writes_only_if_the_cluster_allows_it(rig):
         messages.SweepBlobs(),
     ):
         with pytest.raises(NotAllowed):
-            await rig.nodes["w1"].ask(request)
+            await rig.nodes["w1"].call_catalog(request)
     rig.set(worker_push="true")
     assert (await rig.upload(b"x", name="w1")).status == 201
 
 
-async def test_a_push_waits_for_the_upgrade_of_all_managers(rig):
+async def test_a_push_is_refused_until_all_managers_are_upgraded(rig):
     rig.view.format = 5
     assert b"upgrade swarmlet on all managers" in (await rig.upload(b"x")).body
 
@@ -404,7 +404,7 @@ async def test_a_disk_that_fills_up_refuses_the_push_and_gets_its_space_back(rig
     await rig.push(b"small")
 
 
-async def test_a_prune_spares_the_layer_that_a_push_has_been_promised(rig):
+async def test_removing_an_image_spares_a_layer_that_a_running_push_has_leased(rig):
     await rig.push(LAYER, b"old")
     assert (await rig.http("m1", "HEAD", BLOB)).status == 200
     await rig.nodes["m1"].catalog().remove("app", "1")
@@ -414,16 +414,16 @@ async def test_a_prune_spares_the_layer_that_a_push_has_been_promised(rig):
     assert (await rig.http("m1", "PUT", "app/manifests/2", manifest)).status == 201
 
 
-async def test_a_sweep_spares_what_was_committed_after_its_question(rig):
+async def test_a_sweep_spares_blobs_committed_after_its_list_was_fetched(rig):
     blobs = rig.nodes["m1"].store.blobs
     await rig.upload(LAYER)
-    asked_at = blobs.clock()
+    listed_at = blobs.clock()
     await rig.push(LAYER)
-    blobs.sweep((), used_before=asked_at, leased_before=blobs.clock())
+    blobs.sweep((), used_before=listed_at, leased_before=blobs.clock())
     assert rig.files("m1") == set(map(digest_of, image_blobs(LAYER)))
 
 
-async def test_connections_without_a_login_keep_nobody_out(rig, monkeypatch):
+async def test_connections_without_a_login_do_not_block_other_clients(rig, monkeypatch):
     monkeypatch.setattr(service, "MAX_ANONYMOUS", 1)
     monkeypatch.setattr(service, "LOGIN_WITHIN", 3600)
     host, port = rig.nodes["w1"].address.split(":")
@@ -440,7 +440,7 @@ async def test_a_taken_port_makes_the_store_take_another(rig, monkeypatch):
 
 
 class TokenRegistry(http.server.BaseHTTPRequestHandler):
-    """As public registries are: anonymous tokens, and blobs behind a redirect."""
+    """A fake public registry, with anonymous tokens and blobs behind a redirect."""
 
     def do_GET(self):
         name, token = self.path.rpartition("/")[2], self.headers["Authorization"]

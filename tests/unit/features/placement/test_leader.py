@@ -1,4 +1,4 @@
-"""The leader measures tasks only while a service is placed by what they use."""
+"""The leader measures tasks only while a service is placed by measured usage."""
 
 from unittest import mock
 

@@ -16,7 +16,7 @@ async def lopsided(api, backend):
     await backend.propose(PutNode(node=a_node("new"), expect=0))
 
 
-async def test_a_plan_is_queued_once_and_can_be_cancelled(api, lopsided):
+async def test_a_rebalance_is_queued_once_and_can_be_cancelled(api, lopsided):
     dry = await ask(api, "POST", PATH, {"DryRun": True})
     assert (await get(api, PATH))["Open"] == []
     assert (await ask(api, "POST", PATH, {"Services": ["web"]})).json == dry.json
@@ -27,14 +27,16 @@ async def test_a_plan_is_queued_once_and_can_be_cancelled(api, lopsided):
     assert await get(api, PATH) == {"Open": [], "Cancelled": cancelled}
 
 
-async def test_an_unknown_service_or_an_older_manager_changes_nothing(api, backend, lopsided):
+async def test_a_rebalance_is_refused_for_an_unknown_service_or_an_older_manager(
+    api, backend, lopsided
+):
     assert (await ask(api, "POST", PATH, {"Services": ["web", "nope"]})).status == 404
     backend.store.format = 5
     assert "all managers are upgraded" in str((await ask(api, "POST", PATH, {})).json)
     assert not backend.store.open_evictions()
 
 
-async def test_a_malformed_setting_is_refused(api):
+async def test_a_malformed_placement_setting_is_refused(api):
     body = {"Labels": {"swarmlet.placement.strategy": "random"}}
     reply = await ask(api, "POST", "/swarm/update?version=1", body)
     assert reply.status == 400

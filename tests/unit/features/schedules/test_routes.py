@@ -23,7 +23,7 @@ async def listed(api: Api) -> Json:
 
 
 async def complete(backend: FakeBackend) -> None:
-    """What runs completes, and the next tasks begin."""
+    """Complete all running tasks, so that the next ones start."""
     for task in list(backend.store.tasks()):
         if task.status.state is TaskState.RUNNING:
             status = TaskStatus(state=TaskState.COMPLETE, at=task.status.at)
@@ -47,7 +47,7 @@ async def test_a_job_shows_its_execution_and_its_slots_from_0(api, backend):
     assert states == {("complete", "complete")}
 
 
-async def test_a_global_job_wants_what_is_not_completed(api, backend):
+async def test_a_global_job_desires_only_its_uncompleted_tasks(api, backend):
     backend.add_node("n2")
     await create(api, spec(Mode={"GlobalJob": {}}))
     assert await listed(api) == {"RunningTasks": 2, "DesiredTasks": 2, "CompletedTasks": 0}
@@ -56,18 +56,18 @@ async def test_a_global_job_wants_what_is_not_completed(api, backend):
 
 
 @pytest.mark.parametrize(
-    ("given", "full"),
+    ("fields", "full"),
     [({}, (1, 1)), ({"MaxConcurrent": 4}, (4, 4)), ({"TotalCompletions": 5}, (1, 5))],
 )
-async def test_what_a_job_leaves_open_is_filled_as_docker_fills_it(api, given, full):
-    await create(api, spec(Mode={"ReplicatedJob": given}))
+async def test_omitted_job_fields_get_the_defaults_of_docker(api, fields, full):
+    await create(api, spec(Mode={"ReplicatedJob": fields}))
     job = (await get(api, "/services/web"))["Spec"]["Mode"]["ReplicatedJob"]
     assert (job["MaxConcurrent"], job["TotalCompletions"]) == full
 
 
 @pytest.mark.parametrize("rerun", ["always", "on-change"])
-async def test_the_same_spec_is_a_new_execution_if_no_label_says_else(api, rerun):
-    """Sent back as the stock client reads it, and with what ``insertDefaults`` adds."""
+async def test_an_unchanged_spec_reruns_a_job_unless_its_rerun_label_is_on_change(api, rerun):
+    """The spec is sent back as the Docker CLI reads it."""
     await create(api, spec(Mode=JOB, Labels={"swarmlet.job.rerun": rerun}))
     full = (await ask(api, "GET", "/services/web?insertDefaults=true")).json
     assert isinstance(full, dict)
@@ -85,7 +85,7 @@ async def test_the_same_spec_is_a_new_execution_if_no_label_says_else(api, rerun
     assert [task["JobIteration"] for task in current] == [{"Index": 1}] * 2
 
 
-async def test_the_label_for_repetitions_is_checked(api):
+async def test_the_rerun_label_of_a_job_is_validated(api):
     wrong = spec(Mode=JOB, Labels={"swarmlet.job.rerun": "never"})
     refused = await ask(api, "POST", "/services/create", wrong)
     assert refused.message == 'Labels.swarmlet.job.rerun: "never": always or on-change is needed'
@@ -100,7 +100,7 @@ async def test_the_label_for_repetitions_is_checked(api):
     assert none.json["Warnings"] == [warning]
 
 
-async def test_what_a_job_may_not_have(api):
+async def test_a_job_refuses_update_and_rollback_configs_and_mode_changes(api):
     for section, words in (("UpdateConfig", "an update"), ("RollbackConfig", "a rollback")):
         body = spec(Mode=JOB, **{section: {"Parallelism": 1}})
         refused = await ask(api, "POST", "/services/create", body)
@@ -112,10 +112,10 @@ async def test_what_a_job_may_not_have(api):
         assert refused.message == "service mode change is not allowed"
 
 
-async def test_services_are_found_by_the_words_for_jobs(api):
+async def test_services_can_be_filtered_by_job_mode(api):
     await create(api, spec(Mode=JOB))
     await create(api, spec(Name="each", Mode={"GlobalJob": {}}))
     for mode, name in (("replicated-job", "web"), ("global-job", "each")):
-        [found] = await get(api, "/services", mode=[mode])
-        assert found["Spec"]["Name"] == name
+        [job] = await get(api, "/services", mode=[mode])
+        assert job["Spec"]["Name"] == name
     assert await get(api, "/services", mode=["replicated", "global"]) == []

@@ -13,7 +13,7 @@ from swarmlet.agent.volumes import stamps
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import VerifyBackup, VolumeOutdated
-from swarmlet.features.volumes.node import backups, files, restic, still, storage
+from swarmlet.features.volumes.node import backups, files, quiesce, restic, storage
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.retention import Retention
 from swarmlet.model.volumes import BackupSpec
@@ -24,7 +24,7 @@ needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="needs rest
 
 
 class Node:
-    """A node with the volume ``data``, and what the cluster would remember of its backups."""
+    """A node with the volume ``data``, and the backup record that the cluster would store."""
 
     def __init__(self, root):
         self.engine, self.repository = FolderEngine(root / "node"), root / "repository"
@@ -41,8 +41,8 @@ class Node:
         return {"names": names, "attempt": next(self._attempts), "backup": backup, "secret": secret}
 
     async def back_up(self, *, stamp=0, verified_id="", **spec):
-        known = {"last": self.last, "inherits": False, "stamp": stamp, "verified_id": verified_id}
-        request = rpc.BackUpVolumes(container="", max_pause=60, **known, **self._common(**spec))
+        stored = {"last": self.last, "inherits": False, "stamp": stamp, "verified_id": verified_id}
+        request = rpc.BackUpVolumes(container="", max_pause=60, **stored, **self._common(**spec))
         reply = await self.server.handle(request)
         self.last = reply.record
         return reply
@@ -69,7 +69,7 @@ class Node:
 async def node(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "SETTLE_TIME", 20_000_000)
     monkeypatch.setattr(files, "flush", mock.AsyncMock())  # it would flush the whole machine
-    monkeypatch.setattr(still, "has_reflinks", lambda _: False)
+    monkeypatch.setattr(quiesce, "has_reflinks", lambda _: False)
     node = Node(tmp_path)
     await node.engine.create_volume("data", {})
     put(node.file, "one")
@@ -77,7 +77,7 @@ async def node(tmp_path, monkeypatch):
 
 
 def with_restic(change):
-    """Let ``change`` see the words of each run of restic, and the function that makes the run."""
+    """Route each restic run through ``change``, which gets its arguments and the real call."""
     run = restic.Repository._run
 
     async def changed(repository, *argv, **options):
@@ -103,7 +103,7 @@ async def test_a_snapshot_that_restic_saved_with_errors_is_no_backup(node, pause
 
 
 @needs_restic
-async def test_a_backup_counts_although_the_lock_of_a_lost_node_is_there(node):
+async def test_a_backup_is_confirmed_despite_the_stale_lock_of_a_lost_node(node):
     async def locked(argv, run):
         if argv[0] in {"tag", "forget"}:
             raise files.ProgramFailed("repository is already locked", 1)
@@ -118,7 +118,7 @@ async def test_a_backup_counts_although_the_lock_of_a_lost_node_is_there(node):
 
 @needs_restic
 @pytest.mark.parametrize("pause", [True, False])
-async def test_writes_through_a_mapping_reach_the_next_backup(node, pause):
+async def test_mmap_writes_reach_the_next_backup(node, pause):
     with node.file.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
 
         async def dirty_page(argv, run):
@@ -160,12 +160,12 @@ async def test_the_backups_of_an_earlier_volume_and_the_verified_one_do_not_expi
 
 def test_a_backup_that_is_the_last_one_of_another_volume_does_not_expire():
     saved = [("a", "logs"), ("a", "logs"), ("a",), ("b",), ("a",)]
-    found = [restic.Backup(str(n), n, names, None) for n, names in enumerate(saved)]
-    assert backups.expired(found, ["a"], Retention(last=1), 0) == {"0", "2"}
+    listed = [restic.Backup(str(n), n, names, None) for n, names in enumerate(saved)]
+    assert backups.expired(listed, ["a"], Retention(last=1), 0) == {"0", "2"}
 
 
 @needs_restic
-async def test_volumes_come_back_under_other_names_and_those_left_out_are_named(node):
+async def test_a_restore_can_rename_volumes_and_warns_of_those_left_out(node):
     await node.engine.create_volume("wal", {})
     await node.back_up(names=("data", "wal"), pause=False)
     folders, reply = await node.fetch(names=("x",), sources={"x": "data"})
@@ -175,7 +175,7 @@ async def test_volumes_come_back_under_other_names_and_those_left_out_are_named(
 
 @needs_restic
 @pytest.mark.parametrize("free", [1 << 40, 2 * files.RESERVE + (1 << 20)], ids=["room", "no room"])
-async def test_holes_stay_holes(node, free, monkeypatch):
+async def test_sparse_files_stay_sparse_after_a_restore(node, free, monkeypatch):
     name = "odd [name]*"
     put(sparse := node.file.with_name(name), "head")
     os.truncate(sparse, 32 << 20)
@@ -188,8 +188,8 @@ async def test_holes_stay_holes(node, free, monkeypatch):
 
 
 @needs_restic
-async def test_a_store_that_never_answers_is_an_error(node, monkeypatch):
-    monkeypatch.setattr(restic, "FIRST_SILENCE", 0.5)
+async def test_a_backup_to_a_store_that_never_answers_times_out(node, monkeypatch):
+    monkeypatch.setattr(restic, "FIRST_TIMEOUT", 0.5)
     secret = b"RESTIC_PASSWORD=x\nAWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b"
     with socket.create_server(("127.0.0.1", 0)) as silent:
         store = f"s3:http://127.0.0.1:{silent.getsockname()[1]}/bucket"
@@ -216,7 +216,7 @@ async def test_a_stamp_from_an_earlier_cluster_with_a_longer_log_still_grows(nod
     assert (await node.back_up(repository=f"{tmp_path}/1.tar")).stamp == 9001
 
 
-async def test_a_disk_that_keeps_its_old_stamp_is_a_failure(node, monkeypatch):
+async def test_a_stamp_that_cannot_be_written_fails_the_request(node, monkeypatch):
     await stamps.write_stamp(node.file.parent, 5)
     monkeypatch.setattr(storage, "write_stamp", mock.AsyncMock(side_effect=OSError))
     with pytest.raises(FailedPrecondition, match="is it full"):
@@ -231,7 +231,7 @@ async def test_a_restore_is_refused_before_tasks_stop_if_a_plain_container_runs(
 
 
 @pytest.mark.parametrize("has_files", [True, False])
-async def test_a_verification_gets_volumes_of_its_own_and_leaves_none(node, has_files, tmp_path):
+async def test_a_verification_uses_temporary_volumes_and_removes_them(node, has_files, tmp_path):
     if not has_files:
         node.file.unlink()
     await node.back_up(repository=f"{tmp_path}/1.tar")
@@ -255,14 +255,16 @@ async def test_a_new_daemon_removes_what_a_verification_and_a_clone_have_left(no
     assert (list(node.engine.labels), clone.exists()) == (["data"], False)
 
 
-async def test_pauses_that_keep_running_out_rest_until_the_limit_changes(node, autojump_clock):
+async def test_pauses_are_suspended_after_repeated_timeouts_with_the_same_limit(
+    node, autojump_clock
+):
     storage = mock.AsyncMock(**{"folder.return_value": node.file.parent})
-    pauser = mock.Mock(**{"paused.side_effect": still.PauseExpired("too long")})
-    volumes = still.StillVolumes(storage, pauser)
+    pauser = mock.Mock(**{"paused.side_effect": quiesce.PauseExpired("too long")})
+    volumes = quiesce.VolumeQuiescer(storage, pauser)
     for _ in range(2):
         await volumes.refuse_futile_pause(["data"], 1, "copy")
-        with pytest.raises(still.PauseExpired):
-            async with volumes.held(["data"], 1, purpose="copy", clone=False):
+        with pytest.raises(quiesce.PauseExpired):
+            async with volumes.quiesce(["data"], 1, purpose="copy", clone=False):
                 pass
     with pytest.raises(FailedPrecondition, match="not paused for a while"):
         await volumes.refuse_futile_pause(["data"], 1, "copy")
@@ -272,20 +274,22 @@ async def test_pauses_that_keep_running_out_rest_until_the_limit_changes(node, a
 
 
 @pytest.mark.parametrize(
-    ("path", "asked", "is_hidden"),
+    ("path", "mounted", "is_hidden"),
     [("/db/data", [], True), ("/db/data", ["/db/data/"], False), ("/db2", [], False)],
 )
-def test_an_anonymous_volume_of_the_image_below_a_managed_one_is_named(path, asked, is_hidden):
+def test_an_anonymous_image_volume_below_a_managed_volume_causes_a_warning(
+    path, mounted, is_hidden
+):
     container = {
         "Mounts": [{"Name": "data", "Destination": "/db"}, {"Name": "a" * 64, "Destination": path}],
-        "HostConfig": {"Mounts": [{"Target": target} for target in ("/db", *asked)]},
+        "HostConfig": {"Mounts": [{"Target": target} for target in ("/db", *mounted)]},
     }
     assert any(path in text for text in hidden_data_warnings(container, ["data"])) is is_hidden
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it sets file owners")
 @pytest.mark.parametrize("place", ["repository", "1.tar"])
-async def test_an_empty_volume_comes_back_with_its_owner_and_mode(node, place, tmp_path):
+async def test_an_empty_volume_is_restored_with_its_owner_and_mode(node, place, tmp_path):
     """PostgreSQL does not start in a folder that is another user's, or open to all."""
     node.file.unlink()
     os.chown(node.file.parent, 999, 998)
@@ -295,7 +299,7 @@ async def test_an_empty_volume_comes_back_with_its_owner_and_mode(node, place, t
     assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (999, 998, 0o700)
 
 
-async def test_a_cancelled_restic_takes_its_lock_along(node, tmp_path):
+async def test_a_cancelled_restic_removes_its_lock(node, tmp_path):
     await node.back_up()
     repository = restic.Repository(str(node.repository), b"RESTIC_PASSWORD=x", tmp_path / "cache")
     locks, holes = node.repository / "locks", tmp_path / "holes"

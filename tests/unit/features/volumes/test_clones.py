@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 from swarmlet.agent.volumes.ledger import VolumeLedger
-from swarmlet.features.volumes.node import clones, files, still
+from swarmlet.features.volumes.node import clones, files, quiesce
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model import volume_requests as rpc
 
@@ -68,7 +68,7 @@ def scribble(path, rng, count):
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_clone_is_exact_whatever_was_written_since_its_early_part(disk, seed, monkeypatch):
+async def test_a_clone_is_exact_despite_writes_after_its_early_pass(disk, seed, monkeypatch):
     monkeypatch.setattr(clones, "MANY_EXTENTS", 4)
     monkeypatch.setattr(clones, "_BATCH", 16)
     engine, rng = FolderEngine(disk), Random(seed)
@@ -89,9 +89,9 @@ async def test_a_clone_is_exact_whatever_was_written_since_its_early_part(disk, 
         return nullcontext()
 
     storage = VolumeStorage(engine, VolumeLedger(disk / "volumes.json"))
-    volumes = still.StillVolumes(storage, mock.Mock(paused=last_writes))
-    async with volumes.held(["data"], 9, purpose="copy", clone=True) as held:
-        clone = held.folders["data"]
+    volumes = quiesce.VolumeQuiescer(storage, mock.Mock(paused=last_writes))
+    async with volumes.quiesce(["data"], 9, purpose="copy", clone=True) as quiesced:
+        clone = quiesced.folders["data"]
         assert clone != root
         assert contents(clone) == contents(root)
         assert (clone / "db").stat().st_mtime_ns == (root / "db").stat().st_mtime_ns
@@ -105,7 +105,7 @@ async def test_hard_links_are_cloned_as_separate_files_so_that_an_old_cp_keeps_t
     assert [(p.read_text(), p.stat().st_nlink) for p in (disk / "c").iterdir()] == [("data", 1)] * 2
 
 
-def test_only_ranges_with_other_blocks_are_cloned_again():
+def test_only_ranges_whose_blocks_differ_are_cloned_again():
     source = [(0, 10, 100), (10, 12, 900), (12, 30, 112), (40, 50, 300)]
     clone = [(0, 20, 100), (20, 25, 120), (25, 45, 700)]
     assert list(clones.differences(iter(source), iter(clone), 48)) == [(10, 12), (25, 48)]

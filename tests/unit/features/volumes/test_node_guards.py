@@ -13,7 +13,7 @@ from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep
-from swarmlet.features.volumes.node import files, still
+from swarmlet.features.volumes.node import files, quiesce
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.volumes import BackupSpec
 from swarmlet.rpc.core.messages import Peer
@@ -29,7 +29,7 @@ NAMES = ("data",)
 
 
 class ContainerEngine(FolderEngine):
-    """Also removes containers, and runs commands that end with ``exit_code``."""
+    """A fake engine that also removes containers, and whose commands exit with ``exit_code``."""
 
     def __init__(self, root):
         super().__init__(root)
@@ -97,7 +97,7 @@ class Node:
 @pytest.fixture
 async def node(tmp_path, nursery, monkeypatch):
     monkeypatch.setattr(files, "flush", mock.AsyncMock())  # it would flush the whole machine
-    monkeypatch.setattr(still, "has_reflinks", lambda _: False)
+    monkeypatch.setattr(quiesce, "has_reflinks", lambda _: False)
     node = Node(tmp_path, NodeNetwork(nursery, "a").add("a"))
     await node.engine.create_volume("data", {})
     node.file.write_text("precious")
@@ -130,7 +130,7 @@ async def test_a_snapshot_is_installed_only_when_no_container_runs_on_the_volume
 
 
 @needs_rsync
-async def test_the_target_of_a_move_refuses_it_while_a_container_runs_on_its_namesake(node):
+async def test_a_move_is_refused_while_a_container_uses_a_same_named_volume_on_the_target(node):
     node.engine.mount("running", is_task=False)
     await node.handle(rpc.ReceiveVolumes, source="b", keep=(), installs=False)
     with pytest.raises(FailedPrecondition, match="uses the volume"):
@@ -200,7 +200,7 @@ async def test_data_that_is_set_aside_does_not_replace_data_set_aside_before(nod
     assert sorted(texts) == ["later", "precious"]
 
 
-async def test_a_start_removes_no_volume_but_those_of_verifications(node):
+async def test_a_daemon_start_removes_only_verification_volumes(node):
     await node.engine.create_volume("trial", {rpc.VERIFY_LABEL: "data"})
     await node.handle(rpc.ProtectVolumes)
     await server_of(node.engine).run()
@@ -217,7 +217,7 @@ async def test_a_snapshot_that_is_still_being_written_is_not_listed_as_complete(
 
 
 @needs_root
-async def test_a_copy_does_not_count_as_the_move_that_lets_the_source_go(pair):
+async def test_a_volume_that_was_only_copied_is_set_aside_instead_of_deleted(pair):
     await pair.send(1, final=True)
     clean = rpc.CleanVolumes(names=NAMES, attempt=2, volumes=NAMES, moved_as=0, keep=())
     await pair.sender.handle(clean)
@@ -265,7 +265,7 @@ async def test_a_fencing_token_is_on_disk_before_its_work_can_fail(node):
 
 
 @pytest.mark.parametrize("is_background", [False, True])
-async def test_a_removal_ends_the_backup_of_its_volume(node, is_background):
+async def test_removing_a_volume_cancels_its_running_backup(node, is_background):
     has_started = trio.Event()
 
     async def never_ends(_command, _timeout):

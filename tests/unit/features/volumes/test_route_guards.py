@@ -93,7 +93,7 @@ async def test_a_removal_on_one_node_does_not_take_a_copy(cluster, node_id, mess
     assert cluster.holders("data") == ["n1", "n2"]
 
 
-async def test_removing_a_namesake_on_another_node_spares_the_managed_volume(cluster):
+async def test_removing_a_same_named_volume_on_another_node_spares_the_managed_one(cluster):
     await cluster.create("data", "n3")
     assert (await cluster.remove("data?node=n3")).status == 204
     assert (cluster.holders("data"), cluster.world.group().primary) == (["n1"], "n1")
@@ -178,7 +178,9 @@ async def test_an_unmanaged_volume_is_not_located_while_a_node_does_not_answer(c
         (6, "data/restore", {"Repository": "other"}),
     ],
 )
-async def test_operations_wait_until_all_managers_know_them(cluster, log_format, target, body):
+async def test_volume_operations_are_refused_until_all_managers_are_upgraded(
+    cluster, log_format, target, body
+):
     cluster.world.store.format = log_format
     assert b"upgrade the other managers" in (await cluster.post(target, **body)).body
 

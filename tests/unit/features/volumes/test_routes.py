@@ -57,7 +57,7 @@ async def test_a_removal_outlasts_an_operation_that_begins_meanwhile(world):
     assert (holders, world.group().primary) == (set(), "")
 
 
-async def test_another_refusal_of_a_node_is_final(world):
+async def test_a_removal_is_not_retried_if_the_volume_group_has_not_changed(world):
     call_node = AsyncMock(side_effect=FailedPrecondition("in use"))
     with pytest.raises(FailedPrecondition, match=r"stays on node .*: in use"):
         await remove(world, call_node)

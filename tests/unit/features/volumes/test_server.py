@@ -1,4 +1,4 @@
-"""A node's part in operations on volumes, with real files, rsync and tar."""
+"""A node's volume operations, with real files, rsync and tar."""
 
 import mmap
 import os
@@ -29,7 +29,7 @@ NAMES = ("data",)
 
 
 class FolderEngine:
-    """The volumes of an engine, and one container."""
+    """A fake engine whose volumes are folders, with at most one container."""
 
     def __init__(self, root):
         self.root = root
@@ -117,14 +117,14 @@ def put(path, text):
 
 
 def contents(root):
-    found, first_names = {}, {}
+    entries, first_names = {}, {}
     for path in [root, *sorted(root.rglob("*"))]:
         status, name = path.lstat(), str(path.relative_to(root))
         data = path.readlink() if path.is_symlink() else path.is_file() and path.read_bytes()
         xattrs = os.listxattr(path, follow_symlinks=False)
         linked = first_names.setdefault(status.st_ino, name)
-        found[name] = (data, status.st_mode, status.st_uid, status.st_gid, xattrs, linked)
-    return found
+        entries[name] = (data, status.st_mode, status.st_uid, status.st_gid, xattrs, linked)
+    return entries
 
 
 def fill(root):
@@ -156,7 +156,7 @@ def change(root):
 
 
 @needs_root
-async def test_a_snapshot_is_exact_and_leaves_the_one_before_as_it_was(pair):
+async def test_a_snapshot_is_exact_and_leaves_the_previous_one_unchanged(pair):
     fill(pair.data)
     first = contents(pair.data)
     await pair.send(1, final=False)
@@ -170,7 +170,7 @@ async def test_a_snapshot_is_exact_and_leaves_the_one_before_as_it_was(pair):
 
 
 @needs_root
-async def test_writes_through_a_mapping_reach_the_next_snapshot(pair):
+async def test_mmap_writes_reach_the_next_snapshot(pair):
     with (pair.data / "file").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
         mapped[:] = b"two"
         await pair.send(1, final=True)
@@ -181,7 +181,7 @@ async def test_writes_through_a_mapping_reach_the_next_snapshot(pair):
 
 @needs_root
 @pytest.mark.parametrize("written_since", [False, True])
-async def test_the_source_of_a_move_goes_only_if_all_of_it_moved(pair, written_since):
+async def test_the_source_of_a_move_is_deleted_only_if_unchanged_since(pair, written_since):
     await pair.send(1, final=True)
     if written_since:
         put(pair.data / "file", "two")
@@ -206,7 +206,7 @@ async def test_a_full_disk_another_sender_and_an_old_attempt_are_refused(pair, m
 
 
 @pytest.mark.parametrize("crash_at", range(4))
-async def test_an_install_that_crashed_is_finished_and_keeps_what_was_there(pair, crash_at):
+async def test_a_crashed_install_can_be_repeated_and_keeps_the_earlier_data(pair, crash_at):
     spec = {"backup": BackupSpec(repository=f"{pair.target.root}/b.tar"), "secret": b""}
     node, rename, points = pair.sender, storage._rename, iter(range(4))
     await node.handle(rpc.BackUpVolumes(names=NAMES, attempt=1, container="", max_pause=9, **spec))
@@ -269,7 +269,7 @@ FREEZERS = {
 
 @pytest.fixture
 def cgroup(request, tmp_path, monkeypatch):
-    """Plain files stand for the kernel's."""
+    """A fake cgroup, with plain files in place of the kernel's."""
     listing, name, frozen, thawed = FREEZERS[getattr(request, "param", "v2")]
     engine, file = FolderEngine(tmp_path), tmp_path / name
     engine.users = [{"Id": "abc", "State": "running", "Mounts": [{"Name": "data", "RW": True}]}]
@@ -287,7 +287,7 @@ def cgroup(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("cgroup", FREEZERS, indirect=True)
-async def test_the_next_daemon_ends_a_pause_and_knows_its_time(cgroup):
+async def test_the_next_daemon_thaws_a_paused_container_and_keeps_the_pause_times(cgroup):
     before = wall_clock()
     async with cgroup.pauser.paused(NAMES, 60):
         assert cgroup.is_frozen()
@@ -349,7 +349,7 @@ def test_a_failed_mount_does_not_show_its_password():
     ("checks", "excused"),
     [("++ppp", True), ("++p--", True), ("pp---", False), ("-p-p-", False), ("-+--p", True)],
 )
-def test_checks_that_fail_in_a_pause_do_not_count(checks, excused):
+def test_health_checks_that_fail_during_a_pause_do_not_count(checks, excused):
     """One check in each second: + passed, - failed, p failed in a pause."""
     log = [dict.fromkeys(("Start", "End"), f"2026-01-01T00:00:0{n}Z") for n in range(5)]
     health = {"Status": "unhealthy", "FailingStreak": len(checks.split("+")[-1]), "Log": log}

@@ -1,4 +1,4 @@
-"""The files of volumes as they are at one instant: clones of them, or themselves during a pause."""
+"""Provides the files of volumes as of one instant, by pausing containers and by cloning."""
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
@@ -23,18 +23,18 @@ log = structlog.get_logger(__name__)
 FEW_FILES: Final = 5000
 LARGE_FILE: Final = 64 << 10
 
-#: After two pauses in a row have run out, there is none for an hour; that doubles up to a day.
-_FIRST_REST: Final = 3600.0
-_LONGEST_REST: Final = 86_400.0
+#: After two pauses in a row time out, pauses are suspended for an hour, doubling up to a day.
+_FIRST_COOLDOWN: Final = 3600.0
+_LONGEST_COOLDOWN: Final = 86_400.0
 
 PAUSE_ADVICE: Final = f"raise {MAX_PAUSE.name}, or keep the engine's volumes on XFS or btrfs"
 
 
-class StillFiles(NamedTuple):
-    """By volume: a folder that does not change, and the scan of the volume at that instant.
+class QuiescedFiles(NamedTuple):
+    """For each quiesced volume: a folder that does not change, and its scan at that instant.
 
-    Programs that rely on a pause join ``process_group``. Whoever changes the times of files during
-    a pause must replace ``scans``.
+    Programs that rely on the pause join ``process_group``. A caller that changes file times during
+    the pause must update ``scans``.
     """
 
     folders: dict[str, Path]
@@ -43,21 +43,21 @@ class StillFiles(NamedTuple):
 
 
 class _Overruns(NamedTuple):
-    """Pauses in a row that ran out at one limit, and when the last one did."""
+    """Consecutive pauses that timed out with the same limit, and the time of the last one."""
 
     limit: float
     number: int
     last_at: float
 
     @property
-    def rest(self) -> float:
+    def cooldown(self) -> float:
         """Seconds until the tasks may be paused again."""
-        wait = min(_FIRST_REST * 2 ** min(self.number - 2, 10), _LONGEST_REST)
+        wait = min(_FIRST_COOLDOWN * 2 ** min(self.number - 2, 10), _LONGEST_COOLDOWN)
         return self.last_at + wait - trio.current_time() if self.number > 1 else 0
 
 
-class StillVolumes:
-    """Holds the volumes of one node still. Methods raise SwarmletError or OSError."""
+class VolumeQuiescer:
+    """Quiesces this node's volumes. Methods raise SwarmletError or OSError."""
 
     def __init__(self, storage: VolumeStorage, pauser: ContainerPauser) -> None:
         self._storage = storage
@@ -66,7 +66,7 @@ class StillVolumes:
         self._overruns: dict[tuple[str, str], _Overruns] = {}
 
     async def can_clone(self, names: Sequence[str]) -> bool:
-        """Whether the pause of these volumes need last only until they are cloned."""
+        """Whether these volumes can be cloned quickly by reflink, which keeps their pause short."""
         folders = [await self._storage.folder(name) for name in names]
         if not self._uncloneable.isdisjoint(names):
             return False
@@ -80,9 +80,9 @@ class StillVolumes:
         return count <= max(FEW_FILES, size // LARGE_FILE)
 
     async def refuse_futile_pause(self, names: Sequence[str], seconds: float, purpose: str) -> None:
-        """Raise FailedPrecondition if tasks run whose last pauses for a purpose have run out."""
+        """Raise FailedPrecondition if tasks run whose last pauses for this purpose timed out."""
         overruns = self._overruns.get((names[0], purpose))
-        if not overruns or overruns.limit != seconds or overruns.rest <= 0:
+        if not overruns or overruns.limit != seconds or overruns.cooldown <= 0:
             return
         if await self._storage.running_users(names):
             raise FailedPrecondition(
@@ -91,7 +91,7 @@ class StillVolumes:
             )
 
     @asynccontextmanager
-    async def held(
+    async def quiesce(
         self,
         names: Sequence[str],
         seconds: float,
@@ -99,10 +99,10 @@ class StillVolumes:
         purpose: str,
         clone: bool,
         signatures: Mapping[str, Sequence[int]] | None = None,
-    ) -> AsyncGenerator[StillFiles]:
-        """Inside, the folders do not change. Tasks pause for up to ``seconds``; 0: none runs.
+    ) -> AsyncGenerator[QuiescedFiles]:
+        """Yield folders that do not change during the block, with scans against ``signatures``.
 
-        The scans tell the files apart that have none of the ``signatures``.
+        Tasks are paused for up to ``seconds``. Pass 0 if no task runs.
         """
         folders = {name: await self._storage.folder(name) for name in names}
         async with AsyncExitStack() as stack:
@@ -113,12 +113,12 @@ class StillVolumes:
                 scans = {n: await files.scan(f, known.get(n, ())) for n, f in folders.items()}
                 clones = await self._clone(folders, cloners, work) if work else None
                 if clones is None:
-                    yield StillFiles(folders, scans, group)
+                    yield QuiescedFiles(folders, scans, group)
                 for name, folder in folders.items():
                     await files.require_unchanged(folder, scans[name])
             if work and clones:
                 async with files.keeping_reserve(work):
-                    yield StillFiles(clones, scans)
+                    yield QuiescedFiles(clones, scans)
 
     @asynccontextmanager
     async def _paused(
@@ -138,7 +138,7 @@ class StillVolumes:
     async def _clone(
         self, folders: dict[str, Path], cloners: dict[str, FolderCloner], work: Path
     ) -> dict[str, Path] | None:
-        """None if the file system refuses: btrfs does for files without copy-on-write."""
+        """Clone the folders. Returns None on failure, as on btrfs without copy-on-write."""
         clones = {name: work / name / folder.name for name, folder in folders.items()}
         try:
             for name, clone in clones.items():
@@ -152,7 +152,7 @@ class StillVolumes:
 
 
 async def _prepare_clones(folders: dict[str, Path], work: Path) -> dict[str, FolderCloner]:
-    """Do before the pause what can be done: a clone first writes out what is dirty."""
+    """Flush dirty pages and clone fragmented files in advance, to shorten the pause."""
     await files.flush(work)
     cloners = {name: FolderCloner(folder, work / f".{name}") for name, folder in folders.items()}
     for cloner in cloners.values():
