@@ -129,8 +129,7 @@ ENGINE: Final = _EngineStream[None]("engine", None)
 
 async def answer_call(nodes: NodeCalls, request: calls.RpcRequest, caller: RemoteNode) -> Any:  # noqa: ANN401
     """Pass a numbered call to its handler. Raises NotAllowed, or the handler's error."""
-    methods: tuple[NodeMethod[Any, Any], ...] = (CHECK, CONNECTIONS, ANNOUNCE, SCALING)
-    for method in methods:
+    for method in list[NodeMethod[Any, Any]]((CHECK, CONNECTIONS, ANNOUNCE, SCALING)):
         if isinstance(request, method.request):
             return await nodes.dispatch(method, request, caller)
     raise NotAllowed("this request belongs to another protocol")

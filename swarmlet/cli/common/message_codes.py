@@ -77,3 +77,9 @@ def without_subject(warning: str) -> str:
 def missing_log_reasons(notice: str) -> str:
     """Extract the reasons from Docker's notice that a log is incomplete."""
     return notice.rpartition("reasons: ")[2].strip()
+
+
+def split_advice(registry_error: str) -> tuple[str, str]:
+    """Split an error of the image store, whose protocol has one text, into message and advice."""
+    message, _, advice = registry_error.partition("; ")
+    return message, advice

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO, Final, NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.message_codes import split_advice
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.image.archive import GZIP_MAGIC, ImageArchive
 from swarmlet.cli.image.local_engine import EngineCli
@@ -215,6 +216,6 @@ class ImageUpload:
         response.begin()
         data = response.read()
         if response.status >= 400 and method != "HEAD":
-            message, _, advice = json.loads(data)["errors"][0]["message"].partition("; ")
+            message, advice = split_advice(json.loads(data)["errors"][0]["message"])
             raise RemoteError(response.status, message, code="", advice=advice)
         return _Response(response.status, response.headers, data)

@@ -67,7 +67,7 @@ async def test_a_port_out_of_range_is_left_to_libnftables_to_refuse():
 async def test_a_discarded_client_leaks_no_socket():
     """Each run of ``doctor`` in the daemon creates a client."""
     if not ctypes.util.find_library("nftables"):
-        pytest.skip("there is no libnftables")
+        pytest.skip("needs libnftables")
 
     async def count_descriptors() -> int:
         try:
