@@ -1,4 +1,4 @@
-"""What the HTTP API needs of the daemon behind it. The daemon implements it; tests fake it."""
+"""The interface between the HTTP API and the daemon. The daemon implements it; tests fake it."""
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -28,10 +28,10 @@ Part = TypeVar("Part")
 
 
 class LocalState(msgspec.Struct, frozen=True, kw_only=True):
-    """This node's part in a cluster, as ``/info`` and ``/_ping`` show it.
+    """This node's membership in a cluster, as ``/info`` and ``/_ping`` show it.
 
     ``state`` is ``inactive``, ``pending``, ``active``, ``error`` or ``locked``; ``managers`` are
-    (node identifier, ``host:port``) of the managers that are known.
+    the known managers, as (node ID, ``host:port``).
     """
 
     state: str
@@ -43,10 +43,7 @@ class LocalState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ManagerHealth(msgspec.Struct, frozen=True, kw_only=True):
-    """A manager as Raft sees it.
-
-    One that ``answers`` takes part; it is ``reachable`` if others can dial it as well.
-    """
+    """A manager's Raft status: it ``answers`` messages, and is ``reachable`` if also dialable."""
 
     leader: bool
     reachable: bool
@@ -54,10 +51,9 @@ class ManagerHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class InitRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """``POST /swarm/init``, validated. Addresses may lack a port; "" means: choose.
+    """A validated ``POST /swarm/init``. Addresses may lack a port; empty ones are detected.
 
-    ``data_addr`` is for packets of networks, "" for the same as the advertised one.
-    ``address_pools`` is where subnets of networks come from, () for the default.
+    ``data_addr`` carries overlay traffic and defaults to the advertised address.
     """
 
     listen_addr: str = ""
@@ -72,10 +68,7 @@ class InitRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """``POST /swarmlet/restore``: the state of a backup; addresses as for ``init``.
-
-    ``force``: make a second cluster of it although the first one answers.
-    """
+    """A validated ``POST /swarmlet/restore``; ``force`` ignores a still running old cluster."""
 
     state: bytes
     listen_addr: str = ""
@@ -85,7 +78,7 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FormerNode(msgspec.Struct, frozen=True, rename="pascal"):
-    """A machine that was in the cluster of a backup, as its operators knew it."""
+    """A node that was in the cluster when a backup was made."""
 
     hostname: str
     role: Role
@@ -93,7 +86,7 @@ class FormerNode(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class RestoreResult(msgspec.Struct, frozen=True):
-    """A cluster that was made of a backup: its only node, and who was in it before."""
+    """The result of a restore: the new cluster's only node, and the nodes in the backup."""
 
     node_id: str
     former: tuple[FormerNode, ...]
@@ -111,7 +104,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Lifecycle(Protocol):
-    """How this machine enters and leaves a cluster."""
+    """The operations by which this machine enters and leaves a cluster."""
 
     async def init(self, request: InitRequest) -> str:
         """Form a new cluster of this node; returns its node identifier."""
@@ -130,7 +123,7 @@ class Lifecycle(Protocol):
         ...
 
     async def unlock(self, unlock_key: str) -> None:
-        """Open a manager that is locked. Refuses a key that does not fit, in its own time."""
+        """Unlock a locked manager. A wrong key is refused after a delay."""
         ...
 
 
@@ -139,19 +132,19 @@ class Backend(Protocol):
 
     @property
     def lifecycle(self) -> Lifecycle:
-        """Init, join, leave and their kin."""
+        """The operations init, restore, join, leave and unlock."""
         ...
 
     def part(self, kind: type[Part]) -> Part:
-        """This node's part of a feature, by its class. Raises Unavailable outside a cluster."""
+        """This node's instance of a feature's class. Raises Unavailable outside a cluster."""
         ...
 
     def nodes(self) -> NodeCalls:
-        """Calls to other nodes. Raises Unavailable outside a cluster."""
+        """The client for calls to other nodes. Raises Unavailable outside a cluster."""
         ...
 
     def local_state(self) -> LocalState:
-        """This node's part in a cluster."""
+        """This node's membership state and role."""
         ...
 
     def now(self) -> Instant:
@@ -163,32 +156,35 @@ class Backend(Protocol):
         ...
 
     def view(self) -> StoreView:
-        """This manager's replica, perhaps behind. Raises NotASwarmManager."""
+        """This manager's replica of the state, which may be stale. Raises NotASwarmManager."""
         ...
 
     def state(self) -> Callable[[], bytes]:
-        """What encodes the present replicated state, in any thread. Raises NotASwarmManager."""
+        """Capture the state; return a thread-safe function to encode it.
+
+        Raises NotASwarmManager.
+        """
         ...
 
     def stale_reason(self) -> str:
-        """Why the replica may be behind, in a user's words: no quorum is heard, or it lags."""
+        """Why the replica may be stale (no quorum, or it lags); "" if it is current."""
         ...
 
     def has_lease(self) -> bool:
-        """Whether this manager leads, and a reader needs no barrier. Raises NotASwarmManager."""
+        """Whether this manager holds the leader's read lease. Raises NotASwarmManager."""
         ...
 
     async def barrier(self, *, within: float | None = None) -> None:
-        """Bring the replica up to now, in so many seconds; None: as long as a write may take.
+        """Wait until the replica has all committed writes, for at most ``within`` seconds.
 
         Raises NoQuorum, LeaderTimeout, or ReplicaBehind.
         """
         ...
 
     def changes(self) -> AbstractContextManager[Callable[[], Awaitable[tuple[ChangeSet, bool]]]]:
-        """Inside, wait for the next change of the view, and whether all before it is void.
+        """Provide a function that waits for the next change of the state. Raises NotASwarmManager.
 
-        That is so at first, at once: anything may have changed then. Raises NotASwarmManager.
+        It returns the changes and whether everything may have changed, as on its first call.
         """
         ...
 
@@ -205,15 +201,15 @@ class Backend(Protocol):
         ...
 
     async def metric_samples(self) -> Sequence[MetricSample]:
-        """What this node counts, for those who collect metrics; on every node."""
+        """This node's current metrics; works on every node."""
         ...
 
     async def host_facts(self) -> HostFacts:
-        """How this machine is, and its part in its cluster; on every node, in one or not."""
+        """Facts about this host and its cluster membership; also works outside a cluster."""
         ...
 
     def own_events(self) -> OwnEventFilter:
-        """What swarmlet does at this node's engine for itself."""
+        """The filter that hides swarmlet's internal engine events from clients."""
         ...
 
     def live_tasks(self) -> Collection[str]:
@@ -221,22 +217,18 @@ class Backend(Protocol):
         ...
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
-        """The way to a node's engine, for what managers may ask about containers of tasks.
-
-        Raises Unavailable when the node is down.
-        """
+        """An HTTP client for a node's engine. Raises Unavailable if the node is down."""
         ...
 
     async def propose(self, *commands: AnyCommand) -> None:
-        """Commit commands (on whichever manager leads) and wait until the local replica has them.
+        """Commit commands through the leader and wait, unless it lags, for the local replica.
 
-        One that lags is not waited for. Raises the error of the first refused command, or, within
-        2 s, NoQuorum or OutcomeUnknown.
+        Raises the error of the first refused command, or, within 2 s, NoQuorum or OutcomeUnknown.
         """
         ...
 
     def manager_health(self) -> dict[str, ManagerHealth]:
-        """Managers by node identifier."""
+        """The Raft status of each manager, by node ID."""
         ...
 
     async def rotate_tokens(self, *, worker: bool, manager: bool) -> None:
@@ -244,22 +236,25 @@ class Backend(Protocol):
         ...
 
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
-        """Replace a node's spec, role included, in one entry: all of it is done or nothing.
+        """Replace a node's spec atomically, role included.
 
-        Refuses a demotion that costs the quorum, and a node whose version is not ``expect``.
+        Refuses a demotion that would lose the quorum, and a node whose version is not ``expect``.
         """
         ...
 
     async def wait_role(self, node_id: str, role: Role) -> None:
-        """Wait until a promotion or demotion is complete. Raises Unavailable after a while."""
+        """Wait until a promotion or demotion is complete. Raises Unavailable on timeout."""
         ...
 
     async def transfer_leadership(self, node_id: str) -> None:
-        """Have a manager lead the others. Raises FailedPrecondition when it cannot take over."""
+        """Make a manager the leader. Raises FailedPrecondition if it cannot take over."""
         ...
 
     async def remove_node(self, node_id: str, *, force: bool) -> None:
-        """Forget a node; refuses one that is up, or a manager, as the Engine API does."""
+        """Remove a node.
+
+        Like Docker, it refuses a manager, and a running node without ``force``.
+        """
         ...
 
     def attachments(self) -> AttachmentManager:
@@ -271,8 +266,5 @@ class Backend(Protocol):
         ...
 
     async def listeners(self) -> Mapping[str, Collection[Listener]]:
-        """Which programs listen on the hosts of nodes, by identifier: of all that say so in time.
-
-        Nodes of an older release do not.
-        """
+        """The listening ports of each node, except nodes that time out or run an older version."""
         ...

@@ -1,4 +1,8 @@
-"""What a route's handler gets and returns, and how fresh the state is that it reads."""
+"""The request and response types of route handlers, and reads of up-to-date state.
+
+A read waits until the replica has every acknowledged write (ReadIndex, Raft §6.4), unless the
+leader holds a lease. If that cannot be confirmed, a read is marked stale and a write is refused.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -31,33 +35,31 @@ Ts = TypeVarTuple("Ts")
 Json = Any  # builtins that msgspec.json can encode
 
 
-# --- requests and responses ---------------------------------------------------------------------
-
 #: Largest JSON body: a config of 1000 KiB in base64, or a service with as much environment as
 #: execve(2) takes, each with room to spare.
 BODY_BYTES: Final = 4 * 1024 * 1024
 
-#: A body of more bytes takes milliseconds in each step that reads it.
+# Larger bodies take milliseconds to process, so that work runs in time slices.
 LARGE_BODY_BYTES: Final = 32 * 1024
 
-#: Seconds for a JSON body to arrive: it is sent from memory by every client.
+# Timeout in seconds for a JSON body; every client sends it from memory.
 BODY_SECONDS: Final = 30.0
 
-#: Seconds for an engine to change something: it waits for disks.
+# Timeout in seconds for engine requests, which may wait for disks.
 _CHANGE_SECONDS: Final = 120.0
 
-#: Docker's words for no; everything else that is given means yes (api/server/httputils).
+# The query values that Docker reads as false; all others are true (api/server/httputils).
 _NO: Final = frozenset({"", "0", "no", "false", "none"})
 
-#: The words of flags that are checked (strconv.ParseBool); "" is one that was not given.
+# The valid values of strictly parsed flags (strconv.ParseBool); "" means absent.
 _TRUE: Final = frozenset({"1", "t", "true"})
 _FALSE: Final = frozenset({"", "0", "f", "false"})
 
 
 class ApiResponse(msgspec.Struct, frozen=True):
-    """An answer of our own. ``body`` None means no bytes at all; bytes go out as they are.
+    """A handler's response. ``body`` is encoded as JSON, unless it is bytes or None (no body).
 
-    ``stream`` sends the body through the exchange, which was started, instead.
+    If ``stream`` is given, it is called after the headers are sent, and writes the body itself.
     """
 
     body: Json = None
@@ -75,10 +77,9 @@ class ApiResponse(msgspec.Struct, frozen=True):
 
 
 class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
-    """One call of a route: who can answer it, and what was asked.
+    """One request to a route, with the services that its handler needs.
 
-    ``metrics`` has the text of all metrics made. ``doubts`` collects why the answer may be behind,
-    for its reader. All calls share ``gate``.
+    ``metrics`` renders all metrics. ``stale_reasons`` collects why the response may be outdated.
     """
 
     backend: Backend
@@ -89,33 +90,33 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     version: tuple[int, int]
     params: Mapping[str, str]
     query: Mapping[str, str]
-    doubts: list[str] = msgspec.field(default_factory=list[str])
+    stale_reasons: list[str] = msgspec.field(default_factory=list[str])
     _parsed: list[Json] = msgspec.field(default_factory=list[Json])
 
     async def engine_path(self, path: str) -> str:
-        """A path of the engine's, in the client's version or the nearest that it speaks."""
+        """Prefix a path with the client's API version, or the nearest one the engine supports."""
         return f"/v{format_version(clamp(self.version, await self.engine.versions()))}{path}"
 
     async def request_engine(self, method: str, path: str, body: Json = None) -> EngineResponse:
-        """Ask the engine in the client's version. Raises EngineError, EngineUnavailable."""
+        """Call the engine in the client's API version. Raises EngineError, EngineUnavailable."""
         data = b"" if body is None else msgspec.json.encode(body)
         return await self.engine.request(
             method, path, seconds=_CHANGE_SECONDS, body=data, version=self.version
         )
 
     def flag(self, name: str) -> bool:
-        """A yes or no of the query, where Docker takes any other word for yes."""
+        """A boolean query parameter; as in Docker, any unknown value is true."""
         return self.query.get(name, "").strip().lower() not in _NO
 
     def checked_flag(self, name: str) -> bool:
-        """A yes or no of the query, where Docker refuses other words. Raises InvalidInput."""
+        """A boolean query parameter that Docker parses strictly. Raises InvalidInput."""
         text = self.query.get(name, "")
         if text.lower() not in _TRUE | _FALSE:
             raise InvalidInput(f"invalid value for {name}: {text}")
         return text.lower() in _TRUE
 
     def object_version(self) -> int:
-        """The ``version`` that an update names."""
+        """The ``version`` query parameter of an update. Raises InvalidInput."""
         text = self.query.get("version", "")
         if not text.isascii() or not text.isdigit() or len(text) > 20:
             raise InvalidInput(f'invalid version "{text}": a number is needed')
@@ -132,18 +133,18 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
         return self._parsed[0]
 
     async def step(self, work: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Do work that grows with the body: in a time slice if that is large, else at once."""
+        """Call a function that processes the body, in a time slice if the body is large."""
         if len(await self.raw_body()) > LARGE_BODY_BYTES:
             return await run_step(lambda: work(*args))
         return work(*args)
 
     async def raw_body(self) -> bytes:
-        """The request's body, bounded."""
+        """The request's body, within limits on size and time."""
         return await self.exchange.read_body(limit=BODY_BYTES, seconds=BODY_SECONDS)
 
 
 def parse_query(raw: bytes) -> dict[str, str]:
-    """A query string; of a repeated name the first counts, as in Go."""
+    """Parse a query string; the first value of a repeated name wins, as in Go."""
     try:
         pairs = parse_qsl(
             raw.decode("ascii"), keep_blank_values=True, errors="strict", max_num_fields=100
@@ -154,28 +155,20 @@ def parse_query(raw: bytes) -> dict[str, str]:
 
 
 def error_response(exc: SwarmletError) -> ApiResponse:
-    """The body that tells a client what went wrong, and how to go on."""
+    """The JSON response for an error: its message, code and advice."""
     body = {"message": exc.message, "code": exc.code}
     if exc.advice:
         body["advice"] = exc.advice
-    status = getattr(exc, "status", exc.http_status)  # the engine's own, if it was the engine's
+    status = getattr(exc, "status", exc.http_status)  # an EngineError keeps the engine's status
     return ApiResponse(body, status)
 
 
-# --- freshness ----------------------------------------------------------------------------------
-# A response reflects the last acknowledged write, or is marked as stale.
-#
-# A read waits until this manager's replica has every write that was acknowledged before, on
-# whichever manager (ReadIndex, Raft §6.4). Where nobody can confirm that, a reader gets what is
-# known, at once or nearly so, and is told why it may be behind; a writer is refused. A leader
-# that holds a lease answers readers without asking.
-
-#: Why nobody can confirm that the replica is up to date.
+# The errors raised when the replica cannot be confirmed to be up to date.
 UNCONFIRMED: Final = (NoQuorum, LeaderTimeout, ReplicaBehind)
 
 
 def stale_reason(backend: Backend) -> str:
-    """Why the replica may be behind; "" when it is not, or when this is no manager at all."""
+    """Why the replica may be stale; "" if it is current, or if this node is no manager."""
     try:
         return backend.stale_reason()
     except Unavailable:
@@ -194,22 +187,22 @@ def require_cluster(backend: Backend) -> Cluster:
 
 
 async def fresh_view(call: ApiCall) -> StoreView:
-    """The replica, brought up to now; for readers, marked when it may be behind.
+    """The up-to-date state; for a GET, a possibly stale one with its reason recorded in the call.
 
-    Raises NotASwarmManager; for writers also NoQuorum, LeaderTimeout, and ReplicaBehind.
+    Raises NotASwarmManager; for writes also NoQuorum, LeaderTimeout, and ReplicaBehind.
     """
     backend = call.backend
     backend.view()  # raises when this is no manager
     if call.exchange.request.method not in {"GET", "HEAD"}:
         await backend.barrier()
     elif not backend.has_lease() and not backend.stale_reason():
-        call.doubts.extend(await _stale_reasons(backend))
+        call.stale_reasons.extend(await _stale_reasons(backend))
     await call.gate.wait()  # all that waited for one barrier wake together
     return backend.view()
 
 
 async def check_staleness(backend: Backend) -> str:
-    """Why the replica may be behind, as far as can be found out at once; "" when it is not."""
+    """Why the replica may be stale, checked with a short barrier; "" if it is current."""
     return stale_reason(backend) or next(iter(await _stale_reasons(backend)), "")
 
 
@@ -222,10 +215,9 @@ async def _stale_reasons(backend: Backend) -> list[str]:
 
 
 def require_unedited(view: StoreView, stored: Node | Cluster, version: int) -> None:
-    """Refuse a change of what a person changed since ``version``, which its client read.
+    """Raise OutOfSequence if a user edited the object after the client read ``version``.
 
-    What managers noted there meanwhile is no reason: the change is made on the present version.
-    Raises OutOfSequence.
+    Status updates by the managers since that version are no conflict.
     """
     if not view.last_edit_index(stored.id) <= version <= stored.version:
         raise OutOfSequence("the swarm" if isinstance(stored, Cluster) else f"node {stored.id}")

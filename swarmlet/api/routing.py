@@ -16,7 +16,7 @@ _REPLICATED: Final = frozenset(
     {"swarm", "nodes", "services", "tasks", "networks", "secrets", "configs", "info", "backup"}
 )
 
-#: First segments that never go to the engine: it is in no swarm, so its answers would mislead.
+# First path segments that never go to the engine: it is in no swarm, so its answers would mislead.
 _CLUSTER_SEGMENTS: Final = frozenset(
     {"_ping", "swarm", "swarmlet", "nodes", "services", "tasks", "secrets", "configs"}
 )
@@ -78,5 +78,5 @@ def _match(pattern: tuple[str, ...], segments: tuple[str, ...]) -> dict[str, str
 
 
 def is_swarm_path(segments: tuple[str, ...]) -> bool:
-    """Whether a path is never the engine's."""
+    """Whether a path belongs to the cluster's API and is never forwarded to the engine."""
     return segments[:1] != () and segments[0] in _CLUSTER_SEGMENTS

@@ -1,4 +1,4 @@
-"""The daemon's API: version negotiation, routing, errors; what is not ours goes to the engine."""
+"""The daemon's API: version negotiation, routing, errors, and forwarding to the engine."""
 
 import platform
 import re
@@ -44,7 +44,7 @@ from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable, first_of
 
-#: Seconds for an engine to take down a command: it waits for its locks of one container.
+# Timeout in seconds for an engine to inspect a container or create an exec; both take its lock.
 COMMAND_SECONDS: Final = 30.0
 
 #: Header values that HTTP cannot carry.
@@ -68,8 +68,8 @@ class Api:
         system = platform.system().lower().encode()
         api_version = format_version(NEWEST).encode()
         self._proxy = EngineProxy(patches={b"api-version": api_version})
-        #: What every answer of our own begins with.
-        self._first_headers: RawHeaders = [
+        # The default headers of every response that is not the engine's.
+        self._default_headers: RawHeaders = [
             (b"Api-Version", api_version),
             (b"Docker-Experimental", b"false"),
             (b"Ostype", system),
@@ -80,12 +80,12 @@ class Api:
         self.metrics = MetricsExporter(backend, self.http.statistics)
 
     async def __call__(self, exchange: Exchange) -> None:
-        """Answer one exchange."""
+        """Handle one HTTP request, turning a SwarmletError into an error response."""
         try:
             with unwrap_errors():
                 await self._dispatch(exchange)
         except SwarmletError as exc:
-            if exchange.started:  # the client is told by a cut, and the log why
+            if exchange.started:  # too late for an error response: cut the connection and log
                 raise ResponseTruncated(exc.message) from exc
             await self._respond(exchange, error_response(exc))
 
@@ -119,12 +119,12 @@ class Api:
         route, params = matched
         call = self._call(exchange, version, params, query)
         started_at = trio.current_time()
-        answer = await route.handler(call)
+        response = await route.handler(call)
         self.metrics.observe_request(route.resource, trio.current_time() - started_at)
-        if answer is None:
+        if response is None:
             await self._forward(exchange, version, path, query, exchange.buffered_body)
-        elif answer.status != 101:  # else the handler has served the connection
-            await self._respond(exchange, self._with_status_headers(route, call, answer))
+        elif response.status != 101:  # else the handler has served the connection
+            await self._respond(exchange, self._with_status_headers(route, call, response))
 
     def _call(
         self, exchange: Exchange, version: ApiVersion, params: Mapping[str, str], query: bytes
@@ -154,39 +154,31 @@ class Api:
         await require_supported(self._engine, version, features)
         engine_version = clamp(version, await self._engine.versions())
         query = versions.translate_query(engine_version, path, query)
-        target = (
-            b"/v"
-            + format_version(engine_version).encode()
-            + path
-            + (b"?" + query if query else b"")
+        await self._proxy.forward(
+            exchange, self._engine, _target(engine_version, path, query), body
         )
-        await self._proxy.forward(exchange, self._engine, target, body)
 
     async def _inspect(self, call: ApiCall, location: ProxyTarget, query: bytes) -> ApiResponse:
-        """A container; with its task if that was named: each client finds what it looks for.
+        """Inspect a container; if a task ID named it, include the task's fields too.
 
-        Raises NotFound where a task's container cannot be seen: then clients ask for the task.
+        Raises NotFound if a task's container is unavailable, so that clients inspect the task
+        instead.
         """
-        task, engine, version = (
-            self._remote_containers.find_task(call.params["id"]),
-            self._engine,
-            call.version,
-        )
+        task = self._remote_containers.find_task(call.params["id"])
+        engine, version = self._engine, call.version
         requested_task = task if task is not None and task.id == call.params["id"] else None
         try:
             if location.node_id:
                 engine = await self._backend.engine_of(location.node_id)
             else:
                 version = clamp(version, await engine.versions())
-            target = (
-                f"/v{format_version(version)}{location.path}{'?' * bool(query)}{query.decode()}"
-            )
-            answer = await engine.request("GET", target, seconds=COMMAND_SECONDS)
+            target = _target(version, location.path.encode(), query).decode()
+            response = await engine.request("GET", target, seconds=COMMAND_SECONDS)
         except Unavailable as exc:
             if requested_task is None:
                 raise
             raise NotFound(f"No such container: {requested_task.id}: {exc.message}") from exc
-        details = msgspec.json.decode(answer.body, type=dict[str, Any])
+        details = msgspec.json.decode(response.body, type=dict[str, Any])
         details = await containers.with_listed_networks(
             call, details, task if location.node_id else None
         )
@@ -197,52 +189,58 @@ class Api:
     async def _forward_to_node(
         self, exchange: Exchange, location: ProxyTarget, version: ApiVersion, query: bytes
     ) -> None:
-        """Pass a call on to another node's engine, which is asked in a version that it speaks."""
+        """Forward a request to another node's engine; that node adapts the API version."""
         engine = await self._backend.engine_of(location.node_id)
-        target = f"/v{format_version(version)}{location.path}".encode() + (
-            b"?" + query if query else b""
-        )
+        target = _target(version, location.path.encode(), query)
         if not (exchange.request.method == "POST" and location.creates_exec):
             await self._proxy.forward(exchange, engine, target)
             return
         body = await exchange.read_body(limit=BODY_BYTES, seconds=BODY_SECONDS)
-        answer = await engine.request("POST", target.decode(), seconds=COMMAND_SECONDS, body=body)
-        self._remote_containers.record_exec(answer.body, location.node_id)
-        await self._respond(exchange, ApiResponse(answer.body, answer.status))
+        response = await engine.request("POST", target.decode(), seconds=COMMAND_SECONDS, body=body)
+        self._remote_containers.record_exec(response.body, location.node_id)
+        await self._respond(exchange, ApiResponse(response.body, response.status))
 
-    def _with_status_headers(self, route: Route, call: ApiCall, answer: ApiResponse) -> ApiResponse:
-        """Say when an answer from the replica may be behind, and what is wrong with this node."""
+    def _with_status_headers(
+        self, route: Route, call: ApiCall, response: ApiResponse
+    ) -> ApiResponse:
+        """Add headers about a stale replica and this node's error to a replica's response."""
         if not route.from_replica:
-            return answer
+            return response
         if error := self._backend.local_state().error:
-            answer = replace(answer, headers=[*answer.headers, (b"Swarmlet-Error", _header(error))])
-        stale_reasons = [stale_reason(self._backend), *call.doubts]
+            response = replace(
+                response, headers=[*response.headers, (b"Swarmlet-Error", _header(error))]
+            )
+        stale_reasons = [stale_reason(self._backend), *call.stale_reasons]
         reason = next(filter(None, stale_reasons), "")
         if not reason:
-            return answer
+            return response
         text = _header(reason)
         stale = [(b"Swarmlet-Stale", text), (b"Warning", b'110 swarmlet "' + text + b'"')]
-        return replace(answer, headers=[*answer.headers, *stale])
+        return replace(response, headers=[*response.headers, *stale])
 
-    async def _respond(self, exchange: Exchange, answer: ApiResponse) -> None:
+    async def _respond(self, exchange: Exchange, response: ApiResponse) -> None:
         await self.http.gate.wait()
-        body = answer.encode_body()
-        header_names = {name.lower() for name, _ in answer.headers}
+        body = response.encode_body()
+        header_names = {name.lower() for name, _ in response.headers}
         default_headers = [
-            header for header in self._first_headers if header[0].lower() not in header_names
+            header for header in self._default_headers if header[0].lower() not in header_names
         ]
         node_id = self._backend.local_state().node_id
         if node_id:
             default_headers.append((b"Swarmlet-Node", node_id.encode()))
         if body and b"content-type" not in header_names:
             default_headers.append((b"Content-Type", b"application/json"))
-        if answer.stream is None:
-            await exchange.respond(answer.status, [*default_headers, *answer.headers], body)
+        if response.stream is None:
+            await exchange.respond(response.status, [*default_headers, *response.headers], body)
             return
-        await exchange.start(answer.status, [*default_headers, *answer.headers])
+        await exchange.start(response.status, [*default_headers, *response.headers])
         if exchange.request.method != "HEAD":
-            await answer.stream()
+            await response.stream()
         await exchange.end()
+
+
+def _target(version: ApiVersion, path: bytes, query: bytes) -> bytes:
+    return b"/v" + format_version(version).encode() + path + (b"?" + query if query else b"")
 
 
 def _header(text: str) -> bytes:
@@ -259,10 +257,9 @@ def _segments(path: bytes) -> tuple[str, ...]:
 
 @contextmanager
 def unwrap_errors() -> Iterator[None]:
-    """Take what happened out of the group that a nursery of the daemon wrapped it in.
+    """Raise the most relevant API error of an exception group instead of the group.
 
-    A client that has gone comes first: nobody is left to tell of the rest. So it is when the
-    answer was cancelled meanwhile.
+    ClientGone comes first, since no other error can be reported to a client that has disconnected.
     """
     try:
         yield

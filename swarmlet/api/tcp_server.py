@@ -1,7 +1,6 @@
 """The API on TCP, for clients with a certificate of the cluster (docs/design/security.md).
 
-Never without TLS, and on managers only: what shows a client that it speaks to one is signed with
-the cluster's key. A client counts while the cluster lists it (:class:`.ApiClient`).
+It always uses TLS and runs only on managers, which sign their server certificate with the CA.
 """
 
 import ssl
@@ -25,16 +24,15 @@ from swarmlet.security import api_certificates, tls
 
 log: Final = structlog.get_logger("swarmlet.api")
 
-#: Seconds that a manager shows the same certificate: its host's addresses change, and a new one
-#: costs a millisecond.
+# Seconds for which a server certificate is reused: the host's addresses may change.
 _CERTIFICATE_REUSE: Final = 600.0
 
-#: Seconds until the connections of a client end whose certificate was revoked, is over, or void.
+# Seconds between checks for connections whose client certificate is no longer valid.
 _REVOCATION_INTERVAL: Final = 1.0
 
 
 class _ServerCertificate(msgspec.Struct, frozen=True):
-    """What clients are shown at present, and until when (trio's clock)."""
+    """The current server certificate's TLS context, its CA, and when to replace it (trio time)."""
 
     context: ssl.SSLContext
     authority: str
@@ -42,10 +40,7 @@ class _ServerCertificate(msgspec.Struct, frozen=True):
 
 
 class RemoteApi:
-    """Serves an API to clients that are on the cluster's list.
-
-    ``hosts`` are the names and addresses by which they may reach this machine.
-    """
+    """Serves the API over TLS to authorised clients. ``hosts`` returns this machine's names."""
 
     def __init__(
         self,
@@ -56,7 +51,7 @@ class RemoteApi:
         limits: HttpLimits | None = None,
     ) -> None:
         self._limits = limits or HttpLimits()
-        #: Its own limits: clients from elsewhere must not lock out those of this machine.
+        # Separate limits, so that remote clients cannot lock out local ones.
         self.http = HttpServer(handler, limits=self._limits)
         self._refusal_server = HttpServer(_refuse, limits=self._limits)
         self._backend = backend
@@ -91,21 +86,20 @@ class RemoteApi:
                 scope.cancel()
 
     def _valid_clients(self) -> dict[str, str]:
-        """The certificates that count, and whose they are, as far as this manager knows."""
+        """The names of the authorised clients, by the serial number of their certificate."""
         try:
             cluster = require_cluster(self._backend)
         except SwarmletError:
-            return {}  # it is none
+            return {}  # this node is no manager
         now = self._backend.now()
-        valid = (
-            client
+        return {
+            client.serial: client.name
             for client in cluster.api_clients
             if api_certificates.is_authorized(client, cluster, now)
-        )
-        return {client.serial: client.name for client in valid}
+        }
 
     async def _connection(self, raw: trio.SocketStream) -> None:
-        """Serve one connection; whatever becomes of it concerns no other."""
+        """Serve one connection; its errors do not affect other connections."""
         try:
             stream = await self._handshake(raw)
             await self._serve(stream)
@@ -117,7 +111,7 @@ class RemoteApi:
             await trio.aclose_forcefully(raw)
 
     async def _handshake(self, raw: trio.SocketStream) -> ServerTlsStream:
-        """Shake hands. Raises SwarmletError, also when too many others are at it."""
+        """Perform the TLS handshake. Raises SwarmletError, also if too many are pending."""
         if self._pending_handshakes >= self._limits.connections:
             raise Unavailable("too many connections have not finished their TLS handshake")
         self._pending_handshakes += 1
@@ -132,11 +126,8 @@ class RemoteApi:
         return wrap_server_tls(raw, self._context())
 
     def _context(self) -> ssl.SSLContext:
-        cluster, now, cached = (
-            require_cluster(self._backend),
-            trio.current_time(),
-            self._certificate,
-        )
+        cluster = require_cluster(self._backend)
+        now, cached = trio.current_time(), self._certificate
         if cached is None or cached.authority != cluster.root_ca.cert or cached.until < now:
             pair = api_certificates.server_pair(cluster, self._hosts(), now=self._backend.now())
             context = tls.api_context(pair.key, pair.cert, cluster.root_ca.cert)
@@ -160,8 +151,8 @@ class RemoteApi:
 
 
 async def _refuse(exchange: Exchange) -> None:
-    """Tell a caller with a certificate of the cluster why it is of no use here."""
-    answer = error_response(
+    """Answer 403 to a caller whose certificate is from the cluster's CA but not authorised."""
+    response = error_response(
         NotAllowed(
             "this certificate gives no access to the API: it was revoked, has expired, or "
             "belongs to a node",
@@ -171,4 +162,4 @@ async def _refuse(exchange: Exchange) -> None:
     )
     exchange.closing = True
     headers = [(b"Content-Type", b"application/json")]
-    await exchange.respond(answer.status, headers, answer.encode_body())
+    await exchange.respond(response.status, headers, response.encode_body())

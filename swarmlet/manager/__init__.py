@@ -1,1 +1,1 @@
-"""What a manager runs: its replica and, while it leads, the loops and the dispatcher."""
+"""The manager role: a replica of the state and, on the leader, the loops and the dispatcher."""

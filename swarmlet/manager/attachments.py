@@ -28,14 +28,14 @@ log = structlog.get_logger()
 
 
 class AttachmentHandler:
-    """Answers what :data:`swarmlet.rpc.calls.AttachmentRpcRequest` asks, on any manager."""
+    """Handles :data:`swarmlet.rpc.calls.AttachmentRpcRequest` calls, on any manager."""
 
     def __init__(self, replica: Replica, proposer: Proposer) -> None:
         self._replica = replica
         self._proposer = proposer
 
     async def handle(self, request: AttachmentRpcRequest, caller: RemoteNode) -> RpcResponse:
-        """Do it, and answer once it is committed. A certificate outlives its node's removal."""
+        """Handle a request and reply after its commit. Raises NotAllowed for a removed node."""
         if self._replica.view.node(caller.node_id) is None:
             await self._proposer.barrier()
         if self._replica.view.node(caller.node_id) is None:

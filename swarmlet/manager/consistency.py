@@ -1,7 +1,6 @@
 """Checks that all managers hold the same state; one that differs drops its state and rejoins.
 
-They apply the same log, so a difference is a defect: of a release, of memory, of a disk. Nobody
-notices it until that manager leads.
+Managers apply the same log, so a difference means a fault in the software, memory or disk.
 """
 
 from collections import Counter
@@ -24,33 +23,34 @@ from swarmlet.state.commands import ChangeNodes, NodeChange
 
 log = structlog.get_logger()
 
-#: Seconds between two comparisons, and how many times as long as a comparison they rest after it.
-EVERY: Final = 10.0
-REST: Final = 10
+# Seconds between comparisons, plus this multiple of the last comparison's duration.
+INTERVAL: Final = 10.0
+REST_FACTOR: Final = 10
 
-#: Seconds for a manager to apply an entry and to say what it has there.
-ANSWERED_WITHIN: Final = 10.0
+# Timeout in seconds for a manager to apply an entry and return its digest.
+ANSWER_TIMEOUT: Final = 10.0
 
 
 class Divergence(NamedTuple):
-    """Managers that differ, and whether it is from a majority; if not, it is from the leader."""
+    """The managers whose state differs from the majority's or, without a majority, the leader's."""
 
     diverged: frozenset[str]
     has_majority: bool
 
 
 def find_divergence(digests: Mapping[str, bytes], leader: str, *, voters: int) -> Divergence:
-    """Find managers that differ; ``voters`` counts those as well that did not answer."""
+    """Find the managers whose digest differs. ``voters`` includes those that sent no digest."""
     common, count = Counter(digests.values()).most_common(1)[0]
     has_majority = 2 * count > voters
-    right = common if has_majority else digests[leader]
+    expected = common if has_majority else digests[leader]
     return Divergence(
-        frozenset(m for m, member_digest in digests.items() if member_digest != right), has_majority
+        frozenset(m for m, member_digest in digests.items() if member_digest != expected),
+        has_majority,
     )
 
 
 class ConsistencyChecker:
-    """The leader's part. ``reads`` says which format each manager reads that is connected."""
+    """Compares the managers' digests. ``reads`` returns each connected node's newest format."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class ConsistencyChecker:
         replica: Replica,
         proposer: Proposer,
         members: MembershipServer,
-        links: ManagerConnectionPool,
+        pool: ManagerConnectionPool,
         *,
         reads: Callable[[], Mapping[str, int]],
     ) -> None:
@@ -66,22 +66,22 @@ class ConsistencyChecker:
         self._replica = replica
         self._proposer = proposer
         self._members = members
-        self._links = links
+        self._pool = pool
         self._reads = reads
-        self._compared_index = 0  # the entry behind which nothing is new
+        self._compared_index = 0  # the log index of the last complete comparison
         self._resynced_members: set[str] = set()
 
     async def run(self) -> None:
-        """Compare now and then, until cancelled."""
+        """Compare the managers' states periodically, until cancelled."""
         rest = 0.0
         while True:
-            await trio.sleep_until(coarse_deadline(EVERY + rest))
+            await trio.sleep_until(coarse_deadline(INTERVAL + rest))
             started_at = trio.current_time()
             try:
                 await self._compare()
             except SwarmletError as exc:
                 log.info("consistency-check-failed", reason=exc.message)
-            rest = REST * (trio.current_time() - started_at)
+            rest = REST_FACTOR * (trio.current_time() - started_at)
 
     async def _compare(self) -> None:
         voters, reads = self._members.roles.voters(), self._reads()
@@ -89,45 +89,45 @@ class ConsistencyChecker:
         if not others or self._replica.view.index == self._compared_index:
             return
         await self._proposer.propose_checkpoint()
-        marked = self._replica.take_checkpoint()
-        if marked is None:
+        checkpoint = self._replica.take_checkpoint()
+        if checkpoint is None:
             return
-        index, compute = marked
+        index, compute = checkpoint
         digests = {self._own_id: await trio.to_thread.run_sync(compute)}
         async with trio.open_nursery() as nursery:
             for other in others:
                 nursery.start_soon(self._fetch_digest, other, index, digests)
-        verdict = find_divergence(digests, self._own_id, voters=len(voters))
-        await self._settle(digests, verdict)
-        pending = verdict.has_majority and verdict.diverged - self._resynced_members
+        divergence = find_divergence(digests, self._own_id, voters=len(voters))
+        await self._resolve(digests, divergence)
+        pending = divergence.has_majority and divergence.diverged - self._resynced_members
         if len(digests) == len(others) + 1 and not pending:
             self._compared_index = index
 
     async def _fetch_digest(self, member: str, index: int, digests: dict[str, bytes]) -> None:
-        with trio.move_on_after(ANSWERED_WITHIN):
+        with trio.move_on_after(ANSWER_TIMEOUT):
             try:
-                answer = await self._links.call(member, DigestRequest(index=index))
+                answer = await self._pool.call(member, DigestRequest(index=index))
             except SwarmletError:
-                return  # it is asked again
+                return  # retried in the next comparison
             if isinstance(answer, DigestResponse) and answer.digest:
                 digests[member] = answer.digest
 
-    async def _settle(self, digests: Mapping[str, bytes], verdict: Divergence) -> None:
-        """Say who differs, and have it begin anew if that is sure."""
+    async def _resolve(self, digests: Mapping[str, bytes], divergence: Divergence) -> None:
+        """Record which managers differ, and reset their state if a majority agrees."""
         for member in digests:
-            await self._record_divergence(member, differs=member in verdict.diverged)
-        if not verdict.has_majority:
+            await self._record_divergence(member, differs=member in divergence.diverged)
+        if not divergence.has_majority:
             return
-        if self._own_id in verdict.diverged:
+        if self._own_id in divergence.diverged:
             await self._members.step_down()
             return
-        for member in verdict.diverged - self._resynced_members:
-            with trio.move_on_after(ANSWERED_WITHIN):
-                await self._links.call(member, ResetStateRequest())
-                self._resynced_members.add(member)  # once: the same defect may return
+        for member in divergence.diverged - self._resynced_members:
+            with trio.move_on_after(ANSWER_TIMEOUT):
+                await self._pool.call(member, ResetStateRequest())
+                self._resynced_members.add(member)  # only once: the fault may recur
 
     async def _record_divergence(self, member: str, *, differs: bool) -> None:
-        """Write down for operators whether a manager differs, if that is news."""
+        """Set or clear the warning in a node's status that its state differs."""
         node = self._replica.view.node(member)
         if node is None or node.status.state is not NodeState.READY:
             return

@@ -1,8 +1,7 @@
 """The leader's end of all agent sessions: assignments out, statuses and heartbeats in.
 
-One session a node. An agent first gets everything that is assigned to its node, then what changed;
-what it reports is committed together with what other agents report in that moment, and only then
-acknowledged. See docs/architecture.md, steps 5 and 6.
+An agent first receives all assignments of its node, then changes. Reports are committed in batches
+and only then acknowledged. See docs/architecture.md, steps 5 and 6.
 """
 
 import datetime as dt
@@ -59,27 +58,26 @@ log = structlog.get_logger()
 #: Reports of one agent that may wait for their commit (agents send at most REPORT_WINDOW).
 MAX_OPEN_REPORTS: Final = 2 * REPORT_WINDOW
 
-#: Seconds between two descriptions of a node that go into the log.
+# Minimum seconds between two commits of a node's description.
 DESCRIBE_EVERY: Final = Seconds(0.5)
 
-#: Seconds for an agent to introduce itself.
+# Timeout in seconds for an agent's Hello.
 HELLO_TIMEOUT: Final = 10.0
 
-#: Seconds to read what an agent said before it hung up: its goodbye may have crossed our words.
+# Seconds to keep reading after a send fails: the agent's Goodbye may still be unread.
 FINAL_READ_TIMEOUT: Final = 0.1
 
-#: Seconds for a node's older session to answer when another one comes. The same daemon ends one
-#: before it begins the next: only a copy of the whole running machine makes it answer.
-ANSWER: Final = 1.0
-OWN_ANSWER: Final = 0.25
+# Ping timeouts for a node's old session when a new one arrives; only a clone of the node replies.
+PING_TIMEOUT: Final = 1.0
+SAME_INSTANCE_PING_TIMEOUT: Final = 0.25
 
-#: Heartbeats that arrive together in a large cluster: a wake-up costs more than a heartbeat does.
+# Heartbeats that are aligned in a large cluster: a wake-up costs more than a heartbeat.
 BEAT_GROUP: Final = 100
 
-#: The part of its period by which a heartbeat is moved at once. More would make the node suspect.
+# The largest shift of a heartbeat, as a fraction of its period. More would make the node suspect.
 MAX_BEAT_SHIFT: Final = 0.1
 
-#: The part of a heartbeat over which a large cluster is told new settings.
+# The fraction of a heartbeat period over which new settings are sent in a large cluster.
 SETTINGS_SPREAD: Final = 0.1
 
 #: Messages of agents that are handled in one round of a busy event loop.
@@ -88,28 +86,28 @@ MESSAGES_PER_ROUND: Final = 32
 #: Probes that a node behind address translation must miss before it counts as behind NAT.
 NAT_PROBES: Final = 2
 
-#: Where a daemon listens unless it says otherwise.
+# The daemon's default port.
 DEFAULT_PORT: Final = 2377
 
 
 class LivenessListener(Protocol):
-    """Who wants to know what is heard of nodes: the failure detector's owner."""
+    """Receives signs of life from nodes, for the failure detector."""
 
     def on_heartbeat(self, node_id: str) -> None:
-        """A node said something."""
+        """Called for every message from a node."""
         ...
 
     def on_session_end(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
-        """A node's session ended, with a goodbye or without."""
+        """Called when a node's session ends; ``goodbye`` is None if the connection was lost."""
         ...
 
     def on_probe_result(self, number: int, *, reachable: bool) -> None:
-        """An agent answered a probe."""
+        """Called when an agent reports the result of probing another node."""
         ...
 
 
 class Dispatcher:
-    """All sessions of one leadership."""
+    """Serves the sessions of all agents, for one leadership."""
 
     def __init__(  # noqa: PLR0913 - the leader wires it once, by keyword
         self,
@@ -132,9 +130,9 @@ class Dispatcher:
         self._fanout = Fanout(replica)
         self._gate = RoundGate(MESSAGES_PER_ROUND)
         self.traffic = TrafficTable()
-        #: Where the daemons of nodes that said hello listen.
+        # The listening port of each node that has connected.
         self.ports: dict[str, int] = {}
-        #: Where other nodes reach them. The state may not have it yet.
+        # The address at which other nodes reach each node; the state may lag behind.
         self.hosts: dict[str, str] = {}
         self._started = trio.Event()
         self._stopped = False
@@ -143,8 +141,8 @@ class Dispatcher:
         self._last_report: dict[str, trio.Event] = {}
         self.sessions: dict[str, DispatcherSession] = {}
         self.usage = UsagePoller(replica, self.sessions)
-        #: What was said of copies of nodes that were refused: by node, and by the copy's host.
-        self._copies: dict[str, dict[str, str]] = {}
+        # Warnings about refused clones, by node and by the clone's host.
+        self._clone_warnings: dict[str, dict[str, str]] = {}
 
     async def run(self) -> None:
         """Pass changes of the state on to the sessions, until cancelled (all sessions end then)."""
@@ -157,7 +155,7 @@ class Dispatcher:
                         await watch.wait()
                         change, reset = watch.take()
                         period = self._period()
-                        self._spread(change, reset=reset)
+                        self._update_settings(change, reset=reset)
                         if self._period() < period:
                             nursery.start_soon(self._poll_old_agents, period)
         finally:
@@ -165,7 +163,7 @@ class Dispatcher:
             for session in self.sessions.values():
                 session.scope.cancel()
 
-    def _spread(self, change: ChangeSet, *, reset: bool) -> None:
+    def _update_settings(self, change: ChangeSet, *, reset: bool) -> None:
         view = self._replica.view
         if reset or change.nodes or change.cluster:
             before = self._settings
@@ -177,20 +175,19 @@ class Dispatcher:
             for position, session in enumerate(filter(None, map(self.sessions.get, affected))):
                 node = view.node(session.node_id)
                 if node is None:
-                    session.scope.cancel()  # removed: its next connection is told so
+                    session.scope.cancel()  # removed: its next connection is refused
                 else:
                     role = roles.effective_role(node)
-                    delay = (
-                        math.inf if grown and node.id not in change.nodes else position * spacing
-                    )
+                    can_wait = grown and node.id not in change.nodes
+                    delay = math.inf if can_wait else position * spacing
                     session.set_settings(settings[role], delay=delay)
 
     async def serve(
         self, stream: trio.abc.Stream, node_id: str, host: str, *, caller: str = ""
     ) -> None:
-        """Serve one agent until its connection ends or another takes its place.
+        """Serve one agent until its connection ends or a newer connection replaces it.
 
-        ``host`` is where others reach the node, ``caller`` where this connection comes from.
+        ``host`` is the node's address for other nodes, ``caller`` this connection's source address.
         """
         channel: Channel[AgentMessage] = Channel(
             stream, AgentMessage, peer=node_id, salvage=agent_input.decode_known_statuses
@@ -231,13 +228,13 @@ class Dispatcher:
                     self.traffic.forget(node_id)
                     self._liveness.on_session_end(node_id, session.goodbye)
                     if session.goodbye is GoodbyeReason.LEAVE:
-                        self._forget_credentials(node_id)
+                        self._clear_credentials(node_id)
 
     async def _node_exists(self, node_id: str) -> bool:
-        """Whether the cluster has this node; only a quorum may say that it has not.
+        """Whether a node is in the cluster. Raises ConnectionLost while there is no quorum.
 
-        A leader that was deposed without noticing does not know who joined since.
-        Raises ConnectionLost while there is no quorum.
+        A missing node is confirmed with a quorum: a deposed leader lacks the nodes that joined
+        since.
         """
         if self._replica.view.node(node_id) is None:
             try:
@@ -247,27 +244,28 @@ class Dispatcher:
         return self._replica.view.node(node_id) is not None
 
     async def _replace_session(self, session: DispatcherSession) -> bool:
-        """Have a node's newest session be its only one; False for that of a copy of the node.
+        """Make a new session its node's only session; return False if it comes from a clone.
 
-        An older one may be dead without knowing it, so it is asked. If it lives there are two
-        machines, and the first keeps its place; behind a change of leaders either may be here
-        first, but only one had a session before (unless its memory was copied, too).
+        If the old session answers a ping, two machines share the identity and the first one wins.
+        After a leader change either may connect first, so the machine that resumes a session wins.
         """
         node_id, hello = session.node_id, session.hello
         if hello.copy:
-            await self._refuse_copy(session)
+            await self._refuse_clone(session)
             return False
         while (old := self.sessions.get(node_id)) is not None:
             same_instance = hello.instance != "" and hello.instance == old.hello.instance
-            is_alive = await old.ping(within=OWN_ANSWER if same_instance else ANSWER)
+            is_alive = await old.ping(
+                within=SAME_INSTANCE_PING_TIMEOUT if same_instance else PING_TIMEOUT
+            )
             if self.sessions.get(node_id) is not old:
                 continue
             if is_alive and (same_instance or old.hello.resumed or not hello.resumed):
-                await self._refuse_copy(session)
+                await self._refuse_clone(session)
                 return False
             self.sessions[node_id] = session
             if is_alive:
-                await self._refuse_copy(old)
+                await self._refuse_clone(old)
             old.scope.cancel()
             break
         if self._stopped:
@@ -275,23 +273,23 @@ class Dispatcher:
         self.sessions[node_id] = session
         return True
 
-    async def _refuse_copy(self, copy: DispatcherSession) -> None:
-        """Tell a machine that it is a copy of a node, and operators where it is."""
-        refusal = IdentityInUse(copy.node_id)
+    async def _refuse_clone(self, clone: DispatcherSession) -> None:
+        """Refuse the session of a cloned node, and record the clone's host in the node's status."""
+        refusal = IdentityInUse(clone.node_id)
         with suppress(ConnectionLost):
-            await copy.channel.send(
+            await clone.channel.send(
                 SessionRefused(
                     code=refusal.code, message=f"{refusal.message}; {refusal.advice}", compared=True
                 )
             )
-        warnings = self._copies.setdefault(copy.node_id, {})
-        if copy.host in warnings:
+        warnings = self._clone_warnings.setdefault(clone.node_id, {})
+        if clone.host in warnings:
             return
         timestamp = dt.datetime.fromtimestamp(self._now() // SECOND, dt.UTC)
-        warning = f"{timestamp:%Y-%m-%d %H:%M} UTC: refused a copy of this node at {copy.host}"
-        warnings[copy.host] = warning
-        log.error("cloned-node-refused", node=copy.node_id, host=copy.host)
-        node = self._replica.view.node(copy.node_id)
+        warning = f"{timestamp:%Y-%m-%d %H:%M} UTC: refused a copy of this node at {clone.host}"
+        warnings[clone.host] = warning
+        log.error("cloned-node-refused", node=clone.node_id, host=clone.host)
+        node = self._replica.view.node(clone.node_id)
         if node is not None and node.status.state is NodeState.READY:
             change = NodeChange(id=node.id, status=replace(node.status, message=warning))
             await self._committer.submit(ChangeNodes(changes=(change,))).wait()
@@ -318,7 +316,7 @@ class Dispatcher:
             nursery.cancel_scope.cancel()
 
     async def _send_updates(self, session: DispatcherSession) -> None:
-        """Send all that a node works by, then each change. Raises ConnectionLost."""
+        """Send a node its tasks and records, then each change. Raises ConnectionLost."""
         try:
             await self._fanout.serve(session)
         except ConnectionLost:
@@ -326,7 +324,7 @@ class Dispatcher:
             raise
 
     async def _host_of(self, node_id: str, hello: Hello, host: str) -> str:
-        """Where others reach a node: at the address that it names, if that leads there."""
+        """The node's advertised address if it is reachable, otherwise ``host``."""
         node = self._replica.view.node(node_id)
         stored_addr = node.status.addr if node is not None else ""
         if hello.addr in ("", host, stored_addr):
@@ -337,10 +335,11 @@ class Dispatcher:
         return host
 
     async def _is_behind_nat(self, session: DispatcherSession, host: str) -> bool:
-        """Whether a worker's address is translated, and no connection gets through to it.
+        """Whether a worker's address is translated and accepts no incoming connections.
 
-        A closed control port says little of the data path. So a node keeps its plain path while it
-        keeps its address, also through an upgrade, or if that path has an address of its own.
+        A closed control port proves little about the data path. So a node keeps its direct path
+        while its address is unchanged, even across an upgrade, or if it has a separate data
+        address.
         """
         view, hello = self._replica.view, session.hello
         node = view.node(session.node_id)
@@ -364,15 +363,15 @@ class Dispatcher:
                 session.scope.cancel()
 
     async def _register(self, session: DispatcherSession, host: str) -> None:
-        """Record what the node says of itself and that it is ready, if that is news."""
+        """Commit a node's description and its READY status, if either has changed."""
         node_id, hello = session.node_id, session.hello
         node = self._replica.view.node(node_id)
         if node is None:
             return
-        warnings = "; ".join(self._copies.get(node_id, {}).values())
+        warnings = "; ".join(self._clone_warnings.get(node_id, {}).values())
         status = NodeStatus(state=NodeState.READY, addr=host, since=self._now(), message=warnings)
-        # What it lost while it was away it shall not start again, if others do the work. Committed
-        # in order: before the node is ready, and is told its tasks.
+        # Tasks that ended during a disconnection must not restart if they were replaced. This
+        # commits before the node is ready and receives its tasks.
         stops = lost_nodes.stop_ended(self._replica.view, node_id, hello.running)
         if stops:
             self._committer.submit(ChangeTasks(changes=tuple(stops)))
@@ -380,26 +379,23 @@ class Dispatcher:
         description = self._validate_description(session, hello.description)
         if node.description == description and same_status:
             return
-        change = NodeChange(
-            id=node_id,
-            description=description,
-            status=node.status if same_status else status,
-        )
+        status = node.status if same_status else status
+        change = NodeChange(id=node_id, description=description, status=status)
         await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
     def _handle_description(
         self, session: DispatcherSession, description: NodeDescription, nursery: trio.Nursery
     ) -> None:
-        """Take what a node says of itself. Raises RemoteProtocolError."""
+        """Queue a node's new description for a commit. Raises RemoteProtocolError."""
         agent_input.validate_description(description, session.node_id)
-        session.described = description
+        session.pending_description = description
         if not session.describing:
-            nursery.start_soon(self._describe, session)
+            nursery.start_soon(self._commit_descriptions, session)
 
     def _validate_description(
         self, session: DispatcherSession, description: NodeDescription
     ) -> NodeDescription:
-        """What a node may say of itself, as the log can record it."""
+        """A description without duplicate tunnel keys, reduced to the log's format."""
         node_id = session.node_id
         validated = agent_input.with_own_keys(self._replica.view, node_id, description)
         if validated != description:
@@ -414,11 +410,11 @@ class Dispatcher:
             validated = formats.downgrade(validated, level)
         return validated
 
-    async def _describe(self, session: DispatcherSession) -> None:
-        """Record what a node said of itself, if that is news: one at a time, and the newest."""
+    async def _commit_descriptions(self, session: DispatcherSession) -> None:
+        """Commit a node's newest description if it changed, at a limited rate."""
         session.describing = True
-        while (description := session.described) is not None:
-            session.described = None
+        while (description := session.pending_description) is not None:
+            session.pending_description = None
             node = self._replica.view.node(session.node_id)
             description = self._validate_description(session, description)
             if node is not None and node.description != description:
@@ -427,8 +423,8 @@ class Dispatcher:
                 await trio.sleep(DESCRIBE_EVERY)
         session.describing = False
 
-    def _forget_credentials(self, node_id: str) -> None:
-        """Record that a node has thrown its certificate away: no rotation shall wait for it."""
+    def _clear_credentials(self, node_id: str) -> None:
+        """Record that a node has deleted its certificate, so that no CA rotation waits for it."""
         node = self._replica.view.node(node_id)
         if node is not None and node.description is not None:
             description = replace(node.description, credentials=Credentials())
@@ -436,7 +432,7 @@ class Dispatcher:
             self._committer.submit(ChangeNodes(changes=(change,)))
 
     async def _read(self, session: DispatcherSession, nursery: trio.Nursery) -> None:  # noqa: C901, PLR0912 - one case for each message
-        """Take what the agent says until it says goodbye. Raises ConnectionLost."""
+        """Handle an agent's messages until its Goodbye. Raises ConnectionLost."""
         open_reports: set[int] = set()
         while True:
             message = await session.channel.receive()
@@ -445,11 +441,10 @@ class Dispatcher:
             match message:
                 case Heartbeat():
                     response = HeartbeatResponse(shift=self._beat_shift())
-                    news = (*session.take_position(), *session.take_settings())
-                    await session.channel.reply(response, *news)
+                    updates = (*session.take_position(), *session.take_settings())
+                    await session.channel.reply(response, *updates)
                 case StatusReport():
-                    # Agents keep a window far below this: to stop reading here would be to stop
-                    # hearing their beats.
+                    # Blocking here instead would also block the agent's heartbeats.
                     if len(open_reports) >= MAX_OPEN_REPORTS:
                         raise RemoteProtocolError(f"node {session.node_id} sends too many reports")
                     open_reports.add(message.seq)
@@ -476,9 +471,9 @@ class Dispatcher:
         if report.cannot_wake:
             self.traffic.sleep_blockers[node_id] = NO_PACKET_LOG
 
-    def _handle_probe_result(self, session: DispatcherSession, answer: ProbeResponse) -> None:
-        if not session.handle_ping_response(answer):
-            self._liveness.on_probe_result(answer.seq, reachable=answer.heard)
+    def _handle_probe_result(self, session: DispatcherSession, response: ProbeResponse) -> None:
+        if not session.handle_ping_response(response):
+            self._liveness.on_probe_result(response.seq, reachable=response.heard)
 
     async def _report(
         self, session: DispatcherSession, report: StatusReport, open_reports: set[int]
@@ -509,10 +504,10 @@ class Dispatcher:
         return max(-MAX_BEAT_SHIFT * period, min(shift, MAX_BEAT_SHIFT * period))
 
     async def _poll_old_agents(self, old_period: float) -> None:
-        """Keep the sessions of the first release alive after the heartbeat became shorter.
+        """Keep the sessions of 0.1 agents alive after the heartbeat period was shortened.
 
-        Such an agent sleeps out the old period, but expects to hear from the leader within the new
-        one. A question and its answer stand in for the heartbeat in both directions.
+        Such an agent sleeps for the old period but expects a message within the new one. A ping and
+        its reply replace the heartbeat in both directions.
         """
         until = trio.current_time() + old_period
 
@@ -529,7 +524,7 @@ class Dispatcher:
                 nursery.start_soon(poll, session, position / len(sessions))
 
     async def request_probe(self, via: str, seq: int, node_id: str) -> None:
-        """Ask an agent to find out whether another node answers it."""
+        """Send the agent ``via`` a request to probe another node."""
         session = self.sessions.get(via)
         if session is None or not session.welcomed:
             return
@@ -545,14 +540,14 @@ class Dispatcher:
         return {node_id: session.hello.reads for node_id, session in self.sessions.items()}
 
     def probe_addr(self, node_id: str) -> str:
-        """Where the daemon of a node answers probes."""
+        """The address at which a node's daemon accepts probes."""
         node = self._replica.view.node(node_id)
         host = daemon_host(node) if node else ""
         return f"{host}:{self.ports.get(node_id, DEFAULT_PORT)}"
 
 
 def _has_only_grown(old: SessionSettings, new: SessionSettings) -> bool:
-    """Whether the news is only a larger cluster. It can wait for the answer to a heartbeat."""
+    """Whether only the cluster size grew. Such settings can wait for a heartbeat response."""
     resized = replace(
         old, cluster_size=new.cluster_size, heartbeat=max(old.heartbeat, new.heartbeat)
     )
@@ -560,7 +555,7 @@ def _has_only_grown(old: SessionSettings, new: SessionSettings) -> bool:
 
 
 async def _hello(channel: Channel[AgentMessage]) -> Hello:
-    """The first message of a session. Raises ConnectionLost or RemoteProtocolError."""
+    """Receive the first message of a session. Raises ConnectionLost or RemoteProtocolError."""
     with trio.move_on_after(HELLO_TIMEOUT):
         return agent_input.validate_hello(await channel.receive(), channel.peer)
     raise ConnectionLost(f"{channel.peer} did not say hello in time")

@@ -1,8 +1,8 @@
 """Passes changes of the state on to all sessions, without stalling the leader's loop.
 
-Changes wait in a backlog and become records and withdrawals in time slices. A session reads the
-state only while that backlog is empty. So a node never gets half a change, a task before its
-records, or an order to stop a task whose withdrawal has not begun.
+Changes wait in a backlog and are processed in time slices. A session reads the state only while the
+backlog is empty, so a node never receives half a change, a task before its records, or a stop order
+for a task whose withdrawal from load balancing has not begun.
 """
 
 from collections import defaultdict
@@ -24,22 +24,23 @@ from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_step, run_steps
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView, full_change_set, task_batches
 
 log = structlog.get_logger()
 T = TypeVar("T")
 
-#: Messages a second, to all nodes together, that carry only records; and how many may go at once
-#: after a quiet time. Beyond that, changes gather: a message costs far more than a record in it.
+# Rate (per second, for all nodes together) and burst of messages that carry only records. Beyond
+# that, changes are batched: a message costs far more than a record in it.
 RECORD_RATE: Final = 100
 RECORD_BURST: Final = 400
 
-#: Seconds that records wait at most. The rate rises if a cluster is too large for that.
+# Maximum delay of records in seconds. The rate rises if the cluster is too large to meet it.
 MAX_RECORD_DELAY: Final = 2.0
 
-#: Times that new nodes are announced without delay. While joins go on after that, their records
-#: gather for as long as RECORD_RATE needs to reach all nodes, or until any other record changes.
+# Joins that are announced without delay. The records of further joins are batched for as long as
+# RECORD_RATE needs to reach all nodes, or until any other record changes.
 JOIN_BURST: Final = 8
 
 #: Sessions that begin to send in one round of the loop.
@@ -48,17 +49,16 @@ _SENDERS: Final = 16
 #: Seconds between two such groups: hundreds of sessions that wake together stall the loop.
 _STAGGER: Final = 0.004
 
-#: Messages in the first write: the usual update is a position and tasks, with one or two pages of
-#: records.
+# Messages in the first write: usually a position, tasks, and one or two pages of records.
 _FIRST_WRITE: Final = 4
 
 #: Objects of the backlog in one step, which takes about a millisecond.
 _STEP: Final = 50
 
-#: Subscriptions that one step goes through, when records are published or withdrawn.
-_FEEDS_PER_STEP: Final = 2_000
+# Subscriptions handled in one step when records are published or withdrawn.
+_SUBSCRIPTIONS_PER_STEP: Final = 2_000
 
-#: Identifiers in one line of the log.
+# The most identifiers in one log line.
 _LOGGED: Final = 10
 
 
@@ -72,29 +72,29 @@ class Fanout:
         self._sessions: dict[str, tuple[DispatcherSession, ForwardingSync]] = {}
         self._task_backlog: dict[str, Task] = {}
         self._other_backlog: set[str] = set()
-        #: The registry logins of services, as their tasks were last told.
+        # The registry logins last sent with each service's tasks.
         self._logins: dict[str, tuple[str, str]] = {}
-        #: Tasks that a change concerns, too many to enter the backlog in one step.
+        # Batches of tasks affected by a change, too many to enter the backlog in one step.
         self._dependants: list[list[Task]] = []
         self._withdrawals = DrainTracker()
-        #: Tasks that still run although they are to stop; by topics, those that are not held yet.
+        # Running tasks that should stop; and, by topics, those whose withdrawal has not begun.
         self._stopping: set[str] = set()
         self._to_withdraw: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
-        #: Those that got their shutdown delay. A new leader gives it anew.
+        # Tasks whose shutdown delay has begun. A new leader starts the delay again.
         self._had_delay: set[str] = set()
         self._expiry = trio.CancelScope()
         self._readers = trio.Semaphore(_SENDERS)
         self._writers = trio.Semaphore(_SENDERS)
-        #: The nodes of the next broadcast.
+        # The nodes that receive the next broadcast.
         self._behind: dict[str, None] = {}
-        self._broadcast_needed = trio.Event()
-        #: Nodes before their first session, and whether a record of one is not published yet.
+        self._broadcast_needed = Wakeup()
+        # Nodes that have had no session yet, and whether any of their records is unpublished.
         self._joining: set[str] = set()
         self._unannounced = False
         self._next_announcement = float("-inf")
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follow the state until cancelled."""
+        """Process changes of the state until cancelled."""
         with self._replica.watch() as self._watch:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_withdrawals)
@@ -107,32 +107,32 @@ class Fanout:
                     await self._read_state(lambda _view: None)
 
     async def serve(self, session: DispatcherSession) -> None:
-        """Send all that a node works by, then each change. Raises ConnectionLost."""
-        node_id, holds = session.node_id, self._withdrawals.is_draining
-        feed = ForwardingSync(
+        """Send a node its tasks and records, then each change. Raises ConnectionLost."""
+        node_id, is_draining = session.node_id, self._withdrawals.is_draining
+        sync = ForwardingSync(
             node_id,
             self._table,
             session.hello.digests,
             compress=session.hello.reads > formats.FIRST,
         )
         self._disconnect(node_id)
-        self._sessions[node_id] = session, feed
+        self._sessions[node_id] = session, sync
         self._withdrawals.on_reconnect(node_id, FIRST_SEQ)
         try:
-            await self._send(session, lambda view: session.snapshot(view, feed, holds))
+            await self._send(session, lambda view: session.snapshot(view, sync, is_draining))
             while True:
                 await session.wait_changed()
-                await self._send(session, lambda view: session.changes(view, feed, holds))
+                await self._send(session, lambda view: session.changes(view, sync, is_draining))
                 if settings := session.take_settings():
                     await session.channel.send(*session.take_position(), *settings)
         finally:
-            if self._feed_of(session):
+            if self._sync_of(session):
                 self._disconnect(node_id)
 
     def confirm(self, session: DispatcherSession, seq: int) -> None:
-        """A node's kernel forwards by a message, and by all before it."""
-        if feed := self._feed_of(session):
-            feed.confirm(seq)
+        """Record that a node's kernel has applied all forwarding updates up to ``seq``."""
+        if sync := self._sync_of(session):
+            sync.confirm(seq)
             self._withdrawals.confirm(session.node_id, seq, trio.current_time())
             self._expiry.deadline = self._withdrawals.wake_at
 
@@ -140,17 +140,17 @@ class Fanout:
         """Whether the next broadcast goes to a node."""
         return node_id in self._behind
 
-    def _feed_of(self, session: DispatcherSession) -> ForwardingSync | None:
-        current, feed = self._sessions.get(session.node_id, (None, None))
-        return feed if current is session else None
+    def _sync_of(self, session: DispatcherSession) -> ForwardingSync | None:
+        current, sync = self._sessions.get(session.node_id, (None, None))
+        return sync if current is session else None
 
     def _session_of(self, node_id: str) -> DispatcherSession | None:
         return self._sessions[node_id][0] if node_id in self._sessions else None
 
     def _disconnect(self, node_id: str) -> None:
         if node_id in self._sessions:
-            _, feed = self._sessions.pop(node_id)
-            feed.close()
+            _, sync = self._sessions.pop(node_id)
+            sync.close()
 
     async def _send(
         self, session: DispatcherSession, read: Callable[[StoreView], Iterable[SessionMessage]]
@@ -172,7 +172,7 @@ class Fanout:
     # --- the backlog ----------------------------------------------------------------------------
 
     async def _read_state(self, read: Callable[[StoreView], T]) -> T:
-        """Work off the backlog, and call ``read`` while it is empty."""
+        """Process the backlog, and call ``read`` while it is empty."""
 
         def step() -> list[T]:
             return [read(self._replica.view)] if self._advance() else []
@@ -182,7 +182,7 @@ class Fanout:
                 return result[0]
 
     def _advance(self) -> bool:
-        """Work off a part of the backlog; return whether it is empty."""
+        """Process a part of the backlog; return whether it is empty."""
         view = self._replica.view
         self._apply_changes(view)
         for _ in range(_STEP):
@@ -210,8 +210,8 @@ class Fanout:
             earliest = now - (JOIN_BURST - 1) * interval
             self._next_announcement = max(self._next_announcement, earliest) + interval
         self._unannounced = False
-        for feed in self._table.publish(_FEEDS_PER_STEP):
-            self._schedule(feed.node_id)
+        for sync in self._table.publish(_SUBSCRIPTIONS_PER_STEP):
+            self._schedule(sync.node_id)
 
     def _apply_changes(self, view: StoreView) -> None:
         if not self._watch.pending:
@@ -225,7 +225,7 @@ class Fanout:
         self._other_backlog.update(
             change.networks, change.services, change.nodes, change.containers
         )
-        if change.cluster:  # records of nodes carry its encryption
+        if change.cluster:  # node records include the cluster's encryption setting
             self._other_backlog.update(node.id for node in view.nodes())
         for node_id in change.nodes:
             node = view.node(node_id)
@@ -245,7 +245,7 @@ class Fanout:
         if not self._table.refresh(view, ident, urgent=not joins):
             return
         self._unannounced |= joins
-        if view.service(ident) or was_published:  # its ports and its release concern its tasks
+        if view.service(ident) or was_published:  # its ports and canary affect its tasks
             self._dependants += task_batches(view.tasks_of_service(ident))
         self._task_backlog.update({t.id: t for t in view.tasks_on_node(ident) if t.attachments})
         self._other_backlog.update(container.id for container in view.containers_on_node(ident))
@@ -254,7 +254,7 @@ class Fanout:
             session.flush_records()  # its start waits for the record
 
     def _renew_logins(self, view: StoreView, ident: str) -> None:
-        """Tasks that were assigned but do not run yet may still have to pull."""
+        """Resend a service's tasks that may still pull their image, if its login has changed."""
         service, before = view.service(ident), self._logins.pop(ident, None)
         if service is None or not (service.registry_auth or service.previous_registry_auth):
             return
@@ -292,9 +292,9 @@ class Fanout:
         self._broadcast_needed.set()
 
     async def _broadcast(self) -> None:
-        """Send records to all nodes that are behind, then pause (a token bucket).
+        """Send records to all nodes that are behind, limited by a token bucket.
 
-        Nodes that get their records together need the same ones next time, and share the messages.
+        Nodes that are updated together need the same records next time, and share the messages.
         """
         paid_until = float("-inf")
         while True:
@@ -302,7 +302,8 @@ class Fanout:
             spacing = min(1 / RECORD_RATE, MAX_RECORD_DELAY / max(1, len(self._sessions)))
             paid_until = max(paid_until, trio.current_time() - RECORD_BURST * spacing)
             await trio.sleep_until(paid_until + spacing)
-            node_ids, self._behind, self._broadcast_needed = self._behind, {}, trio.Event()
+            node_ids, self._behind = self._behind, {}
+            self._broadcast_needed.clear()
             paid_until += spacing * len(node_ids)
             staged = await self._stage(node_ids)
             for count, node_id in enumerate(node_ids, start=1):
@@ -316,15 +317,15 @@ class Fanout:
                     await trio.sleep(_STAGGER)
 
     async def _stage(self, node_ids: Iterable[str]) -> dict[str, DispatcherSession]:
-        """In a large cluster, take the records of all nodes first: more change while they go out.
+        """In a large cluster, collect all nodes' records before sending: more change meanwhile.
 
         The order is fixed, so that changes between time slices divide the nodes into few groups.
         """
         staged: dict[str, DispatcherSession] = {}
 
         def stage(node_id: str, view: StoreView) -> None:
-            session, feed = self._sessions.get(node_id, (None, None))
-            if session and feed and session.stage_records(view, feed):
+            session, sync = self._sessions.get(node_id, (None, None))
+            if session and sync and session.stage_records(view, sync):
                 self._behind.pop(node_id, None)
                 staged[node_id] = session
 
@@ -336,7 +337,7 @@ class Fanout:
     # --- withdrawals ----------------------------------------------------------------------------
 
     def _delay_shutdown(self, view: StoreView, task: Task) -> None:
-        """Hold a task that has just left the lists; release all if no task is left to serve."""
+        """Begin a stopping task's shutdown delay; end all delays if no task is left to serve."""
         current, service_id = view.task(task.id), task.service_id
         if current is None or not forwarding.is_stopping(current):
             self._had_delay.discard(task.id)
@@ -351,16 +352,16 @@ class Fanout:
                 self._release(task_id)
 
     def _begin_withdrawals(self, view: StoreView) -> None:
-        """Hold the tasks that are to stop while a node may send connections to them."""
+        """Delay the stop of tasks while any node may still send connections to them."""
         if not self._to_withdraw:
             return
-        # A node that is not lost forwards by what it last heard, whether it is connected or not.
+        # A ready node keeps forwarding by its last records, even without a session.
         unsynced = {
             node.id: FIRST_SEQ
             for node in view.nodes()
             if node.id not in self._sessions and node.status.state is NodeState.READY
-        } | {feed.node_id: FIRST_SEQ for _, feed in self._sessions.values() if not feed.synced}
-        budget = _FEEDS_PER_STEP
+        } | {sync.node_id: FIRST_SEQ for _, sync in self._sessions.values() if not sync.synced}
+        budget = _SUBSCRIPTIONS_PER_STEP
         while self._to_withdraw and budget > 0:
             topics, task_ids = self._to_withdraw.popitem()
             lagging = self._table.unconfirmed(topics)
@@ -372,7 +373,7 @@ class Fanout:
         self._expiry.deadline = self._withdrawals.wake_at
 
     async def _end_withdrawals(self) -> None:
-        """Stop tasks that no node sends connections to, or that waited long enough for that."""
+        """Let tasks stop once all nodes have confirmed their withdrawal, or after a timeout."""
         while True:
             with trio.move_on_at(self._withdrawals.wake_at) as self._expiry:
                 await trio.sleep_forever()

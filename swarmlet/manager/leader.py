@@ -1,7 +1,6 @@
 """What runs on the leader only: the reconcile loops, the dispatcher, and the failure detector.
 
-All of it ends when leadership is lost. The next leader lacks only the times of the last heartbeats,
-so it begins with doubled timeouts.
+A new leader lacks the times of the last heartbeats, so it begins with doubled timeouts.
 """
 
 import itertools
@@ -23,7 +22,7 @@ from swarmlet.control.liveness import (
 )
 from swarmlet.control.placer import Placer
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
-from swarmlet.manager.dispatcher import ANSWER, Dispatcher
+from swarmlet.manager.dispatcher import PING_TIMEOUT, Dispatcher
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask, LeaderTaskFactory
 from swarmlet.manager.loops import (
     NODES_PER_STEP,
@@ -52,35 +51,35 @@ from swarmlet.state.store import ChangeSet, StoreView
 
 log = structlog.get_logger()
 
-#: Seconds between two looks whether all managers read a newer format.
+# Seconds between checks whether all managers read a newer format.
 FORMAT_CHECK: Final = 1.0
 
-#: How many others are asked whether they hear a silent node: one may be in the same trouble.
+# Nodes that are asked to probe a silent node: a single one may share its fault.
 PROBES: Final = 3
 
 #: Silent nodes that the leader probes itself at the same time: each costs it a handshake.
 PARALLEL_PROBES: Final = 16
 
-#: Such probes a second, which reach all nodes before the first answer expires. At most one begins
-#: in a round of the loop, so an overloaded leader makes fewer.
+# Direct probes per second: enough to reach all nodes before the first result expires. At most one
+# begins per round of the event loop, so an overloaded leader makes fewer.
 PROBE_RATE: Final = 100
 
-#: Seconds for each node that the detector rests between two ticks: a tick looks at all of them.
+# Pause between ticks of the failure detector, in seconds per node: a tick checks every node.
 TICK_PAUSE_PER_NODE: Final = 0.0001
 
-#: Seconds for a previous leader that lives to follow the new one.
+# Seconds for a live previous leader to become a follower.
 FOLLOWS_WITHIN: Final = 0.5
 
 
 class Leader:
-    """The leader's parts, for one leadership."""
+    """Builds and runs everything that only the leader does, for one leadership."""
 
     def __init__(  # noqa: PLR0913 - the manager wires it once
         self,
         replica: Replica,
         proposer: Proposer,
         members: MembershipServer,
-        reach: ReachabilityMonitor,
+        reachability: ReachabilityMonitor,
         *,
         feature_tasks: LeaderTaskFactory,
         now: WallClock,
@@ -89,11 +88,13 @@ class Leader:
         self._replica = replica
         self._proposer = proposer
         self._members = members
-        self._reach = reach
+        self._reachability = reachability
         self._now = now = SteadyClock(now, trio.current_time)
         self._rng = rng
         self._committer = Committer(proposer, linger=lambda: debounce_time(replica.view) / 2)
-        self._detector = FailureDetector(self._settings(), trio.current_time(), own_id=reach.me)
+        self._detector = FailureDetector(
+            self._settings(), trio.current_time(), own_id=reachability.own_id
+        )
         self._liveness_due = Wakeup()
         self._warned_members: set[str] = set()
         self._transition_recorded: dict[str, trio.Event] = {}
@@ -132,19 +133,23 @@ class Leader:
         return session.hello.reads if session else 0
 
     async def _shorten_grace(self, previous: str) -> None:
-        """Give the previous leader no more time than any node that falls silent.
+        """Apply the normal failure timeout to the previous leader, unless it shows signs of life.
 
-        Others get twice that, to find their new leader; this one was lost to Raft already, unless
-        it follows by now, or was heard: then it may have said goodbye.
+        Other nodes get twice as long to find the new leader, but Raft has already lost this one.
         """
         started_at = trio.current_time()
         await trio.sleep(FOLLOWS_WITHIN)
-        if not self._detector.has_seen(previous) and not self._reach.is_active_follower(previous):
+        if not self._detector.has_seen(previous) and not self._reachability.is_active_follower(
+            previous
+        ):
             self._detector.on_heartbeat(previous, started_at)
             self._detector.on_disconnect(previous, started_at)
 
     async def run(self, *, previous: str = "") -> None:
-        """Lead until cancelled, after another manager or none."""
+        """Run the leader's tasks until cancelled.
+
+        ``previous`` is the previous leader's ID, if any.
+        """
         async with trio.open_nursery() as nursery:
             if previous:
                 nursery.start_soon(self._shorten_grace, previous)
@@ -159,10 +164,10 @@ class Leader:
                 nursery.start_soon(task.run)
 
     async def _raise_format(self) -> None:
-        """Have the cluster write the newest format as soon as all managers read it."""
+        """Raise the cluster's log format as soon as all managers can read a newer one."""
         while self._replica.view.format < FORMAT:
             view = self._replica.view
-            reads = self.dispatcher.supported_formats() | {self._reach.me: FORMAT}
+            reads = self.dispatcher.supported_formats() | {self._reachability.own_id: FORMAT}
             level = min(formats.common_format(view.nodes(), reads), FORMAT)
             if level > (before := view.format):
                 with suppress(SwarmletError):
@@ -175,20 +180,20 @@ class Leader:
     async def require_latest_certificate(
         self, node_id: str, expired: Instant, *, instance: str, probe: NodeProbe
     ) -> None:
-        """Refuse a node whose certificate ended, if there was one after it.
+        """Refuse to renew an expired certificate if the node has had a newer one.
 
-        Such a one is on an old copy of a disk, which must be no key to the cluster. A daemon that
-        holds a session has no later one: it is known by its ``instance``. Raises IdentityInUse if
-        the node lives on another machine, else NotAllowed.
+        An old copy of a disk must not give access to the cluster. The daemon that holds the node's
+        session, identified by ``instance``, is accepted. Raises IdentityInUse if the node is alive
+        on another machine, else NotAllowed.
         """
         node = self._replica.view.node(node_id)
         if node is None:
-            return  # who renews certificates says so
+            return  # the renewal itself refuses a removed node
         session = self.dispatcher.sessions.get(node_id)
         if session is not None and instance and session.hello.instance == instance:
             return
         addr = node.manager_addr or self.dispatcher.probe_addr(node_id)
-        if (session and await session.ping(within=ANSWER)) or await probe(node_id, addr):
+        if (session and await session.ping(within=PING_TIMEOUT)) or await probe(node_id, addr):
             raise IdentityInUse(node_id)
         responsive = self._detector.has_seen(node_id)
         if has_newer_certificate(node.status, expired, responsive=responsive, now=self._now()):
@@ -198,7 +203,7 @@ class Leader:
                 advice="run sudo swarmlet leave --force on this machine, then join again",
             )
 
-    # Failure detection: the detector judges, this class hears and writes down.
+    # Failure detection: the detector decides; this class feeds it and commits the results.
 
     def _settings(self) -> LivenessTimeouts:
         view = self._replica.view
@@ -206,11 +211,11 @@ class Leader:
         return LivenessTimeouts.for_cluster(spec, len(view.nodes()))
 
     def on_heartbeat(self, node_id: str) -> None:
-        """See :class:`.dispatcher.LivenessListener`."""
+        """Pass a node's sign of life to the failure detector."""
         self._detector.on_heartbeat(node_id, trio.current_time())
 
     def on_session_end(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
-        """See :class:`.dispatcher.LivenessListener`."""
+        """Pass the end of a node's session to the failure detector."""
         now = trio.current_time()
         if goodbye is None:
             self._detector.on_disconnect(node_id, now)
@@ -220,7 +225,7 @@ class Leader:
             self._liveness_due.set()
 
     def on_probe_result(self, number: int, *, reachable: bool) -> None:
-        """See :class:`.dispatcher.LivenessListener`."""
+        """Pass the result of an indirect probe to the failure detector."""
         node_id = self._probes.pop(number, None)
         if node_id is not None:
             self._detector.on_probe_result(node_id, trio.current_time(), reachable=reachable)
@@ -235,27 +240,27 @@ class Leader:
                     index = view.index
                     self._detector.configure(self._settings(), now)
                     states = {node.id: node.status.state for node in view.nodes()}
-                has_link = not self._detector.is_isolated() or self._reach.linked()
-                judgement = self._detector.tick(now, states, has_link=has_link)
-                if self._reach.can_detect_failures():
-                    self._record(judgement)
-                if self._reach.record(unreached=judgement.unreached):
-                    nursery.start_soon(self._reach.step_down)
+                has_link = not self._detector.is_isolated() or self._reachability.has_link()
+                result = self._detector.tick(now, states, has_link=has_link)
+                if self._reachability.can_detect_failures():
+                    self._record(result)
+                if self._reachability.record(unreached=result.unreached):
+                    nursery.start_soon(self._reachability.step_down)
                 self._warn_of_lost_logs()
-                if judgement.probes:
-                    # Beside: a send that is stuck must not make the detector late.
-                    nursery.start_soon(self._probe, judgement.probes)
+                if result.probes:
+                    # In the background: a blocked send must not delay the detector.
+                    nursery.start_soon(self._probe, result.probes)
                 if size := defaults.cluster_size(len(states)):
                     await trio.sleep(TICK_PAUSE_PER_NODE * size)
-                await self._liveness_due.wait_until(judgement.wake_at)
+                await self._liveness_due.wait_until(result.wake_at)
 
-    def _record(self, judgement: LivenessResult) -> None:
+    def _record(self, result: LivenessResult) -> None:
         changes = []
-        for transition in judgement.transitions:
+        for transition in result.transitions:
             node = self._replica.view.node(transition.node_id)
             recorded = self._transition_recorded.get(transition.node_id)
             if node is None or (recorded is not None and not recorded.is_set()):
-                continue  # gone, or the last word on it is still on its way
+                continue  # removed, or its last transition is not committed yet
             status = NodeStatus(
                 state=transition.state,
                 message=transition.message,
@@ -265,19 +270,19 @@ class Leader:
             changes.append(NodeChange(id=node.id, status=status))
             log.info("node-state", node=node.id, hostname=node.hostname, state=transition.state)
         if changes:
-            # Not awaited: a slow commit must not look like a leader that stood still.
+            # Not awaited: the detector would take a slow commit for a stall of the leader.
             recorded = self._committer.submit(ChangeNodes(changes=tuple(changes)))
             self._transition_recorded.update((change.id, recorded) for change in changes)
 
     def _warn_of_lost_logs(self) -> None:
-        """Say once of each loss which manager lost its log: it stops, and cannot be repaired."""
+        """Log an error, once, for each manager that has lost its Raft log."""
         regressed = set(self._members.regressed())
         for member in regressed - self._warned_members:
             log.error("manager-lost-its-log", node=member, advice=JOIN_ANEW)
         self._warned_members = regressed
 
     async def _probe_directly(self, node_id: str) -> None:
-        """Find out whether a silent node answers: there may be nobody left to ask."""
+        """Probe a silent node from the leader itself: there may be no other node to do it."""
         if node_id in self._queued_probes:
             return
         self._queued_probes.add(node_id)
@@ -285,14 +290,14 @@ class Leader:
             self._queued_probes.remove(node_id)
             if self._detector.is_unresponsive(node_id):
                 await self._probe_rate.wait()
-                reachable = await self._reach.is_alive(node_id, self.dispatcher.probe_addr(node_id))
+                reachable = await self._reachability.is_alive(
+                    node_id, self.dispatcher.probe_addr(node_id)
+                )
                 self._detector.on_probe_result(node_id, trio.current_time(), reachable=reachable)
 
     async def _probe(self, suspects: Sequence[str]) -> None:
         renewed = set(suspects)
-        self._probes = {
-            n: probed_id for n, probed_id in self._probes.items() if probed_id not in renewed
-        }
+        self._probes = {n: node for n, node in self._probes.items() if node not in renewed}
         nodes = self._replica.view.nodes()
         ready = {node.id for node in nodes if node.status.state is NodeState.READY}
         others = sorted(
@@ -300,7 +305,7 @@ class Leader:
             for other in ready.intersection(self.dispatcher.sessions) - renewed
             if not self._detector.is_unresponsive(other)
         )
-        # Probes cost handshakes. If overload is why many are silent, they must not add much to it.
+        # Probes cost handshakes, so use fewer when many nodes are silent: overload may be why.
         silent = sum(node.status.state is NodeState.DISCONNECTED for node in nodes)
         count = PROBES if max(silent, len(suspects)) <= PARALLEL_PROBES else 1
         async with trio.open_nursery() as nursery:
@@ -318,7 +323,7 @@ class Leader:
 
 
 def _core_loops(leader: LeaderContext) -> list[LoopSpec]:
-    """The loops that give services their tasks, and tasks their nodes."""
+    """The reconcile loops that create, stop, delete and schedule tasks."""
     services = orchestrator.Orchestrator(leader.new_id, STEP_ITEMS)
     placer = Placer(leader.new_id, STEP_ITEMS)
 
@@ -337,22 +342,21 @@ def _core_loops(leader: LeaderContext) -> list[LoopSpec]:
 
 
 def _ca_rotation(rng: Rng) -> LoopSpec:
-    """Takes a rotation of the CA further: one command a step, so that it is done or not done."""
+    """The loop that advances a CA rotation, one atomic command per step."""
 
-    def note(_view: StoreView, change: ChangeSet) -> set[str]:
+    def find_dirty(_view: StoreView, change: ChangeSet) -> set[str]:
         return {_WAITING} if change.cluster or change.nodes else set()
 
     def decide(view: StoreView, dirty: AbstractSet[str], now: Instant) -> Decision:
         cluster = view.cluster
-        changed = (
-            ca_rotation.advance(cluster, view.nodes(), now, rng) if cluster and dirty else None
-        )
-        if cluster is None or changed is None:
+        if cluster is None or not dirty:
+            return Decision()
+        if (changed := ca_rotation.advance(cluster, view.nodes(), now, rng)) is None:
             return Decision()
         return Decision((PutCluster(cluster=changed, expect=cluster.version),))
 
-    return LoopSpec("ca-rotation", note, decide)
+    return LoopSpec("ca-rotation", find_dirty, decide)
 
 
-#: The one thing that can be dirty for a rotation.
+# The only dirty key of the CA rotation loop.
 _WAITING: Final = "waiting"

@@ -1,4 +1,4 @@
-"""The one way to run on the leader: a task that lives for one leadership."""
+"""The base class for work that runs on the leader, for the length of one leadership."""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
@@ -13,15 +13,15 @@ from swarmlet.state.store import ChangeSet, StoreView
 
 
 class LeaderContext(NamedTuple):
-    """What a leader task works with."""
+    """The dependencies that the leader passes to its tasks."""
 
     replica: Replica
-    #: Commits commands and raises their refusals. ``committer`` batches small writes without that.
+    # Commits commands and raises refusals. ``committer`` batches small writes and ignores refusals.
     proposer: Proposer
     committer: Committer
     now: SteadyClock
     new_id: Callable[[], str]
-    #: What tasks use and how many connections they have, from the sessions of their nodes.
+    # The resource usage and connection counts of tasks, as reported by their nodes.
     usage: UsagePoller
     traffic: TrafficTable
     #: The newest format that a node reads; 0 if it has no session.
@@ -36,13 +36,13 @@ class LeaderTask:
     """
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Take note of a change, quickly. At first, everything counts as changed."""
+        """Handle a change of the state without blocking. The first calls cover the whole state."""
 
     async def run(self) -> None:
         """Work until cancelled. An exception ends the daemon."""
 
     def metrics(self) -> Iterable[MetricSample | None]:
-        """Figures that only the leader reports. None lets other tasks run."""
+        """Metrics that only the leader reports. Yielding None lets other tasks run."""
         return ()
 
 

@@ -1,4 +1,4 @@
-"""Tells nodes how far this manager's state is, and stops the manager if a node knows a later one.
+"""Sends nodes the leader's log position, and stops a manager whose state was rolled back.
 
 :mod:`swarmlet.model.lineage` decides; docs/design/consensus.md has the reasons.
 """
@@ -26,16 +26,15 @@ from swarmlet.state.commands import BeginEpoch, encode
 
 log = structlog.get_logger()
 
-#: Seconds for nodes to say which position they know. The only manager leads so much later after
-#: its start if one of them is off.
-ANSWERED_WITHIN: Final = 0.5
+# Timeout for nodes to report their position. A node that is off delays a sole manager this long.
+ANSWER_TIMEOUT: Final = 0.5
 
-#: Asks a node for the position that it knows. Raises SwarmletError.
+# Fetches the last leader position that a node has seen. Raises SwarmletError.
 PositionReader = Callable[[Peer], Awaitable[LeaderPosition | None]]
 
 
 class LaterStateKnown(RolledBack):
-    """A node has obeyed a state that this manager has lost; ``position`` stands for it."""
+    """A node has seen a later state, at ``position``, than this manager has."""
 
     def __init__(self, node: str, position: LeaderPosition) -> None:
         super().__init__(
@@ -46,7 +45,7 @@ class LaterStateKnown(RolledBack):
 
 
 class LineageGuard:
-    """One manager's part. ``barrier`` brings the replica up to what a quorum knows."""
+    """Detects that this manager's state was rolled back. ``barrier`` updates the replica."""
 
     def __init__(
         self,
@@ -65,19 +64,17 @@ class LineageGuard:
         self._led_term = -1
         self._position: LeaderPosition | None = None
         self._rolled_back: LaterStateKnown | None = None
-        self._found = trio.Event()
+        self._rollback_detected = trio.Event()
         self._warned: set[str] = set()
 
     async def watch(self) -> NoReturn:
         """Raise LaterStateKnown once a node has shown that this manager was rolled back."""
-        await self._found.wait()
+        await self._rollback_detected.wait()
         assert self._rolled_back is not None
         raise self._rolled_back
 
-    # What a leader says.
-
     async def begin_epoch(self, term: int, after: int) -> None:
-        """Name this leadership in the state, if its format allows. Raises SwarmletError."""
+        """Commit a new epoch for this leadership, if the format allows. Raises SwarmletError."""
         view = self._replica.view
         if view.format >= formats.V0_3:
             command = BeginEpoch(epoch=Epoch(ids.new_id(self._rng), after))
@@ -95,7 +92,7 @@ class LineageGuard:
                 await self.begin_epoch(self._led_term, self._replica.view.index)
 
     def position(self) -> LeaderPosition | None:
-        """How far this leader's state is. It stays behind once another manager may lead."""
+        """The leader's signed log position. It stops advancing when the Raft term changes."""
         view = self._replica.view
         if self._position is not None and self._position.index == view.index:
             return self._position
@@ -110,10 +107,8 @@ class LineageGuard:
             self._position = replace(position, signature=signature)
         return self._position
 
-    # What nodes say.
-
     async def require_descent(self, node_id: str, position: LeaderPosition | None) -> None:
-        """Refuse a node that knows a state which this one does not continue.
+        """Refuse a node whose last seen position is not in this manager's history.
 
         Raises OlderLeader, or Unavailable while no quorum confirms this state.
         """
@@ -129,23 +124,23 @@ class LineageGuard:
         name = (node and node.hostname) or node_id
         if descent is Descent.ROLLED_BACK and self._is_genuine(position):
             self._rolled_back = LaterStateKnown(name, position)
-            self._found.set()
+            self._rollback_detected.set()
         elif node is not None and node_id not in self._warned:
             self._warned.add(node_id)
             log.error("node-knows-diverged-state", node=name, advice="run swarmlet doctor there")
         raise OlderLeader
 
     async def compare_with(self, nodes: Iterable[Peer], read: PositionReader) -> None:
-        """Ask nodes which position they know, and wait a moment for those that answer."""
+        """Fetch the last seen position of each node and check it, within a short timeout."""
 
-        async def ask(node: Peer) -> None:
+        async def check(node: Peer) -> None:
             with suppress(SwarmletError):
                 await self.require_descent(node.id, await read(node))
 
-        with trio.move_on_after(ANSWERED_WITHIN):
+        with trio.move_on_after(ANSWER_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for node in nodes:
-                    nursery.start_soon(ask, node)
+                    nursery.start_soon(check, node)
 
     def _voters(self) -> tuple[str, ...]:
         return tuple(member.id for member in self._member.members() if member.voter)
@@ -162,7 +157,7 @@ class LineageGuard:
         )
 
     def _is_genuine(self, position: LeaderPosition) -> bool:
-        """Whether a manager signed it: a worker must not be able to stop the managers."""
+        """Whether a manager signed a position: a worker must not be able to stop the managers."""
         cluster = self._replica.view.cluster
         authorities = (cluster.root_ca, cluster.issuer) if cluster else ()
         return any(

@@ -1,10 +1,7 @@
 """The generic reconcile loop of the leader: wake, decide, propose, and again.
 
-A loop holds no state but what is dirty. When a proposal is refused, because the state moved on,
-everything stays dirty and the next decision is made on the new state.
-
-A loop works in short steps, and all loops share one time slice: whatever the size of a change, the
-event loop keeps running.
+A loop keeps only a set of dirty keys. After a refused proposal the keys stay dirty, and the loop
+decides again on the new state. All loops work in short steps that share one time slice.
 """
 
 import math
@@ -38,39 +35,36 @@ STEP_ITEMS: Final = 200
 SERVICES_PER_STEP: Final = 50
 NODES_PER_STEP: Final = 8
 
-#: Tasks of a change that a loop reads in one step; that is cheaper than to decide on them.
+# Changed tasks that a loop reads in one step; reading is cheaper than deciding.
 PART_ITEMS: Final = 2 * STEP_ITEMS
 
-#: Items in one proposal, so that a Raft entry stays far below its limit of 1 MiB. A step of an
-#: update fits into one: between a stop and its successor, another task could take the place.
+# Items in one proposal, far below Raft's entry limit of 1 MiB. A step of an update must fit into
+# one proposal, or another task could take the place between a stop and its replacement.
 MAX_ITEMS: Final = 1_000
 
-#: Seconds before a refused decision is made again: the reason is usually applied within one round.
+# Seconds before a refused decision is retried: the conflicting write is usually applied by then.
 CONFLICT_PAUSE: Final = 0.02
 
-#: The pause doubles up to this while nothing else changes: what is refused for good is a defect of
-#: ours, which must not keep the leader busy besides.
+# The longest backoff while nothing changes, so that a permanent refusal cannot busy the leader.
 MAX_CONFLICT_PAUSE: Final = 1.28
 
-#: With this many nodes, a loop that has caught up lets changes gather for so many seconds. A commit
-#: costs far more than a task in it.
+# From this many nodes on, an idle loop batches changes for this many seconds: commits are costly.
 DEBOUNCE_NODES: Final = 50
 DEBOUNCE: Final = 0.1
 
-#: Seconds that a loop with a deadline sleeps at most: the wall clock may jump meanwhile.
+# The longest sleep in seconds of a loop with a deadline: the wall clock may jump meanwhile.
 CLOCK_CHECK: Final = 10.0
 
 
 def debounce_time(view: StoreView) -> float:
-    """Seconds for which changes gather in this cluster."""
+    """Seconds for which changes are batched; 0 in a small cluster."""
     return DEBOUNCE if len(view.nodes()) >= DEBOUNCE_NODES else 0.0
 
 
 class LoopSpec(NamedTuple):
-    """What makes one loop: which identifiers a change makes dirty, and what is decided of them.
+    """Defines a reconcile loop: which keys a change makes dirty, and the decision function.
 
-    The identifiers of one rule are of one kind (services, nodes, slots), which the types leave
-    open: the loop only keeps them. One decision gets at most ``batch`` of them.
+    Keys identify services, nodes or slots. One decision gets at most ``batch`` keys.
     """
 
     name: str
@@ -86,7 +80,7 @@ class ChangeReader:
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
         self._backlog = ChangeSet()
-        self._unseen: list[Task] = []  # of a pass over the whole state
+        self._unseen: list[Task] = []  # the rest of a pass over the whole state
 
     @property
     def has_more(self) -> bool:
@@ -94,7 +88,10 @@ class ChangeReader:
         return bool(self._backlog or self._unseen)
 
     def next_part(self, view: StoreView) -> ChangeSet:
-        """The next part. After a reset of the watch, the parts cover the whole state."""
+        """The next batch of changes.
+
+        After a reset of the watch, the batches cover the whole state.
+        """
         change, reset = self._watch.take()
         self._backlog.merge(change)
         if reset:
@@ -106,7 +103,7 @@ class ChangeReader:
 
 
 async def feed_changes(replica: Replica, tasks: Sequence[LeaderTask]) -> None:
-    """Show each change of the state to the leader's tasks, until cancelled."""
+    """Pass each change of the state to the leader's tasks, until cancelled."""
 
     def step() -> None:
         change = changes.next_part(replica.view)
@@ -122,20 +119,15 @@ async def feed_changes(replica: Replica, tasks: Sequence[LeaderTask]) -> None:
 
 
 class ReconcileLoop(LeaderTask):
-    """One reconcile loop. It counts its decisions, those that were refused, and its seconds."""
+    """Runs a LoopSpec on the leader, and counts its decisions, refusals and time spent."""
 
     def __init__(
-        self,
-        rule: LoopSpec,
-        *,
-        replica: Replica,
-        proposer: Proposer,
-        now: WallClock,
+        self, spec: LoopSpec, *, replica: Replica, proposer: Proposer, now: WallClock
     ) -> None:
-        self.name = rule.name
+        self.name = spec.name
         self.decisions = self.refusals = 0
         self.seconds = 0.0
-        self._rule = rule
+        self._spec = spec
         self._replica = replica
         self._proposer = proposer
         self._now = now
@@ -143,29 +135,29 @@ class ReconcileLoop(LeaderTask):
     async def run(self) -> None:
         """Reconcile until cancelled."""
         dirty: set[DirtyKey] = set()
-        alarms = WakeupTimers()
-        retry = Backoff(CONFLICT_PAUSE, MAX_CONFLICT_PAUSE)
+        timers = WakeupTimers()
+        backoff = Backoff(CONFLICT_PAUSE, MAX_CONFLICT_PAUSE)
         with self._replica.watch() as watch:
             while True:
-                with trio.move_on_after(self._until(alarms.wake_at)):
+                with trio.move_on_after(self._until(timers.wake_at)):
                     await watch.wait()
-                decided_ids, decision = await self._decide(watch, dirty, alarms)
+                decided_ids, decision = await self._decide(watch, dirty, timers)
                 self.decisions += 1
                 if await self._propose(decision.commands):
-                    alarms.schedule(decided_ids, decision)
+                    timers.schedule(decided_ids, decision)
                     dirty |= decision.deferred
-                    retry.reset()
+                    backoff.reset()
                     if dirty:
                         watch.wake()
                     else:
-                        dirty = set()  # a set that was large stays so
+                        dirty = set()  # a set never shrinks its memory
                         await self._debounce()
                 else:
                     dirty |= decided_ids
-                    self._rule.on_refusal()
+                    self._spec.on_refusal()
                     self.refusals += 1
                     await trio.sleep(CONFLICT_PAUSE)
-                    with trio.move_on_after(retry.delay() - CONFLICT_PAUSE):
+                    with trio.move_on_after(backoff.delay() - CONFLICT_PAUSE):
                         await watch.wait()
                     watch.wake()
 
@@ -180,19 +172,19 @@ class ReconcileLoop(LeaderTask):
             await trio.sleep(pause)
 
     async def _decide(
-        self, watch: Watch, dirty: set[DirtyKey], alarms: WakeupTimers
+        self, watch: Watch, dirty: set[DirtyKey], timers: WakeupTimers
     ) -> tuple[set[DirtyKey], Decision]:
         """Catch up with all changes, then take a batch out of ``dirty`` and decide on it."""
-        changes, rule = ChangeReader(watch), self._rule
+        changes, spec = ChangeReader(watch), self._spec
 
         def step() -> tuple[set[DirtyKey], Decision] | None:
             view, now, started_at = self._replica.view, self._now(), trio.current_time()
-            dirty.update(rule.dirty(view, changes.next_part(view)))
+            dirty.update(spec.dirty(view, changes.next_part(view)))
             result = None
             if not changes.has_more:
-                dirty.update(alarms.due(now, rule.batch))
-                batch = {dirty.pop() for _ in range(min(rule.batch, len(dirty)))}
-                result = batch, rule.decide(view, batch, now)
+                dirty.update(timers.due(now, spec.batch))
+                batch = {dirty.pop() for _ in range(min(spec.batch, len(dirty)))}
+                result = batch, spec.decide(view, batch, now)
             self.seconds += trio.current_time() - started_at
             return result
 
@@ -206,7 +198,7 @@ class ReconcileLoop(LeaderTask):
         return min(max(0.0, (wake_at - self._now()) / 1e9), CLOCK_CHECK)
 
     async def _propose(self, commands: Sequence[AnyCommand]) -> bool:
-        """Whether all was accepted."""
+        """Propose commands in batches; return whether all were accepted."""
         accepted = True
         for batch in split_batches(commands):
             try:
@@ -214,11 +206,11 @@ class ReconcileLoop(LeaderTask):
             except NoQuorum:
                 return False
             except SwarmletError as exc:
-                log.warning("decision-not-committed", loop=self._rule.name, reason=exc.message)
+                log.warning("decision-not-committed", loop=self._spec.name, reason=exc.message)
                 return False
             refusals = [outcome for outcome in outcomes if outcome is not None]
             if refusals:
-                log.debug("decision-refused", loop=self._rule.name, reason=refusals[0].message)
+                log.debug("decision-refused", loop=self._spec.name, reason=refusals[0].message)
                 accepted = False
         return accepted
 
@@ -254,7 +246,7 @@ def _items(command: AnyCommand) -> int:
 
 
 def _pieces(command: AnyCommand) -> Iterator[AnyCommand]:
-    """A command with too many items, as several."""
+    """Split a command into commands of at most MAX_ITEMS items."""
     for start in range(0, max(1, _items(command)), MAX_ITEMS):
         part = slice(start, start + MAX_ITEMS)
         match command:

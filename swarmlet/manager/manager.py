@@ -49,27 +49,28 @@ from swarmlet.rpc.core.frames import MAX_FRAME
 from swarmlet.rpc.core.messages import AgentMessage, Peer, Redirect
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 from swarmlet.runtime.clock import Instant, Rng, WallClock
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import events
 
 log = structlog.get_logger()
 
-#: Seconds and bytes for machines without a certificate: joining takes one small call.
+# Limits for callers without a certificate: joining takes one small call.
 ANONYMOUS_TIMEOUT: Final = 30.0
 ANONYMOUS_FRAME: Final = 64 << 10
 ANONYMOUS_CALLS: Final = 2
 
-#: Seconds for a former manager to hear that it is none.
+# Timeout in seconds for notifying a former manager of its removal.
 REMOVAL_NOTICE_TIMEOUT: Final = 1.0
 
-#: Seconds for a leader to say where nodes listen.
-ADDRESSES_WITHIN: Final = 1.0
+# Timeout in seconds for the leader's list of node addresses.
+ADDRESSES_TIMEOUT: Final = 1.0
 
-#: Nodes by which managers find each other that have all moved.
+# The number of nodes through which managers find each other after all their addresses changed.
 RENDEZVOUS_NODES: Final = 32
 
 
 class RaftMember(Consensus, SplitClusterSource, Protocol):
-    """A Raft member that this node runs: the port, and what its owner needs besides."""
+    """The Consensus interface, plus the methods with which a manager runs its Raft member."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None:
         """Take part in Raft until cancelled. Raises DiskFailed or Damaged."""
@@ -80,14 +81,14 @@ class RaftMember(Consensus, SplitClusterSource, Protocol):
         ...
 
     async def notify_removed(self, peer_id: str, stream: trio.abc.Stream) -> None:
-        """Tell a former member that it is none, so that it campaigns no more, until it hangs up."""
+        """Notify a former member of its removal, so that it stops campaigning; wait for its EOF."""
         ...
 
 
 class Manager:
-    """One manager. ``run`` lives as long as the node is a manager.
+    """One manager. ``run`` lasts as long as the node is a manager.
 
-    ``is_named_manager`` says whether a leader has named a node as a manager to this node's agent.
+    ``is_named_manager`` returns whether a node is in the agent's last list of managers.
     """
 
     def __init__(  # noqa: PLR0913 - the node wires it once, by keyword
@@ -110,9 +111,9 @@ class Manager:
         self.node_id = node_id
         self.replica = replica
         self.member = member
-        self._links = ManagerConnectionPool(dial)
+        self._pool = ManagerConnectionPool(dial)
         self.proposer = Proposer(
-            member, self._links, replica=replica, member=node_id, now=now, rng=rng
+            member, self._pool, replica=replica, member=node_id, now=now, rng=rng
         )
         self.attachments = AttachmentHandler(replica, self.proposer)
         self.members = MembershipServer(
@@ -128,16 +129,17 @@ class Manager:
         self._rng = rng
         #: Whether the member has been a voter since it was started.
         self.joined = False
-        #: Whether the leader has said that this state is not that of the others.
+        # Whether the leader has reported that this manager's state differs from the others'.
         self.differs = False
-        #: Whether Raft messages are taken. An empty member must first be sure that it is no voter.
+        # Whether Raft messages are accepted. An empty member must first confirm that it is no
+        # voter.
         self.takes_part = True
-        #: Set once the only manager has asked its nodes whether they know a later state.
+        # Set once a sole manager has checked that no node has seen a later state.
         self.compared = trio.Event()
         self._read_position = read_position
         self._is_named_manager = is_named_manager
-        self._strangers: dict[str, Peer] = {}
-        self._stranger_called = trio.Event()
+        self._unknown_managers: dict[str, Peer] = {}
+        self._unknown_manager_called = Wakeup()
         self._leader: Leader | None = None
         self._peers = ConnectionRegistry()
         self._probe = probe
@@ -145,20 +147,20 @@ class Manager:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Be a manager until cancelled. Raises DiskFailed, Damaged, or RolledBack."""
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._links.run)
+            await nursery.start(self._pool.run)
             nursery.start_soon(self._disconnect_former_managers)
             nursery.start_soon(self.members.undo_failed_joins)
             nursery.start_soon(self.split_detector.watch)
             nursery.start_soon(self.reachability.watch)
             nursery.start_soon(self.members.lineage.watch)
-            nursery.start_soon(self._question_strangers)
+            nursery.start_soon(self._check_unknown_managers)
             await nursery.start(self.member.run)
             task_status.started()
             await self._follow_leadership(nursery)
 
     @property
     def leader(self) -> Leader | None:
-        """What runs while this manager leads."""
+        """The leader's components; None unless this manager leads."""
         return self._leader
 
     def is_voter(self) -> bool:
@@ -166,7 +168,7 @@ class Manager:
         return any(m.voter and m.id == self.node_id for m in self.member.members())
 
     def has_committed_vote(self) -> bool:
-        """Whether this member knows that the entry which made it a voter is committed."""
+        """Whether the log entry that made this member a voter is committed."""
         return any(m.voter and m.committed and m.id == self.node_id for m in self.member.members())
 
     def is_sole_voter(self) -> bool:
@@ -174,19 +176,18 @@ class Manager:
         return not any(m.voter and m.id != self.node_id for m in self.member.members())
 
     def is_ready(self) -> bool:
-        """Whether this manager votes and knows the cluster."""
+        """Whether this manager is a voter and has the cluster's state."""
         return self.is_voter() and self.replica.view.cluster is not None
 
     async def addresses(self) -> list[Peer]:
-        """Where the daemons of all nodes answer that are not down.
+        """The daemon addresses of all nodes that are not down.
 
-        Which port a worker listens on only the leader has been told; while none answers, the usual
-        one is assumed.
+        Only the leader has the workers' ports; if it does not answer, the default port is assumed.
         """
         leader = self.member.leadership.leader
         if self._leader is None and leader is not None:
-            with trio.move_on_after(ADDRESSES_WITHIN), suppress(SwarmletError):
-                answer = await self._links.call(leader, AddressesRequest())
+            with trio.move_on_after(ADDRESSES_TIMEOUT), suppress(SwarmletError):
+                answer = await self._pool.call(leader, AddressesRequest())
                 assert isinstance(answer, AddressesResponse)
                 return list(answer.peers)
         return self._node_addresses()
@@ -198,19 +199,16 @@ class Manager:
     def _as_peers(self, nodes: Iterable[Node]) -> list[Peer]:
         ports = self._leader.dispatcher.ports if self._leader else {}
         return [
-            Peer(
-                node.id,
-                node.manager_addr or f"{daemon_host(node)}:{ports.get(node.id, DEFAULT_PORT)}",
-            )
-            for node in nodes
-            if node.status.addr
+            Peer(n.id, n.manager_addr or f"{daemon_host(n)}:{ports.get(n.id, DEFAULT_PORT)}")
+            for n in nodes
+            if n.status.addr
         ]
 
     def lost_nodes(self) -> list[Peer]:
-        """Nodes that may look for a leader in vain, and where they were.
+        """Nodes that may be unable to find the leader, with their last addresses.
 
-        While this manager leads those are the ones that it does not hear. While nobody does they
-        are the same few for each manager, of those that were well.
+        On the leader, these are the disconnected and down nodes. Without a leader, every manager
+        picks the same few nodes, preferring those that are not down.
         """
         nodes = self.replica.view.nodes()
         if self._leader is not None:
@@ -225,7 +223,7 @@ class Manager:
         return self._as_peers(node for node in lost_nodes if node.id != self.node_id)
 
     async def step_down(self) -> bool:
-        """Give leadership to another member; whether there is one that took it."""
+        """Transfer leadership to any other member; return whether that succeeded."""
         try:
             await self.member.transfer_leadership()
         except SwarmletError:
@@ -233,9 +231,9 @@ class Manager:
         return True
 
     async def transfer_leadership(self, member: str) -> None:
-        """Have another manager lead, whoever leads now.
+        """Make a given manager the leader, through the current leader.
 
-        Raises NoQuorum, or FailedPrecondition or Unavailable when it cannot take over.
+        Raises NoQuorum, or FailedPrecondition or Unavailable if that manager cannot take over.
         """
         leader = self.member.leadership.leader
         if leader is None:
@@ -244,7 +242,7 @@ class Manager:
             await self.member.transfer_leadership(member)
         elif leader != member:
             try:
-                await self._links.call(leader, TransferLeadershipRequest(member=member))
+                await self._pool.call(leader, TransferLeadershipRequest(member=member))
             except CallRefused as exc:
                 if exc.remote_code != FailedPrecondition.code:
                     raise Unavailable(exc.message, advice=exc.advice) from exc
@@ -259,7 +257,7 @@ class Manager:
     async def _follow_leadership(self, nursery: trio.Nursery) -> None:
         """Run the leader's parts while this member leads, and only then."""
         scope: trio.CancelScope | None = None
-        previous = ""  # the last that led; a member names itself a moment before it does
+        previous = ""  # the last leader; a member reports itself as leader just before it leads
         async with aclosing(self.member.watch_leadership()) as changes:
             async for leadership in changes:
                 log.info("leadership", leader=leadership.leader, term=leadership.term)
@@ -274,12 +272,11 @@ class Manager:
                     previous = leadership.leader or ""
 
     def _emit_leader_events(self, before: str, current: str) -> None:
-        """Another one leads: events of both. The first that is heard of is no news."""
-        for ident, leads in (
-            ((before, False), (current, True)) if before not in {"", current} else ()
-        ):
-            node = self.replica.view.node(ident)
-            if node is not None:
+        """Publish events for the old and the new leader, except for the first leader seen."""
+        if before in {"", current}:
+            return
+        for ident, leads in ((before, False), (current, True)):
+            if node := self.replica.view.node(ident):
                 event = events.leader_event(node, self._now(), leads=leads)
                 self.replica.event_log.publish(event)
 
@@ -304,44 +301,43 @@ class Manager:
                 return
             self._leader = leader
             self.members.roles.formats = leader.dispatcher.supported_formats
-            agreement = ConsistencyChecker(
+            checker = ConsistencyChecker(
                 self.node_id,
                 self.replica,
                 self.proposer,
                 self.members,
-                self._links,
+                self._pool,
                 reads=leader.dispatcher.supported_formats,
             )
             try:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(agreement.run)
+                    nursery.start_soon(checker.run)
                     nursery.start_soon(lineage.await_format)
                     await leader.run(previous="" if previous == self.node_id else previous)
             finally:
-                if self._leader is leader:  # not one of a later term
+                if self._leader is leader:  # a later term may have replaced it
                     self._leader = None
                     self.members.roles.formats = dict
                     self.reachability.reset()
 
     async def _compare_with_nodes(self) -> None:
-        """Ask nodes before the first order: no other voter would notice an old copy of the disk."""
+        """On a sole manager, check the nodes' positions before leading, to detect a rollback."""
         if self.is_sole_voter() and not self.compared.is_set():
             others = [peer for peer in self._node_addresses() if peer.id != self.node_id]
             await self.members.lineage.compare_with(others[:RENDEZVOUS_NODES], self._read_position)
         self.compared.set()
 
-    async def _question_strangers(self) -> None:
-        """Ask managers that this state does not have: they may be of a time that it has lost."""
+    async def _check_unknown_managers(self) -> None:
+        """Check the positions of unknown managers, who may have joined in a lost history."""
         while True:
-            await self._stranger_called.wait()
-            strangers, self._strangers = self._strangers.values(), {}
-            self._stranger_called = trio.Event()
-            await self.members.lineage.compare_with(strangers, self._read_position)
+            await self._unknown_manager_called.take()
+            peers, self._unknown_managers = self._unknown_managers.values(), {}
+            await self.members.lineage.compare_with(peers, self._read_position)
 
-    # What arrives on this node's port.
+    # Handlers of incoming connections.
 
     async def serve_agent(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        """Hold an agent's session, or name the leader."""
+        """Serve an agent's session, or redirect the agent to the leader."""
         if not caller.node_id:
             raise NotAllowed("an agent needs a certificate")
         leader = self._leader
@@ -355,7 +351,7 @@ class Manager:
         await channel.send(self._redirect())
 
     def _host_of(self, caller: RemoteNode) -> str:
-        """Where others reach a caller. This node calls itself by a way that is no way for them."""
+        """A caller's address for other nodes. This node's own agent connects by a local address."""
         node = self.replica.view.node(self.node_id) if caller.node_id == self.node_id else None
         host = node.manager_addr.rpartition(":")[0].strip("[]") if node else ""
         return host or caller.host
@@ -373,7 +369,7 @@ class Manager:
         """Answer a node's calls."""
         if not caller.node_id:
             raise NotAllowed("these calls need a certificate")
-        manager = caller.role is Role.MANAGER  # a worker has small questions only
+        manager = caller.role is Role.MANAGER  # workers make only small calls
         await serve_calls(
             stream,
             lambda request: self._answer(request, caller),
@@ -410,15 +406,15 @@ class Manager:
         return await self.members.handle_node_call(request, caller)
 
     async def _digest(self, index: int) -> bytes:
-        """A digest of the state at an entry that was just committed; empty if it is not known."""
+        """The digest of the state at a checkpoint entry; empty if that is unavailable."""
         await self.member.wait_applied(index)
-        marked = self.replica.take_checkpoint()
-        if marked is None or marked[0] != index:
+        checkpoint = self.replica.take_checkpoint()
+        if checkpoint is None or checkpoint[0] != index:
             return b""
-        return await trio.to_thread.run_sync(marked[1])
+        return await trio.to_thread.run_sync(checkpoint[1])
 
     def _leader_address(self, node_id: str) -> AddressesResponse:
-        """Where a node renews its expired certificate: it may never have heard of that manager."""
+        """The leader's address, at which a node can renew its expired certificate."""
         view = self.replica.view
         if view.node(node_id) is None:
             raise NotAllowed("this node was removed from the cluster")
@@ -426,17 +422,17 @@ class Manager:
         return AddressesResponse(peers=(Peer(leader.id, leader.manager_addr),) if leader else ())
 
     async def _require_renewal(self, request: RpcRequest, node_id: str, expired: Instant) -> None:
-        """An expired certificate is good for one thing: to get a new one."""
+        """Allow a caller with an expired certificate only to renew it."""
         if not isinstance(request, RenewRequest):
             raise NotAllowed(f"the certificate of node {node_id} has expired")
-        if self._leader is None:  # only the leader knows who lives
+        if self._leader is None:  # only the leader tracks liveness
             raise NotLeader(self.member.leadership.leader)
         await self._leader.require_latest_certificate(
             node_id, expired, instance=request.instance, probe=self._probe
         )
 
     async def serve_join(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        """Answer a machine that wants to join; one that dawdles or says too much is cut off."""
+        """Serve a joining machine, with limits on time and message size."""
         with trio.move_on_after(ANONYMOUS_TIMEOUT):
             await serve_calls(
                 stream,
@@ -447,34 +443,34 @@ class Manager:
             )
 
     async def serve_raft(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        """Take Raft messages from another manager."""
+        """Receive Raft messages from another manager."""
         if caller.role is not Role.MANAGER:
             raise NotAllowed(f"node {caller.node_id or caller.host} is not a manager")
         if not self.takes_part:
             raise NotAllowed("this manager has not joined yet")
         if not self._is_peer(caller.node_id):
             if self.member.leadership.is_leader:
-                stranger = Peer(caller.node_id, f"{caller.host}:{DEFAULT_PORT}")
-                self._strangers[stranger.id] = stranger
-                self._stranger_called.set()
+                peer = Peer(caller.node_id, f"{caller.host}:{DEFAULT_PORT}")
+                self._unknown_managers[peer.id] = peer
+                self._unknown_manager_called.set()
             await self._notify_removed(stream, caller)
             return
         with self._peers.admit(caller.node_id):
             await self.member.serve_peer(caller.node_id, stream)
 
     async def _notify_removed(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        """Tell a former manager that it is none: several that come back might elect each other.
+        """Notify a former manager of its removal: several that return might elect each other.
 
-        Its stream stays open for a moment: closed at once, it could lose what was said.
+        The stream stays open for a moment, since closing it at once could lose the message.
         """
         with stream_errors(caller.host), trio.move_on_after(REMOVAL_NOTICE_TIMEOUT):
             await self.member.notify_removed(caller.node_id, stream)
 
     def _is_peer(self, node_id: str) -> bool:
-        """Whether a node may speak Raft: a certificate outlives a demotion and a removal."""
+        """Whether a node may send Raft messages. A certificate alone outlives a demotion."""
         view = self.replica.view
         if view.cluster is None:
-            return True  # this member is new and knows nobody yet: the certificate must do
+            return True  # a new member has no state yet, so the certificate must suffice
         node = view.node(node_id)
         if node is not None and roles.effective_role(node) is Role.MANAGER:
             return True
@@ -482,7 +478,7 @@ class Manager:
         return self.member.leadership.leader in (None, node_id) and self._is_named_manager(node_id)
 
     async def _disconnect_former_managers(self) -> None:
-        """End the streams of members that are managers no more, as soon as the state says so."""
+        """Close the Raft connections of demoted and removed managers."""
         with self.replica.watch() as watch:
             while True:
                 await watch.wait()

@@ -1,7 +1,7 @@
-"""Who belongs to the cluster: joining, certificates, roles and removal.
+"""Cluster membership: joining, certificates, roles and removal.
 
-A node joins with a token and gets an identity and a certificate. The store's nodes are the only
-truth; :mod:`.role_changes` makes Raft's voters follow them.
+A node joins with a token and gets an identity and a certificate. The nodes in the store are
+authoritative; :mod:`.role_changes` makes Raft's voters follow them.
 """
 
 import ipaddress
@@ -67,6 +67,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security import ca, dates, tokens
 from swarmlet.state import formats
 from swarmlet.state.allocator import LAST_NUMBER
@@ -81,11 +82,10 @@ from swarmlet.state.commands import (
 
 log = structlog.get_logger()
 
-#: Seconds that a stranger waits for the answer who has a wrong token, or a wrong name.
+# Delay in seconds before answering an anonymous caller with a wrong token or node ID.
 WRONG_TOKEN_PAUSE: Final = 0.5
 
-#: Seconds that a node has at least from its join to its first session, and half of what it has at
-#: most. The machine of a node that takes longer has not received its certificate, or refused it.
+# A node without a first session is removed after one to two times this many seconds.
 JOIN_EXPIRY: Final = 600.0
 
 #: Seconds between two tries to remove the node of a failed join.
@@ -94,11 +94,11 @@ UNDO_RETRY: Final = 1.0
 #: Seconds for which a removal waits for the leader to record that the node has just left.
 GOODBYE_TIMEOUT: Final = 2.0
 
-#: Seconds for a machine that wants to join to answer at its port; TCP tries twice in that time.
+# Timeout in seconds for connecting back to a joining machine; it allows one TCP retransmission.
 JOINER_ANSWERS_WITHIN: Final = 2.5
 
 
-#: Whether the daemon of a node (identifier) answers at an address.
+# Returns whether the daemon of a node (by ID) answers at an address.
 NodeProbe = Callable[[str, str], Awaitable[bool]]
 
 
@@ -119,17 +119,17 @@ class MembershipServer:
         self._consensus = consensus
         self._proposer = proposer
         self.probe = probe
-        #: The dates of this manager's certificate. Without them, its clock is believed.
+        # Returns the dates of this manager's certificate. If None, the local clock is trusted.
         self.own_dates: Callable[[], dates.CertificateDates] | None = None
         self._now = now
         self._rng = rng
         self.roles = RoleChanger(replica, consensus, proposer, now=now)
         self.lineage = LineageGuard(replica, consensus, barrier=proposer.barrier, now=now, rng=rng)
-        #: Nodes whose machines got no answer, and until when their creation may still commit.
+        # The nodes of failed joins, each with the time until which its creation may still commit.
         self._failed_joins: dict[str, float] = {}
-        self._join_failed = trio.Event()
+        self._join_failed = Wakeup()
 
-    # What strangers may ask (JOIN).
+    # Calls without a certificate (JOIN).
 
     async def handle_join_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         """Answer a machine that has no certificate yet."""
@@ -187,13 +187,13 @@ class MembershipServer:
                 "this machine cannot do",
                 advice="upgrade swarmlet on this machine, and join again",
             )
-        ca.load_request(request.csr)  # whoever sends rubbish leaves no node behind
+        ca.load_request(request.csr)  # validated first, so that a bad request leaves no node behind
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()
         node_id = ids.new_id(self._rng)
         try:
             return await self._admit(node_id, role, request, caller)
-        except BaseException:  # a caller that hangs up cancels this
+        except BaseException:  # also when the caller disconnects
             self._failed_joins[node_id] = trio.current_time() + JOIN_EXPIRY
             self._join_failed.set()
             raise
@@ -212,9 +212,9 @@ class MembershipServer:
             ),
         )
         await self._proposer.propose(PutNode(node=node, expect=0))
-        # Only now, by what a quorum knows: a rotation of the CA waits for the nodes there are.
+        # Issue the certificate only after the commit: a CA rotation waits only for existing nodes.
         await self._proposer.barrier()
-        if not self._node(node_id).number:  # another join has taken the last one
+        if not self._node(node_id).number:  # a concurrent join took the last node number
             raise _cluster_full()
         cluster = self._cluster()
         cert = self._issue(cluster, request.csr, node_id, role)
@@ -236,11 +236,14 @@ class MembershipServer:
                 if await self._remove_unused(node_id) or trio.current_time() > deadline:
                     del self._failed_joins[node_id]
             if not self._failed_joins:
-                self._join_failed = trio.Event()
+                self._join_failed.clear()
             await trio.sleep(UNDO_RETRY)
 
     async def expire_joins(self) -> None:
-        """Remove nodes that never get to a session, until cancelled. The leader runs it."""
+        """Remove nodes that joined but never opened a session, until cancelled.
+
+        Runs on the leader.
+        """
         while True:
             unused = [node.id for node in self._replica.view.nodes() if _is_unused(node)]
             await trio.sleep(JOIN_EXPIRY)
@@ -259,7 +262,7 @@ class MembershipServer:
         return True
 
     async def _is_known(self, request: NodeKnownRequest) -> NodeKnownResponse:
-        """Whether a quorum knows this node. Strangers may ask as often as they like: see below."""
+        """Whether a node is in the cluster. A miss is delayed, then confirmed with a quorum."""
         if self._replica.view.node(request.node_id) is None:
             await trio.sleep(WRONG_TOKEN_PAUSE)
             await self._proposer.barrier()
@@ -268,10 +271,10 @@ class MembershipServer:
         return NodeKnownResponse(known=known, compared=not known)
 
     async def _role_of(self, token: str) -> Role:
-        """The role that a token grants by what a quorum knows. Raises as tokens.role_of does.
+        """The role that a join token grants, checked with a quorum. Raises as tokens.role_of does.
 
-        A token that this replica refuses costs no quorum: strangers may send any number of them.
-        One that was made a moment ago, elsewhere, is looked at again.
+        A token that the replica refuses is checked again after a delay: it may have just been
+        created.
         """
         try:
             tokens.role_of(token, self._cluster().tokens)
@@ -280,10 +283,10 @@ class MembershipServer:
         await self._proposer.barrier()
         return tokens.role_of(token, self._cluster().tokens)
 
-    # What nodes may ask (MANAGER).
+    # Calls of nodes (MANAGER).
 
     async def handle_node_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
-        """Answer a node; what only managers may ask is refused to others."""
+        """Handle a node's call; calls reserved for managers are refused to workers."""
         if isinstance(request, PositionedRequest):
             await self.lineage.require_descent(caller.node_id, request.position)
         if isinstance(request, RenewRequest):
@@ -304,8 +307,8 @@ class MembershipServer:
                 applied = await self._consensus.propose(request.command, ident=ident)
                 return ProposeResponse(index=applied.index, value=applied.value)
             case ReadIndexRequest():
-                witness = ReadRequester(caller.node_id, request.term)
-                return ReadIndexResponse(index=await self._consensus.read_index(witness))
+                requester = ReadRequester(caller.node_id, request.term)
+                return ReadIndexResponse(index=await self._consensus.read_index(requester))
             case JoinRaftRequest():
                 await self._become_member(request, caller)
             case RemoveMemberRequest():
@@ -344,7 +347,7 @@ class MembershipServer:
         return EmptyResponse()
 
     def require_manager(self, caller: RemoteNode) -> None:
-        """Refuse whoever is not a manager, by its certificate and by the store's word."""
+        """Raise NotAllowed unless both the caller's certificate and the state show a manager."""
         node = self._replica.view.node(caller.node_id)
         trusted = node is not None and roles.effective_role(node) is Role.MANAGER
         if caller.role is not Role.MANAGER or not trusted:
@@ -375,7 +378,7 @@ class MembershipServer:
         self.roles.require_leader()
         addr = complete_addr(request.addr, caller.host)
         if not await self.probe(caller.node_id, addr):
-            # Checked first: a member that nobody reaches would hold up every later change.
+            # Checked first: an unreachable member would block every later membership change.
             raise InvalidInput(
                 f"the leader cannot connect to {addr}, the address that the new manager advertises",
                 advice="run swarmlet leave on the new manager, and join again with "
@@ -385,7 +388,7 @@ class MembershipServer:
         await self.roles.add_voter(caller.node_id, addr)
 
     async def _retire(self, node_id: str) -> None:
-        """Record that a manager that left is none: nobody counts, calls or waits for it now."""
+        """Demote a manager that has left, so that the others no longer count or call it."""
         await retry_on_conflict(partial(self._demote, node_id))
         await self.roles.complete_demotion(node_id)  # it may have become a voter again meanwhile
 
@@ -395,9 +398,9 @@ class MembershipServer:
             await self._proposer.propose(PutNode(node=demoted, expect=node.version))
 
     async def demote_other_managers(self, own_id: str, addr: str) -> None:
-        """Record that this is the only manager, and where it is; the others are workers now.
+        """Make this node the only manager, at ``addr``, and demote all others.
 
-        One that comes back is told so by its agent's session, and begins anew as a worker.
+        A former manager that returns learns its role from its session, and restarts as a worker.
         """
         await self._proposer.barrier()
         await retry_on_conflict(partial(self._become_sole_manager, own_id, addr))
@@ -411,7 +414,7 @@ class MembershipServer:
         sole_manager = replace(node, spec=spec, role=Role.MANAGER, manager_addr=addr)
         await self._proposer.propose(PutNode(node=sole_manager, expect=node.version))
 
-    # What operators ask (API).
+    # Operations of the API.
 
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
         """Replace a node's whole spec. Raises NotFound, FailedPrecondition or OutOfSequence."""
@@ -422,7 +425,7 @@ class MembershipServer:
         await self._proposer.propose(PutNode(node=replace(node, spec=spec), expect=expect))
 
     async def _wait_while(self, changing: Callable[[], object]) -> None:
-        """Roles change in the background, and the next line of a script does not wait for that."""
+        """Wait, with a timeout, while a condition holds, such as a pending demotion."""
         with trio.move_on_after(ROLE_CHANGE_TIMEOUT), self._replica.watch() as watch:
             while changing():
                 watch.take()
@@ -441,11 +444,11 @@ class MembershipServer:
         await self._proposer.propose(PutCluster(cluster=changed, expect=cluster.version))
 
     async def step_down(self) -> None:
-        """Hand over. Raises SwarmletError if no other manager can lead."""
+        """Transfer leadership. Raises SwarmletError if no other manager can lead."""
         await self._consensus.transfer_leadership()
 
     def reachable(self) -> set[str]:
-        """Managers that count: the leader hears their agents, and their logs are sound."""
+        """The nodes that are ready, without managers that have lost their Raft log."""
         nodes = self._replica.view.nodes()
         ready = {node.id for node in nodes if node.status.state is NodeState.READY}
         return ready.difference(self._consensus.regressed_members())
@@ -455,7 +458,10 @@ class MembershipServer:
         return self._consensus.regressed_members()
 
     async def remove_node(self, node_id: str, *, force: bool) -> None:
-        """Forget a node. Raises NotFound or FailedPrecondition (Docker's words)."""
+        """Remove a node from the cluster.
+
+        Raises NotFound or FailedPrecondition, in Docker's words.
+        """
         await self._proposer.barrier()
         await self._wait_while(lambda: roles.to_demote(self._replica.view, [node_id], ()))
         if not force and self._node(node_id).role is Role.WORKER:
@@ -482,7 +488,7 @@ class MembershipServer:
 
 
 async def _answers_with(addr: str, nonce: bytes) -> bool:
-    """Whether the program at an address sends these bytes: another machine may have its port."""
+    """Whether the listener at an address sends ``nonce``, which identifies the joining machine."""
     host, _, port = addr.rpartition(":")
     with trio.move_on_after(JOINER_ANSWERS_WITHIN), suppress(OSError, trio.BrokenResourceError):
         async with await trio.open_tcp_stream(host.strip("[]"), int(port)) as stream:
@@ -491,7 +497,7 @@ async def _answers_with(addr: str, nonce: bytes) -> bool:
 
 
 def _is_unused(node: Node) -> bool:
-    """Whether no machine has ever acted as this node."""
+    """Whether a node has joined but has never opened a session or joined Raft."""
     return node.description is None and not node.manager_addr
 
 
@@ -503,10 +509,7 @@ def _cluster_full() -> FailedPrecondition:
 
 
 def check_readable(command: bytes) -> None:
-    """Refuse a forwarded proposal of a newer version: committed, it would stop this member.
-
-    Raises InvalidInput.
-    """
+    """Raise InvalidInput for a forwarded proposal in a newer format: it would stop this member."""
     try:
         decode(command)
     except Damaged as exc:
@@ -514,7 +517,7 @@ def check_readable(command: bytes) -> None:
 
 
 def _advertised_ip(addr: str) -> str:
-    """The IP address of ``host:port``, if that names one; until the node says more of itself."""
+    """The IP address in ``host:port``; "" for a host name or an unspecified address."""
     try:
         address = ipaddress.ip_address(addr.rpartition(":")[0].strip("[]"))
     except ValueError:
@@ -523,10 +526,7 @@ def _advertised_ip(addr: str) -> str:
 
 
 def complete_addr(addr: str, host: str) -> str:
-    """``host:port`` with the caller's own address in place of "" or an unspecified one.
-
-    Raises InvalidInput.
-    """
+    """``addr``, with ``host`` in place of an empty or unspecified host. Raises InvalidInput."""
     addr_host, _, port = addr.rpartition(":")
     if not port.isdigit() or not 0 < int(port) < 65_536:
         raise InvalidInput(f"{addr!r} is not an address of the form host:port")

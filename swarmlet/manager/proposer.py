@@ -1,4 +1,4 @@
-"""Proposals from any manager: committed here if it leads, else forwarded; small ones in batches.
+"""Commits commands from any manager, forwarding them to the leader and batching small ones.
 
 A proposal keeps one identity through every retry, so that it is applied once whatever happens to
 leaders and connections in between (docs/design/consensus.md).
@@ -47,6 +47,7 @@ from swarmlet.rpc.calls import (
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.runtime.clock import Rng, WallClock
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import AnyCommand, Outcome, Refusal, decode_outcomes, encode
 
 log = structlog.get_logger()
@@ -54,18 +55,17 @@ T = TypeVar("T")
 
 
 # --- connections to other managers --------------------------------------------------------------
-# Connections from this manager to the others, made when first needed and kept.
 
 #: Dials a member by its identifier on the MANAGER protocol. Raises ConnectionLost.
 ManagerDialer = Callable[[str], Awaitable[trio.abc.Stream]]
 
 
 class ManagerConnectionPool:
-    """One connection to each manager that was called."""
+    """One connection to each other manager, opened on first use and kept."""
 
     def __init__(self, dial: ManagerDialer) -> None:
         self._dial = dial
-        self._callers: dict[str, RpcClient] = {}
+        self._clients: dict[str, RpcClient] = {}
         self._locks: dict[str, trio.Lock] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -81,25 +81,25 @@ class ManagerConnectionPool:
 
     async def call(self, member: str, body: RpcRequest) -> RpcResponse:
         """Call a manager. Raises ConnectionLost or CallRefused."""
-        return await (await self._caller(member)).call(body)
+        return await (await self._connect(member)).call(body)
 
-    async def _caller(self, member: str) -> RpcClient:
+    async def _connect(self, member: str) -> RpcClient:
         async with self._locks.setdefault(member, trio.Lock()):
-            caller = self._callers.get(member)
-            if caller is None or caller.lost:
+            client = self._clients.get(member)
+            if client is None or client.lost:
                 stream = await self._dial(member)
                 if self._nursery is None:  # a request may outlive a demotion
                     await trio.aclose_forcefully(stream)
                     raise ConnectionLost("this node is no longer a manager")
-                caller = RpcClient(stream, peer=member)
-                self._callers[member] = caller
-                self._nursery.start_soon(self._read, caller)
-            return caller
+                client = RpcClient(stream, peer=member)
+                self._clients[member] = client
+                self._nursery.start_soon(self._read, client)
+            return client
 
-    async def _read(self, caller: RpcClient) -> None:
-        # When it ends, its open calls have failed; the next call dials again.
+    async def _read(self, client: RpcClient) -> None:
+        # After a lost connection, open calls fail and the next call dials again.
         with suppress(ConnectionLost, RemoteProtocolError):
-            await caller.run()
+            await client.run()
 
 
 # --- proposer -----------------------------------------------------------------------------------
@@ -107,16 +107,16 @@ class ManagerConnectionPool:
 #: Seconds after which a write or a barrier without a quorum fails.
 NO_QUORUM_AFTER: Final = 1.7
 
-#: Seconds after which a write or a barrier fails though there is a leader: it is busy, or its disk.
+# Timeout in seconds for a write or barrier while there is a leader, which may be overloaded.
 LEADER_SILENT_AFTER: Final = 4.5
 
-#: Seconds that the local replica has to apply what is committed, until it counts as behind.
+# Seconds for the local replica to apply a committed entry before it counts as lagging.
 FOLLOWS_WITHIN: Final = 1.7
 
-#: Seconds between two looks for a leader while there is none.
+# Seconds between retries while there is no leader.
 RETRY: Final = 0.05
 
-#: Tries of a write that others on the same object may overtake. Each time one of them is done.
+# Attempts of a write that conflicts with concurrent writes; one writer wins each round.
 WRITE_TRIES: Final = 10
 
 
@@ -126,7 +126,7 @@ class Proposer:
     def __init__(
         self,
         consensus: Consensus,
-        links: ManagerConnectionPool,
+        pool: ManagerConnectionPool,
         *,
         replica: Replica,
         member: str,
@@ -134,27 +134,26 @@ class Proposer:
         rng: Rng,
     ) -> None:
         self._consensus = consensus
-        self._links = links
+        self._pool = pool
         self._replica = replica
         self._now = now
-        self._client = f"{member}-{rng.getrandbits(64):x}"
+        self._client_id = f"{member}-{rng.getrandbits(64):x}"
         self._sequence = itertools.count(1)
         self._open: dict[int, None] = {}
         self._missed_index = 0  # the last entry that the local replica did not reach in time
 
     async def propose(self, *commands: AnyCommand) -> None:
-        """Commit commands as one batch; returns when the local replica has them.
+        """Commit commands as one batch, and wait for the local replica to apply them.
 
-        What is committed is no failure where that replica does not follow: see :meth:`lag_reason`.
-        Raises the error of the first command that was refused (the others stand), NoQuorum, or
-        OutcomeUnknown.
+        A lagging replica is no error: see :meth:`lag_reason`. Raises the error of the first refused
+        command (the others stay applied), NoQuorum, or OutcomeUnknown.
         """
         for outcome in await self.propose_with_outcomes(*commands):
             if outcome is not None:
                 raise_refusal(outcome)
 
     async def propose_with_outcomes(self, *commands: AnyCommand) -> tuple[Outcome, ...]:
-        """As :meth:`propose`, with what became of each command."""
+        """Like :meth:`propose`, but return each command's outcome instead of raising a refusal."""
         return await self._outcomes(encode(commands, self._now(), self._replica.view.format))
 
     async def adopt_format(self, level: int) -> None:
@@ -162,7 +161,7 @@ class Proposer:
         await self._outcomes(encode((), self._now(), level))
 
     async def propose_checkpoint(self) -> None:
-        """Have all managers take a digest of the state at the same entry: one without commands."""
+        """Commit an empty entry, at which all managers take a digest of their state."""
         await self.adopt_format(self._replica.view.format)
 
     async def _outcomes(self, data: bytes) -> tuple[Outcome, ...]:
@@ -179,17 +178,17 @@ class Proposer:
                 "the leader did not answer in time: the change may have been made",
                 advice="check whether the change was made before you repeat it",
             )
-        if self._consensus.applied < applied.index:  # never so where it was committed
-            # This member may stop meanwhile: the write stands all the same.
+        if self._consensus.applied < applied.index:  # only on a follower
+            # The write is committed even if this member stops meanwhile.
             with trio.move_on_after(FOLLOWS_WITHIN), suppress(SwarmletError):
                 await self._consensus.wait_applied(applied.index)
             self._warn_if_lagging(applied.index)
         return decode_outcomes(applied.value)
 
     async def barrier(self, *, within: float | None = None) -> None:
-        """Bring the local replica up to now (ReadIndex), in so many seconds; None: as for a write.
+        """Wait until the local replica has all committed entries (Raft's ReadIndex).
 
-        Raises NoQuorum, LeaderTimeout, or ReplicaBehind.
+        ``within`` is the timeout in seconds. Raises NoQuorum, LeaderTimeout, or ReplicaBehind.
         """
         deadline = trio.current_time() + (LEADER_SILENT_AFTER if within is None else within)
         index = None
@@ -204,7 +203,7 @@ class Proposer:
         raise ReplicaBehind(applied=self._consensus.applied, committed=index)
 
     async def ask_leader(self, body: RpcRequest, *, seconds: float) -> RpcResponse | None:
-        """The leader's answer to a question that may be repeated; None if this manager leads.
+        """Send an idempotent request to the leader, with retries; None if this manager leads.
 
         Raises CallRefused, NoQuorum, or LeaderTimeout.
         """
@@ -224,21 +223,21 @@ class Proposer:
         raise LeaderTimeout
 
     def no_quorum_error(self, *, proposed: bool = False) -> NoQuorum:
-        """The error that says how many managers are missing."""
+        """A NoQuorum error with the numbers of reachable and needed managers."""
         members = self._consensus.members()
         voters = [m for m in members if m.voter]
         reachable = sum(1 for m in voters if m.reachable)
         return NoQuorum(reachable=reachable, needed=quorum(len(voters)), proposed=proposed)
 
     def lag_reason(self) -> str:
-        """Why the local replica lags for long; "" when it does not."""
+        """A message on how far the local replica lags; "" if it keeps up."""
         applied = self._consensus.applied
         if applied >= self._missed_index:
             return ""
         return ReplicaBehind(applied=applied, committed=self._missed_index).message
 
     def _warn_if_lagging(self, index: int) -> None:
-        """The local replica had time to apply an entry: if it has not, say so once."""
+        """Log a warning, once, if the local replica has not applied an entry in time."""
         applied = self._consensus.applied
         if applied >= index:
             return
@@ -247,10 +246,9 @@ class Proposer:
         self._missed_index = max(self._missed_index, index)
 
     async def _pause(self, started_at: float, *, proposed: bool = False) -> None:
-        """Wait a moment before the next try. Raises NoQuorum when there was time for an election.
+        """Sleep before a retry.
 
-        Whoever waits for a leader that is lost, or has lost its majority, comes by here: such a
-        leader steps down and tells them.
+        Raises NoQuorum if there is none after enough time for an election.
         """
         await trio.sleep(RETRY)
         missing = self._missing_quorum(proposed=proposed)
@@ -258,7 +256,7 @@ class Proposer:
             raise missing
 
     def _missing_quorum(self, *, proposed: bool = False) -> NoQuorum | None:
-        """Why nothing is committed, if it is for want of a leader or of managers."""
+        """A NoQuorum error if there is no leader, or if this leader reaches no majority."""
         leadership, error = self._consensus.leadership, self.no_quorum_error(proposed=proposed)
         if leadership.leader is None or (leadership.is_leader and error.reachable < error.needed):
             return error
@@ -267,7 +265,7 @@ class Proposer:
     async def _commit(self, data: bytes, seq: int) -> ApplyResult:
         started_at, proposed = trio.current_time(), False
         while True:
-            ident = ProposalId(self._client, seq, next(iter(self._open)))
+            ident = ProposalId(self._client_id, seq, next(iter(self._open)))
             leadership = self._consensus.leadership
             try:
                 if leadership.is_leader:
@@ -293,12 +291,12 @@ class Proposer:
         return ApplyResult(answer.index, answer.value)
 
     async def _call_leader(self, leader: str, body: RpcRequest) -> RpcResponse:
-        """Call the leader for as long as it is: a host that lost its power never answers.
+        """Call the leader, and give up when leadership changes: a powered-off host never answers.
 
-        Raises ConnectionLost, CallRefused, or OutcomeUnknown when leadership moved on meanwhile.
+        Raises ConnectionLost, CallRefused, or OutcomeUnknown after a change of leader.
         """
         with self._consensus.while_led_by(leader):
-            return await self._links.call(leader, body)
+            return await self._pool.call(leader, body)
         raise OutcomeUnknown(f"{leader} is no longer the leader")
 
     async def _read_index(self) -> int:
@@ -327,10 +325,7 @@ def raise_refusal(refusal: Refusal) -> NoReturn:
 
 
 async def retry_on_conflict(write: Callable[[], Awaitable[T]], *, tries: int = WRITE_TRIES) -> T:
-    """What ``write`` returns, which reads the state and changes it; again if others were faster.
-
-    Raises OutOfSequence when the last of the tries is too late as well.
-    """
+    """Call a read-modify-write function, retrying on OutOfSequence until the tries run out."""
     for _ in range(tries - 1):
         with suppress(OutOfSequence):
             return await write()
@@ -338,60 +333,55 @@ async def retry_on_conflict(write: Callable[[], Awaitable[T]], *, tries: int = W
 
 
 # --- group commit -------------------------------------------------------------------------------
-# Group commit for the leader's own small writes.
-#
-# What gathers while one proposal is under way goes into the next. So ten thousand status reports
-# cost a few Raft entries, and a single one waits for nobody.
 
-#: Bytes of commands in one proposal (or one command, if it alone is larger): far below the 1 MiB
-#: that a Raft entry may have, and some hundred statuses, which are applied in one step.
+# Bytes of commands in one proposal, unless a single command is larger: far below Raft's entry limit
+# of 1 MiB, and a few hundred statuses, which are applied in one step.
 MAX_BATCH: Final = 64 << 10
 
-#: Commands in one proposal: all who wait for them wake up, and answer, in one round of the loop.
+# Commands in one proposal: all their waiters wake up in the same round of the event loop.
 MAX_COMMANDS: Final = 100
 
 
 class Committer:
-    """Proposes queued commands in order; each waiter is told when its command is committed.
+    """Group commit: commands that are queued during one proposal go into the next, in order.
 
-    ``linger`` gives the seconds for which commands gather after a batch that was not full.
+    ``linger`` returns the seconds to wait for more commands after a batch that was not full.
     """
 
     def __init__(self, proposer: Proposer, *, linger: Callable[[], float] = lambda: 0.0) -> None:
         self._linger = linger
         self._proposer = proposer
         self._queue: deque[tuple[AnyCommand, int, trio.Event]] = deque()
-        self._wake = trio.Event()
+        self._wakeup = Wakeup()
 
     def submit(self, command: AnyCommand) -> trio.Event:
         """Queue a command; the event is set when it is committed (refusals are not reported)."""
-        done = trio.Event()
-        self._queue.append((command, len(msgspec.msgpack.encode(command)), done))
-        self._wake.set()
-        return done
+        committed = trio.Event()
+        self._queue.append((command, len(msgspec.msgpack.encode(command)), committed))
+        self._wakeup.set()
+        return committed
 
     async def run(self) -> None:
         """Commit until cancelled; while there is no quorum, try again (commands are idempotent)."""
         while True:
-            await self._wake.wait()
+            await self._wakeup.wait()
             commands, waiting = self._next_batch()
             if drained := not self._queue:
-                self._wake = trio.Event()
+                self._wakeup.clear()
             await self._commit(commands)
-            for done in waiting:
-                done.set()
+            for committed in waiting:
+                committed.set()
             if drained and (linger := self._linger()):
                 await trio.sleep(linger)
 
     def _next_batch(self) -> tuple[list[AnyCommand], list[trio.Event]]:
-        """The next batch."""
         commands: list[AnyCommand] = []
         waiting: list[trio.Event] = []
         capacity = MAX_BATCH
         while self._queue and (not commands or self._queue[0][1] <= capacity):
-            command, size, done = self._queue.popleft()
+            command, size, committed = self._queue.popleft()
             commands.append(command)
-            waiting.append(done)
+            waiting.append(committed)
             capacity -= size
             if len(commands) == MAX_COMMANDS:
                 break
@@ -410,7 +400,7 @@ class Committer:
                 return
 
     async def _commit_individually(self, commands: list[AnyCommand], error: SwarmletError) -> None:
-        """One command that Raft will not take must not take the others, or the leader, with it."""
+        """Retry a rejected batch command by command, and drop only those that Raft rejects."""
         if len(commands) == 1:
             log.error("command-dropped", reason=error.message, command=type(commands[0]).__name__)
             return

@@ -1,8 +1,7 @@
-"""Whether others get through to this manager: managers by Raft, agents while it leads.
+"""Detects that other managers, or agents, cannot connect to this manager.
 
-Its own connections to them say nothing of that. A firewall that is closed here, or an address that
-this machine does not have any more, leaves those as they are, and nobody else notices either until
-this manager leads.
+Outgoing connections still work behind a closed firewall or after an address change, so nobody would
+notice the fault until this manager leads.
 """
 
 from collections.abc import Awaitable, Callable
@@ -18,29 +17,25 @@ from swarmlet.runtime.polling import poll_until
 
 log = structlog.get_logger()
 
-#: Seconds for which nodes may fail to get through before another manager leads. All agents look for
-#: a new leader at the same time, and many take longer.
+# Seconds that agents may fail to connect before the leader steps down; many need a while.
 TRANSFER_AFTER: Final = 3.0
 
-#: Seconds until this manager gives way again: it may be that those nodes get through to none.
-GIVE_WAY_AGAIN: Final = 600.0
+# Seconds before this manager steps down again: those nodes may be unable to reach any manager.
+STEP_DOWN_INTERVAL: Final = 600.0
 
-#: Seconds in which a leader is replaced that lost touch with the other managers, if it can be.
+# Seconds within which a leader that is cut off from the other managers is normally replaced.
 REPLACED_WITHIN: Final = 5.0
 
-#: Seconds between two looks.
-LOOK_EVERY: Final = 1.0
+# Seconds between checks.
+CHECK_EVERY: Final = 1.0
 
 
-#: Whether a node (identifier) could run tasks; None if its daemon does not answer at an address.
+# Returns whether a node (by ID) could run tasks; None if its daemon does not answer at an address.
 ReadinessProbe = Callable[[str, str], Awaitable[bool | None]]
 
 
 class ReachabilityMonitor:
-    """What this manager knows of it.
-
-    ``linked`` says whether this machine's network interface has a link.
-    """
+    """Tracks whether this manager is reachable. ``has_link`` checks the network interface."""
 
     def __init__(
         self,
@@ -51,19 +46,19 @@ class ReachabilityMonitor:
         probe_health: ReadinessProbe,
         has_link: Callable[[], bool],
     ) -> None:
-        self.me = own_id
-        self._finds_fit = probe_health
-        self.linked = has_link
+        self.own_id = own_id
+        self._probe_health = probe_health
+        self.has_link = has_link
         self._replica = replica
         self._member = member
         self._unreached_since: float | None = None
         self._step_down_at = self._last_contact = 0.0
 
     def can_detect_failures(self) -> bool:
-        """Whether a node that this leader does not hear may be silent itself.
+        """Whether the leader can trust its failure detector.
 
-        A leader that the other managers do not get through to is about to be replaced. If it is
-        not, somebody must find the dead.
+        A leader without contact to a quorum pauses detection, as it is about to be replaced. If it
+        is not replaced, detection resumes.
         """
         now = trio.current_time()
         if self._member.has_quorum_contact():
@@ -76,28 +71,27 @@ class ReachabilityMonitor:
         return any(peer.answers for peer in self._member.members() if peer.id == member)
 
     async def is_alive(self, node_id: str, addr: str) -> bool:
-        """Whether a node that the leader does not hear lives, and could run tasks.
-
-        A manager that nobody can dial may still answer by Raft.
-        """
-        fit = await self._finds_fit(node_id, addr)
-        return self.is_active_follower(node_id) if fit is None else fit
+        """Probe whether a silent node is alive and could run tasks; a Raft reply also counts."""
+        healthy = await self._probe_health(node_id, addr)
+        return self.is_active_follower(node_id) if healthy is None else healthy
 
     def unreachable_address(self) -> str:
-        """The address at which others do not get through to this manager; "" where they do."""
+        """This manager's address if others cannot connect to it, otherwise ""."""
         if self._unreached_since is None and self._member.is_dialable():
             return ""
-        node = self._replica.view.node(self.me)
+        node = self._replica.view.node(self.own_id)
         return node.manager_addr if node else ""
 
     def unreachable_managers(self) -> list[str]:
-        """Other managers that take part, and that this one cannot dial."""
-        missed = {member.id for member in self._member.members() if not member.dialable} - {self.me}
-        nodes = (self._replica.view.node(ident) for ident in sorted(missed))
+        """The names and addresses of active managers to which this manager cannot connect."""
+        undialable = {member.id for member in self._member.members() if not member.dialable} - {
+            self.own_id
+        }
+        nodes = (self._replica.view.node(ident) for ident in sorted(undialable))
         return [f"{node.hostname} ({node.manager_addr})" for node in nodes if node]
 
     def record(self, *, unreached: bool) -> bool:
-        """Take what the failure detector found; return whether another manager should lead."""
+        """Record whether agents fail to reach this leader; return whether it should step down."""
         now = trio.current_time()
         if not unreached:
             self._unreached_since = None
@@ -107,22 +101,22 @@ class ReachabilityMonitor:
         return now >= max(self._unreached_since + TRANSFER_AFTER, self._step_down_at)
 
     def reset(self) -> None:
-        """This manager does not lead any more: what its failure detector found is over."""
+        """Clear the failure detector's result when this manager stops leading."""
         self._unreached_since = None
 
     async def step_down(self) -> None:
         """Let another manager lead, if there is one that can."""
-        self._step_down_at = trio.current_time() + GIVE_WAY_AGAIN
+        self._step_down_at = trio.current_time() + STEP_DOWN_INTERVAL
         try:
             await self._member.transfer_leadership()
         except SwarmletError as exc:
             log.warning("unreachable-leader-cannot-step-down", reason=exc.message)
 
     async def watch(self) -> None:
-        """Log when it begins and when it ends, until cancelled."""
+        """Log when this manager becomes unreachable and reachable again, until cancelled."""
         while True:
-            await poll_until(self.unreachable_address, period=LOOK_EVERY)
+            await poll_until(self.unreachable_address, period=CHECK_EVERY)
             addr = self.unreachable_address()
             log.warning("manager-unreachable", addr=addr, advice=LET_THROUGH)
-            await poll_until(lambda: not self.unreachable_address(), period=LOOK_EVERY)
+            await poll_until(lambda: not self.unreachable_address(), period=CHECK_EVERY)
             log.info("manager-reachable-again", addr=addr)

@@ -7,22 +7,19 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-import trio
-
 from swarmlet.runtime.pacing import run_paced
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import commands, events, fsm, snapshot
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, Store, StoreView
 
-# --- replica ------------------------------------------------------------------------------------
-
 
 class Watch:
-    """What changed since it was last asked: a set of dirty identifiers, so it cannot overflow."""
+    """Accumulates changes of the state for one watcher. They are merged, so it cannot overflow."""
 
     def __init__(self) -> None:
         self._change = ChangeSet()
-        self._event = trio.Event()
+        self._wakeup = Wakeup()
         #: Set when the whole state was replaced by a snapshot: everything may have changed.
         self._reset = True
 
@@ -30,25 +27,26 @@ class Watch:
         """Add a change and wake the watcher."""
         self._change.merge(change)
         self._reset |= reset
-        self._event.set()
+        self._wakeup.set()
 
     def wake(self) -> None:
         """Wake the watcher although nothing changed."""
-        self._event.set()
+        self._wakeup.set()
 
     @property
     def pending(self) -> bool:
         """Whether :meth:`wait` would return at once."""
-        return self._event.is_set()
+        return self._wakeup.is_set()
 
     async def wait(self) -> None:
         """Return when something changed or :meth:`wake` was called since the last :meth:`take`."""
-        await self._event.wait()
+        await self._wakeup.wait()
 
     def take(self) -> tuple[ChangeSet, bool]:
-        """What changed (and whether everything may have) since the last call."""
+        """Return and clear the changes, and whether the whole state may have changed."""
         pending = self._change, self._reset
-        self._change, self._reset, self._event = ChangeSet(), False, trio.Event()
+        self._change, self._reset = ChangeSet(), False
+        self._wakeup.clear()
         return pending
 
 
@@ -63,7 +61,7 @@ class Replica:
 
     @property
     def view(self) -> StoreView:
-        """The state as far as it is known here; valid until the reader's next await."""
+        """The local state; valid until the reader's next await."""
         return self._store
 
     def apply(self, index: int, command: bytes) -> bytes:
@@ -83,18 +81,18 @@ class Replica:
         return commands.encode_outcomes(outcomes)
 
     def snapshot(self) -> Callable[[], bytes]:
-        """Freeze the state; the result encodes it."""
+        """Capture the state, and return a function that encodes it."""
         return partial(run_paced, snapshot.snapshot_store(self._store))
 
     def take_checkpoint(self) -> tuple[int, Callable[[], bytes]] | None:
-        """The last entry without commands, and what computes a digest of the state there; once."""
-        marked, self._digest_checkpoint = self._digest_checkpoint, None
-        return marked
+        """Return and clear the last checkpoint: its index and a function for its digest."""
+        checkpoint, self._digest_checkpoint = self._digest_checkpoint, None
+        return checkpoint
 
     def load(self, state: bytes) -> None:
         """Replace the state."""
         old, self._store = self._store, snapshot.restore_store(state)
-        self._store.take_written()  # what is in a snapshot happened some time before
+        self._store.take_written()  # a snapshot's objects are not new writes
         for event in events.events_between(old, self._store) if old.index else ():
             self.event_log.publish(event)
         change = self._store.take_change()
@@ -102,14 +100,14 @@ class Replica:
             watch.notify(change, reset=True)
 
     def close(self) -> None:
-        """This node is no manager any more: who follows the state shall find that out."""
+        """Wake all watchers and event subscribers when this node stops being a manager."""
         for watch in self._watches:
             watch.wake()
         self.event_log.wake()
 
     @contextmanager
     def watch(self) -> Iterator[Watch]:
-        """Watch changes; the first :meth:`Watch.take` says that everything may have changed."""
+        """Watch changes; the first :meth:`Watch.take` reports that everything may have changed."""
         watch = Watch()
         watch.wake()
         self._watches.add(watch)
@@ -119,53 +117,46 @@ class Replica:
             self._watches.discard(watch)
 
 
-# --- event log ----------------------------------------------------------------------------------
-# The latest events of the cluster, as this replica applied them, and their subscribers.
-#
-# Followers have no queues: each reads on where it was, at its own pace. One that is slower than the
-# log forgets finds a gap.
-
-#: Events that are kept, of some 500 bytes. The Docker Engine keeps 256, its containers' among them.
+# Events that are kept, about 500 bytes each. The Docker Engine keeps 256.
 EVENTS_KEPT: Final = 1_000
 
 
 class EventPage(NamedTuple):
-    """Events in order; ``first`` is the place of the first one since the log began."""
+    """Consecutive events; ``first`` is the position of the first one in the event log."""
 
     first: int
     events: Sequence[ClusterEvent]
 
     @property
     def end(self) -> int:
-        """Where the next page begins."""
+        """The position at which the next page begins."""
         return self.first + len(self.events)
 
 
 class EventLog:
-    """The latest events of the cluster. Lives as long as its replica."""
+    """A ring buffer of the latest cluster events. A subscriber that is too slow finds a gap."""
 
     def __init__(self) -> None:
         self._events: deque[ClusterEvent] = deque(maxlen=EVENTS_KEPT)
         self._event_count = 0
-        self._appended = trio.Event()
+        self._appended = Wakeup()
 
     def publish(self, event: ClusterEvent) -> None:
-        """Add an event and wake who waits for one."""
+        """Add an event and wake all waiters."""
         self._events.append(event)
         self._event_count += 1
         self.wake()
 
     def wake(self) -> None:
-        """Wake who waits, although nothing may have happened."""
-        self._appended.set()
-        self._appended = trio.Event()
+        """Wake all waiters without adding an event."""
+        self._appended.notify()
 
     def page(self, start: int = 0) -> EventPage:
-        """What is kept from a place on."""
+        """The retained events from position ``start`` on."""
         first = max(start, self._event_count - len(self._events))
         skipped = first - (self._event_count - len(self._events))
         return EventPage(first, list(islice(self._events, skipped, None)))
 
     async def wait(self) -> None:
-        """Return at the next event, or when there will be none any more."""
+        """Wait for the next event, or for the replica to close."""
         await self._appended.wait()

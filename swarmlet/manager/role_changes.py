@@ -36,19 +36,19 @@ log = structlog.get_logger()
 #: Seconds for a new member to catch up and become a voter.
 CATCH_UP_TIMEOUT: Final = 30.0
 
-#: Seconds for voters to answer before one of them is removed: a leader asks four times a second.
+# Timeout for voters to answer before one is removed; the leader pings four times a second.
 ANSWER_TIMEOUT: Final = 1.5
 
 #: Seconds for which a request waits for a promotion or demotion that it depends on.
 ROLE_CHANGE_TIMEOUT: Final = 10.0
 
-#: Seconds between two looks at what has no event, and between two tries of a removal.
+# Seconds between polls of Raft's members, and between retries of a removal.
 CHECK_EVERY: Final = 0.02
 RETRY: Final = 1.0
 
 
 class RoleChanger:
-    """One manager's part. ``formats`` says what connected nodes read, while this one leads."""
+    """Promotes and demotes nodes. On the leader, ``formats`` returns each node's newest format."""
 
     def __init__(
         self, replica: Replica, consensus: Consensus, proposer: Proposer, *, now: WallClock
@@ -58,7 +58,7 @@ class RoleChanger:
         self._consensus = consensus
         self._proposer = proposer
         self._now = now
-        #: Held from the look at the voters until their change is committed.
+        # Held from reading the voters until their change is committed.
         self._lock = trio.Lock()
         self._catching_up: dict[str, trio.CancelScope] = {}
 
@@ -66,11 +66,9 @@ class RoleChanger:
         """Managers that take part in Raft's decisions."""
         return [member.id for member in self._consensus.members() if member.voter]
 
-    # What operators ask.
-
     async def check(self, node_id: str, role: Role) -> None:
         """Refuse a role that a node cannot get now. Raises FailedPrecondition, or InvalidInput."""
-        if self._replica.view.format >= formats.V0_3:  # older leaders do not know the question
+        if self._replica.view.format >= formats.V0_3:  # older leaders lack this call
             try:
                 request = CheckRoleRequest(node_id=node_id, role=role)
                 if await self._proposer.ask_leader(request, seconds=2 * ROLE_CHANGE_TIMEOUT):
@@ -81,7 +79,7 @@ class RoleChanger:
         await self.check_here(node_id, role)
 
     async def check_here(self, node_id: str, role: Role) -> None:
-        """As :meth:`check`, by what this manager knows."""
+        """Like :meth:`check`, but using only this manager's view, without calling the leader."""
         if role is Role.WORKER:
             await self._check_demotion(node_id)
         elif node := self._replica.view.node(node_id):
@@ -91,19 +89,19 @@ class RoleChanger:
 
     async def _check_demotion(self, node_id: str) -> None:
         """Wait for the voters to answer, and for a promotion that would make up the quorum."""
-        asked_at = trio.current_time()
+        started_at = trio.current_time()
         while True:
             view, voters = self._replica.view, self.voters()
-            refusal = roles.demotion_refusal(view, node_id, voters, self._answering(asked_at))
+            refusal = roles.demotion_refusal(view, node_id, voters, self._answering(started_at))
             if refusal is None:
                 return
             limit = ROLE_CHANGE_TIMEOUT if roles.awaits_promotion(view, voters) else ANSWER_TIMEOUT
-            if trio.current_time() >= asked_at + limit:
+            if trio.current_time() >= started_at + limit:
                 raise refusal
             await trio.sleep(CHECK_EVERY)
 
     def _answering(self, since: float) -> set[str]:
-        """The members that have answered since a time. A follower can only go by its streams."""
+        """The members that have answered since a time; on a follower, the connected ones."""
         members = self._consensus.members()
         if self._consensus.leadership.is_leader:
             answering = {member.id for member in members if member.answered_at >= since}
@@ -134,7 +132,7 @@ class RoleChanger:
                 advice=f"install the version of swarmlet that the managers run on {subject}",
             )
 
-    # What the leader does.
+    # The rest runs on the leader.
 
     def require_leader(self) -> None:
         """Raise NotLeader unless this manager leads."""
@@ -143,11 +141,11 @@ class RoleChanger:
             raise NotLeader(leadership.leader)
 
     async def _commit(self, *commands: AnyCommand) -> None:
-        """Commit as the leader, and so all earlier changes of the voters too. Raises NotLeader."""
+        """Commit locally, which also commits earlier membership changes. Raises NotLeader."""
         await self._consensus.propose(encode(commands, self._now(), self._replica.view.format))
 
     async def add_voter(self, node_id: str, addr: str) -> None:
-        """Record where a new manager is, let it catch up, and give it its vote."""
+        """Record a new manager's address, let it catch up, and make it a voter."""
         async with self._lock:
             if not roles.is_to_manage(self._replica.view, node_id):
                 raise NotAllowed(f"node {node_id} was demoted")
@@ -166,7 +164,10 @@ class RoleChanger:
         )
 
     async def remove_voter(self, node_id: str) -> None:
-        """Take a member out of Raft for certain. Raises FailedPrecondition, or NotLeader."""
+        """Remove a member from Raft and wait for the commit.
+
+        Raises FailedPrecondition or NotLeader.
+        """
         async with self._lock:
             await self._require_removable(node_id)
             await self._consensus.remove_member(node_id)
@@ -181,16 +182,16 @@ class RoleChanger:
             await self._require_quorum([voter for voter in voters if voter != node_id])
 
     async def _require_quorum(self, voters: list[str]) -> None:
-        """Go on once most of these have answered from now on. Raises FailedPrecondition."""
-        asked_at = trio.current_time()
-        while not roles.has_quorum(voters, self._answering(asked_at)):
-            if trio.current_time() >= asked_at + ANSWER_TIMEOUT:
+        """Wait for fresh answers from a majority of these voters. Raises FailedPrecondition."""
+        started_at = trio.current_time()
+        while not roles.has_quorum(voters, self._answering(started_at)):
+            if trio.current_time() >= started_at + ANSWER_TIMEOUT:
                 raise FailedPrecondition(roles.QUORUM_LOSS)
             await trio.sleep(CHECK_EVERY)
             self.require_leader()
 
     async def reconcile(self) -> None:
-        """Complete demotions, as soon as the others have a quorum without them; until cancelled."""
+        """Complete each demotion once the remaining managers have a quorum, until cancelled."""
         last_errors: dict[str, str] = {}
         with self._replica.watch() as watch:
             while True:
@@ -222,14 +223,14 @@ class RoleChanger:
                 return  # promoted again meanwhile
             node = view.node(node_id)
             if node and self.voters() == [node_id] and not roles.awaits_promotion(view, [node_id]):
-                # Several demotions came at once, and each had counted on the other manager.
+                # Concurrent demotions each relied on the other manager staying.
                 kept = replace(node, spec=replace(node.spec, role=Role.MANAGER))
                 await self._commit(PutNode(node=kept, expect=node.version))
                 log.warning("demotion-reverted", node=node_id, reason=roles.LAST_MANAGER)
                 return
             await self._require_removable(node_id)
             if roles.is_to_manage(self._replica.view, node_id):
-                return  # promoted again while the others were waited for
+                return  # promoted again during the wait for a quorum
             await self._consensus.remove_member(node_id)
             change = NodeChange(id=node_id, role=Role.WORKER, manager_addr="")
             await self._commit(ChangeNodes(changes=(change,)))

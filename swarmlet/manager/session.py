@@ -1,7 +1,7 @@
 """The dispatcher's session with one agent: what was sent, and what is sent next.
 
-Forwarding records, secrets and configs are sent before the tasks that need them. A task is told to
-stop only when no node sends it new connections (:mod:`.core.drain`).
+Forwarding records, secrets and configs are sent before the tasks that need them. A stop order is
+sent only when no node sends the task new connections (:mod:`.core.drain`).
 """
 
 import math
@@ -33,28 +33,27 @@ from swarmlet.rpc.core.messages import (
     StatusAck,
     Welcome,
 )
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 #: Changes that follow each other within this time (seconds) go out together (swarmkit: 100 ms).
 FLUSH_DELAY: Final = 0.005
 
-#: Seconds, for each node of a large cluster and at most, that new tasks wait after the node's last
-#: ones. The scheduler goes round the nodes: without this, each task would take its own messages.
-#: The same holds for tasks that are removed.
+# Spacing of a node's messages with new or removed tasks: seconds per node of a large cluster, and
+# the maximum. The scheduler cycles through the nodes, so each task would need its own message.
 START_SPACING: Final = 0.003
 MAX_START_SPACING: Final = 2.0
 
-#: In a large cluster, new tasks of a service with so many tasks go out with a broadcast. A node
-#: that gets its records earlier needs a message of its own, then and in the broadcast.
+# In a large cluster, new tasks of a service of this size wait for a broadcast, to share messages.
 LARGE_SERVICE: Final = 100
 
-#: The number of probes that only ask whether the agent is there.
+# The sequence number of probes that only ping the agent itself.
 _PING_SEQ: Final = 0
 
 
 class DispatcherSession:
-    """One agent that is connected. Owned by the dispatcher."""
+    """The leader's state for one connected agent."""
 
     def __init__(
         self,
@@ -76,10 +75,10 @@ class DispatcherSession:
         self.scope = scope
         self._payloads = PayloadSync()
         self.goodbye: GoodbyeReason | None = None
-        #: What the node said of itself last, until it is recorded, and whether it is being so.
-        self.described: NodeDescription | None = None
+        # The node's newest uncommitted description, and whether a task is committing descriptions.
+        self.pending_description: NodeDescription | None = None
         self.describing = False
-        #: An agent takes any message before the welcome for a protocol error.
+        # Whether Welcome was sent. An agent treats any earlier message as a protocol error.
         self.welcomed = False
         self._sent: dict[str, TaskState] = {}
         self._dirty: dict[str, None] = {}
@@ -88,7 +87,7 @@ class DispatcherSession:
         #: The records of a broadcast until they are sent, and the new tasks that waited for them.
         self._staged: Iterable[SessionMessage] | None = None
         self._staged_tasks: dict[str, None] = {}
-        self._released = trio.Event()
+        self._staged_due = Wakeup()
         self._acks: list[StatusAck] = []
         self._settings: SessionSettings | None = None
         self._sent_settings: SessionSettings | None = None
@@ -100,49 +99,48 @@ class DispatcherSession:
 
     @property
     def cluster_size(self) -> int:
-        """The number of nodes that timings go by; 0 for a small cluster."""
+        """The number of nodes by which timings are scaled; 0 for a small cluster."""
         return self._settings.cluster_size if self._settings else 0
 
     async def ping(self, *, within: float) -> bool:
-        """Whether the agent is there: a connection may be dead without knowing it.
+        """Whether the agent answers in time.
 
-        All versions answer a probe that leads nowhere, and at once.
+        All versions answer a probe without address at once.
         """
-        self._reply_received = (
-            trio.Event() if self._reply_received.is_set() else self._reply_received
-        )
+        if self._reply_received.is_set():  # concurrent pings share one reply
+            self._reply_received = trio.Event()
         reply_received = self._reply_received
         with trio.move_on_after(within), suppress(ConnectionLost):
             await self.channel.send(ProbeRequest(seq=_PING_SEQ, node_id=self.node_id, addr=""))
             await reply_received.wait()
         return reply_received.is_set()
 
-    def handle_ping_response(self, answer: ProbeResponse) -> bool:
-        """Take the answer to :meth:`ping`; False for one to another question."""
-        if answer.seq == _PING_SEQ:
+    def handle_ping_response(self, response: ProbeResponse) -> bool:
+        """Handle the reply to :meth:`ping`; return False for a reply to another probe."""
+        if response.seq == _PING_SEQ:
             self._reply_received.set()
-        return answer.seq == _PING_SEQ
+        return response.seq == _PING_SEQ
 
     def is_up_to_date(self, task: Task) -> bool:
         """Whether the node needs no message about a task: most changes are its own reports."""
         return self._sent.get(task.id) is task.desired and not task.status.state.ended
 
     def mark_task_dirty(self, task_id: str) -> None:
-        """Note a task of this node that changed or went."""
+        """Queue a changed or deleted task for the next message to the node."""
         self._dirty[task_id] = None
         self._wake()
 
     def resend(self, task_id: str) -> None:
-        """Send a task that the node has once more, although its desired state is the same."""
+        """Queue a task to be sent again, although its desired state is unchanged."""
         if task_id in self._sent:
             self._sent[task_id] = TaskState.NEW
             self.mark_task_dirty(task_id)
 
     def mark_task_removed(self, task_id: str) -> None:
-        """Note a task that is gone, or whose service is. Such news may gather."""
-        self._gather(task_id, since=self._removed_at)
+        """Queue a task that was deleted, or whose service was. Such updates may be batched."""
+        self._queue_spaced(task_id, since=self._removed_at)
 
-    def _gather(self, task_id: str, *, since: float) -> None:
+    def _queue_spaced(self, task_id: str, *, since: float) -> None:
         self._dirty[task_id] = None
         self._wake(since + min(START_SPACING * self.cluster_size, MAX_START_SPACING))
 
@@ -159,17 +157,17 @@ class DispatcherSession:
         return task.id in self._waiting
 
     def assign(self, view: StoreView, task: Task) -> None:
-        """Note a task that the node needs a message about. Those of new slots may wait."""
+        """Queue a task for the node. Tasks of new slots may be batched."""
         replaces = len(view.tasks_in_slot(task.slot_key)) > 1
         if task.desired is TaskState.REMOVE and view.service(task.service_id) is None:
             self.mark_task_removed(task.id)
         elif replaces or task.id in self._sent or task.desired is not TaskState.RUNNING:
             self.mark_task_dirty(task.id)
         elif assignments.is_dispatchable(task):
-            self._gather(task.id, since=self._assigned_at)
+            self._queue_spaced(task.id, since=self._assigned_at)
 
     def set_settings(self, settings: SessionSettings, *, delay: float = 0.0) -> None:
-        """Send these after a delay, or earlier with another message, unless the agent has them."""
+        """Queue changed settings, to be sent after ``delay`` or with an earlier message."""
         if self._settings != settings:
             self._settings = settings
             self._wake(trio.current_time() + delay)
@@ -188,7 +186,7 @@ class DispatcherSession:
         return [PositionUpdate(position=position, orders=orders)]
 
     def acknowledge(self, seq: int, *, may_wait: bool) -> list[StatusAck]:
-        """Note that a report is committed; return the acknowledgements to send at once.
+        """Queue a committed report's acknowledgement; return those that must be sent now.
 
         In a large cluster they wait for another message, while half the agent's window is free.
         """
@@ -198,7 +196,7 @@ class DispatcherSession:
         return self.take_acks()
 
     def take_acks(self) -> list[StatusAck]:
-        """The acknowledgements that wait. The caller sends them at once."""
+        """Return and clear the queued acknowledgements. The caller sends them at once."""
         acks, self._acks = self._acks, []
         return acks
 
@@ -224,18 +222,18 @@ class DispatcherSession:
             self._work_due = due
             self._timer.deadline = min(self._work_due, self._records_due)
 
-    def stage_records(self, view: StoreView, feed: ForwardingSync) -> bool:
-        """Take the records of this moment for :meth:`send_staged`; False if the node is behind."""
-        if self._staged is not None or not feed.synced:
+    def stage_records(self, view: StoreView, sync: ForwardingSync) -> bool:
+        """Collect the current records for :meth:`send_staged`; False if the node is behind."""
+        if self._staged is not None or not sync.synced:
             return False
-        self._staged = feed.next_messages(view)
+        self._staged = sync.next_messages(view)
         self._staged_tasks, self._waiting = self._waiting, {}
         return True
 
     def send_staged(self) -> None:
         """Send the staged records, unless they went with another message."""
         if self._staged is not None:
-            self._released.set()
+            self._staged_due.set()
 
     def flush_records(self) -> None:
         """Send the records that changed, and the tasks that wait for them."""
@@ -247,22 +245,20 @@ class DispatcherSession:
     async def wait_changed(self) -> None:
         """Return when something is due to be sent."""
         with trio.move_on_at(min(self._work_due, self._records_due)) as self._timer:
-            await self._released.wait()
-            self._released = trio.Event()
+            await self._staged_due.take()
 
     def snapshot(
-        self, view: StoreView, feed: ForwardingSync, holds: Callable[[str], bool]
+        self, view: StoreView, sync: ForwardingSync, is_draining: Callable[[str], bool]
     ) -> Iterable[SessionMessage]:
-        """All that the node forwards by, and the full assignment set.
+        """The first messages of a session: all forwarding records and all assignments of the node.
 
-        ``holds`` says whether the node must not learn yet that a task is to stop.
+        ``is_draining`` returns whether a task's stop order must be held back.
         """
         sendable = [t for t in view.tasks_on_node(self.node_id) if assignments.is_dispatchable(t)]
-        deferred_ids = [task.id for task in sendable if holds(task.id)]
-        tasks = [task for task in sendable if not holds(task.id)]
-        self._sent = dict.fromkeys(deferred_ids, TaskState.RUNNING) | {
-            t.id: t.desired for t in tasks
-        }
+        deferred_ids = [task.id for task in sendable if is_draining(task.id)]
+        tasks = [task for task in sendable if not is_draining(task.id)]
+        self._sent = dict.fromkeys(deferred_ids, TaskState.RUNNING)
+        self._sent |= {task.id: task.desired for task in tasks}
         pieces = assignments.chunk_assignments(
             [assignments.build_assignment(view, task) for task in tasks]
         )
@@ -271,23 +267,23 @@ class DispatcherSession:
         payloads = self._payloads.next_messages(view, [task.id for task in sendable])
         return chain(
             self.take_position(orders=True),
-            feed.next_messages(view),
+            sync.next_messages(view),
             payloads,
             [Assignments(full=True, tasks=first, others=others, payloads=self._payloads.sent_ids)],
             (Assignments(full=False, tasks=piece) for piece in pieces),
         )
 
     def changes(
-        self, view: StoreView, feed: ForwardingSync, holds: Callable[[str], bool]
+        self, view: StoreView, sync: ForwardingSync, is_draining: Callable[[str], bool]
     ) -> Iterable[SessionMessage]:
-        """What is due since the last call, or since :meth:`snapshot`."""
+        """The messages with all changes since the last call, or since :meth:`snapshot`."""
         staged, self._staged = self._staged or (), None
-        # In a large cluster, a task needs no newer records than those with its own.
+        # In a large cluster, only a task that is new to the node needs current records.
         unknown = {t for t in self._dirty if not (self.cluster_size and t in self._sent)}
         dirty = self._staged_tasks | self._dirty
         self._staged_tasks, self._dirty, self._work_due = {}, {}, math.inf
         messages: list[SessionMessage] = [*self._payloads.next_messages(view, dirty)]
-        update = self._difference(view, [t for t in dirty if not (holds(t) and view.task(t))])
+        update = self._difference(view, [t for t in dirty if not (is_draining(t) and view.task(t))])
         if update.gone or any(task.desired is TaskState.REMOVE for task in update.tasks):
             self._removed_at = trio.current_time()
         if update.gone or update.tasks:
@@ -302,7 +298,7 @@ class DispatcherSession:
         if not needs_records and self._records_due > trio.current_time():
             return chain(staged, messages, assigned)
         self._records_due = math.inf
-        return chain(staged, feed.next_messages(view), messages, assigned)
+        return chain(staged, sync.next_messages(view), messages, assigned)
 
     def _difference(self, view: StoreView, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []

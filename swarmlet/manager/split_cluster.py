@@ -19,8 +19,8 @@ from swarmlet.runtime.polling import poll_until
 
 log = structlog.get_logger()
 
-#: Seconds between two looks whether there is another cluster.
-LOOK_EVERY: Final = 1.0
+# Seconds between checks for a split.
+CHECK_EVERY: Final = 1.0
 
 WAY_OUT: Final = (
     "choose the cluster that stays; on each manager of the other cluster, run swarmlet leave "
@@ -29,25 +29,25 @@ WAY_OUT: Final = (
 
 
 class SplitClusterSource(Protocol):
-    """What a Raft member knows of it."""
+    """The part of a Raft member that reports a split cluster."""
 
     def split_peers(self) -> list[str]:
-        """Managers of another cluster that was this one, heard a moment ago."""
+        """The managers on the other side of a split that made contact recently."""
         ...
 
     @property
     def forced_new_cluster(self) -> bool:
-        """Whether this member is the one that went on alone."""
+        """Whether this member continued alone with ``init --force-new-cluster``."""
         ...
 
     @property
     def removed(self) -> bool:
-        """Whether this member has heard that it is none any more."""
+        """Whether this member was notified of its removal."""
         ...
 
 
 class SplitClusterDetector:
-    """The managers of the other cluster, while there is one."""
+    """Reports a split cluster, and refuses the managers of the other side."""
 
     def __init__(self, replica: Replica, member: SplitClusterSource) -> None:
         self._replica = replica
@@ -55,21 +55,16 @@ class SplitClusterDetector:
         self._agents = ConnectionRegistry()
 
     def describe(self) -> str:
-        """What an operator must know, and the way out; "" while there is one cluster."""
+        """A description of the split and its remedy, for operators; "" if there is no split."""
         rival_ids = self._member.split_peers()
         if not rival_ids:
             return ""
         names = ", ".join(map(self._name, rival_ids))
-        if self._member.forced_new_cluster:
-            summary = (
-                f"this manager continued alone (init --force-new-cluster), and {names} "
-                "continued without it"
-            )
-        else:
-            summary = (
-                f"{names} continued alone (init --force-new-cluster), and this manager "
-                "continued without it"
-            )
+        own = "this manager"
+        alone, rest = (own, names) if self._member.forced_new_cluster else (names, own)
+        summary = (
+            f"{alone} continued alone (init --force-new-cluster), and {rest} continued without it"
+        )
         return (
             f"there are two clusters, each with changes that the other lacks: {summary}; {WAY_OUT}"
         )
@@ -91,13 +86,13 @@ class SplitClusterDetector:
 
     @contextmanager
     def admit(self, caller: RemoteNode) -> Iterator[None]:
-        """Serve an agent inside, unless or until its node is such a manager. Raises NotAllowed."""
+        """Guard an agent's session: refuse or cancel it if its node manages the other cluster."""
         self.refuse(caller)
         with self._agents.admit(caller.node_id):
             yield
 
     async def watch(self) -> None:
-        """Log it once, and send their agents away, until cancelled."""
+        """Log a split once and disconnect the other side's managers, until cancelled."""
         warned = False
         while True:
             if self._member.split_peers() and not warned:
@@ -105,4 +100,4 @@ class SplitClusterDetector:
                 warned = True
             if warned:
                 self._agents.retain(self._is_same_cluster)
-            await poll_until(self._member.split_peers, period=LOOK_EVERY)
+            await poll_until(self._member.split_peers, period=CHECK_EVERY)

@@ -1,4 +1,4 @@
-"""Asks agents, over their sessions, what tasks use. Nothing is sent until the leader asks."""
+"""Polls the resource usage of tasks over the agents' sessions, only on demand."""
 
 import itertools
 from collections import defaultdict
@@ -17,16 +17,16 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.pacing import RateLimiter, run_steps
 from swarmlet.state import formats
 
-#: Seconds for an agent to answer. It answers from memory.
+# Timeout in seconds for an agent's response, which comes from memory.
 ANSWER_TIMEOUT: Final = 2.0
 
-#: Agents that are asked in a second, and at once.
+# Rate (per second) and burst of requests to agents.
 REQUEST_RATE: Final = 500
 REQUEST_BURST: Final = 16
 
 
 class UsagePoller:
-    """Nodes that do not answer, and those of release 0.1, are missing from the results."""
+    """Polls agents for task usage. Nodes that time out, or run version 0.1, are left out."""
 
     def __init__(self, replica: Replica, sessions: Mapping[str, DispatcherSession]) -> None:
         self._replica = replica
@@ -36,10 +36,7 @@ class UsagePoller:
         self._rate = RateLimiter(rate=REQUEST_RATE, burst=REQUEST_BURST)
 
     async def tasks(self, service_ids: Iterable[str]) -> dict[str, TaskUsage]:
-        """What the tasks of these services used in the last full ten seconds, by task.
-
-        It costs one request for each node that has such a task.
-        """
+        """The usage of these services' tasks in the last full ten seconds, by task ID."""
         services = defaultdict[str, set[str]](set)
         usage: dict[str, TaskUsage] = {}
 
@@ -50,40 +47,40 @@ class UsagePoller:
                     yield None
 
         def add(node_id: str, response: UsageResponse) -> None:
-            for task_id, used in response.tasks.items():
+            for task_id, sample in response.tasks.items():
                 task = self._replica.view.task(task_id)
                 if task is not None and task.node_id == node_id:
-                    usage[task_id] = used
+                    usage[task_id] = sample
 
         await run_steps(find_nodes())
         seq = next(self._numbers)
-        await self._ask_all(
+        await self._poll_all(
             {node: UsageRequest(seq=seq, services=tuple(ids)) for node, ids in services.items()},
             add,
         )
         return usage
 
     async def history(self, service_id: str) -> dict[Instant, TaskUsage]:
-        """What all tasks of a service used together, for each ten seconds of the past hour."""
+        """The total usage of a service's tasks, for each ten seconds of the past hour."""
         totals = defaultdict[Instant, TaskUsage](TaskUsage)
 
         def add(_node_id: str, response: UsageResponse) -> None:
-            for timestamp, used in response.history.items():
-                totals[timestamp] += used
+            for timestamp, sample in response.history.items():
+                totals[timestamp] += sample
 
         request = UsageRequest(seq=next(self._numbers), history_of=service_id)
-        await self._ask_all(dict.fromkeys(self._sessions, request), add)
+        await self._poll_all(dict.fromkeys(self._sessions, request), add)
         return dict(totals)
 
     def on_response(self, node_id: str, response: UsageResponse) -> None:
-        """Take an agent's answer. A late one is dropped."""
+        """Pass an agent's response to its waiter. A late response is dropped."""
         if (waiter := self._waiting.pop((node_id, response.seq), None)) is not None:
             waiter.send_nowait(response)
 
-    async def _ask_all(
+    async def _poll_all(
         self, requests: Mapping[str, UsageRequest], add: Callable[[str, UsageResponse], None]
     ) -> None:
-        async def ask(session: DispatcherSession, request: UsageRequest) -> None:
+        async def poll(session: DispatcherSession, request: UsageRequest) -> None:
             key = session.node_id, request.seq
             self._waiting[key], answers = trio.open_memory_channel[UsageResponse](1)
             try:
@@ -99,4 +96,4 @@ class UsagePoller:
                 session = self._sessions.get(node_id)
                 if session and session.welcomed and session.hello.reads > formats.FIRST:
                     await self._rate.wait()
-                    nursery.start_soon(ask, session, request)
+                    nursery.start_soon(poll, session, request)

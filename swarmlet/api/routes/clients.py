@@ -1,4 +1,4 @@
-"""``/swarmlet/clients``: who may use the API from elsewhere, by certificate."""
+"""``/swarmlet/clients``: creates, lists and revokes client certificates for the TCP API."""
 
 import re
 from typing import Final
@@ -16,16 +16,16 @@ from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import api_certificates
 from swarmlet.state.commands import PutCluster
 
-#: Life of a client's certificate unless asked otherwise: that of a node's.
+# The default lifetime of a client certificate, the same as a node's.
 DEFAULT_LIFE: Final = Nanos(90 * 24 * 3600 * SECOND)
 
-#: Half of the root's own life: longer ones would outlive it sooner or later.
-_LONGEST: Final = Nanos(10 * 365 * 24 * 3600 * SECOND)
+# The longest lifetime: half of the root certificate's.
+_MAX_LIFE: Final = Nanos(10 * 365 * 24 * 3600 * SECOND)
 
-#: All of them are in one object, which each change writes anew.
+# The most clients: all are stored in the cluster object, which each change rewrites.
 _MAX_CLIENTS: Final = 1000
 
-#: What fits the common name of a certificate, a file name, and a path of the API.
+# A name must be valid as a certificate's common name, a file name and a URL path segment.
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}")
 
 
@@ -38,27 +38,24 @@ class CreateClientBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_
 
 
 async def list_clients(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/clients``."""
+    """``GET /swarmlet/clients``: list the client certificates."""
     await fresh_view(call)
     now = call.backend.now()
     cluster = require_cluster(call.backend)
     clients = sorted(cluster.api_clients, key=lambda client: client.name)
-    return ApiResponse([_shape(client, cluster, now) for client in clients])
+    return ApiResponse([_to_json(client, cluster, now) for client in clients])
 
 
 async def create_client(call: ApiCall) -> ApiResponse:
-    """Sign a client's request. It counts once the cluster lists it, which is before the answer.
-
-    It takes the place of one with this name that counts no more.
-    """
-    call.backend.view()  # a node that is no manager says so before anything else
+    """Sign and store a client's certificate, replacing an invalid one of the same name."""
+    call.backend.view()  # fail first if this node is no manager
     body = await call.body(CreateClientBody)
     if not _NAME.fullmatch(body.name):
         raise InvalidInput(
             f'invalid client name "{body.name[:80]}": use at most 63 letters, digits and the '
             "characters _ . @ -"
         )
-    if not 0 <= body.life <= _LONGEST:
+    if not 0 <= body.life <= _MAX_LIFE:
         raise InvalidInput("a client's certificate can be valid for ten years at most")
     return await retry_on_conflict(lambda: _create(call, body))
 
@@ -72,11 +69,7 @@ async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
             f"client {body.name} already exists",
             advice=f"choose another name, or revoke it first: swarmlet client rm {body.name}",
         )
-    retained = [
-        client
-        for client in cluster.api_clients
-        if client.expires_at > now and client not in same_name
-    ]
+    retained = [c for c in cluster.api_clients if c.expires_at > now and c not in same_name]
     if len(retained) >= _MAX_CLIENTS:
         raise Unavailable(
             f"there are {_MAX_CLIENTS} clients already",
@@ -94,7 +87,7 @@ async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
     )
     await _put(call, cluster, (*retained, client))
     response = {"Certificate": cert, "CA": cluster.root_ca.cert}
-    return ApiResponse({**_shape(client, cluster, now), **response}, 201)
+    return ApiResponse({**_to_json(client, cluster, now), **response}, 201)
 
 
 async def remove_client(call: ApiCall) -> ApiResponse:
@@ -117,7 +110,7 @@ async def _put(call: ApiCall, cluster: Cluster, clients: tuple[ApiClient, ...]) 
     await call.backend.propose(PutCluster(cluster=changed, expect=cluster.version))
 
 
-def _shape(client: ApiClient, cluster: Cluster, now: Instant) -> Json:
+def _to_json(client: ApiClient, cluster: Cluster, now: Instant) -> Json:
     return {
         "Name": client.name,
         "Serial": client.serial,

@@ -1,7 +1,7 @@
-"""Containers as far as they concern the cluster: which of its networks they join and leave.
+"""Container routes that involve the cluster: overlay networks, task filters and published ports.
 
-Plain containers are the engine's. One that joins an overlay network gets its address there from the
-managers, before the engine hears of it (:mod:`swarmlet.agent.networks.attachments`).
+A plain container that joins an overlay network gets its address from the managers before the
+request goes to the engine (:mod:`swarmlet.agent.networks.attachments`).
 """
 
 from collections.abc import Mapping
@@ -37,43 +37,40 @@ from swarmlet.model.objects import AttachedContainer, Network, Task
 
 Json = Any
 
-#: Engines that speak this take several networks with the create, and a MAC address for each.
-_BY_NETWORK: Final = (1, 44)
+# From this API version on, a create takes several networks, each with a MAC address.
+_HAS_ENDPOINT_LIST: Final = (1, 44)
 
 
 async def list_containers(call: ApiCall) -> ApiResponse | None:
-    """``GET /containers/json``: the engine's, unless the cluster knows better.
+    """``GET /containers/json``: the engine's list, with cluster network IDs and ``is-task``.
 
-    The engine takes only a real Swarm's containers for tasks'. And it names its copies of the
-    cluster's networks, which are in no list: Compose would make such containers anew each time.
+    The engine recognises only real Swarm tasks. It also reports the IDs of its local copies of
+    overlay networks, which would make Compose recreate those containers every time.
     """
     criteria = filters.parse_filters(call.query.get("filters", ""))
-    tasks = filters.parse_flag(criteria, "is-task")
-    copies = {copy["Id"]: network_shapes.cluster_network_id(copy) for copy in await _copies(call)}
-    if tasks is None and not copies:
+    is_task = filters.parse_flag(criteria, "is-task")
+    cluster_ids = await _cluster_ids(call)
+    if is_task is None and not cluster_ids:
         return None
     query = dict(call.query)
     if criteria:
-        query["filters"] = _engine_filters(criteria, copies)
-    limit = "" if tasks is None else query.pop("limit", "")
-    last = int(limit) if limit.isdecimal() else 0  # of those that are left
+        query["filters"] = _engine_filters(criteria, cluster_ids)
+    limit = "" if is_task is None else query.pop("limit", "")
+    last = int(limit) if limit.isdecimal() else 0  # the limit applies after our filter
     if last:
         query["all"] = "1"
     containers = await pruning.list_engine_objects(call, "/containers/json", **query)
     for container in containers:
         for endpoint in _endpoints(container).values():
-            endpoint["NetworkID"] = copies.get(endpoint["NetworkID"], endpoint["NetworkID"])
-    return ApiResponse(
-        [container for container in containers if tasks in {None, bool(task_id_of(container))}][
-            : last or None
-        ]
-    )
+            endpoint["NetworkID"] = cluster_ids.get(endpoint["NetworkID"], endpoint["NetworkID"])
+    matching = [c for c in containers if is_task in {None, bool(task_id_of(c))}]
+    return ApiResponse(matching[: last or None])
 
 
 async def with_listed_networks(call: ApiCall, container: Json, task: Task | None) -> Json:
-    """An inspected container with the identifiers that lists of networks have.
+    """An inspected container with cluster network IDs in place of the engine's local IDs.
 
-    ``task``: it is that task's, on another node, whose engine's copies nobody knows here.
+    ``task`` is given for a container on another node, whose local IDs are unknown here.
     """
     endpoints = _endpoints(container)
     if task is not None:
@@ -83,37 +80,35 @@ async def with_listed_networks(call: ApiCall, container: Json, task: Task | None
             if network.spec.name in endpoints:
                 endpoints[network.spec.name]["NetworkID"] = network.id
     elif endpoints.keys() - NODE_LOCAL:
-        copies = {
-            copy["Id"]: network_shapes.cluster_network_id(copy) for copy in await _copies(call)
-        }
+        cluster_ids = await _cluster_ids(call)
         for endpoint in endpoints.values():
-            endpoint["NetworkID"] = copies.get(endpoint["NetworkID"], endpoint["NetworkID"])
+            endpoint["NetworkID"] = cluster_ids.get(endpoint["NetworkID"], endpoint["NetworkID"])
     return container
 
 
 def _endpoints(container: Json) -> Json:
-    """The networks of a container as the engine shows it, by name."""
     return (container.get("NetworkSettings") or {}).get("Networks") or {}
 
 
-def _engine_filters(criteria: filters.Filters, copies: Mapping[str, str]) -> str:
-    """Filters of containers as the engine understands them."""
-    ids = {original: copy for copy, original in copies.items()}
+def _engine_filters(criteria: filters.Filters, cluster_ids: Mapping[str, str]) -> str:
+    """Container filters for the engine: without ``is-task``, and with its local network IDs."""
+    ids = {original: copy for copy, original in cluster_ids.items()}
     rest = {name: values for name, values in criteria.items() if name != "is-task"}
     if "network" in rest:
         rest["network"] = tuple(ids.get(value, value) for value in rest["network"])
     return msgspec.json.encode(rest).decode()
 
 
-async def _copies(call: ApiCall) -> list[Json]:
-    """The engine's copies of the cluster's networks; none while the node is in no cluster."""
+async def _cluster_ids(call: ApiCall) -> dict[str, str]:
+    """The cluster's ID of each overlay network, by the ID of the engine's local copy."""
     if call.backend.local_state().state == "inactive":
-        return []
-    return await EngineNetworks(call).list_overlays()
+        return {}
+    overlays = await EngineNetworks(call).list_overlays()
+    return {overlay["Id"]: network_shapes.cluster_network_id(overlay) for overlay in overlays}
 
 
 async def create_container(call: ApiCall) -> ApiResponse | None:
-    """``POST /containers/create``: the engine's, unless it names a network of the cluster."""
+    """``POST /containers/create``: allocate addresses for overlay networks, or pass it on."""
     body = await _body(call)
     engine_version = (await call.engine.versions()).newest
     if reason := attachments.required_features(body, engine_version, call.version):
@@ -122,17 +117,16 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
     if isinstance(labels := attachments.get_field(body, "Labels"), dict):
         warnings += label_places.describe(labels, Place.PLAIN_CONTAINER)
     network_names = attachments.requested_networks(body)
-    resolved = {
-        name: await _overlay(call, name)
+    overlays = {
+        name: record
         for name in network_names
-        if not attachments.is_builtin_mode(name)
+        if not attachments.is_builtin_mode(name) and (record := await _overlay(call, name))
     }
-    overlays = {name: record for name, record in resolved.items() if record is not None}
     mode = attachments.network_mode(body)
     is_exclusive = mode in {"host", "none"} or mode.startswith("container:")
     if not overlays:
         create_body, extra_endpoints = attachments.before_1_44(body)
-        if is_exclusive or create_body == body or engine_version >= _BY_NETWORK:
+        if is_exclusive or create_body == body or engine_version >= _HAS_ENDPOINT_LIST:
             return await _create(call, body, {}, warnings) if warnings else None
         return await _create(call, create_body, extra_endpoints, warnings)
     if is_exclusive:
@@ -158,7 +152,7 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
         create_body, extra_endpoints = attachments.create_body(
             body, ident=container.id, names=names, endpoints=allocated
         )
-        if engine_version < _BY_NETWORK:
+        if engine_version < _HAS_ENDPOINT_LIST:
             create_body, _ = attachments.before_1_44(create_body)
         return await _create(call, create_body, extra_endpoints, warnings)
 
@@ -166,12 +160,11 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
 async def _create(
     call: ApiCall, body: Json, extra_endpoints: Mapping[str, Json], warnings: list[str]
 ) -> ApiResponse:
-    """Have the engine create the container, and connect it to further networks.
-
-    Raises EngineError when there is none then.
-    """
-    answer = await call.request_engine("POST", f"/containers/create?{urlencode(call.query)}", body)
-    created = msgspec.json.decode(answer.body)
+    """Create a container in the engine and connect its further networks; undo on failure."""
+    response = await call.request_engine(
+        "POST", f"/containers/create?{urlencode(call.query)}", body
+    )
+    created = msgspec.json.decode(response.body)
     container_id = quote(str(created["Id"]), safe="")
     try:
         for name, config in extra_endpoints.items():
@@ -185,21 +178,19 @@ async def _create(
     engine_version = (await call.engine.versions()).newest
     ignored = attachments.ignored_mac_addresses(extra_endpoints, engine_version)
     created["Warnings"] = [*(created.get("Warnings") or ()), *warnings, *ignored]
-    return ApiResponse(created, answer.status)
+    return ApiResponse(created, response.status)
 
 
 async def update_container(call: ApiCall) -> None:
-    """``POST /containers/{id}/update``: the engine's, if it knows all that is asked for."""
-    await require_supported(
-        call.engine, call.version, attachments.update_features(await _body(call))
-    )
+    """``POST /containers/{id}/update``: refuse fields that the engine lacks, else pass it on."""
+    features = attachments.update_features(await _body(call))
+    await require_supported(call.engine, call.version, features)
 
 
 async def start_container(call: ApiCall) -> ApiResponse | None:
-    """``POST /containers/{id}/start`` and ``/restart``: the engine's, unless a service has a port.
+    """Refuse to start or restart a container whose port a service publishes; else pass it on.
 
-    The engine does not see that: a service's ports are rules of the kernel, and no sockets. Refused
-    at the start, as the Docker Engine does, since a container that rests keeps nobody from a port.
+    The engine misses such a conflict, because a service's ports are kernel rules, not sockets.
     """
     services = [service for service in call.backend.publishing_services() if service.ports]
     if not services:
@@ -207,13 +198,13 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
     try:
         details = await _inspect(call, {"Container": call.params["id"]})
     except (EngineError, NotFound):
-        return None  # it will say so itself
+        return None  # the engine reports the error itself
     conflict = attachments.find_port_conflict(details.get("HostConfig") or {}, services)
     if conflict is None:
         return None
     port, service = conflict
     if details["HostConfig"].get("AutoRemove"):
-        # A client that ran it waits for its removal, also when it did not start.
+        # ``docker run --rm`` waits for the removal even if the start fails.
         await call.request_engine("DELETE", f"/containers/{quote(details['Id'])}?v=1")
     name = str(details["Name"]).removeprefix("/")
     raise PortTaken(
@@ -226,7 +217,7 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
 
 
 async def connect_container(call: ApiCall) -> ApiResponse | None:
-    """``POST /networks/{id}/connect``."""
+    """``POST /networks/{id}/connect``: attach a container to an overlay network, or pass it on."""
     body = await _body(call)
     config = attachments.get_field(body, "EndpointConfig")
     await require_supported(call.engine, call.version, attachments.connect_features(config))
@@ -251,9 +242,8 @@ async def connect_container(call: ApiCall) -> ApiResponse | None:
         hostname="" if details["Id"].startswith(hostname) else hostname,
         attachments=(Attachment(record.id, attachment.address, attachment.aliases),),
     )
-    async with call.backend.attachments().attaching(container, attachments.nameservers(labels)) as [
-        endpoint
-    ]:
+    nameservers = attachments.nameservers(labels)
+    async with call.backend.attachments().attaching(container, nameservers) as [endpoint]:
         changed = {
             "Container": details["Id"],
             "EndpointConfig": attachments.with_address(config, endpoint.address),
@@ -263,7 +253,7 @@ async def connect_container(call: ApiCall) -> ApiResponse | None:
 
 
 async def disconnect_container(call: ApiCall) -> ApiResponse | None:
-    """``POST /networks/{id}/disconnect``."""
+    """``POST /networks/{id}/disconnect``: detach a container from an overlay, or pass it on."""
     record = await _overlay(call, call.params["id"])
     if record is None:
         return None
@@ -271,11 +261,10 @@ async def disconnect_container(call: ApiCall) -> ApiResponse | None:
     try:
         details = await _inspect(call, body)
     except EngineError as exc:
-        own_place = attachments.get_field(
-            body, "Container"
-        ) == network_shapes.node_endpoint_to_json(record.name)
-        if exc.status == 404 and own_place and attachments.get_field(body, "Force"):
-            return ApiResponse()  # it goes with the last container
+        reference = attachments.get_field(body, "Container")
+        is_node = reference == network_shapes.node_endpoint_to_json(record.name)
+        if exc.status == 404 and is_node and attachments.get_field(body, "Force"):
+            return ApiResponse()  # the node's endpoint is removed with the last container
         raise
     labels = details["Config"].get("Labels") or {}
     if TASK_LABEL in labels:
@@ -294,7 +283,7 @@ async def disconnect_container(call: ApiCall) -> ApiResponse | None:
 
 
 def _is_leaving(call: ApiCall, labels: Mapping[str, str]) -> bool:
-    """Whether a task's service was removed: then it leaves its networks as soon as it stops."""
+    """Whether a task's service was removed, so that it leaves its networks as soon as it stops."""
     try:
         return call.backend.view().service(labels.get(SERVICE_LABEL, "")) is None
     except (NotASwarmManager, Unavailable):
@@ -314,38 +303,38 @@ def _require_attachable(network: NetworkRecord) -> None:
 
 
 async def _overlay(call: ApiCall, reference: str) -> NetworkRecord | None:
-    """The network of the cluster that a user means; None for one of the engine's."""
+    """The overlay network with this name or ID; None for a local network of the engine."""
     network = await networks.resolve_network(call, reference)
     if isinstance(network, Network):
         return forwarding.network_record(network)
-    if call.backend.local_state().state == "inactive" or await _is_of_engine(call, reference):
+    if call.backend.local_state().state == "inactive" or await _is_local_network(call, reference):
         return None
-    # On a worker, which may not have heard of it yet. A copy may be of one that is gone.
+    # Ask the managers: a worker may lack a new network, or have a copy of a removed one.
     return await call.backend.attachments().find_network(reference)
 
 
-async def _is_of_engine(call: ApiCall, reference: str) -> bool:
+async def _is_local_network(call: ApiCall, reference: str) -> bool:
     try:
         engine_network = await EngineNetworks(call).find(reference)
     except EngineUnavailable:
-        return True  # it will say so itself
+        return True  # the engine's error is reported when the request is passed on
     return engine_network is not None and not network_shapes.is_local_overlay(engine_network)
 
 
 async def _inspect(call: ApiCall, body: Mapping[str, Json]) -> Json:
-    """The container that a body names, as the engine shows it. Raises EngineError."""
+    """Inspect the container that a request body names. Raises EngineError."""
     reference = str(attachments.get_field(body, "Container") or "")
     if not reference:
         raise InvalidInput("Container: the name of a container is needed")
-    answer = await call.request_engine("GET", f"/containers/{quote(reference)}/json")
-    return msgspec.json.decode(answer.body)
+    response = await call.request_engine("GET", f"/containers/{quote(reference)}/json")
+    return msgspec.json.decode(response.body)
 
 
 async def _body(call: ApiCall) -> dict[str, Json]:
-    """The body as it came; what is wrong with one that is no object, the engine says."""
+    """The request's JSON object; empty if it is malformed, which the engine then reports."""
     try:
         body = msgspec.json.decode(await call.raw_body())
-        msgspec.json.encode(body)  # halves of characters, which JSON's escapes can spell
+        msgspec.json.encode(body)  # rejects unpaired surrogates
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         return {}
     return body if isinstance(body, dict) else {}

@@ -1,10 +1,8 @@
 """``/events``: the events of the cluster and of this node's engine, in one stream.
 
-See docs/design/api.md.
-
-Managers tell the cluster's events, each from its own replica. What was asked of the past is in the
-order of time; what follows comes as it comes. Nothing is queued for a client: one that reads slowly
-is behind in the engine's stream and in the event log, and is cut off when it has lost its place.
+Each manager serves cluster events from its own replica. Past events are sorted by time; new ones
+are sent as they arrive. Nothing is queued for a client: a slow one is disconnected when its next
+event has left the event log. See docs/design/api.md.
 """
 
 import re
@@ -30,24 +28,21 @@ from swarmlet.state.events import ClusterEvent
 log = structlog.get_logger(__name__)
 
 
-# --- engine events ------------------------------------------------------------------------------
-# The events of the local engine, without what swarmlet does there for itself.
-
-#: Seconds for an engine to tell what it remembers: some hundred events.
+# Timeout in seconds for the engine's list of past events, of which it keeps a few hundred.
 _PAST_SECONDS: Final = 10.0
 
 
 class EncodedEvent(NamedTuple):
-    """An event in JSON, and when it was."""
+    """An event encoded as JSON, with its time."""
 
     at: Instant
     line: bytes
 
 
 class EngineEvents:
-    """Questions to the engine, in the client's version and with its filters.
+    """Reads the engine's events with a client's filters, leaving out swarmlet's internal ones.
 
-    May raise EngineUnavailable, NotFound, and EngineError.
+    Its methods may raise EngineUnavailable, NotFound, and EngineError.
     """
 
     def __init__(self, call: ApiCall) -> None:
@@ -56,27 +51,27 @@ class EngineEvents:
         self._own_events = call.backend.own_events()
 
     async def history(self, since: Instant, until: Instant) -> list[EncodedEvent]:
-        """What the engine remembers of a time that is over."""
+        """The past events that the engine still has for a time range."""
         target = await self._target(since=since, until=until)
-        answer = await self._call.engine.request("GET", target, seconds=_PAST_SECONDS)
-        return list(self._filter_events(answer.body.splitlines()))
+        response = await self._call.engine.request("GET", target, seconds=_PAST_SECONDS)
+        return list(self._filter_events(response.body.splitlines()))
 
     @asynccontextmanager
     async def follow(self, since: Instant) -> AsyncIterator[AsyncIterator[EncodedEvent]]:
-        """What happens from a moment on, until the engine goes away."""
+        """Stream the engine's events from a given time on, until the connection ends."""
         target = await self._target(since=since)
         async with (
-            self._call.engine.stream(target) as pieces,
-            aclosing(self._read_events(pieces)) as events,
+            self._call.engine.stream(target) as chunks,
+            aclosing(self._read_events(chunks)) as events,
         ):
             yield events
 
     async def _read_events(
-        self, pieces: AsyncIterator[bytes]
+        self, chunks: AsyncIterator[bytes]
     ) -> AsyncGenerator[EncodedEvent, None]:
         lines = LineSplitter()
-        async for piece in pieces:
-            for event in self._filter_events(lines.feed(piece)):
+        async for chunk in chunks:
+            for event in self._filter_events(lines.feed(chunk)):
                 yield event
 
     def _filter_events(self, lines: Iterable[bytes]) -> Iterable[EncodedEvent]:
@@ -95,21 +90,17 @@ class EngineEvents:
 
 
 class _EventTime(msgspec.Struct):
-    """The part of an event that tells when it was."""
-
     at: Instant = msgspec.field(default=Instant(0), name="timeNano")
 
 
-# --- events -------------------------------------------------------------------------------------
-
-#: Seconds before an engine that has gone is asked for its events again.
+# Seconds before reconnecting to the engine's event stream.
 RETRY: Final = Seconds(1.0)
 
 _SEQUENCE: Final = "application/json-seq"
 
-#: What events can be sent as, the best first; and the API version that names the first by itself.
-_FORMS: Final = ("application/jsonl", "application/x-ndjson", _SEQUENCE)
-_HAS_FORMS: Final = (1, 52)
+# Content types for events, the preferred first; and the API version that defaults to the first.
+_CONTENT_TYPES: Final = ("application/jsonl", "application/x-ndjson", _SEQUENCE)
+_DEFAULTS_TO_JSONL: Final = (1, 52)
 
 _WEIGHT: Final = re.compile(r"q=([01](?:\.[0-9]{0,3})?)")
 
@@ -117,14 +108,14 @@ _TIME: Final = re.compile(r"(\d{1,10})(?:\.(\d{1,9}))?")
 
 
 class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client asked for. ``until`` is 0 for a stream without an end."""
+    """The parameters of an events request. ``until`` is 0 for a stream without an end."""
 
     since: Instant
     until: Instant
     filters: filters.Filters
 
     def select(self, events: Sequence[ClusterEvent]) -> list[EncodedEvent]:
-        """Those events of the cluster that are to be told."""
+        """Encode the cluster events that match the filters and are not after ``until``."""
         return [
             EncodedEvent(event.at, msgspec.json.encode(shapes.event_to_json(event)))
             for event in events
@@ -134,7 +125,7 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_event_query(call: ApiCall, now: Instant) -> EventQuery:
-    """Read a query. Without ``since`` and ``until`` the stream begins now. Raises InvalidInput."""
+    """Parse the query; without ``since`` and ``until`` it begins now. Raises InvalidInput."""
     since, until = (_time(call.query.get(name, "")) for name in ("since", "until"))
     if until and since > until:
         begin, end = since // SECOND, until // SECOND
@@ -144,7 +135,7 @@ def parse_event_query(call: ApiCall, now: Instant) -> EventQuery:
 
 
 def _time(text: str) -> Instant:
-    """Seconds since the epoch, with up to nine decimals; 0 for nothing."""
+    """Parse seconds since the epoch, with up to nine decimals; 0 for an empty string."""
     match = _TIME.fullmatch(text or "0")
     if match is None:
         raise InvalidInput(f'invalid time "{text[:40]}": seconds since 1970 are needed')
@@ -152,24 +143,21 @@ def _time(text: str) -> Instant:
 
 
 def negotiate_content_type(call: ApiCall) -> str:
-    """The type of content that a client accepts; without a wish, what its version names.
-
-    All are lines of JSON, but a sequence (RFC 7464) has a separator before each.
-    """
+    """The content type for events, by the Accept header or else the client's API version."""
     accepted: dict[str, float] = {}
     for name, value in call.exchange.request.headers:
         for part in value.decode("latin-1").split(",") if name == b"accept" else ():
             kind, _, weight = part.partition(";")
             match = _WEIGHT.fullmatch(weight.strip() or "q=1")
             accepted[kind.strip().lower()] = float(match[1]) if match else 0.0
-    best = max(_FORMS, key=lambda kind: accepted.get(kind, 0.0))
+    best = max(_CONTENT_TYPES, key=lambda kind: accepted.get(kind, 0.0))
     if accepted.get(best):
         return best
-    return _FORMS[0] if call.version >= _HAS_FORMS else "application/json"
+    return _CONTENT_TYPES[0] if call.version >= _DEFAULTS_TO_JSONL else "application/json"
 
 
 async def stream_events(call: ApiCall) -> ApiResponse:
-    """``GET /events``."""
+    """``GET /events``: stream the events of the engine and, on a manager, of the cluster."""
     now = call.backend.now()
     options = parse_event_query(call, now)
     event_log = call.backend.event_log()
@@ -179,22 +167,20 @@ async def stream_events(call: ApiCall) -> ApiResponse:
     except EngineUnavailable:
         if event_log is None:
             raise
-        past = []  # it will tell when it is back
+        past = []  # serve the cluster's events while the engine is down
 
-    async def send_events() -> None:
-        await streamer.run(past)
-
-    return ApiResponse(headers=[(b"Content-Type", streamer.form.encode())], stream=send_events)
+    headers = [(b"Content-Type", streamer.content_type.encode())]
+    return ApiResponse(headers=headers, stream=lambda: streamer.run(past))
 
 
 class _EventStream:
-    """One client that listens."""
+    """The event stream of one client."""
 
     def __init__(
         self, call: ApiCall, options: EventQuery, event_log: EventLog | None, now: Instant
     ) -> None:
         self.engine = EngineEvents(call)
-        self.form = negotiate_content_type(call)
+        self.content_type = negotiate_content_type(call)
         self._call = call
         self._options = options
         self._event_log = event_log
@@ -204,7 +190,7 @@ class _EventStream:
         self._partial_write = False
 
     async def run(self, past: list[EncodedEvent]) -> None:
-        """Tell what was, and then what happens until the client leaves or its time is up."""
+        """Send past events, then new ones until the client disconnects or ``until`` passes."""
         options, backlog = self._options, self._backlog
         if backlog is not None:
             past = past + options.select([e for e in backlog.events if e.at >= options.since])
@@ -226,14 +212,14 @@ class _EventStream:
     async def _send(self, event: EncodedEvent) -> None:
         async with self._send_lock:
             self._partial_write = True
-            separator = b"\x1e" if self.form == _SEQUENCE else b""
+            separator = b"\x1e" if self.content_type == _SEQUENCE else b""  # RFC 7464
             await self._call.exchange.send(separator + event.line + b"\n")
             self._partial_write = False
 
     async def _follow_engine(self) -> None:
-        """On a manager for good: the engine's end is not that of the cluster's events."""
+        """Send the engine's events. A manager reconnects, so that cluster events continue."""
         since = Instant(self._now + 1)
-        last_reason = ""  # what the log has been told already
+        last_reason = ""  # the last logged reason
         while True:
             reason = "it closed the stream"
             try:

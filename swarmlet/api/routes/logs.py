@@ -1,8 +1,7 @@
 """``/services/{id}/logs`` and ``/tasks/{id}/logs``: the merged logs of containers on all nodes.
 
-Each container's log is read from its node's engine over a connection of its own, as fast as the
-client takes it: a slow client slows its own readers and nobody else. Lines of one container stay in
-order; those of several come as they come, as in Docker.
+Each log is read over its own connection to the node's engine, at the client's pace. Lines of one
+container stay in order; lines of several are interleaved as they arrive, as in Docker.
 """
 
 import re
@@ -31,10 +30,10 @@ log = structlog.get_logger(__name__)
 #: Containers whose logs are read at once, unless they are followed.
 AT_ONCE: Final = 32
 
-#: Seconds before a log that is followed is asked for again.
+# Seconds before a followed log is reopened.
 RETRY: Final = Seconds(1.0)
 
-#: Versions from which on clients learn from the answer's type whether it has frames.
+# From this API version on, the content type shows whether the stream is multiplexed.
 _TYPED: Final = (1, 42)
 
 _TAIL: Final = re.compile("[0-9]+|all")
@@ -43,7 +42,7 @@ _SINCE: Final = re.compile(r"-?\d{1,18}(\.\d{1,9})?")
 
 
 class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client asked for. ``since`` is in seconds since the epoch; "0" is all."""
+    """The parameters of a logs request. ``since`` is in seconds since the epoch; "0" means all."""
 
     stdout: bool
     stderr: bool
@@ -55,7 +54,7 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_log_query(call: ApiCall) -> LogQuery:
-    """Read a query. Raises InvalidInput, in the words of Docker's daemon/cluster/services.go."""
+    """Parse the query. Raises InvalidInput, in the words of Docker's daemon/cluster/services.go."""
     options = LogQuery(
         stdout=call.flag("stdout"),
         stderr=call.flag("stderr"),
@@ -77,7 +76,7 @@ def parse_log_query(call: ApiCall) -> LogQuery:
 
 
 async def service_logs(call: ApiCall) -> ApiResponse:
-    """``GET /services/{id}/logs``: of tasks that have a container; followed, of later ones too."""
+    """``GET /services/{id}/logs``: the logs of its tasks; with ``follow``, of new tasks too."""
     options = parse_log_query(call)
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
@@ -89,11 +88,11 @@ async def service_logs(call: ApiCall) -> ApiResponse:
         return view.service(service.id) is None
 
     tty = service.spec.task_template.container.tty
-    return _answer(call, _LogStream(call, options, tasks, is_finished, tty=tty), tty=tty)
+    return _response(call, _LogStream(call, options, tasks, is_finished, tty=tty), tty=tty)
 
 
 async def task_logs(call: ApiCall) -> ApiResponse:
-    """``GET /tasks/{id}/logs``."""
+    """``GET /tasks/{id}/logs``: the log of one task's container."""
     options = parse_log_query(call)
     task = await named_task(call)
 
@@ -106,18 +105,18 @@ async def task_logs(call: ApiCall) -> ApiResponse:
         return current is None or current.status.state.ended
 
     tty = task.spec.container.tty
-    return _answer(call, _LogStream(call, options, tasks, is_finished, tty=tty), tty=tty)
+    return _response(call, _LogStream(call, options, tasks, is_finished, tty=tty), tty=tty)
 
 
-def _answer(call: ApiCall, reading: "_LogStream", *, tty: bool) -> ApiResponse:
+def _response(call: ApiCall, stream: "_LogStream", *, tty: bool) -> ApiResponse:
     multiplexed = call.version >= _TYPED and not tty
     kind = "multiplexed" if multiplexed else "raw"
     headers = [(b"Content-Type", f"application/vnd.docker.{kind}-stream".encode())]
-    return ApiResponse(headers=headers, stream=reading.run)
+    return ApiResponse(headers=headers, stream=stream.run)
 
 
 class _LogStream:
-    """One client that reads logs."""
+    """The merged log stream of one client."""
 
     def __init__(
         self,
@@ -136,7 +135,7 @@ class _LogStream:
         self._failures: dict[str, str] = {}
 
     async def run(self) -> None:
-        """Send everything, and if it is followed go on until the client leaves."""
+        """Send the logs; with ``follow``, continue until the client disconnects."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._call.exchange.watch_client)
             send, receive = trio.open_memory_channel[LogLine](0)
@@ -175,14 +174,14 @@ class _LogStream:
     async def _read(
         self, task: Task, send: trio.MemorySendChannel[LogLine], limit: trio.Semaphore
     ) -> None:
-        log_of = _TaskLog(self._call, self._options, task, tty=self._tty)
+        task_log = _TaskLog(self._call, self._options, task, tty=self._tty)
         async with send:
             if self._options.follow:
                 limit.release()
-                await self._follow(log_of, task, send)
+                await self._follow(task_log, task, send)
                 return
             try:
-                await log_of.read(send)
+                await task_log.read(send)
             except NotFound:
                 return  # the container was removed, and its log with it
             except SwarmletError as exc:
@@ -192,14 +191,14 @@ class _LogStream:
                 limit.release()
 
     async def _follow(
-        self, log_of: "_TaskLog", task: Task, send: trio.MemorySendChannel[LogLine]
+        self, task_log: "_TaskLog", task: Task, send: trio.MemorySendChannel[LogLine]
     ) -> None:
-        """Read until the task has ended, whatever happens to the connection."""
+        """Read a task's log until the task has ended, reconnecting after errors."""
         while True:
             current = self._call.backend.view().task(task.id)
             has_ended = current is None or current.status.state.ended
             try:
-                await log_of.read(send)
+                await task_log.read(send)
             except NotFound:
                 return
             except SwarmletError as exc:
@@ -210,7 +209,7 @@ class _LogStream:
 
 
 class _TaskLog:
-    """The log of one task's container; read again, it goes on where it broke off."""
+    """The log of one task's container. Each read resumes after the last line read."""
 
     def __init__(self, call: ApiCall, options: LogQuery, task: Task, *, tty: bool) -> None:
         self._call = call
@@ -228,10 +227,10 @@ class _TaskLog:
 
     async def read(self, send: trio.MemorySendChannel[LogLine]) -> None:
         """Read to the end. Raises NotFound, Unavailable, EngineError."""
-        gate = await self._call.backend.engine_of(self._task.node_id)
+        engine = await self._call.backend.engine_of(self._task.node_id)
         async with (
-            gate.stream(self._target()) as pieces,
-            aclosing(read_lines(pieces, tty=self._tty)) as lines,
+            engine.stream(self._target()) as chunks,
+            aclosing(read_lines(chunks, tty=self._tty)) as lines,
         ):
             resumed_after = self._last
             async for line in lines:
@@ -244,7 +243,7 @@ class _TaskLog:
                         line,
                         self._context,
                         details=self._options.details,
-                        has_details=gate.dialect.details_logs,
+                        has_details=engine.dialect.details_logs,
                         timestamps=self._options.timestamps,
                     )
                 )
@@ -264,18 +263,18 @@ class _TaskLog:
         return f"/containers/{container.container_id}/logs?{urlencode(query)}"
 
 
-async def read_lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[LogLine, None]:
-    """Cut a log into lines."""
+async def read_lines(chunks: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[LogLine, None]:
+    """Split an engine's log stream into lines."""
     splitter = log_lines.TtyLogDecoder() if tty else log_lines.MultiplexedLogDecoder()
-    async for piece in pieces:
-        for line in splitter.feed(piece):
+    async for chunk in chunks:
+        for line in splitter.feed(chunk):
             yield line
     for line in splitter.flush():
         yield line
 
 
 def _incomplete(reason: str) -> LogLine:
-    """What a client prints as an error; the words are Docker's (swarmkit, manager/logbroker)."""
+    """The error line for an incomplete log, in Docker's words (swarmkit, manager/logbroker)."""
     text = (
         "Error grabbing logs: rpc error: code = Unknown desc = warning: incomplete log stream. "
         f"some logs could not be retrieved for the following reasons: {reason}\n"

@@ -1,11 +1,8 @@
-"""Finds the networks that a request names: the cluster's, and those of the local engine.
+"""Resolves the networks that a request names, in the cluster and in the local engine.
 
-Clients send names and identifiers mixed; stored as they came, the same service sent again under the
-other spelling would have all its tasks replaced.
-
-They name them in two places: beside the template, as Docker once did, or within it. What came
-beside it is shown in both, because the newest clients know only the template. A client that sends
-back what it read may have changed one of the two: that one counts.
+Services store network IDs, so that sending a name in place of an ID replaces no tasks. A spec has
+two network lists: the old top-level one and the task template's. Responses show the old list in
+both places; if a client sends both back, the list that it changed wins.
 """
 
 from typing import Final
@@ -27,8 +24,6 @@ from swarmlet.state.store import StoreView
 Json = network_shapes.Json
 
 
-# --- networks of a service ----------------------------------------------------------------------
-
 NetworkAttachments = tuple[NetworkAttachment, ...]
 
 
@@ -37,36 +32,32 @@ class _Template(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class RequestedNetworks(msgspec.Struct, frozen=True, rename="pascal"):
-    """The networks of a request, by place; None where it says nothing, () where it wants none."""
+    """The two network lists of a service request: None if absent, () if empty."""
 
     networks: NetworkAttachments | None = None
     task_template: _Template = _Template()
 
 
 def with_changed_networks(
-    spec: ServiceSpec, resolved: RequestedNetworks, stored: ServiceSpec, view: StoreView
+    spec: ServiceSpec, requested: RequestedNetworks, stored: ServiceSpec, view: StoreView
 ) -> ServiceSpec:
-    """The spec with its networks in the place where the client changed them, if it names both.
+    """The spec with only the network list that the client changed, if it sent both lists.
 
-    Where it changed both, they stay as they came, and those of the template count.
+    If it changed both, both stay and the task template's list applies.
     """
-    if resolved.networks is None or resolved.task_template.networks is None:
+    if requested.networks is None or requested.task_template.networks is None:
         return spec
-    service_networks, within = (
-        _resolve_targets(view, resolved.networks),
-        _resolve_targets(view, resolved.task_template.networks),
-    )
-    service_changed, changed = (
-        service_networks != _resolve_targets(view, stored.networks),
-        within != _resolve_targets(view, stored.effective_networks),
-    )
-    if service_networks == within or (service_changed and not changed):
+    service_networks = _resolve_targets(view, requested.networks)
+    task_networks = _resolve_targets(view, requested.task_template.networks)
+    service_changed = service_networks != _resolve_targets(view, stored.networks)
+    task_changed = task_networks != _resolve_targets(view, stored.effective_networks)
+    if service_networks == task_networks or (service_changed and not task_changed):
         return replace(spec, task_template=replace(spec.task_template, networks=()))
-    return replace(spec, networks=()) if changed and not service_changed else spec
+    return replace(spec, networks=()) if task_changed and not service_changed else spec
 
 
 def _resolve_targets(view: StoreView, attachments: NetworkAttachments) -> NetworkAttachments:
-    """Attachments with identifiers, as far as their networks are the cluster's."""
+    """Attachments with the names of cluster networks replaced by their IDs."""
     pairs = ((attachment, find_network(view, attachment.target)) for attachment in attachments)
     return tuple(
         replace(attachment, target=network.id) if network else attachment
@@ -75,9 +66,9 @@ def _resolve_targets(view: StoreView, attachments: NetworkAttachments) -> Networ
 
 
 async def with_network_ids(call: ApiCall, spec: ServiceSpec) -> ServiceSpec:
-    """The spec with its networks named by identifier, where the client put them.
+    """The spec with network names replaced by IDs, except for node-local networks.
 
-    The nodes' own keep their names. Raises NotFound, NotAllowed, InvalidInput.
+    Raises NotFound, NotAllowed, InvalidInput.
     """
     if not spec.effective_networks:
         return spec
@@ -105,7 +96,7 @@ async def _id_of(call: ApiCall, reference: str) -> str:
     except EngineUnavailable:
         engine_network = None
     if engine_network is not None and engine_network["Name"] in NODE_LOCAL:
-        return str(engine_network["Name"])  # some clients send this engine's identifier of it
+        return str(engine_network["Name"])  # some clients send its ID in this engine
     if engine_network is not None and not network_shapes.is_local_overlay(engine_network):
         raise NotAllowed(messages.NOT_FOR_SERVICES.format(name=engine_network["Name"]))
     raise NotFound(
@@ -115,27 +106,25 @@ async def _id_of(call: ApiCall, reference: str) -> str:
     )
 
 
-# --- networks of the engine ---------------------------------------------------------------------
-
 _COPIES: Final = {"label": [network_shapes.COPY_LABEL]}
 
 
 class EngineNetworks:
-    """Questions to the engine, in the client's version. May raise EngineUnavailable."""
+    """Reads the local engine's networks, in the client's API version. Raises EngineUnavailable."""
 
     def __init__(self, call: ApiCall) -> None:
         self._call = call
 
     async def list_networks(self, filter_json: str) -> list[Json]:
-        """The networks that match a client's ``filters``, copies included."""
+        """The engine's networks that match ``filters``, including local copies of overlays."""
         return msgspec.json.decode(await self._get("", filter_json), type=list[Json])
 
     async def list_overlays(self) -> list[Json]:
-        """The overlays that this engine knows."""
+        """The engine's local copies of overlay networks."""
         return await self.list_networks(msgspec.json.encode(_COPIES).decode())
 
     async def find(self, reference: str) -> Json | None:
-        """The network that the engine finds by identifier, name or the start of an identifier."""
+        """The engine's network with this ID, name or ID prefix; None if there is none."""
         try:
             raw = await self._get("/" + quote(reference, safe=""))
         except EngineError as exc:
@@ -145,18 +134,10 @@ class EngineNetworks:
         return msgspec.json.decode(raw, type=Json)
 
     async def find_overlay(self, reference: str) -> Json | None:
-        """The overlay that a worker's user means: by its identifier in the cluster, or its name."""
-        copies = await self.list_overlays()
-        exact = [
-            c
-            for c in copies
-            if reference in {network_shapes.cluster_network_id(c), c["Name"], c["Id"]}
-        ]
-        matches = exact or [
-            c
-            for c in copies
-            if reference and network_shapes.cluster_network_id(c).startswith(reference)
-        ]
+        """The local copy of an overlay network, by name, ID or cluster ID prefix. For workers."""
+        copies = [(network_shapes.cluster_network_id(c), c) for c in await self.list_overlays()]
+        exact = [c for ident, c in copies if reference in {ident, c["Name"], c["Id"]}]
+        matches = exact or [c for ident, c in copies if reference and ident.startswith(reference)]
         if len(matches) > 1:
             raise InvalidInput(f"network {reference} is ambiguous ({len(matches)} matches found)")
         return matches[0] if matches else None

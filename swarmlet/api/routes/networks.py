@@ -1,9 +1,7 @@
-"""``/networks``: the cluster's overlay networks beside those of the engine.
+"""``/networks``: the cluster's overlay networks together with the engine's local networks.
 
-Managers know the cluster's; an engine knows its own, and has copies of overlays that tasks of its
-node are in (:mod:`swarmlet.api.core.network_shapes`). One network is shown once: the cluster's
-entry wins, and a worker shows a copy as what it stands for. What is the engine's goes there
-unchanged.
+An engine has a local copy of each overlay that its node uses. A manager shows the cluster's network
+instead of the copy; a worker shows the copy as an overlay.
 """
 
 from collections.abc import Callable, Iterator
@@ -46,26 +44,26 @@ from swarmlet.state.store import StoreView
 
 Json = shapes.Json
 
-#: Seconds that the removal of a network waits for its last tasks to stop, past their grace period:
-#: clients remove a stack's services and its networks in one go.
+# Seconds beyond their grace period that a network's removal waits for its last tasks to stop:
+# clients remove a stack's services and its networks in one go.
 _STOP_MARGIN: Final = 5.0
 
-#: Seconds at most: a grace period may be hours.
+# The longest such wait in seconds: a grace period may be hours.
 _MAX_STOP_WAIT: Final = 60.0
 
-#: Seconds that the news of a container's removal may take.
+# Seconds to wait for a node to report a container's removal.
 _REPORT_MARGIN: Final = 3.0
 
 
 #: The API version that shows how many addresses of a network are in use.
 _HAS_STATUS: Final = (1, 52)
 
-#: What engines ignored before: they gave the network addresses of IPv4.
+# Older engines ignore this option and assign IPv4 addresses anyway.
 _WITHOUT_IPV4: Final = ApiFeature((1, 48), "a network without IPv4")
 
 
 class CreateNetworkBody(msgspec.Struct, frozen=True, rename="pascal"):
-    """What tells a swarm's network from an engine's own, and what no overlay can have."""
+    """The fields of a create request that distinguish a cluster network from a local one."""
 
     name: str = ""
     driver: str = ""
@@ -74,28 +72,25 @@ class CreateNetworkBody(msgspec.Struct, frozen=True, rename="pascal"):
 
     @property
     def is_swarm_scoped(self) -> bool:
-        """Whether it is the cluster's."""
+        """Whether the request is for a cluster network."""
         return self.driver == "overlay" or self.scope == "swarm" or self.ingress
 
 
 class ConfigSource(msgspec.Struct, frozen=True, rename="pascal"):
-    """The network that another takes its settings from."""
+    """The network from which a new network takes its settings (``--config-from``)."""
 
     network: str = ""
 
 
 class NetworkExtras(msgspec.Struct, frozen=True, rename="pascal"):
-    """Fields of a request to create a network that no overlay can have."""
+    """The fields of a create request that overlay networks do not support."""
 
     config_from: ConfigSource = ConfigSource()
     enable_ipv4: bool = msgspec.field(default=True, name="EnableIPv4")
 
 
-# --- reading ------------------------------------------------------------------------------------
-
-
 async def list_networks(call: ApiCall) -> ApiResponse | None:
-    """``GET /networks``."""
+    """``GET /networks``: list overlay networks and the engine's local networks."""
     if call.backend.local_state().state == "inactive":
         return None
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.NETWORK_FILTERS)
@@ -109,11 +104,11 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
     except EngineUnavailable as exc:
         if view is None:
             raise
-        call.doubts.append(
+        call.stale_reasons.append(
             f"the local networks of this node's Docker Engine are missing: {exc.message}"
         )
     view = call.backend.view() if view else None
-    overlays = (shape and _as_of(call, shape) for shape in _overlays(view, copies, criteria))
+    overlays = (shape and _for_version(call, shape) for shape in _overlays(view, copies, criteria))
     local = (network for network in engine_networks if not shapes.is_local_overlay(network))
     return await streaming.respond_json(call, json_stream.json_array(chain(overlays, local)))
 
@@ -130,36 +125,29 @@ def _overlays(
         return
     for network in sorted(view.networks(), key=lambda n: n.spec.name):
         shape = shapes.network_to_json(network)
-        yield (
-            shape
-            if filters.matches_network(shape, criteria, in_use=shapes.is_used(network, view))
-            else None
-        )
+        in_use = shapes.is_used(network, view)
+        yield shape if filters.matches_network(shape, criteria, in_use=in_use) else None
 
 
-def _as_of(call: ApiCall, shape: Json) -> Json:
-    """A network with what the client's version of the API has beyond older ones."""
+def _for_version(call: ApiCall, shape: Json) -> Json:
+    """A network's JSON with the fields that the client's API version adds."""
     return shape | {"EnableIPv4": True} if call.version >= (1, 47) else shape
 
 
 async def inspect_network(call: ApiCall) -> ApiResponse | None:
     """``GET /networks/{id}``, with ``verbose`` and ``scope``."""
     reference, scope = call.params["id"], call.query.get("scope", "")
-    if (
-        reference in NODE_LOCAL
-        and scope == "swarm"
-        and call.backend.local_state().state != "inactive"
-    ):
+    is_node_local = reference in NODE_LOCAL and scope == "swarm"
+    if is_node_local and call.backend.local_state().state != "inactive":
         return ApiResponse(shapes.node_local_to_json(reference))
     network = await resolve_network(call, reference, scope=scope)
     if network is None:
         return None
     if not isinstance(network, Network):
-        shape = shapes.local_overlay_to_json(network) | {
-            "Containers": shapes.containers_to_json(network)
-        }
-        shape.pop("Status", None)  # this engine knows only its own part of the addresses
-        return ApiResponse(_as_of(call, shape))
+        shape = shapes.local_overlay_to_json(network)
+        shape["Containers"] = shapes.containers_to_json(network)
+        shape.pop("Status", None)  # an engine has only its own node's addresses
+        return ApiResponse(_for_version(call, shape))
     local = await _local_network(call, network)
     view = call.backend.view()
     shape = shapes.network_to_json(network)
@@ -170,11 +158,11 @@ async def inspect_network(call: ApiCall) -> ApiResponse | None:
     shape["Containers"] = shapes.containers_to_json(local) if local else None
     if call.checked_flag("verbose"):
         shape["Services"] = shapes.network_services_to_json(network, view)
-    return await streaming.respond_json(call, json_stream.json_object(_as_of(call, shape)))
+    return await streaming.respond_json(call, json_stream.json_object(_for_version(call, shape)))
 
 
 async def _local_network(call: ApiCall, network: Network) -> Json:
-    """What this node's engine knows of a network: the containers that are in it."""
+    """The engine's local copy of a cluster network, which lists its containers; {} if none."""
     try:
         copy = await EngineNetworks(call).find(network.spec.name)
     except EngineUnavailable:
@@ -183,10 +171,9 @@ async def _local_network(call: ApiCall, network: Network) -> Json:
 
 
 async def _manager_view(call: ApiCall) -> StoreView | None:
-    """The replica, as new as it can be; None on a node that is no manager.
+    """The freshest available state; None on a node that is no manager.
 
-    Without a leader or a fresh replica the engine's own networks can still be changed, so that is
-    no error yet: what changes one of the cluster finds out when it proposes that.
+    A missing quorum is no error here, since local networks can still be changed without one.
     """
     try:
         return await fresh_view(call)
@@ -199,9 +186,9 @@ async def _manager_view(call: ApiCall) -> StoreView | None:
 async def resolve_network(
     call: ApiCall, reference: str, *, scope: str = ""
 ) -> Network | Json | None:
-    """What a user means: a network of the cluster, a copy on a worker, or None for the engine's.
+    """Find a cluster network (on a worker, its local copy); None for the engine's own network.
 
-    An identifier or a whole name comes before the beginning of an identifier.
+    An exact ID or name takes precedence over an ID prefix.
     """
     if call.backend.local_state().state == "inactive":
         return None
@@ -227,14 +214,11 @@ async def _find_in_engine(call: ApiCall, reference: str) -> Json | None:
     try:
         return await EngineNetworks(call).find(reference)
     except EngineUnavailable:
-        return None  # who asked for a network of the engine's is told that later
-
-
-# --- create -------------------------------------------------------------------------------------
+        return None  # reported later, if the request is passed on to the engine
 
 
 async def create_network(call: ApiCall) -> ApiResponse | None:
-    """``POST /networks/create``; None passes one of the engine's own on to it."""
+    """``POST /networks/create``: create an overlay network, or pass the request to the engine."""
     request = await call.body(CreateNetworkBody)
     if not request.is_swarm_scoped:
         view = await _manager_view(call)
@@ -245,7 +229,7 @@ async def create_network(call: ApiCall) -> ApiResponse | None:
         return None
     if call.backend.local_state().role is not None:
         _refuse_worker(call)
-    call.backend.view()  # a node that is no manager says so before anything else
+    call.backend.view()  # fail first if this node is no manager
     if request.name in PREDEFINED:
         raise NotAllowed(f"operation is not permitted on predefined {request.name} network")
     spec = await call.body(NetworkSpec)
@@ -277,13 +261,9 @@ def _extra_problems(extras: NetworkExtras) -> list[FieldProblem]:
 
 
 async def _require_unused_name(call: ApiCall, name: str) -> None:
-    """The engine's own names are taken: containers on this node could not tell the two apart."""
-    engine_network = await _find_in_engine(call, name)
-    if (
-        engine_network is not None
-        and engine_network["Name"] == name
-        and not shapes.is_local_overlay(engine_network)
-    ):
+    """Refuse the name of a local network: containers on this node could not tell the two apart."""
+    local = await _find_in_engine(call, name)
+    if local is not None and local["Name"] == name and not shapes.is_local_overlay(local):
         raise AlreadyExists(
             f"network with name {name} already exists",
             advice="a local network of this node's Docker Engine has this name; docker network rm "
@@ -291,16 +271,13 @@ async def _require_unused_name(call: ApiCall, name: str) -> None:
         )
 
 
-# --- remove -------------------------------------------------------------------------------------
-
-
 async def remove_network(call: ApiCall) -> ApiResponse | None:
-    """``DELETE /networks/{id}``."""
+    """``DELETE /networks/{id}``: remove an overlay network, or pass the request to the engine."""
     network = await resolve_network(call, call.params["id"])
     if network is None:
         return None
     if not isinstance(network, Network):
-        call.backend.view()  # says that this node is no manager
+        call.backend.view()  # raises NotASwarmManager
         return None
     for ident in ingress.removed_together(call.backend.view(), network.id):
         await _wait_stopped(call, ident)
@@ -309,10 +286,7 @@ async def remove_network(call: ApiCall) -> ApiResponse | None:
 
 
 async def _wait_stopped(call: ApiCall, network_id: str) -> None:
-    """Wait while all that uses a network are tasks that have been told to stop.
-
-    A container that was just removed is in it for a moment more, until its node has said so.
-    """
+    """Wait, with a timeout, for stopping tasks and just-removed containers to leave a network."""
     with trio.move_on_after(_REPORT_MARGIN):
         await _wait_while(call, lambda view: _has_containers_only(view, network_id))
     stopping = _stopping_tasks(call.backend.view(), network_id)
@@ -321,9 +295,9 @@ async def _wait_stopped(call: ApiCall, network_id: str) -> None:
         await _wait_while(call, lambda view: bool(_stopping_tasks(view, network_id)))
 
 
-async def _wait_while(call: ApiCall, holds: Callable[[StoreView], bool]) -> None:
+async def _wait_while(call: ApiCall, condition: Callable[[StoreView], bool]) -> None:
     with call.backend.changes() as changed:
-        while holds(call.backend.view()):
+        while condition(call.backend.view()):
             await changed()
 
 
@@ -333,7 +307,7 @@ def _stop_time(task: Task) -> int:
 
 
 def _stopping_tasks(view: StoreView, network_id: str) -> list[Task]:
-    """The tasks that are still in a network and stop; none when something else uses it too."""
+    """The stopping tasks in a network; empty if anything else uses the network too."""
     if any(view.services_in(network_id)):
         return []
     owners = view.address_holders(network_id)
@@ -359,21 +333,21 @@ async def prune_networks(call: ApiCall) -> ApiResponse | None:
         try:
             await call.backend.propose(DeleteNetwork(id=network.id))
         except (FailedPrecondition, NotFound):
-            continue  # somebody began to use it, or was faster
+            continue  # it came into use, or was removed, meanwhile
         removed.append(network.spec.name)
     removed += await pruning.prune_engine_networks(call)
     return ApiResponse({"NetworksDeleted": removed or None})
 
 
 def _prunable(call: ApiCall, view: StoreView, criteria: filters.Filters) -> list[Network]:
-    """Unused networks; never the one of published ports, which nobody would miss before it is."""
+    """The unused networks that match the prune filters; never an ingress network."""
     before = filters.parse_until(criteria, call.backend.now())
-    of_earlier_versions = deployments.earlier_networks(view)
+    kept_for_rollback = deployments.earlier_networks(view)
     return [
         network
         for network in sorted(view.networks(), key=lambda n: n.spec.name)
         if not network.spec.ingress
-        and network.id not in of_earlier_versions
+        and network.id not in kept_for_rollback
         and network.created_at < before
         and not filters.excluded_by_labels(network.spec.labels, criteria)
         and (not shapes.is_used(network, view) or _stopping_tasks(view, network.id))

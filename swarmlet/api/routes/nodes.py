@@ -1,4 +1,4 @@
-"""``/nodes``."""
+"""``/nodes``: lists, inspects, updates and removes nodes."""
 
 from contextlib import suppress
 
@@ -19,7 +19,7 @@ from swarmlet.state.store import StoreView
 
 
 class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
-    """A NodeSpec as clients send it: role and availability are words, perhaps wrong ones."""
+    """A NodeSpec as clients send it, with role and availability not yet validated."""
 
     name: str = ""
     labels: Labels = {}
@@ -27,14 +27,14 @@ class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
     availability: str = ""
 
 
-def _shape(call: ApiCall, node: Node) -> dict[str, object]:
+def _to_json(call: ApiCall, node: Node) -> dict[str, object]:
     view = call.backend.view()
     shape = shapes.node_to_json(node, view.cluster, call.backend.manager_health())
     return shape | _connectivity(view, node, find_gaps(view))
 
 
 def _connectivity(view: StoreView, node: Node, gaps: Gaps) -> dict[str, object]:
-    """A key of swarmlet's own, only for a node that has something to say in it."""
+    """The ``Connectivity`` key of a node that is behind NAT or cannot reach other nodes."""
     others = filter(None, map(view.node, gaps.get(node.id, ())))
     unreached = [{"Hostname": o.hostname, "Reason": gaps[node.id][o.id]} for o in others]
     if not (unreached or node.behind_nat):
@@ -59,12 +59,12 @@ async def list_nodes(call: ApiCall) -> ApiResponse:
 
 async def inspect_node(call: ApiCall) -> ApiResponse:
     """``GET /nodes/{id}``."""
-    return ApiResponse(_shape(call, find_node(await fresh_view(call), call.params["id"])))
+    return ApiResponse(_to_json(call, find_node(await fresh_view(call), call.params["id"])))
 
 
 async def update_node(call: ApiCall) -> ApiResponse:
-    """``POST /nodes/{id}/update``."""
-    call.backend.view()  # a node that is no manager says so before anything else
+    """``POST /nodes/{id}/update``: change a node's name, labels, role or availability."""
+    call.backend.view()  # fail first if this node is no manager
     version = call.object_version()
     spec = _spec_of(await call.body(NodeUpdate))
     raise_problems(node_problems(spec))
@@ -72,13 +72,16 @@ async def update_node(call: ApiCall) -> ApiResponse:
 
 
 async def _write(call: ApiCall, version: int, spec: NodeSpec) -> ApiResponse:
-    """Raises OutOfSequence, also when only what managers noted is news."""
+    """Commit a node's new spec and wait for its role.
+
+    Raises OutOfSequence on a concurrent write.
+    """
     view = await fresh_view(call)
     node = find_node(view, call.params["id"])
     require_unedited(view, node, version)
     if spec != node.spec:
         await call.backend.update_node(node.id, node.version, spec)
-    # The same spec again waits too: so a repeated command says whether the change is complete.
+    # An unchanged spec waits too, so that repeating a command shows whether the change is complete.
     if spec.role is not node.spec.role or spec == node.spec:
         await call.backend.wait_role(node.id, spec.role)
     return ApiResponse()
@@ -99,7 +102,7 @@ def _spec_of(requested: NodeUpdate) -> NodeSpec:
 
 
 async def transfer_leadership(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/nodes/{id}/lead``: have this manager lead the others."""
+    """``POST /swarmlet/nodes/{id}/lead``: make a manager the leader."""
     node = find_node(await fresh_view(call), call.params["id"])
     if node.role is not Role.MANAGER:
         raise FailedPrecondition(
@@ -107,7 +110,7 @@ async def transfer_leadership(call: ApiCall) -> ApiResponse:
         )
     await call.backend.transfer_leadership(node.id)
     with suppress(*UNCONFIRMED):
-        await call.backend.barrier()  # this manager may not have heard of the new leader yet
+        await call.backend.barrier()  # so that this manager reports the new leader
     return ApiResponse()
 
 

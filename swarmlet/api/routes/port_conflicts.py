@@ -20,31 +20,27 @@ from swarmlet.state.store import PortKey, StoreView, ingress_ports
 async def resolve_port_conflicts(
     backend: Backend, spec: ServiceSpec, old: Service | None = None
 ) -> tuple[ServiceSpec, list[str]]:
-    """The spec, no port of which the cluster will choose although a program has it; and warnings.
+    """The spec with its automatic ports moved off ports in use on the hosts, and warnings.
 
-    Raises FailedPrecondition for a port by which operators reach the nodes. What the ``old``
-    service has already is taken: its changes must go on working.
+    Raises FailedPrecondition for an ssh port. Ports that ``old`` already has are not checked.
     """
     new = _newly_taken(spec, old)
     old_ports = _allocated_ports(old) if old else {}
-    open_ = any(_is_open(port) and _target(port) not in old_ports for port in spec.ports)
-    hosts = await _hosts(backend) if new or open_ else []
+    needs_port = any(_is_automatic(port) and _target(port) not in old_ports for port in spec.ports)
+    hosts = await _hosts(backend) if new or needs_port else []
     occupied = {(listener.protocol, listener.port) for host in hosts for listener in host.listeners}
     spec = with_free_ports(backend.view(), spec, old_ports, occupied)
     return spec, _warn_or_refuse(spec, new, hosts)
 
 
 async def check_rollback(backend: Backend, spec: ServiceSpec, old: Service | None) -> list[str]:
-    """Warnings for a return to an earlier spec: programs may have got its ports since then.
-
-    Raises FailedPrecondition for a port by which operators reach the nodes.
-    """
+    """Port warnings for a rollback to ``spec``. Raises FailedPrecondition for an ssh port."""
     new = _newly_taken(spec, old)
     return _warn_or_refuse(spec, new, await _hosts(backend) if new else [])
 
 
 def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
-    """The ports that a spec takes at an address where the ``old`` service does not have them."""
+    """The ports that ``spec`` publishes at an address where the ``old`` service does not."""
     ports = set(ingress_ports(spec.ports))
     if old is None:
         return ports
@@ -76,7 +72,7 @@ def _refusal(conflict: PortConflict) -> FailedPrecondition:
 
 
 async def list_port_conflicts(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/port-conflicts``: of all services, as it is now."""
+    """``GET /swarmlet/port-conflicts``: the current port conflicts of all services."""
     view = await fresh_view(call)
     services = [s for s in view.services() if s.ports and OVERRIDE.name not in s.spec.labels]
     hosts = await _hosts(call.backend) if any(ingress_ports(s.ports) for s in services) else []
@@ -102,34 +98,29 @@ def _conflicts(
 
 async def _hosts(backend: Backend) -> list[HostListeners]:
     by_node = await backend.listeners()
-    nodes = (
-        (backend.view().node(ident), node_listeners) for ident, node_listeners in by_node.items()
-    )
     return [
-        HostListeners(node.hostname or node.id, node.status.addr, node_listeners)
-        for node, node_listeners in nodes
-        if node
+        HostListeners(node.hostname or node.id, node.status.addr, listeners)
+        for ident, listeners in by_node.items()
+        if (node := backend.view().node(ident))
     ]
 
 
-# --- ports that the cluster chooses -------------------------------------------------------------
-
-#: Ports that a service got for its own, by protocol and target; whether its spec names them.
+# A service's automatic ports by protocol and target, each with whether its spec names it.
 AllocatedPorts = dict[PortKey, tuple[int, bool]]
 
 
 def with_free_ports(
     view: StoreView, spec: ServiceSpec, old_ports: AllocatedPorts, occupied: Collection[PortKey]
 ) -> ServiceSpec:
-    """Name other ports than the ``occupied`` ones that the state machine would choose.
+    """The spec with explicit ports wherever the automatic choice would be an ``occupied`` port.
 
-    It knows nothing of hosts' programs. Where it chooses well, the spec stays as it was asked for.
+    The state machine, which assigns automatic ports, has no data on the hosts' listeners.
     """
     own_ports = set(ingress_ports(spec.ports))
     ports: list[PortConfig] = []
     for port in spec.ports:
         number, protocol = 0, port.protocol or "tcp"
-        if _is_open(port):
+        if _is_automatic(port):
             before, was_explicit = old_ports.get(_target(port), (0, False))
             free = (
                 n
@@ -156,7 +147,7 @@ def _allocated_ports(old: Service) -> AllocatedPorts:
     }
 
 
-def _is_open(port: PortConfig) -> bool:
+def _is_automatic(port: PortConfig) -> bool:
     return not port.published_port and port.publish_mode != "host"
 
 

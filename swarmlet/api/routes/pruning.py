@@ -1,7 +1,7 @@
 """Prunes the engine's objects one by one, and keeps those that the cluster uses.
 
-The engine's own prune cannot be told that: by label it spares only what has all the labels that are
-named, ours and the user's together (moby, ``MatchKVList``).
+The engine's own prune cannot do that: it spares only objects that have all the excluded labels,
+ours and the user's together (moby, ``MatchKVList``).
 """
 
 from collections.abc import Mapping
@@ -19,18 +19,18 @@ from swarmlet.runtime.clock import SECOND
 
 Json = dict[str, Any]
 
-#: The engine's own networks. Podman has no filter for them.
+# The engine's predefined networks. Podman has no filter for them.
 _PREDEFINED: Final = frozenset({"bridge", "host", "none"})
 
 
 async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[Json]:
-    """What the engine has of a kind of objects."""
-    answer = await call.request_engine("GET", f"{path}?{urlencode(query)}")
-    return msgspec.json.decode(answer.body, type=list[Json])
+    """Fetch a list of objects, such as containers or images, from the engine."""
+    response = await call.request_engine("GET", f"{path}?{urlencode(query)}")
+    return msgspec.json.decode(response.body, type=list[Json])
 
 
 class Pruner:
-    """One prune: what a client means by it, and the engine that it is about."""
+    """Removes engine objects that match the filters of one prune request."""
 
     def __init__(
         self, call: ApiCall, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS
@@ -40,13 +40,10 @@ class Pruner:
         self._cutoff = filters.parse_until(self.filters, call.backend.now())
 
     async def try_remove(
-        self, path: str, labels: Mapping[str, str] | None, created: int = 0
+        self, path: str, labels: Mapping[str, str] | None, created_ns: int = 0
     ) -> bool:
-        """Remove an object, if it is meant and nothing uses it; whether it went.
-
-        ``created`` is in nanoseconds since the epoch.
-        """
-        if created > self._cutoff or filters.excluded_by_labels(labels or {}, self.filters):
+        """Remove an object if it matches and is unused; return whether it was removed."""
+        if created_ns > self._cutoff or filters.excluded_by_labels(labels or {}, self.filters):
             return False
         try:
             await self._call.request_engine("DELETE", path)
@@ -58,11 +55,11 @@ class Pruner:
 
 
 async def prune_containers(call: ApiCall) -> ApiResponse | None:
-    """``POST /containers/prune``: stopped ones, but for those that tasks will be started in."""
+    """``POST /containers/prune``: remove stopped containers, except those of live tasks."""
     if call.backend.local_state().state == "inactive":
         return None
-    pruning = Pruner(call)
-    await call.engine.versions()  # its dialect is known from then on
+    pruner = Pruner(call)
+    await call.engine.versions()  # detects the engine's dialect
     stopped = msgspec.json.encode({"status": call.engine.dialect.stopped_states}).decode()
     candidates = await list_engine_objects(
         call, "/containers/json", all="1", size="1", filters=stopped
@@ -72,7 +69,7 @@ async def prune_containers(call: ApiCall) -> ApiResponse | None:
         container
         for container in candidates
         if convert.task_id_of(container) not in live_tasks
-        and await pruning.try_remove(
+        and await pruner.try_remove(
             f"/containers/{container['Id']}", container["Labels"], container["Created"] * SECOND
         )
     ]
@@ -82,14 +79,14 @@ async def prune_containers(call: ApiCall) -> ApiResponse | None:
 
 
 async def prune_engine_networks(call: ApiCall) -> list[str]:
-    """The names of the engine's unused networks, which are removed: no copies of overlays."""
-    pruning = Pruner(call)
+    """Remove the engine's unused networks, except copies of overlays; return their names."""
+    pruner = Pruner(call)
     return [
         network["Name"]
         for network in await list_engine_objects(call, "/networks")
         if network["Name"] not in _PREDEFINED
         and not network_shapes.is_local_overlay(network)
-        and await pruning.try_remove(
+        and await pruner.try_remove(
             f"/networks/{network['Id']}",
             network["Labels"],
             convert.parse_instant(network["Created"]),
@@ -98,26 +95,25 @@ async def prune_engine_networks(call: ApiCall) -> list[str]:
 
 
 class _PruneExclusions(msgspec.Struct, rename="pascal"):
-    """What our own command line adds to a prune: names of images that stay."""
+    """The body that swarmlet's command line adds to a prune: names of images to keep."""
 
     keep: frozenset[str] = frozenset()
 
 
 async def prune_images(call: ApiCall) -> ApiResponse | None:
-    """``POST /images/prune``: the engine's, but for names by which containers know their images.
+    """``POST /images/prune``: prune in the engine, then restore the tags that containers use.
 
-    The engine leaves an image that a container has, and of its names only one. A task that is
-    started again asks for it by name, and not every image is in a registry.
+    The engine keeps only one tag of an image in use, but a restarted task needs its own tag.
     """
     if (raw := await call.raw_body()) and (keep := bodies.decode_body(raw, _PruneExclusions).keep):
-        return await _images_but(call, keep)
+        return await _prune_images_except(call, keep)
     if call.backend.local_state().state == "inactive":
         return None
-    protected = await _other_names(call)
+    protected = await _tags_in_use(call)
     if not protected:
         return None
-    answer = await call.request_engine("POST", f"/images/prune?{urlencode(call.query)}")
-    report = msgspec.json.decode(answer.body, type=Json)
+    response = await call.request_engine("POST", f"/images/prune?{urlencode(call.query)}")
+    report = msgspec.json.decode(response.body, type=Json)
     deleted = report["ImagesDeleted"] or []
     for name in [entry["Untagged"] for entry in deleted if entry.get("Untagged") in protected]:
         repository, _, tag = name.rpartition(":")
@@ -142,19 +138,19 @@ class _Disk(msgspec.Struct, rename="pascal"):
     images: list[_Image] | None = None
 
 
-async def _images_but(call: ApiCall, keep: frozenset[str]) -> ApiResponse:
-    """Remove every unused image that has none of these names: tasks may come that need them."""
-    pruning = Pruner(call, filters.PRUNE_FILTERS | {"dangling"})
+async def _prune_images_except(call: ApiCall, keep: frozenset[str]) -> ApiResponse:
+    """Remove every unused image that has none of the names in ``keep``."""
+    pruner = Pruner(call, filters.PRUNE_FILTERS | {"dangling"})
     # Newer versions may leave the list of images out.
     listing = replace(call, version=min(call.version, (1, 51)))
-    answer = await listing.request_engine("GET", "/system/df")
+    response = await listing.request_engine("GET", "/system/df")
     removed: list[_Image] = []
-    for image in msgspec.json.decode(answer.body, type=_Disk).images or ():
+    for image in msgspec.json.decode(response.body, type=_Disk).images or ():
         tags = [name for name in image.repo_tags or () if name != "<none>:<none>"]
         if image.containers > 0 or not keep.isdisjoint([*tags, *(image.repo_digests or ())]):
             continue
         outcomes = [
-            await pruning.try_remove(
+            await pruner.try_remove(
                 f"/images/{quote(name, safe='/:')}", image.labels, image.created * SECOND
             )
             for name in tags or [image.id]
@@ -166,8 +162,8 @@ async def _images_but(call: ApiCall, keep: frozenset[str]) -> ApiResponse:
     return ApiResponse({"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed})
 
 
-async def _other_names(call: ApiCall) -> dict[str, str]:
-    """The names by which containers know images that have several, and these images."""
+async def _tags_in_use(call: ApiCall) -> dict[str, str]:
+    """The tags that containers use of images with several tags, each with its image ID."""
     in_use = {
         container["Image"]
         for container in await list_engine_objects(call, "/containers/json", all="1")

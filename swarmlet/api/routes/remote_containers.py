@@ -1,11 +1,7 @@
-"""Containers of tasks on other nodes: ``/containers/{ref}/…`` and ``/exec/{id}/…``.
+"""Routes ``/containers/{ref}/…``, ``/exec/{id}/…`` and ``/swarmlet/nodes/{ref}/…`` to other nodes.
 
-On a manager, a task's identifier, its full name, and its container's identifier name its
-container, wherever it is; requests about it go to its node's engine (docs/design/api.md). The life
-of a container is its task's, so nothing that ends or changes it is passed on. Workers know their
-own containers only.
-
-``/swarmlet/nodes/{ref}/…`` is asked of a node itself.
+On a manager, a task's ID, its full name and its container's ID all name the container, on any node
+(docs/design/api.md). Requests that would stop or change a task's container are not routed.
 """
 
 from collections import OrderedDict
@@ -21,48 +17,48 @@ from swarmlet.model.objects import Task
 from swarmlet.state.lookup import find_node
 from swarmlet.state.store import StoreView
 
-#: Commands whose node is remembered. Clients ask for theirs within moments.
-_REMEMBERED: Final = 10_000
+# The most exec IDs whose node is cached. Clients use an ID within moments.
+_MAX_EXECS: Final = 10_000
 
 
 class ProxyTarget(NamedTuple):
-    """Where something is, and its path there. ``node_id`` is "" on this node."""
+    """The node and path to which a request is forwarded. ``node_id`` is "" for this node."""
 
     node_id: str
     path: str
 
     @property
     def creates_exec(self) -> bool:
-        """Whether a POST makes a command (``docker exec``), which has an identifier of its own."""
+        """Whether a POST to this path creates an exec instance (``docker exec``)."""
         return self.path.startswith("/containers/") and self.path.endswith("/exec")
 
 
 class ContainerRouter:
-    """Knows on which node's engine a path is to be asked."""
+    """Finds the node whose engine must handle a request."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._commands: OrderedDict[str, str] = OrderedDict()
+        self._exec_nodes: OrderedDict[str, str] = OrderedDict()
 
     def resolve(self, segments: tuple[str, ...]) -> ProxyTarget | None:
-        """Where a path leads, if it is about a task's container; else None."""
+        """The target of a request about a task's container or exec; None for other requests."""
         if len(segments) != 3:
             return None
         kind, ref, action = segments
         if action not in MAY_ASK.get(kind, ()):
             return None
         if kind == "exec":
-            exec_target = self._commands.get(ref)
+            exec_target = self._exec_nodes.get(ref)
             return ProxyTarget(exec_target, f"/exec/{ref}/{action}") if exec_target else None
         task = self.find_task(ref)
         if task is None or not ENGINE_ID.fullmatch(task.container_id):
-            return None  # it is a path's part
+            return None  # the ID becomes part of a path
         is_local = task.node_id == self._backend.local_state().node_id
         path = f"/containers/{task.container_id}/{action}"
         return ProxyTarget("" if is_local else task.node_id, path)
 
     def resolve_node_path(self, method: str, segments: tuple[str, ...]) -> ProxyTarget | None:
-        """Where ``/swarmlet/nodes/{ref}/…`` leads: what a node's own API is asked; else None.
+        """The target of a ``/swarmlet/nodes/{ref}/…`` request to a node's own API; else None.
 
         Raises NotFound, NotASwarmManager.
         """
@@ -75,26 +71,23 @@ class ContainerRouter:
         return ProxyTarget("" if node.id == self._backend.local_state().node_id else node.id, path)
 
     def find_task(self, ref: str) -> Task | None:
-        """The task that a container's reference means, on a manager.
-
-        See :func:`find_container_task`.
-        """
+        """The task that a container reference names; None on a node that is no manager."""
         try:
             return find_container_task(self._backend.view(), ref)
         except (NotASwarmManager, Unavailable):
             return None
 
     def record_exec(self, body: bytes, node_id: str) -> None:
-        """A node's engine answered the wish for a command with its identifier."""
+        """Cache the node of a new exec instance, given the engine's response to its creation."""
         try:
             ident = msgspec.json.decode(body, type=_Created).Id
         except msgspec.MsgspecError:
             return
         if not ENGINE_ID.fullmatch(ident):
             return
-        self._commands[ident] = node_id
-        while len(self._commands) > _REMEMBERED:
-            self._commands.popitem(last=False)
+        self._exec_nodes[ident] = node_id
+        while len(self._exec_nodes) > _MAX_EXECS:
+            self._exec_nodes.popitem(last=False)
 
 
 class _Created(msgspec.Struct):
@@ -102,12 +95,12 @@ class _Created(msgspec.Struct):
 
 
 def is_inspection(segments: tuple[str, ...]) -> bool:
-    """Whether a path shows all of one container."""
+    """Whether a path is ``/containers/{ref}/json``."""
     return len(segments) == 3 and (segments[0], segments[2]) == ("containers", "json")
 
 
 def find_container_task(view: StoreView, ref: str) -> Task | None:
-    """The task that a container's reference means: whole identifier, name, or container."""
+    """Find a task by its full ID, its full name, or its container's ID."""
     task_by_name = view.task(ref.rpartition(".")[2])  # a task's name ends with its identifier
     if task_by_name is not None and ref in {task_by_name.id, task_by_name.name}:
         return task_by_name

@@ -34,18 +34,18 @@ _F = TypeVar("_F", Secret, Config)
 _URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 
 
-#: What neither alphabet has, and padding before the end.
+# Matches a character outside both alphabets, or padding before the end.
 _NOT_BASE64: Final = re.compile(rb"[^A-Za-z0-9+/_=\r\n-]|=(?=[^=\r\n])")
 
 
 class _Data(msgspec.Struct, frozen=True, rename="pascal"):
-    """The part of a request that is not of the spec."""
+    """The ``Data`` field of a request, which is not part of the spec."""
 
     data: str = ""
 
 
 class FileObjectRoutes(Generic[_F]):
-    """The routes of one kind."""
+    """The routes for secrets, or for configs."""
 
     def __init__(
         self,
@@ -59,13 +59,13 @@ class FileObjectRoutes(Generic[_F]):
     ) -> None:
         self._find: Callable[[StoreView, str], _F] = find
         self._table: Callable[[StoreView], NamedTable[_F]] = table
-        self._read: Callable[[Json, str], _F] = decode
+        self._decode: Callable[[Json, str], _F] = decode
         self._problems: Callable[[_F], list[FieldProblem]] = problems
         self._put: Callable[[_F, int], AnyCommand] = put
         self._delete = delete
 
     async def list_all(self, call: ApiCall) -> ApiResponse:
-        """List them."""
+        """List the secrets or configs that match the filters."""
         criteria = filters.parse_filters(call.query.get("filters", ""), filters.OBJECT_FILTERS)
         objects = self._table(await fresh_view(call)).all()
         entries = (
@@ -75,26 +75,25 @@ class FileObjectRoutes(Generic[_F]):
         return await streaming.respond_json(call, json_stream.json_array(entries))
 
     async def create(self, call: ApiCall) -> ApiResponse:
-        """Create one."""
-        call.backend.view()  # a node that is no manager says so before anything else
-        new = await call.step(self._read, await call.parsed_body(), call.backend.new_id())
+        """Create a secret or config."""
+        call.backend.view()  # fail first if this node is no manager
+        new = await call.step(self._decode, await call.parsed_body(), call.backend.new_id())
         _refuse(await call.step(self._problems, new))
         await call.backend.propose(self._put(new, 0))
         return ApiResponse({"ID": new.id}, 201)
 
     async def inspect(self, call: ApiCall) -> ApiResponse:
-        """Show one."""
-        return ApiResponse(
-            shapes.file_to_json(self._find(await fresh_view(call), call.params["id"]))
-        )
+        """Return one secret (without its data) or config."""
+        stored = self._find(await fresh_view(call), call.params["id"])
+        return ApiResponse(shapes.file_to_json(stored))
 
     async def update(self, call: ApiCall) -> ApiResponse:
-        """Change the labels of one: nothing else of it ever changes."""
-        call.backend.view()  # a node that is no manager says so before anything else
+        """Update the labels of a secret or config; its name and data cannot change."""
+        call.backend.view()  # fail first if this node is no manager
         version = call.object_version()
         await call.raw_body()
         old = self._find(await fresh_view(call), call.params["id"])
-        new = await call.step(self._read, await call.parsed_body(), old.id)
+        new = await call.step(self._decode, await call.parsed_body(), old.id)
         same_data = not new.data or secrets.compare_digest(new.data, old.data)
         if new.spec.name != old.spec.name or not same_data:
             raise InvalidInput(
@@ -110,7 +109,7 @@ class FileObjectRoutes(Generic[_F]):
         return ApiResponse()
 
     async def remove(self, call: ApiCall) -> ApiResponse:
-        """Remove one."""
+        """Remove a secret or config, unless it is in use."""
         stored = self._find(view := await fresh_view(call), call.params["id"])
         if isinstance(stored, Secret):
             require_secret_unneeded(view, stored)
@@ -120,7 +119,10 @@ class FileObjectRoutes(Generic[_F]):
 
 
 def _require_no_kept_task(view: StoreView, stored: Secret | Config) -> None:
-    """A deployment keeps tasks whose file has a twin under another name, as long as both exist."""
+    """Refuse to remove a file that running tasks use although their service names another.
+
+    A deployment keeps a task whose file was replaced by an identical one under another name.
+    """
     for service in view.services():
         container, status = service.spec.task_template.container, service.update_status
         if not (container.secrets or container.configs) or stored.id in _file_ids(container):
@@ -141,13 +143,11 @@ def _file_ids(container: ContainerSpec) -> set[str]:
 
 def _refuse(problems: list[FieldProblem]) -> None:
     if problems:
-        raise InvalidInput(
-            messages.INVALID_ARGUMENT + "; ".join(str(problem) for problem in problems)
-        )
+        raise InvalidInput(messages.INVALID_ARGUMENT + "; ".join(map(str, problems)))
 
 
 def _data(raw: Json) -> bytes:
-    """The data of a request, in either alphabet of base64, with its padding or without."""
+    """Decode a request's data from standard or URL-safe base64, with or without padding."""
     encoded = bodies.convert(raw, _Data).data.encode()
     text = encoded.translate(_URL_SAFE, b"\r\n").rstrip(b"=")
     try:

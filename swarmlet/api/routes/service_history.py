@@ -24,8 +24,6 @@ from swarmlet.state.history import SpecChange, spec_changes
 from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
 
-# --- service history ----------------------------------------------------------------------------
-
 
 async def service_history(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/services/{id}/history``: the latest change first."""
@@ -34,31 +32,33 @@ async def service_history(call: ApiCall) -> ApiResponse:
     return await streaming.respond_json(call, _history(list(spec_changes(view, service)), view))
 
 
-def _history(steps: list[SpecChange], view: StoreView) -> Fragments:
-    """In time slices: a spec may have tens of thousands of labels, each a difference."""
+def _history(spec_history: list[SpecChange], view: StoreView) -> Fragments:
+    """Encode a history in time slices: a spec may have tens of thousands of changed labels."""
     yield b"["
-    for number, step in enumerate(steps):
+    for number, change in enumerate(spec_history):
         yield b"," if number else None
-        yield from json_object(_shape(step, view))
+        yield from json_object(_to_json(change, view))
     yield b"]"
 
 
-def _shape(step: SpecChange, view: StoreView) -> Json:
-    """``Differences`` is null where a spec on either side is not kept any more."""
-    revision = step.revision
-    changes = _differences(step)
+def _to_json(change: SpecChange, view: StoreView) -> Json:
+    """A history entry. ``Differences`` is null if the old or new spec is no longer stored."""
+    revision = change.revision
+    differences = _differences(change)
     return {
         "Version": {"Index": revision.version},
         "At": shapes.rfc3339(revision.at),
-        "Action": "create" if step.created else "rollback" if revision.reason else "update",
+        "Action": "create" if change.created else "rollback" if revision.reason else "update",
         "Reason": revision.reason,
         "Author": author_to_json(revision.author, view),
-        "Differences": None if changes is None else json_array(map(difference_to_json, changes)),
+        "Differences": None
+        if differences is None
+        else json_array(map(difference_to_json, differences)),
     }
 
 
 def author_to_json(author: Author, view: StoreView) -> Json:
-    """Who asked for a change; None for the cluster itself."""
+    """The author of a change as JSON; None if the cluster made the change itself."""
     if author == THE_CLUSTER:
         return None
     node = view.node(author.node_id)
@@ -73,14 +73,14 @@ def author_to_json(author: Author, view: StoreView) -> Json:
     }
 
 
-def _differences(step: SpecChange) -> Iterator[FieldDiff] | None:
-    if step.after is None or (step.before is None and not step.created):
+def _differences(change: SpecChange) -> Iterator[FieldDiff] | None:
+    if change.after is None or (change.before is None and not change.created):
         return None
-    return spec_differences(step.before, step.after)
+    return spec_differences(change.before, change.after)
 
 
 def spec_differences(before: ServiceSpec | None, after: ServiceSpec) -> Iterator[FieldDiff]:
-    """The fields in which two specs differ, as the API spells them."""
+    """The fields in which two specs differ, with the API's field names."""
     old = comparable(shapes.service_spec_to_json(before)) if before else None
     return diff_specs(old, comparable(shapes.service_spec_to_json(after)))
 
@@ -92,41 +92,38 @@ def difference_to_json(difference: FieldDiff) -> Json:
 
 def spec_at_version(view: StoreView, service: Service, version: int) -> ServiceSpec:
     """The spec that a service had from a version on. Raises NotFound."""
-    for step in spec_changes(view, service):
-        if step.revision.version == version and step.after is not None:
-            return step.after
+    for change in spec_changes(view, service):
+        if change.revision.version == version and change.after is not None:
+            return change.after
     raise NotFound(
         f"version {version} of service {service.spec.name} is not known",
         advice=f"swarmlet service history {service.spec.name} lists the known versions",
     )
 
 
-# --- callers ------------------------------------------------------------------------------------
-# Who is at the other end of a connection: the author of a change.
-#
-# No proof: whoever may open the socket is root on this machine, and can be anybody.
+# The author of a change is informational only: any user of the socket is root on this machine.
 
 #: Process, user and group of a unix socket's peer (struct ucred, unix(7)).
 _CREDENTIALS: Final = struct.Struct("=iII")
 
-#: What a process has as its login that nobody logged in for.
+# The login UID of a process that no login session started.
 _NO_LOGIN: Final = 2**32 - 1
 
-#: Characters of a client's name for itself. Browsers send some 120, Docker's clients 40.
+# The most characters kept of a User-Agent. Browsers send about 120, Docker's clients 40.
 _PROGRAM_CHARS: Final = 120
 
-#: Seconds for a user's name: one from a directory (LDAP) must not hold up a write.
-_NAME_WITHIN: Final = 0.3
+# Timeout in seconds for a user name lookup: a slow directory (LDAP) must not delay a write.
+_LOOKUP_TIMEOUT: Final = 0.3
 
-#: One at a time, for the same reason: threads that wait for a directory are not ours to end.
+# One lookup at a time: a thread that waits for a directory cannot be cancelled.
 _LOOKUP_LIMITER: Final = trio.CapacityLimiter(1)
 
-#: Names of users, as they were when they were first told.
+# A cache of user names by UID.
 _names: Final[dict[int, str]] = {0: "root"}
 
 
 class _Process(NamedTuple):
-    """Whose process is at the other end, and who logged in to start it (sudo keeps that)."""
+    """The peer process of a socket: its PID, its UID, and its login UID, which sudo keeps."""
 
     pid: int
     uid: int
@@ -134,7 +131,7 @@ class _Process(NamedTuple):
 
 
 async def identify_author(call: ApiCall) -> Author:
-    """Who asks for a change of a service, and with which program."""
+    """Identify the user or client, and the program, that sent a request."""
     program = call.exchange.request.header(b"user-agent")[:_PROGRAM_CHARS]
     caller = await _identify_caller(call.exchange.connection)
     return replace(caller, program=program, node_id=call.backend.local_state().node_id)
@@ -160,15 +157,15 @@ def _process(stream: trio.abc.Stream) -> _Process | None:
     pid, uid, _ = _CREDENTIALS.unpack(credentials)
     try:
         login = int(Path(f"/proc/{pid}/loginuid").read_bytes())
-    except (OSError, ValueError):  # it has ended, or this kernel keeps no such record
+    except (OSError, ValueError):  # the process has exited, or the kernel has no login UIDs
         login = _NO_LOGIN
     return _Process(pid, uid, login)
 
 
 async def _name(uid: int) -> str:
-    """A user's name; ``uid 1005`` where nobody says it in time."""
+    """A user's name; ``uid 1005`` if the lookup fails or times out."""
     if uid not in _names:
-        with trio.move_on_after(_NAME_WITHIN), suppress(KeyError):
+        with trio.move_on_after(_LOOKUP_TIMEOUT), suppress(KeyError):
             user = await trio.to_thread.run_sync(
                 pwd.getpwuid, uid, abandon_on_cancel=True, limiter=_LOOKUP_LIMITER
             )

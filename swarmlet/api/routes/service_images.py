@@ -1,4 +1,4 @@
-"""The image of a service: whether nodes can run it, where its digest is from, and its login."""
+"""Checks a service's image for platform support, pins its digest, and renews its registry login."""
 
 from typing import Final
 from urllib.parse import quote
@@ -20,12 +20,15 @@ from swarmlet.state import formats
 from swarmlet.state.commands import PutService
 from swarmlet.state.lookup import find_service
 
-#: Seconds for a registry to resolve a tag that is in the cache too. Clients wait five.
+# Timeout in seconds for a registry to resolve a tag that is also cached. Clients wait five.
 REGISTRY_PATIENCE: Final = 4.5
 
 
 async def ask_registry(call: ApiCall, image: str) -> Json:
-    """What its registry says of an image, asked with the caller's login. Raises SwarmletError."""
+    """Fetch an image's descriptor from its registry with the caller's login.
+
+    Raises SwarmletError.
+    """
     auth = call.exchange.request.header(b"x-registry-auth")
     path = f"/distribution/{quote(image, safe='/:@')}/json"
     with trio.move_on_after(REGISTRY_PATIENCE):
@@ -37,25 +40,25 @@ async def ask_registry(call: ApiCall, image: str) -> Json:
 async def check_image(
     call: ApiCall, spec: ServiceSpec, old: Service | None
 ) -> tuple[ServiceSpec, list[str]]:
-    """The spec to store, and warnings of its image. Raises FailedPrecondition."""
+    """Check a spec's image; return the spec to store, and warnings. Raises FailedPrecondition."""
     image, view = spec.template.container.image, call.backend.view()
-    notices: list[str] = []
+    warnings: list[str] = []
     before = old.spec.template.container.image if old else ""
     if view.images and image != before and (stored := view.images.resolve(image)):
         reference = ImageReference.parse(image)
         if stored.cached and not reference.digest:
-            spec, notices = await _pin_without_registry(call, spec, before, stored.digest)
+            spec, warnings = await _pin_without_registry(call, spec, before, stored.digest)
         elif not stored.cached and reference.tag in stored.tags and reference.registry != HUB:
-            notices = [f"image {reference.name}:{reference.tag}: {FROM_STORE}"]
-    notices += images.check_copies(call.backend.view(), spec, old)
+            warnings = [f"image {reference.name}:{reference.tag}: {FROM_STORE}"]
+    warnings += images.check_copies(call.backend.view(), spec, old)
     required = call.flag("requirePlatform")
-    return spec, notices + check_platform(call.backend.view(), spec, old, required=required)
+    return spec, warnings + check_platform(call.backend.view(), spec, old, required=required)
 
 
 async def _pin_without_registry(
     call: ApiCall, spec: ServiceSpec, before: str, cached_digest: str
 ) -> tuple[ServiceSpec, list[str]]:
-    """Clients leave a tag as it is when its registry fails, but the cache needs a digest."""
+    """Pin a tag to its current or cached digest if the registry fails: the cache needs a digest."""
     image = spec.template.container.image
     reference, current = ImageReference.parse(image), ImageReference.parse(before)
     keeps_digest = bool(current.digest) and current._replace(digest="") == reference
@@ -80,7 +83,7 @@ async def _pin_without_registry(
 
 
 async def preview_platform(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/check-platform``: refuses or warns as a write would."""
+    """``POST /swarmlet/services/check-platform``: check an image's platforms without a write."""
     spec = await call.body(ServiceSpec)
     view = await fresh_view(call)
     old = view.service_by_name(spec.name) if spec.name else None
@@ -89,7 +92,7 @@ async def preview_platform(call: ApiCall) -> ApiResponse:
 
 
 async def renew_login(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/{id}/login``: takes ``X-Registry-Auth``, and is no update."""
+    """``POST /swarmlet/services/{id}/login``: store ``X-Registry-Auth`` without an update."""
     await retry_on_conflict(lambda: _write_login(call))
     return ApiResponse(status=204)
 

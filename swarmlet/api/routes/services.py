@@ -1,4 +1,4 @@
-"""``/services``."""
+"""``/services``: lists, inspects, creates, updates and removes services."""
 
 from collections.abc import Iterator
 from operator import attrgetter
@@ -50,17 +50,17 @@ from swarmlet.state.commands import DeleteService, PutService
 from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
 
-#: Tries of an update: another one may make progress at that moment.
+# Attempts of an update: the progress of a running update may conflict with the write.
 _TRIES: Final = 3
 
-#: The word of the Engine API for the spec before the present one.
+# The Engine API's ``rollback`` value for the previous spec.
 _PREVIOUS: Final = "previous"
 
 
-#: The API version that services' swap came with.
+# The API version that added swap limits for services.
 _HAS_SWAP: Final = (1, 52)
 
-#: Services as lists show them, encoded: many lists are read between two changes of a service.
+# A cache of encoded list entries: many lists are read between two changes of a service.
 _LIST_CACHE: Final = WeakKeyDictionary[Service, bytes]()
 
 
@@ -78,15 +78,14 @@ def _list_entries(
     for service in sorted(filters.filter_services(view, criteria), key=attrgetter("id")):
         encoded = _list_entry(service, view)
         if with_status:
-            status = msgspec.json.encode(
-                (yield from service_status.task_counts_to_json(service, view))
-            )
+            counts = yield from service_status.task_counts_to_json(service, view)
+            status = msgspec.json.encode(counts)
             encoded = b'%s,"ServiceStatus":%s}' % (encoded.removesuffix(b"}"), status)
         yield msgspec.Raw(encoded)
 
 
 def _list_entry(service: Service, view: StoreView) -> bytes:
-    """Only the service itself counts: networks keep their subnets."""
+    """A service's encoded list entry, cached per service: networks never change their subnets."""
     encoded = _LIST_CACHE.get(service)
     if encoded is None:
         encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.service_to_json(service, view))
@@ -94,7 +93,7 @@ def _list_entry(service: Service, view: StoreView) -> bytes:
 
 
 async def inspect_service(call: ApiCall) -> ApiResponse:
-    """``GET /services/{id}``; with ``health=true``, which Docker has not, how it stands."""
+    """``GET /services/{id}``; ``health=true``, a swarmlet extension, adds the service's health."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     response = shapes.service_to_json(
@@ -111,7 +110,7 @@ async def inspect_service(call: ApiCall) -> ApiResponse:
 
 
 async def _live_notes(call: ApiCall, service: Service) -> tuple[tuple[str, str], ...]:
-    """The notes that do not follow from the state alone."""
+    """The notes for ``service why`` that need more than the replicated state."""
     risks = list(service_risks(call.backend.view(), service, call.backend.now()))
     return (*(("volume", line) for line in risks), *await call.backend.service_notes(service))
 
@@ -119,7 +118,7 @@ async def _live_notes(call: ApiCall, service: Service) -> tuple[tuple[str, str],
 async def create_service(call: ApiCall) -> ApiResponse:
     """``POST /services/create``."""
     backend = call.backend
-    backend.view()  # a node that is no manager says so before anything else
+    backend.view()  # fail first if this node is no manager
     ident = backend.new_id()
     spec = _with_default_name(await call.body(ServiceSpec), ident, backend.view())
     raise_problems(await call.step(spec_problems, spec))
@@ -128,11 +127,11 @@ async def create_service(call: ApiCall) -> ApiResponse:
     network_fields = await call.body(RequestedNetworks)
     spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
     spec = await with_network_ids(call, without_promotion(spec))
-    spec, of_image = await service_images.check_image(call, spec, None)
+    spec, image_warnings = await service_images.check_image(call, spec, None)
     spec, notices = await port_conflicts.resolve_port_conflicts(backend, spec)
-    notices += of_image
-    asked, spec = spec, scaling_edits.initial_spec(spec)
-    notices += scaling_edits.edit_warnings(backend.view(), asked, spec)
+    notices += image_warnings
+    submitted, spec = spec, scaling_edits.initial_spec(spec)
+    notices += scaling_edits.edit_warnings(backend.view(), submitted, spec)
     service = Service(
         id=ident, spec=shapes.strip_client_defaults(spec), registry_auth=_registry_auth(call)
     )
@@ -146,7 +145,7 @@ async def create_service(call: ApiCall) -> ApiResponse:
 
 
 def _with_default_name(spec: ServiceSpec, ident: str, view: StoreView) -> ServiceSpec:
-    """The spec with a name, if only one that says nothing."""
+    """The spec with a generated name, if it has none."""
     if spec.name:
         return spec
     name = generate_name(ident)
@@ -155,8 +154,8 @@ def _with_default_name(spec: ServiceSpec, ident: str, view: StoreView) -> Servic
 
 
 async def update_service(call: ApiCall) -> ApiResponse:
-    """``POST /services/{id}/update``: replaces the whole spec, or goes back to the previous one."""
-    call.backend.view()  # a node that is no manager says so before anything else
+    """``POST /services/{id}/update``: replace the whole spec, or roll back to an earlier one."""
+    call.backend.view()  # fail first if this node is no manager
     version = call.object_version()
     rollback = _rollback(call)
     requested = await call.body(ServiceSpec)
@@ -169,19 +168,15 @@ async def update_service(call: ApiCall) -> ApiResponse:
 async def _write(
     call: ApiCall, version: int, requested: ServiceSpec, author: Author, rollback: str
 ) -> ApiResponse:
-    """Raises OutOfSequence, also when only the progress of an update is news."""
+    """Validate and commit an update or rollback. Raises OutOfSequence on a concurrent write."""
     view = await fresh_view(call)
     service = _unedited_service(view, call.params["id"], version)
     reason, notices = "", list[str]()
     if rollback:
-        reason = (
-            MANUAL_ROLLBACK if rollback == _PREVIOUS else f"{MANUAL_ROLLBACK} to version {rollback}"
-        )
-        revision_spec = (
-            None
-            if rollback == _PREVIOUS
-            else service_history.spec_at_version(view, service, int(rollback))
-        )
+        reason, revision_spec = MANUAL_ROLLBACK, None
+        if rollback != _PREVIOUS:
+            reason = f"{MANUAL_ROLLBACK} to version {rollback}"
+            revision_spec = service_history.spec_at_version(view, service, int(rollback))
         changed = with_previous_spec(service, call.backend.now(), revision_spec, reason)
         changed = fallback.with_fallback(view, service, changed, call.backend.now())
         spec = changed.spec
@@ -202,17 +197,17 @@ async def _write(
             requested, network_fields, service.spec, call.backend.view()
         )
         requested = await with_network_ids(call, requested)
-        requested, of_image = await service_images.check_image(call, requested, service)
+        requested, image_warnings = await service_images.check_image(call, requested, service)
         requested, notices = await port_conflicts.resolve_port_conflicts(
             call.backend, requested, service
         )
-        notices += of_image
+        notices += image_warnings
         view = call.backend.view()
         service = _unedited_service(view, service.id, version)  # it may have been autoscaled since
-        spec, asked = requested, shapes.strip_client_defaults(requested)
-        asked = await call.step(shapes.keep_unchanged_parts, asked, service.spec)
-        stored, scaling = scaling_edits.edited_spec(service, asked, call.backend.now())
-        notices += scaling_edits.edit_warnings(view, asked, stored, service.spec)
+        spec, submitted = requested, shapes.strip_client_defaults(requested)
+        submitted = await call.step(shapes.keep_unchanged_parts, submitted, service.spec)
+        stored, scaling = scaling_edits.edited_spec(service, submitted, call.backend.now())
+        notices += scaling_edits.edit_warnings(view, submitted, stored, service.spec)
         changed = with_new_spec(service, stored, view, call.backend.now())
         changed = replace(changed, registry_auth=_auth_of_update(call, service), scaling=scaling)
     if (auth := _registry_auth(call)) and logins.is_same_registry(requested, spec):
@@ -231,7 +226,7 @@ async def _write(
 
 
 def _changed_volumes(service: Service, new: ServiceSpec) -> list[str]:
-    """Until an update is complete, some tasks still have the mounts of the previous spec."""
+    """Warnings about changed volumes, also against the previous spec if tasks still run it."""
     in_use = [service.spec]
     if service.previous_spec and (in_progress(service) or is_paused(service)):
         in_use.append(service.previous_spec)
@@ -239,7 +234,7 @@ def _changed_volumes(service: Service, new: ServiceSpec) -> list[str]:
 
 
 def _unedited_service(view: StoreView, name: str, version: int) -> Service:
-    """Raises OutOfSequence if somebody has changed the service since a client read it."""
+    """Find a service. Raises OutOfSequence if it was edited since the client read ``version``."""
     service = find_service(view, name)
     if (service.written or service.version) != version:
         raise OutOfSequence(f"service {service.spec.name}")
@@ -247,22 +242,22 @@ def _unedited_service(view: StoreView, name: str, version: int) -> Service:
 
 
 def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
-    """The spec of a client that has no words for swap: what it cannot say stays as it was."""
+    """The requested spec with the old swap settings, for clients whose API version lacks them."""
     old_resources = old.task_template.resources or ResourceRequirements()
-    needs = requested.task_template.resources or ResourceRequirements()
-    swap, swappiness = needs.swap_bytes, needs.memory_swappiness
+    resources = requested.task_template.resources or ResourceRequirements()
+    swap, swappiness = resources.swap_bytes, resources.memory_swappiness
     if swap is None and requested.task_template.limits.memory_bytes:
         swap = old_resources.swap_bytes
     if swappiness is None:
         swappiness = old_resources.memory_swappiness
-    merged = replace(needs, swap_bytes=swap, memory_swappiness=swappiness)
-    if merged == needs:
+    merged = replace(resources, swap_bytes=swap, memory_swappiness=swappiness)
+    if merged == resources:
         return requested
     return replace(requested, task_template=replace(requested.task_template, resources=merged))
 
 
 def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
-    """Raise FailedPrecondition for what managers of an older release would leave out."""
+    """Raise FailedPrecondition for fields that managers of an older version would drop."""
     schedules.require_supported(view, spec)
     names = formats.dropped_fields(spec, view.format)
     if view.format < formats.V0_3 and ":" in spec.labels.get(ADDRESS.name, ""):
@@ -275,33 +270,30 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
 
 
 def spec_problems(spec: ServiceSpec) -> list[FieldProblem]:
-    """Everything that is wrong with a spec, constraints included (the scheduler reads those)."""
-    return service_problems(spec) + [
-        FieldProblem("TaskTemplate.Placement.Constraints", text)
-        for text in constraints.constraint_problems(
-            spec.task_template.effective_placement.constraints
-        )
-    ]
+    """All validation problems of a service spec, including its placement constraints."""
+    texts = constraints.constraint_problems(spec.task_template.effective_placement.constraints)
+    field = "TaskTemplate.Placement.Constraints"
+    return service_problems(spec) + [FieldProblem(field, text) for text in texts]
 
 
 async def _warnings(call: ApiCall, spec: ServiceSpec) -> list[str]:
     placement = spec.task_template.effective_placement
     ignored = await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec)
-    of_volumes = list(volume_warnings(call.backend.view(), spec))
-    of_spec = await call.step(service_warnings, spec)
-    of_spec += client_limits.warnings(call.backend.view(), spec)
-    return of_spec + constraints.preference_warnings(placement) + ignored + of_volumes
+    volume_notices = list(volume_warnings(call.backend.view(), spec))
+    spec_warnings = await call.step(service_warnings, spec)
+    spec_warnings += client_limits.warnings(call.backend.view(), spec)
+    return spec_warnings + constraints.preference_warnings(placement) + ignored + volume_notices
 
 
 async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:
-    """Raise NotAllowed for a service that wants power over hosts where no service may have it."""
-    powers = host_access.parse_host_access(spec.template.container.labels).privileged_labels
-    if not powers:
+    """Raise NotAllowed if a service requests host privileges that the cluster does not allow."""
+    privileges = host_access.parse_host_access(spec.template.container.labels).privileged_labels
+    if not privileges:
         return
     await fresh_view(call)
     if not host_access.is_allowed(require_cluster(call.backend).spec.labels):
         raise NotAllowed(
-            f"service {spec.name} asks for {', '.join(powers)}, which this swarm does not "
+            f"service {spec.name} asks for {', '.join(privileges)}, which this swarm does not "
             "allow; swarmlet update --allow-privileged allows it to everybody who can create "
             "services"
         )
@@ -318,18 +310,18 @@ async def remove_service(call: ApiCall) -> ApiResponse:
 
 
 def _deployment(call: ApiCall) -> str:
-    """The deployment of a stack that a write belongs to; "" if its client announced none."""
+    """The ID of the stack deployment that a write belongs to; "" if there is none."""
     return call.query.get("deployment", "")
 
 
 def _rollback(call: ApiCall) -> str:
-    """To which spec to go back: the previous one, that of a version (not Docker's), or "": none."""
-    word = call.query.get("rollback", "")
-    if word in {"", "none"}:
+    """The ``rollback`` parameter: "previous", a version (a swarmlet extension), or "" for none."""
+    value = call.query.get("rollback", "")
+    if value in {"", "none"}:
         return ""
-    if word != _PREVIOUS and not (word.isascii() and word.isdigit() and len(word) <= 20):
-        raise InvalidInput(f"unrecognized rollback option {word}")
-    return word
+    if value != _PREVIOUS and not (value.isascii() and value.isdigit() and len(value) <= 20):
+        raise InvalidInput(f"unrecognized rollback option {value}")
+    return value
 
 
 def _registry_auth(call: ApiCall) -> str:
@@ -337,7 +329,7 @@ def _registry_auth(call: ApiCall) -> str:
 
 
 def _auth_of_update(call: ApiCall, service: Service) -> str:
-    """The credentials for pulls: the client's, or those of the spec that it names."""
+    """The registry login after an update: from the request, or by ``registryAuthFrom``."""
     source = call.query.get("registryAuthFrom", "")
     if source not in {"", "spec", "previous-spec"}:
         raise InvalidInput(f"unsupported registryAuthFrom value: {source}")

@@ -23,8 +23,6 @@ from swarmlet.model.validate.specs import cluster_problems, raise_problems
 from swarmlet.security import ca_rotation, keyring
 from swarmlet.state.commands import PutCluster
 
-# --- swarm --------------------------------------------------------------------------------------
-
 
 class InitBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
     """``POST /swarm/init`` as clients send it."""
@@ -52,11 +50,11 @@ class JoinBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
     availability: str = ""
 
 
-def _availability(word: str) -> Availability:
+def _availability(text: str) -> Availability:
     try:
-        return Availability(word.lower()) if word else Availability.ACTIVE
+        return Availability(text.lower()) if text else Availability.ACTIVE
     except ValueError:
-        raise InvalidInput(f'invalid Availability: "{word}"') from None
+        raise InvalidInput(f'invalid Availability: "{text}"') from None
 
 
 async def inspect_swarm(call: ApiCall) -> ApiResponse:
@@ -66,7 +64,7 @@ async def inspect_swarm(call: ApiCall) -> ApiResponse:
 
 
 def _spec_with_autolock(body: InitBody) -> ClusterSpec:
-    """The new cluster's spec; clients say in two places that managers shall be locked."""
+    """The new cluster's spec, with autolock enabled if either of its two fields requests it."""
     spec = replace(body.spec, name=body.spec.name or "default")
     if not body.auto_lock_managers:
         return spec
@@ -74,10 +72,10 @@ def _spec_with_autolock(body: InitBody) -> ClusterSpec:
 
 
 def _pools(body: InitBody) -> tuple[str, ...]:
-    """Where the cluster's networks get their addresses.
+    """The address pools for the new cluster's networks.
 
-    As in Swarm, the default is shown unless a client asks for an empty one, as the stock one does.
-    A cluster that goes on has its pools: not to name any is no wish to change them.
+    As in Swarm, an absent list means the default pools, and an empty list stays empty. With
+    ``ForceNewCluster``, an absent list keeps the existing pools.
     """
     if body.default_addr_pool is None:
         return () if body.force_new_cluster else DEFAULT_POOLS
@@ -85,7 +83,7 @@ def _pools(body: InitBody) -> tuple[str, ...]:
 
 
 async def init_swarm(call: ApiCall) -> ApiResponse:
-    """``POST /swarm/init``."""
+    """``POST /swarm/init``: create a cluster with this node as its first manager."""
     body = await call.body(InitBody)
     pools = _pools(body)
     raise_problems(
@@ -106,7 +104,7 @@ async def init_swarm(call: ApiCall) -> ApiResponse:
 
 
 async def join_swarm(call: ApiCall) -> ApiResponse:
-    """``POST /swarm/join``."""
+    """``POST /swarm/join``: join this node to a cluster."""
     body = await call.body(JoinBody)
     if not body.remote_addrs:
         raise InvalidInput("at least one RemoteAddr is required to join")
@@ -127,18 +125,18 @@ async def join_swarm(call: ApiCall) -> ApiResponse:
 
 
 async def leave_swarm(call: ApiCall) -> ApiResponse:
-    """``POST /swarm/leave``."""
+    """``POST /swarm/leave``: take this node out of its cluster."""
     await call.backend.lifecycle.leave(force=call.flag("force"))
     return ApiResponse()
 
 
 def _settings(cluster: Cluster) -> tuple[object, ...]:
-    """What an update can change, but for the tokens; equal for what is shown alike."""
+    """The settings that an update can change, except the tokens, normalised for comparison."""
     return shapes.cluster_spec_to_json(cluster.spec), cluster.next_ca, cluster.unlock_key
 
 
 async def update_swarm(call: ApiCall) -> ApiResponse:
-    """``POST /swarm/update``: settings and the CA, then tokens."""
+    """``POST /swarm/update``: change the settings and the CA, then rotate tokens if requested."""
     version = call.object_version()
     worker, manager = map(call.checked_flag, ("rotateWorkerToken", "rotateManagerToken"))
     spec = await call.body(ClusterSpec)
@@ -150,7 +148,7 @@ async def update_swarm(call: ApiCall) -> ApiResponse:
 
 
 async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
-    """Raises OutOfSequence, also when only what managers noted is news."""
+    """Commit the cluster's new spec if it differs. Raises OutOfSequence on a concurrent write."""
     view = await fresh_view(call)
     cluster = require_cluster(call.backend)
     require_unedited(view, cluster, version)
@@ -181,29 +179,26 @@ class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
 
 
 async def unlock_swarm(call: ApiCall) -> ApiResponse:
-    """``POST /swarm/unlock``."""
+    """``POST /swarm/unlock``: unlock a locked manager with its key."""
     await call.backend.lifecycle.unlock((await call.body(UnlockBody)).unlock_key)
     return ApiResponse()
 
 
-# --- backup and restore -------------------------------------------------------------------------
-# ``/swarmlet/backup`` and ``/swarmlet/restore``: the whole replicated state, out and in.
-#
-# It travels in plain, secrets and the CA's key included: who may use the API rules every host
-# anyway. The command line seals it before it lies on a disk (:mod:`swarmlet.security.backups`).
+# Backups travel unencrypted, with secrets and the CA's key: API access is root on every host
+# anyway. The command line encrypts them for the disk (:mod:`swarmlet.security.backups`).
 
-#: Largest state that is taken back, in base64. One of some hundred megabytes fits no manager.
+# The largest state that can be restored, in bytes of base64; more than any manager can hold.
 STATE_BYTES: Final = 512 * 1024 * 1024
 
-#: Seconds for it to arrive.
+# Timeout in seconds for uploading that state.
 _STATE_SECONDS: Final = 300.0
 
-#: Bytes of the state that are sent at once. base64 pads no multiple of three.
+# Bytes of the state in one chunk; a multiple of three, so that base64 adds no padding.
 _CHUNK_BYTES: Final = 3 << 16
 
 
 async def create_backup(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/backup``: without a quorum too, as far as this manager knows."""
+    """``GET /swarmlet/backup``: this manager's replicated state, even without a quorum."""
     await fresh_view(call)
     state = await trio.to_thread.run_sync(call.backend.state())
 
@@ -217,7 +212,7 @@ async def create_backup(call: ApiCall) -> ApiResponse:
 
 
 class RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """``POST /swarmlet/restore``."""
+    """The body of ``POST /swarmlet/restore``."""
 
     state: bytes
     listen_addr: str = ""
@@ -227,7 +222,7 @@ class RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name)
 
 
 async def restore_backup(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/restore``: this node becomes the only manager of what a backup holds."""
+    """``POST /swarmlet/restore``: make this node the only manager of a cluster from a backup."""
     raw = await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
     body = bodies.decode_body(raw, RestoreBody)
     request = RestoreRequest(
@@ -237,5 +232,5 @@ async def restore_backup(call: ApiCall) -> ApiResponse:
         data_addr=body.data_path_addr,
         force=body.force,
     )
-    done = await call.backend.lifecycle.restore(request)
-    return ApiResponse({"NodeID": done.node_id, "Former": done.former})
+    result = await call.backend.lifecycle.restore(request)
+    return ApiResponse({"NodeID": result.node_id, "Former": result.former})

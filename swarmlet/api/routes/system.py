@@ -1,6 +1,6 @@
-"""``/_ping``, ``/version``, ``/info``, ``/system/df`` and metrics: the engine's part and ours.
+"""``/_ping``, ``/version``, ``/info``, ``/system/df`` and metrics: the engine's data and ours.
 
-The first three answer without an engine too: that is when a user asks.
+The first three also work while the engine is down, which is when users need them.
 """
 
 import math
@@ -33,14 +33,12 @@ from swarmlet.state.store import StoreView
 Json = dict[str, Any]
 
 
-# --- system -------------------------------------------------------------------------------------
-
 _NEWEST: Final = format_version(NEWEST)
 _OLDEST: Final = format_version(OLDEST)
 
 
 async def ping(call: ApiCall) -> ApiResponse:
-    """Say that the daemon lives, and what it speaks. An engine that hangs costs little time."""
+    """``GET /_ping``: report the API version and swarm state, even if the engine hangs."""
     headers = [
         (b"Content-Type", b"text/plain; charset=utf-8"),
         (b"Cache-Control", b"no-cache, no-store, must-revalidate"),
@@ -72,7 +70,7 @@ async def _engine(call: ApiCall) -> EngineVersions | None:
 
 
 async def get_version(call: ApiCall) -> ApiResponse:
-    """The engine's version with ours in it: clients print both."""
+    """``GET /version``: the engine's version, with swarmlet as one more component."""
     try:
         body = await _engine_json(call, "/version")
     except EngineUnavailable:
@@ -105,7 +103,7 @@ def _fallback_version() -> Json:
 
 
 async def get_info(call: ApiCall) -> ApiResponse:
-    """The engine's information with our ``Swarm`` section."""
+    """``GET /info``: the engine's information, with swarmlet's ``Swarm`` section."""
     try:
         body = await _engine_json(call, "/info", call.version)
     except EngineUnavailable as exc:
@@ -115,19 +113,19 @@ async def get_info(call: ApiCall) -> ApiResponse:
     if view is not None and view.cluster:
         warnings = [
             *shapes.raft_warnings(view.cluster.spec),
-            *islice(_ignored_labels(view), _SHOWN),
+            *islice(_ignored_labels(view), _MAX_LABEL_WARNINGS),
         ]
         if warnings:
             body["Warnings"] = [*(body.get("Warnings") or ()), *warnings]
     return ApiResponse(body)
 
 
-#: So many labels without effect are named by ``/info``.
-_SHOWN: Final = 20
+# The most ineffective labels that ``/info`` warns about.
+_MAX_LABEL_WARNINGS: Final = 20
 
 
 def _ignored_labels(view: StoreView) -> Iterator[str]:
-    """Warnings that Docker's client cannot be given when it sets these labels."""
+    """Warnings about ineffective labels on objects whose write routes cannot return warnings."""
     owners = chain(
         [("the cluster", view.cluster.spec.labels, Place.CLUSTER)] if view.cluster else [],
         ((f"node {node.hostname}", node.spec.labels, Place.NODE) for node in view.nodes()),
@@ -170,19 +168,14 @@ async def get_metrics(call: ApiCall) -> ApiResponse:
     return ApiResponse(await call.metrics(), headers=[(b"Content-Type", CONTENT_TYPE.encode())])
 
 
-# --- disk usage ---------------------------------------------------------------------------------
-# ``GET /system/df``: the engine's, in the form that clients know since API 1.52.
-#
-# They read sums there, and would show nothing of what an older engine says.
+# The API version that added totals to ``/system/df``; its clients show nothing without them.
+_HAS_TOTALS: Final = (1, 52)
 
-#: The API version that the sums came with.
-_SUMS: Final = (1, 52)
-
-_RUN: Final = frozenset({"running", "paused", "restarting"})
+_ACTIVE_STATES: Final = frozenset({"running", "paused", "restarting"})
 
 
 class _UsageTotals(NamedTuple):
-    """How many of them are in use, the bytes of all, and those that a prune would free."""
+    """For one kind of object: the number in use, the total bytes, and the reclaimable bytes."""
 
     active: int
     size: int
@@ -190,8 +183,8 @@ class _UsageTotals(NamedTuple):
 
 
 async def get_disk_usage(call: ApiCall) -> ApiResponse | None:
-    """Add the sums to the answer of an engine that has none."""
-    if call.version < _SUMS or (await call.engine.versions()).newest >= _SUMS:
+    """``GET /system/df``: add the totals of API 1.52 to the response of an older engine."""
+    if call.version < _HAS_TOTALS or (await call.engine.versions()).newest >= _HAS_TOTALS:
         return None
     query = call.exchange.request.target.partition(b"?")[2].decode("latin-1")
     answer = await call.request_engine("GET", f"/system/df?{query}")
@@ -202,9 +195,9 @@ async def get_disk_usage(call: ApiCall) -> ApiResponse | None:
     verbose = call.flag("verbose")
     response: Json = {} if verbose else disk
     for kind in kinds:
-        field, name, sums = _KINDS[kind]
+        field, name, totals_of = _KINDS[kind]
         items = disk.get(field) or []
-        total = sums(disk, items)
+        total = totals_of(disk, items)
         response[name] = {
             "ActiveCount": total.active,
             "TotalCount": len(items),
@@ -226,9 +219,7 @@ def _images(disk: Json, images: list[Json]) -> _UsageTotals:
 
 def _containers(_: Json, containers: list[Json]) -> _UsageTotals:
     sizes = [container.get("SizeRw", 0) for container in containers]
-    active_sizes = [
-        container.get("SizeRw", 0) for container in containers if container.get("State") in _RUN
-    ]
+    active_sizes = [c.get("SizeRw", 0) for c in containers if c.get("State") in _ACTIVE_STATES]
     return _UsageTotals(len(active_sizes), sum(sizes), sum(sizes) - sum(active_sizes))
 
 
@@ -240,15 +231,13 @@ def _volumes(_: Json, volumes: list[Json]) -> _UsageTotals:
 
 
 def _cache(_: Json, records: list[Json]) -> _UsageTotals:
-    """What others share is counted with them."""
-    active_sizes = [
-        0 if record["Shared"] else record["Size"] for record in records if record["InUse"]
-    ]
+    """The totals of the build cache, without shared records, which are counted elsewhere."""
+    active_sizes = [0 if r["Shared"] else r["Size"] for r in records if r["InUse"]]
     size = sum(record["Size"] for record in records if not record["Shared"])
     return _UsageTotals(len(active_sizes), size, size - sum(active_sizes))
 
 
-#: The words of a query for each kind: its field before, its field since, and its sums.
+# By the query's ``type``: the old field, the new field, and the function for the totals.
 _KINDS: Final[dict[str, tuple[str, str, Callable[[Json, list[Json]], _UsageTotals]]]] = {
     "image": ("Images", "ImageUsage", _images),
     "container": ("Containers", "ContainerUsage", _containers),
@@ -257,15 +246,12 @@ _KINDS: Final[dict[str, tuple[str, str, Callable[[Json, list[Json]], _UsageTotal
 }
 
 
-# --- metrics ------------------------------------------------------------------------------------
-# Metrics for Prometheus: ``/swarmlet/metrics`` on the API's socket, ``/metrics`` on a port.
-
-#: Seconds that the same text is shown. On a port that anybody may reach, asking must cost little.
+# Seconds for which rendered metrics are cached: anybody may reach the metrics port.
 METRICS_TTL: Final = 1.0
 
 
 class MetricsExporter:
-    """What a daemon shows; ``server_stats`` is what its API counts."""
+    """Serves Prometheus metrics: ``/swarmlet/metrics`` in the API, ``/metrics`` on its own port."""
 
     def __init__(self, backend: Backend, server_stats: Callable[[], HttpStatistics]) -> None:
         self._backend = backend
@@ -276,7 +262,7 @@ class MetricsExporter:
         self._cache = (-math.inf, b"")
 
     async def render(self) -> bytes:
-        """Everything, as Prometheus reads it; made once a second at most, whoever asks."""
+        """All metrics in Prometheus's text format, cached for a second."""
         async with self._render_lock:
             rendered_at, text = self._cache
             if trio.current_time() - rendered_at >= METRICS_TTL:
@@ -289,12 +275,11 @@ class MetricsExporter:
             return text
 
     async def __call__(self, exchange: Exchange) -> None:
-        """Answer one exchange on a port that has nothing else."""
+        """Handle one HTTP request on the metrics port."""
         path = exchange.request.target.partition(b"?")[0]
         if exchange.request.method not in {"GET", "HEAD"} or path != b"/metrics":
-            answer = error_response(
-                NotFound(messages.PAGE_NOT_FOUND, advice="metrics: GET /metrics")
-            )
+            error = NotFound(messages.PAGE_NOT_FOUND, advice="metrics: GET /metrics")
+            answer = error_response(error)
             kind = (b"Content-Type", b"application/json")
             await exchange.respond(answer.status, [kind], answer.encode_body())
             return
@@ -310,5 +295,5 @@ def _server_metrics(stats: HttpStatistics) -> Iterator[MetricSample]:
 
 
 async def get_host_facts(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/host``: the facts that ``swarmlet doctor`` judges; also outside a cluster."""
+    """``GET /swarmlet/host``: the facts that ``swarmlet doctor`` checks; also outside a cluster."""
     return ApiResponse(msgspec.to_builtins(await call.backend.host_facts()))

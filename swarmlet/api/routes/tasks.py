@@ -1,4 +1,4 @@
-"""``/tasks``."""
+"""``/tasks``: lists, inspects and restarts tasks."""
 
 from swarmlet.api import streaming
 from swarmlet.api.core import filters, json_stream, shapes
@@ -26,7 +26,7 @@ async def list_tasks(call: ApiCall) -> ApiResponse:
 
 
 def _service_id(view: StoreView, name: str) -> str:
-    """The service's identifier; one that was removed is still known by its tasks."""
+    """The ID of a service, even of a removed service that still has tasks."""
     try:
         return find_service(view, name).id
     except NotFound:
@@ -36,7 +36,7 @@ def _service_id(view: StoreView, name: str) -> str:
 
 
 async def restart_task(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/tasks/{id}/restart``: stop it; its service gets another one in its place."""
+    """``POST /swarmlet/tasks/{id}/restart``: stop a task, so that its service replaces it."""
     task = await named_task(call)
     if not task.is_active:
         raise FailedPrecondition(
@@ -53,6 +53,6 @@ async def inspect_task(call: ApiCall) -> ApiResponse:
 
 
 async def named_task(call: ApiCall) -> Task:
-    """The task of the path. A prefix of an identifier costs a look at all tasks."""
+    """The task that the request's path names. An ID prefix costs a scan of all tasks."""
     view = await fresh_view(call)
     return await run_step(lambda: find_task(view, call.params["id"]))

@@ -1,6 +1,6 @@
 """Validates and bounds the messages of agents, and turns them into commands. Pure.
 
-A worker must not be able to fill that log, or to speak for the tasks of others.
+A worker must not be able to fill the Raft log, or to report on other nodes' tasks.
 """
 
 import ipaddress
@@ -26,7 +26,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.store import StoreView
 
-#: Bytes that one text of a status, and a description as a whole, may have.
+# Size limits in bytes for each text of a status, and for a whole node description.
 MAX_TEXT: Final = 2_000
 MAX_DESCRIPTION: Final = 64 << 10
 
@@ -34,7 +34,7 @@ MAX_DESCRIPTION: Final = 64 << 10
 MAX_REPORTED: Final = 100
 
 
-#: Bytes that an attached container may have as a message, and characters each of its names.
+# Size limits of an attached container: bytes when encoded, and characters for each name.
 MAX_CONTAINER: Final = 16 << 10
 MAX_NAME: Final = 255
 
@@ -42,7 +42,7 @@ _IDENT: Final = re.compile(r"[0-9a-z]{25}")
 
 
 def validate_hello(message: AgentMessage, peer: str) -> Hello:
-    """The first message of a session, if it is one. Raises RemoteProtocolError."""
+    """Return a session's first message if it is a valid Hello. Raises RemoteProtocolError."""
     if not isinstance(message, Hello):
         raise RemoteProtocolError(f"{peer} did not say hello")
     validate_description(message.description, peer)
@@ -61,15 +61,15 @@ def _is_address(text: str) -> bool:
 
 
 def validate_description(description: NodeDescription, peer: str) -> None:
-    """Refuse one that is too long. Raises RemoteProtocolError."""
+    """Raise RemoteProtocolError if a node's description is too large."""
     if _size(description) > MAX_DESCRIPTION:
         raise RemoteProtocolError(f"{peer} sent a description that is too long")
 
 
 def with_own_keys(view: StoreView, node_id: str, description: NodeDescription) -> NodeDescription:
-    """What a node says of itself, without keys if one of them is another node's.
+    """A node's description, without its tunnel keys if another node announced one of them first.
 
-    Who announced it first has it: a second one would take that node's packets from it.
+    A duplicate key would divert that node's packets.
     """
     tunnel = description.tunnel
     if tunnel is None:
@@ -83,16 +83,16 @@ def with_own_keys(view: StoreView, node_id: str, description: NodeDescription) -
 
 
 class _Statuses(msgspec.Struct, tag="Report"):
-    """A report whose statuses are read one by one."""
+    """A status report whose statuses are decoded one by one."""
 
     seq: int
     statuses: tuple[tuple[str, msgspec.Raw], ...]
 
 
 def decode_known_statuses(message: bytes) -> StatusReport | None:
-    """A report without the statuses that only a later release understands.
+    """Decode a status report, skipping the statuses that only a newer version can decode.
 
-    An agent repeats what is not acknowledged: as a whole it would keep all others back for ever.
+    An agent resends unacknowledged reports, so refusing the whole report would block all statuses.
     """
     try:
         report = msgspec.msgpack.decode(message, type=_Statuses)
@@ -112,7 +112,7 @@ def _status(message: msgspec.Raw) -> TaskStatus | None:
 
 
 def without_recorded(view: StoreView, report: StatusReport) -> StatusReport:
-    """A report without the statuses that the state has: each session begins with all of them."""
+    """A report without the statuses that are already stored: each new session resends them all."""
     changed = (
         (task_id, status)
         for task_id, status in dict(report.statuses).items()
@@ -122,7 +122,7 @@ def without_recorded(view: StoreView, report: StatusReport) -> StatusReport:
 
 
 def report_commands(view: StoreView, node_id: str, report: StatusReport) -> list[ReportTasks]:
-    """A report as commands that fit in the log, whatever the agent said: of its own tasks only."""
+    """Turn a status report into commands of bounded size, only for the node's own tasks."""
     reports = [
         TaskReport(id_, _truncate_status(_with_own_container(view, id_, status)))
         for id_, status in report.statuses
@@ -135,9 +135,9 @@ def report_commands(view: StoreView, node_id: str, report: StatusReport) -> list
 
 
 def _with_own_container(view: StoreView, task_id: str, status: TaskStatus) -> TaskStatus:
-    """A status without a container that is none, or is another task's: who told first has it.
+    """A status without its container if the ID is malformed or already belongs to another task.
 
-    What users ask of a container goes to the node of its task.
+    Requests for a container are routed to the node of its task.
     """
     if status.container is None:
         return status
@@ -162,7 +162,7 @@ def _truncate(text: str) -> str:
 
 
 def attach_command(node_id: str, requested: AttachedContainer) -> AttachContainer:
-    """What a node asks for a container, as a command about its own. Raises InvalidInput."""
+    """A validated command that attaches a container on the calling node. Raises InvalidInput."""
     container = AttachedContainer(
         id=requested.id,
         node_id=node_id,
@@ -185,7 +185,7 @@ def attach_command(node_id: str, requested: AttachedContainer) -> AttachContaine
 def container_report_commands(
     node_id: str, reports: Sequence[ContainerReport]
 ) -> list[ReportContainers]:
-    """What a node says of its attached containers, as commands. Raises InvalidInput."""
+    """Turn a node's reports on its attached containers into commands. Raises InvalidInput."""
     for report in reports:
         if max(len(report.id), len(report.name), len(report.container_id)) > MAX_NAME:
             raise InvalidInput("the name or the identifier of a container is too long")

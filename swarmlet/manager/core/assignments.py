@@ -1,4 +1,4 @@
-"""What agents are sent, made from the state: assignments, and the secrets and configs for them."""
+"""Builds the messages for agents from the state: assignments, settings, secrets and configs."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
@@ -16,39 +16,44 @@ from swarmlet.security import ca_rotation
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import groups_of
 
-# --- assignments --------------------------------------------------------------------------------
-
 #: Bytes of tasks in one message: far below a frame's limit, and a heartbeat fits in between.
 MAX_ASSIGNMENTS: Final = 256 << 10
 
 
 def manager_peers(view: StoreView) -> tuple[Peer, ...]:
-    """The managers that agents may turn to."""
+    """The managers to which agents may connect."""
     return tuple(Peer(*entry) for entry in sorted(view.manager_addrs().items()))
 
 
 def session_settings(view: StoreView) -> dict[Role, SessionSettings]:
-    """What agents are told, by the role that their node shall act in."""
+    """The session settings for agents, by the effective role of their node."""
     spec = view.cluster.spec if view.cluster else ClusterSpec()
     size = defaults.cluster_size(len(view.nodes()))
     heartbeat = defaults.heartbeat_period(spec, size)
     peers = manager_peers(view)
-    due = ca_rotation.desired_credentials(view.cluster) if view.cluster else None
+    credentials = ca_rotation.desired_credentials(view.cluster) if view.cluster else None
     return {
         role: SessionSettings(
-            heartbeat=heartbeat, managers=peers, role=role, credentials=due, cluster_size=size
+            heartbeat=heartbeat,
+            managers=peers,
+            role=role,
+            credentials=credentials,
+            cluster_size=size,
         )
         for role in Role
     }
 
 
 def is_dispatchable(task: Task) -> bool:
-    """A task that the scheduler has placed. One that is only preassigned still waits for it."""
+    """Whether the scheduler has assigned a task.
+
+    A task that is only preassigned is not yet sent.
+    """
     return task.status.state >= TaskState.ASSIGNED
 
 
 def build_assignment(view: StoreView, task: Task) -> Assignment:
-    """What an agent needs to know of a task."""
+    """The message that assigns a task to an agent."""
     service = view.service(task.service_id)
     if service is not None and not service.is_canary(task):
         service = service.stable
@@ -83,7 +88,7 @@ def _managed_volumes(view: StoreView, task: Task) -> dict[str, int]:
 
 
 def service_assignment(view: StoreView, service: Service, slot: int, node_id: str) -> Assignment:
-    """What a node needs to start a container of a service that is no task."""
+    """An assignment for a one-off container with a service's spec, without a task."""
     service = service.stable
     spec = service.spec.template
     return Assignment(
@@ -102,9 +107,9 @@ def service_assignment(view: StoreView, service: Service, slot: int, node_id: st
 
 
 def _with_time_to_stop(spec: TaskSpec, service: Service) -> TaskSpec:
-    """The spec of a task that is to stop, with the longer grace period: its own or its service's.
+    """A stopping task's spec, with the longer of its own and its service's stop grace period.
 
-    Who gives a service more time to stop means the tasks that this very change replaces as well.
+    An update that extends the grace period thus also covers the tasks that it replaces.
     """
     task_container, current = spec.container, service.spec.template.container
     if defaults.stop_grace(current) <= defaults.stop_grace(task_container):
@@ -115,7 +120,7 @@ def _with_time_to_stop(spec: TaskSpec, service: Service) -> TaskSpec:
 
 
 def _with_defaults(view: StoreView, spec: TaskSpec) -> TaskSpec:
-    """A task's spec with what the cluster says of all tasks."""
+    """A task's spec with the cluster's default log driver filled in."""
     defaults = view.cluster.spec.task_defaults if view.cluster else None
     if spec.log_driver is not None or defaults is None or defaults.log_driver is None:
         return spec
@@ -136,18 +141,15 @@ def chunk_assignments(tasks: Sequence[Assignment]) -> Iterator[tuple[Assignment,
     yield tuple(piece)
 
 
-# --- secrets and configs ------------------------------------------------------------------------
-# Which secrets and configs one node was given, and which it has to get or give back next.
-#
-# A node has the data of those that its tasks name, from before a task is assigned until the last
-# task that names it has ended. However many tasks share one, it is sent once.
-
 #: Bytes of data in one message; one that is larger goes alone.
 MAX_DATA: Final = 1 << 20
 
 
 class PayloadSync:
-    """The payloads of one session."""
+    """Tracks which secrets and configs (payloads) one node has.
+
+    A payload is sent once, before the first task that uses it, and revoked when the last one ends.
+    """
 
     def __init__(self) -> None:
         self._users: dict[str, set[str]] = {}
@@ -155,11 +157,11 @@ class PayloadSync:
 
     @property
     def sent_ids(self) -> tuple[str, ...]:
-        """Identifiers of what the node has by now, if it was told all."""
+        """The IDs of the payloads that the node has been sent and still needs."""
         return tuple(sorted(self._users))
 
     def next_messages(self, view: StoreView, task_ids: Iterable[str]) -> list[Payloads]:
-        """What to say before these tasks of the node, which changed or went, are assigned."""
+        """The messages that add and revoke payloads for these changed or deleted tasks."""
         before = set(self._users)
         for task_id in task_ids:
             self._track_references(task_id, _payload_ids(view.task(task_id)))
@@ -181,21 +183,20 @@ class PayloadSync:
 
 def all_payloads(view: StoreView, spec: TaskSpec) -> Payloads:
     """The secrets and configs of a spec, in one message."""
-    found = (
-        view.secrets.get(i) or view.configs.get(i) for i in sorted(payloads_of(spec.container))
-    )
-    return _message([payload for payload in found if payload])
+    ids = sorted(payloads_of(spec.container))
+    payloads = (view.secrets.get(ident) or view.configs.get(ident) for ident in ids)
+    return _message([payload for payload in payloads if payload])
 
 
 def _payload_ids(task: Task | None) -> frozenset[str]:
-    """A task that was placed needs its payloads until it has ended: its host may go down and up."""
+    """The payloads that a task needs from assignment until its end: its host may reboot."""
     if task is None or not is_dispatchable(task) or task.status.state.ended:
         return frozenset()
     return payloads_of(task.spec.container)
 
 
 def _messages(view: StoreView, new: Sequence[str], removed: Sequence[str]) -> Iterator[Payloads]:
-    """Nothing, or one message or several. What was removed meanwhile is missing: tasks say so."""
+    """Messages of bounded size that add and revoke payloads. Deleted payloads are left out."""
     piece: list[Secret | Config] = []
     bytes_left = MAX_DATA
     for ident in new:

@@ -1,9 +1,8 @@
-"""Tasks that are to stop, held until no node sends new connections to them any more.
+"""Delays the stop of tasks until no node sends them new connections. Pure.
 
-Stopping a task begins with taking it out of every node's maps. Its own node is told to stop it when
-the others have said that their kernels forward accordingly, which takes milliseconds, and a little
-later (:data:`LINGER`); or after :data:`PATIENCE`, since a node that does not answer must not keep a
-task alive. A task with a shutdown delay is also held for that time. Pure: time is an argument.
+A task is first withdrawn from every node's load balancer. It is stopped :data:`LINGER` after all
+nodes have confirmed that, or after :data:`PATIENCE`, since a silent node must not keep a task
+alive. A task with a shutdown delay is also held for that time.
 """
 
 import math
@@ -14,12 +13,11 @@ import msgspec
 
 from swarmlet.runtime.clock import Seconds
 
-#: Seconds that a stop waits for nodes that do not answer. By default a silent node is down before:
-#: one that is only slow, as its processors are busy, still sends clients.
+# Timeout in seconds for confirmations. By default a silent node is marked down sooner; a node that
+# is only slow still forwards clients.
 PATIENCE: Final = Seconds(10.0)
 
-#: Seconds for what is under way when the last new connection was made: many servers answer nothing
-#: more once they are told to stop.
+# Seconds for requests in flight to finish: many servers stop answering as soon as they are stopped.
 LINGER: Final = Seconds(0.5)
 
 
@@ -32,7 +30,7 @@ class _Batch(msgspec.Struct):
 
 
 class DrainTracker:
-    """Who still has to confirm what."""
+    """Tracks the tasks whose stop waits for confirmations from nodes or for a shutdown delay."""
 
     def __init__(self) -> None:
         self._batches: list[_Batch] = []
@@ -52,7 +50,7 @@ class DrainTracker:
             self.wake_at = min(self.wake_at, now + PATIENCE)
 
     def delay(self, service_id: str, task_id: str, until: float) -> None:
-        """Hold a task until then, whatever nodes confirm."""
+        """Hold a task's stop until a given time, regardless of confirmations."""
         self._delays.setdefault(service_id, {})[task_id] = until
         self._delayed.add(task_id)
         self.wake_at = min(self.wake_at, until)
@@ -62,7 +60,7 @@ class DrainTracker:
         return service_id in self._delays
 
     def end_delays(self, service_id: str, now: float = math.inf) -> list[str]:
-        """End the delays of a service that are over by then; returns their tasks."""
+        """End a service's shutdown delays that expire by ``now``; return their tasks."""
         delays = self._delays.pop(service_id, {})
         if rest := {task_id: until for task_id, until in delays.items() if until > now}:
             self._delays[service_id] = rest
@@ -75,13 +73,16 @@ class DrainTracker:
         return task_id in self._deferred or task_id in self._delayed
 
     def on_reconnect(self, node_id: str, seq: int) -> None:
-        """A node has a new session, in which this message replaces all earlier ones."""
+        """Wait for message ``seq`` of a node's new session instead of any earlier message."""
         for batch in self._batches:
             if node_id in batch.unconfirmed:
                 batch.unconfirmed[node_id] = seq
 
     def confirm(self, node_id: str, seq: float, now: float) -> None:
-        """A node forwards by a message. What nobody waits for any more ends soon."""
+        """Record a node's confirmation up to ``seq``.
+
+        A fully confirmed batch expires after LINGER.
+        """
         for batch in self._batches:
             if node_id in batch.unconfirmed and batch.unconfirmed[node_id] <= seq:
                 del batch.unconfirmed[node_id]
@@ -90,9 +91,9 @@ class DrainTracker:
                     self.wake_at = min(self.wake_at, batch.deadline)
 
     def remove_node(self, node_id: str, now: float) -> None:
-        """A node is lost or gone: nobody waits for it.
+        """Stop waiting for a lost or removed node.
 
-        Not so when only its session ended: its kernel goes on to forward.
+        A node that only lacks a session still forwards.
         """
         self.confirm(node_id, math.inf, now)
 

@@ -1,7 +1,7 @@
-"""The records that nodes forward by: encoded once, and published to the nodes that need them.
+"""Forwarding records, encoded once and published to the nodes that need them.
 
-Each record belongs to topics (:func:`swarmlet.control.forwarding.topics`). A node's feed subscribes
-to topics and keeps no copy of what it sent, only its position in the logs of their changes.
+Each record belongs to topics (:func:`swarmlet.control.forwarding.topics`). A node's session
+subscribes to topics, and keeps only its position in their change logs.
 """
 
 import hashlib
@@ -39,14 +39,13 @@ FIRST_SEQ: Final = 1
 #: Changes of a topic that a node may have missed, and still get only those in its next session.
 MAX_HISTORY: Final = 1000
 
-#: Recent updates that are kept for other feeds at the same position.
+# Recent updates that are cached for other subscribers at the same position.
 _SHARED_UPDATES: Final = 4
 
-#: A feed that is so many whole pages behind in a log gets these as they are, like all such feeds.
+# A subscriber that is this many whole pages behind in a log gets shared, prebuilt pages.
 _WHOLE_PAGES: Final = 3
 
-#: A page of so many rows is compressed once so many nodes have got it. That costs as much as ten
-#: messages do.
+# A page of this many rows is compressed after this many uses; compressing costs ten messages.
 COMPRESS_ROWS: Final = 50
 COMPRESS_AFTER: Final = 10
 
@@ -66,9 +65,9 @@ _GONE: Final = "gone"
 
 
 class EncodedRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record as it is sent. ``exposure`` is every topic that it has ever been in.
+    """A forwarding record as it is sent.
 
-    ``node`` is the number of the node of a task or container.
+    ``exposure`` is every topic that it has ever been in; ``node`` is a task's or container's node.
     """
 
     id: str
@@ -89,7 +88,7 @@ class _Page:
         self._compressed = b""
 
     def fields(self, *, compress: bool) -> dict[str, Any]:
-        """The fields of the message for one more node."""
+        """The message fields with this page, compressed if the page is large and often sent."""
         self._uses += 1
         if not (compress and self._is_large and self._uses > COMPRESS_AFTER):
             return _encode_page(self._rows)
@@ -112,7 +111,7 @@ class TopicHistory:
         self._digests: deque[bytes] = deque(maxlen=MAX_HISTORY)
 
     def add(self, ident: str, difference: int) -> None:
-        """Note a change of a record, with the difference that it makes to the sum."""
+        """Record a change of a record, and add ``difference`` to the digest."""
         self._idents.appendleft(ident)
         self._digests.appendleft(self.digest)
         total = int.from_bytes(self.digest) + difference
@@ -142,7 +141,7 @@ class TopicSnapshot:
         self._pages: list[_Page] = []
 
     def __iter__(self) -> Iterator[_Page]:
-        """Each page is made when it is first needed."""
+        """Yield the pages, building each on first use."""
         for number in range(math.ceil(self.size / MAX_RECORDS)):
             if number == len(self._pages):
                 self._pages.append(next(self._source))
@@ -150,13 +149,10 @@ class TopicSnapshot:
 
 
 class ChangeLog:
-    """The changes to one field of a topic that some feed has yet to send.
-
-    It holds only the latest row of each record. So a feed takes a slice, whatever is in it.
-    """
+    """A topic's changes to one field that some subscriber has yet to send; one row per record."""
 
     def __init__(self, field: str) -> None:
-        #: The feeds that are behind, each with the position of its next row; the lowest first.
+        # The subscribers that are behind, each with the position of its next row; the lowest first.
         self.cursors: dict[ForwardingSync, int] = {}
         self._field = field
         self._first = 0
@@ -177,21 +173,20 @@ class ChangeLog:
         self._positions[ident] = self.end
         self._rows.append(row)
 
-    def take(self, feed: "ForwardingSync") -> tuple[list[_Page], list[Any]]:
-        """What a feed has yet to send: whole pages, and the other rows, which must follow them.
+    def take(self, subscriber: "ForwardingSync") -> tuple[list[_Page], list[Any]]:
+        """Return a subscriber's unsent changes: whole pages, and other rows that must follow them.
 
-        Feeds share a page wherever they stand, so it may hold rows that were replaced since it was
-        made. Their successors come later. Identifiers that are gone have no such pages: they may
-        be in another topic of the node.
+        Pages are shared, so they may hold outdated rows, whose replacements come later. Deleted IDs
+        are never shared: the record may be in another topic of the node.
         """
-        cursor = self.cursors[feed]
+        cursor = self.cursors[subscriber]
         starts = range(cursor + -cursor % MAX_RECORDS, self.end - MAX_RECORDS + 1, MAX_RECORDS)
         if len(starts) < _WHOLE_PAGES or self._field == _GONE:
             pages, rows = [], self._slice(cursor, self.end)
         else:
             pages = list(filter(None, map(self._page, starts)))
             rows = self._slice(cursor, starts[0]) + self._slice(starts[-1] + MAX_RECORDS, self.end)
-        self.skip(feed)
+        self.skip(subscriber)
         return pages, rows
 
     def _slice(self, start: int, stop: int) -> list[Any]:
@@ -203,9 +198,9 @@ class ChangeLog:
             self._pages[start] = _Page({self._field: rows}) if rows else None
         return self._pages[start]
 
-    def skip(self, feed: "ForwardingSync") -> None:
-        """Move a feed to the end. Rows that all feeds have passed are dropped."""
-        del self.cursors[feed]
+    def skip(self, subscriber: "ForwardingSync") -> None:
+        """Move a subscriber to the end, and drop the rows that all subscribers have passed."""
+        del self.cursors[subscriber]
         oldest = next(iter(self.cursors.values()), self.end)
         if 2 * (oldest - self._first) > len(self._rows):
             del self._rows[: oldest - self._first]
@@ -215,11 +210,11 @@ class ChangeLog:
 
 
 class RecordTable:
-    """All records of the cluster, and the feeds that follow them."""
+    """All forwarding records of the cluster, and their subscribers."""
 
     def __init__(self) -> None:
         self.records: dict[str, EncodedRecord] = {}
-        #: By topic: its records, its feeds, and the feeds with a change that is not confirmed.
+        # By topic: its records, its subscribers, and the subscribers with an unconfirmed change.
         self.members: dict[str, set[str]] = {}
         self.subscribers: dict[str, set[ForwardingSync]] = {}
         self.lagging: dict[str, set[ForwardingSync]] = {}
@@ -228,7 +223,7 @@ class RecordTable:
         self._changed = defaultdict[tuple[str, str], dict[str, bytes | str | None]](dict)
         self._snapshots: dict[str, TopicSnapshot] = {}
         self.histories = defaultdict[str, TopicHistory](TopicHistory)
-        #: Pages of recent updates, by the position of the feeds that need them.
+        # Pages of recent updates, by the position of the subscribers that need them.
         self.shared: dict[Hashable, list[_Page]] = {}
         #: By node number: grows whenever the node may have entered or left a network.
         self.revisions = Counter[int | None]()
@@ -285,9 +280,9 @@ class RecordTable:
         return ident in self.members.get(forwarding.PUBLISHED, ())
 
     def publish(self, limit: float = math.inf) -> "set[ForwardingSync]":
-        """Log the changes since the last call; return the feeds that fall behind in a log.
+        """Log the changes since the last call; return the subscribers that now have unsent changes.
 
-        It stops when feeds have fallen behind ``limit`` times. What is left then is urgent.
+        It stops after ``limit`` notifications, and marks the remaining changes as urgent.
         """
         notified: set[ForwardingSync] = set()
         while self._changed and limit > 0:
@@ -296,10 +291,10 @@ class RecordTable:
             if topic not in self.subscribers:
                 continue
             log = self.logs.setdefault((topic, field), ChangeLog(field))
-            for feed in self.subscribers[topic].difference(log.cursors):
-                log.cursors[feed] = log.end
-                feed.mark_behind(topic, field)
-                notified.add(feed)
+            for subscriber in self.subscribers[topic].difference(log.cursors):
+                log.cursors[subscriber] = log.end
+                subscriber.mark_behind(topic, field)
+                notified.add(subscriber)
                 limit -= 1
             for ident, row in rows.items():
                 log.put(ident, row)
@@ -310,13 +305,15 @@ class RecordTable:
         """The nodes that are behind in these topics, with the message that each must confirm."""
         required: dict[str, int] = {}
         for topic in topics:
-            for feed in self.lagging.get(topic, ()):
-                required[feed.node_id] = max(required.get(feed.node_id, 0), feed.unconfirmed[topic])
+            for subscriber in self.lagging.get(topic, ()):
+                required[subscriber.node_id] = max(
+                    required.get(subscriber.node_id, 0), subscriber.unconfirmed[topic]
+                )
         return required
 
 
 class ForwardingSync:
-    """One session's subscription to the table. ``digests`` say what the node has from before."""
+    """One session's subscription to forwarding records; ``digests`` name the node's old ones."""
 
     def __init__(
         self,
@@ -335,7 +332,7 @@ class ForwardingSync:
         self._pending: list[Collection[str]] = []
         self._unread_logs: list[tuple[str, str]] = []
         self._seq = 0
-        self._confirmation_seq = 0  # of the latest message that asks for a confirmation
+        self._confirmation_seq = 0  # of the latest message that requests a confirmation
         #: False while the node may still forward by the records of an earlier session.
         self.synced = False
         #: By topic: the number of the message with its latest change, until the node confirms it.
@@ -354,7 +351,7 @@ class ForwardingSync:
         self.unconfirmed[topic] = self._seq + 1
 
     def request_confirmation(self, seq: int) -> bool:
-        """Have the node confirm a message or a later one; return whether that needs a new one."""
+        """Request confirmation of message ``seq`` or later; True if that needs a new message."""
         if seq <= self._confirmation_seq:
             return False
         self._confirmation_seq = self._seq + 1
@@ -362,16 +359,14 @@ class ForwardingSync:
         return True
 
     def confirm(self, seq: int) -> None:
-        """The node forwards by a message, and by all before it."""
+        """Record that the node has applied all messages up to ``seq``."""
         self.synced = True
-        for topic in [
-            topic for topic, required_seq in self.unconfirmed.items() if required_seq <= seq
-        ]:
+        for topic in [topic for topic, required in self.unconfirmed.items() if required <= seq]:
             del self.unconfirmed[topic]
             _discard(self._table.lagging, topic, self)
 
     def close(self) -> None:
-        """Leave the table."""
+        """Unsubscribe from all topics."""
         self._skip_logs()
         for topic in self._topics:
             _discard(self._table.subscribers, topic, self)
@@ -430,7 +425,7 @@ class ForwardingSync:
         return chain(whole_pages, _pages(chain(logged.items(), [(_GONE, list(deleted))], others)))
 
     def _shared_pages(self) -> list[_Page]:
-        """The rest of the logs, read once for all feeds with these topics and cursors."""
+        """The unread changes, read once for all subscribers with the same topics and cursors."""
         logs, shared = self._table.logs, self._table.shared
         position = self._topics, frozenset((k, logs[k].cursors[self]) for k in self._unread_logs)
         pages = shared[position] = shared.pop(position, []) or list(self._own_pages())
@@ -447,7 +442,7 @@ class ForwardingSync:
                 del self._table.logs[key]
 
     def _read_logs(self) -> tuple[list[_Page], dict[str, list[Any]]]:
-        """Catch up with all logs; return what concerns the node: whole pages, and rows by field."""
+        """Read all unread logs; return the node's changes as whole pages, and rows by field."""
         whole_pages: list[_Page] = []
         fields: dict[str, list[Any]] = {}
         merged: set[str] = set()
@@ -467,7 +462,7 @@ class ForwardingSync:
         """Enter and leave topics; return the snapshots to send before the pending changes."""
         snapshots: list[TopicSnapshot] = []
         for topic in topics ^ self._topics:
-            self._confirmation_seq = self._seq + 1  # so that old topics are forgotten
+            self._confirmation_seq = self._seq + 1  # so that old topics are dropped
             if topic in topics and (snapshot := self._table.snapshot(topic)):
                 snapshots.append(snapshot)
                 self._enqueue(topic, snapshot.stale)
@@ -493,7 +488,7 @@ def _encode(view: StoreView, ident: str, exposure: tuple[str, ...]) -> EncodedRe
 
 
 def _hash(record: EncodedRecord | None, topic: str) -> int:
-    """What a record adds to the digest of a topic."""
+    """A record's contribution to the digest of a topic."""
     if record is None or topic not in record.topics:
         return 0
     return int.from_bytes(hashlib.blake2b(record.data, digest_size=_DIGEST_BYTES).digest())
@@ -528,7 +523,7 @@ def _pages(fields: Iterable[_Rows]) -> Iterator[_Page]:
 
 
 def _encode_page(page: dict[str, list[Any]]) -> dict[str, Any]:
-    """The encoder copies Raw values as they are, so they stand in for records."""
+    """Encode a page's rows as message fields, without decoding the records again."""
     header = msgpack.Packer(buf_size=16).pack_array_header
     return {
         field: tuple(rows) if field == _GONE else msgspec.Raw(b"".join([header(len(rows)), *rows]))

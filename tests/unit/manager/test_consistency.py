@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.manager.consistency import EVERY, ConsistencyChecker, find_divergence
+from swarmlet.manager.consistency import INTERVAL, ConsistencyChecker, find_divergence
 from swarmlet.manager.proposer import ManagerConnectionPool
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
 from swarmlet.model.specs import Role
@@ -100,7 +100,7 @@ async def compare(others: Others, reads: int = FORMAT, times: int = 2) -> None:
         others,
         reads=lambda: dict.fromkeys(("m2", "m3"), reads),
     )
-    with trio.move_on_after(EVERY * (times + 0.5)):
+    with trio.move_on_after(INTERVAL * (times + 0.5)):
         await agreement.run()
 
 

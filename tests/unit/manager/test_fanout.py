@@ -181,7 +181,7 @@ async def test_nodes_converge_on_their_records(rig, large, seed, autojump_clock,
     monkeypatch.setattr(forwarding_sync, "MAX_HISTORY", 3)
     for name in ("COMPRESS_ROWS", "COMPRESS_AFTER"):
         monkeypatch.setattr(forwarding_sync, name, 1)
-    for name in ("RECORD_RATE", "RECORD_BURST", "_STEP", "_FEEDS_PER_STEP"):
+    for name in ("RECORD_RATE", "RECORD_BURST", "_STEP", "_SUBSCRIPTIONS_PER_STEP"):
         monkeypatch.setattr(fanout, name, 1)
     for number, network in enumerate(NETWORKS):
         await deploy(rig, number, network)
