@@ -173,10 +173,7 @@ async def _write(
     service = _unedited_service(view, call.params["id"], version)
     reason, notices = "", list[str]()
     if rollback:
-        reason, revision_spec = MANUAL_ROLLBACK, None
-        if rollback != _PREVIOUS:
-            reason = f"{MANUAL_ROLLBACK} to version {rollback}"
-            revision_spec = service_history.spec_at_version(view, service, int(rollback))
+        reason, revision_spec = _rollback_target(view, service, rollback)
         changed = with_previous_spec(service, call.backend.now(), revision_spec, reason)
         changed = fallback.with_fallback(view, service, changed, call.backend.now())
         spec = changed.spec
@@ -223,6 +220,14 @@ async def _write(
     )
     notices += await call.step(_changed_volumes, service, changed.spec)
     return ApiResponse({"Warnings": [*await _warnings(call, spec), *notices] or None})
+
+
+def _rollback_target(view: StoreView, service: Service, to: str) -> tuple[str, ServiceSpec | None]:
+    """The reason to record for a rollback, and its spec; None stands for the previous spec."""
+    if to == _PREVIOUS:
+        return MANUAL_ROLLBACK, None
+    spec = service_history.spec_at_version(view, service, int(to))
+    return f"{MANUAL_ROLLBACK} to version {to}", spec
 
 
 def _changed_volumes(service: Service, new: ServiceSpec) -> list[str]:

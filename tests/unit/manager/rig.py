@@ -71,8 +71,8 @@ def now() -> Instant:
     return NOW
 
 
-class RigEars:
-    """Remembers what was heard."""
+class LivenessRecorder:
+    """A LivenessListener that records its calls."""
 
     def __init__(self) -> None:
         self.nodes: list[str] = []
@@ -101,21 +101,21 @@ class Rig:
         )
         self.committer = Committer(self.proposer)
         self.members = MembershipServer(
-            self.replica, self.consensus, self.proposer, probe=_heard, now=now, rng=rng
+            self.replica, self.consensus, self.proposer, probe=_always_reachable, now=now, rng=rng
         )
-        self.ears = RigEars()
+        self.ears = LivenessRecorder()
         self.dispatcher = Dispatcher(
             self.replica,
             self.committer,
             now=now,
             barrier=self.proposer.barrier,
-            is_reachable=_heard,
+            is_reachable=_always_reachable,
             liveness=self.ears,
             lineage=self.members.lineage,
         )
 
     async def found(self) -> RootCa:
-        """Give the cluster its object and this manager's node."""
+        """Create the cluster object and this manager's node."""
         root = ca.create_root(NOW)
         digest, rng = ca.digest(root.cert), Random(3)
         cluster = Cluster(
@@ -155,13 +155,13 @@ class Rig:
         )
 
     def the_node(self, node_id: str) -> Node:
-        """A node as it is now."""
+        """A node's current state."""
         node = self.replica.view.node(node_id)
         assert node is not None
         return node
 
     def status_of(self, task_id: str) -> TaskStatus:
-        """What is known of a task now."""
+        """A task's current status."""
         task = self.replica.view.task(task_id)
         assert task is not None
         return task.status
@@ -189,7 +189,7 @@ class Rig:
         digests: tuple[tuple[str, bytes], ...] = (),
         position: LeaderPosition | None = None,
     ) -> "Agent":
-        """Connect an agent and let it say hello."""
+        """Connect an agent and send its Hello."""
         ours, theirs = memory_stream_pair()
         nursery.start_soon(self.dispatcher.serve, ours, node_id, host)
         agent = Agent(Channel(theirs, ManagerMessage, peer="manager"))
@@ -210,7 +210,7 @@ class Rig:
 
     @asynccontextmanager
     async def welcomed(self) -> AsyncIterator["Agent"]:
-        """Run, with an agent of ``w1`` that was greeted."""
+        """Run the rig with a connected and welcomed agent of ``w1``."""
         async with self.running() as nursery:
             agent = await self.agent(nursery)
             await agent.welcomed()
@@ -218,7 +218,7 @@ class Rig:
 
 
 class Agent:
-    """The other end of a session, in the test's hand."""
+    """The agent's end of a session, driven by the test."""
 
     def __init__(self, channel: Channel[ManagerMessage]) -> None:
         self.channel = channel
@@ -228,25 +228,25 @@ class Agent:
         await self.channel.send(message)
 
     async def hear(self) -> ManagerMessage:
-        """The next message, but for what the node forwards by: that is kept aside."""
+        """The next message, except forwarding updates, which are collected separately."""
         while isinstance(message := await self.channel.receive(), ForwardingUpdate):
             self.forwarding.append(message)
         return message
 
     async def live(self) -> None:
-        """Answer when the leader asks whether this agent is there."""
+        """Answer the leader's next ping."""
         while not isinstance(message := await self.hear(), ProbeRequest):
             pass
         await self.say(ProbeResponse(seq=message.seq, heard=False))
 
     async def acknowledged(self, seq: int) -> None:
-        """Wait for an acknowledgement; what else follows from a report may come before it."""
+        """Wait for a report's acknowledgement, skipping assignments."""
         while isinstance(message := await self.hear(), Assignments):
             pass
         assert message == StatusAck(seq=seq)
 
     async def welcomed(self) -> Assignments:
-        """Take the greeting; returns the full assignment set."""
+        """Receive Welcome, and return the full assignment set that follows."""
         assert isinstance(await self.hear(), Welcome)
         full = await self.hear()
         assert isinstance(full, Assignments)
@@ -254,7 +254,7 @@ class Agent:
         return full
 
 
-async def _heard(node_id: str, addr: str) -> bool:
+async def _always_reachable(node_id: str, addr: str) -> bool:
     return bool(node_id and addr)
 
 

@@ -1,4 +1,4 @@
-"""What a node may ask for its plain containers, and what other nodes are told of them."""
+"""A node's requests to attach plain containers, and the records that other nodes receive."""
 
 import pytest
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from tests.unit.manager.rig import Agent, Rig
 IDENT = "c" * 25
 
 
-def who(node_id: str) -> RemoteNode:
+def caller(node_id: str) -> RemoteNode:
     return RemoteNode(node_id, Role.WORKER, "", "10.0.0.9")
 
 
@@ -44,7 +44,7 @@ async def rig():
 
 
 @pytest.fixture
-def attaching(rig):
+def handler(rig):
     return AttachmentHandler(rig.replica, rig.proposer)
 
 
@@ -55,43 +55,43 @@ def a_container(**fields: object) -> AttachedContainer:
     return replace(container, **fields)
 
 
-async def attach(attaching: AttachmentHandler, by: str = "w1", **fields: object) -> str:
-    """Attach; the address."""
+async def attach(handler: AttachmentHandler, by: str = "w1", **fields: object) -> str:
+    """Attach a container and return its address."""
     request = AttachRequest(container=a_container(**fields))
-    answer = await attaching.handle(request, who(by))
+    answer = await handler.handle(request, caller(by))
     assert isinstance(answer, ContainersResponse)
     return answer.containers[0].attachments[0].address
 
 
-async def test_a_node_gets_an_address_that_is_committed(rig, attaching, autojump_clock):
-    assert await attach(attaching) == "10.9.0.2"
+async def test_attach_returns_a_committed_address(rig, handler, autojump_clock):
+    assert await attach(handler) == "10.9.0.2"
     assert rig.replica.view.address_owners("net") == {"10.9.0.2": IDENT}
-    own = await attaching.handle(ContainersRequest(), who("w1"))
+    own = await handler.handle(ContainersRequest(), caller("w1"))
     assert isinstance(own, ContainersResponse)
     assert [c.name for c in own.containers] == ["box"]
-    others = await attaching.handle(ContainersRequest(), who("w2"))
+    others = await handler.handle(ContainersRequest(), caller("w2"))
     assert others == ContainersResponse(containers=())
 
 
-async def test_a_node_asks_for_itself_whatever_it_says(rig, attaching, autojump_clock):
-    """Neither can it say that a container runs with the attachment, nor when it was made."""
-    await attach(attaching, "w2", node_id="w1", running=True, version=99)
-    found = rig.replica.view.container(IDENT)
-    assert found is not None
-    assert (found.node_id, found.running) == ("w2", False)
+async def test_a_node_can_attach_and_change_only_its_own_containers(rig, handler, autojump_clock):
+    """Nor can the request set the container's running flag or version."""
+    await attach(handler, "w2", node_id="w1", running=True, version=99)
+    stored = rig.replica.view.container(IDENT)
+    assert stored is not None
+    assert (stored.node_id, stored.running) == ("w2", False)
     with pytest.raises(NotAllowed):
-        await attach(attaching, "w1")
+        await attach(handler, "w1")
     report = ContainerReport(IDENT, "abc", "mine", running=True)
-    await attaching.handle(ReportContainersRequest(reports=(report,)), who("w1"))
-    await attaching.handle(DetachRequest(ids=(IDENT,)), who("w1"))
-    assert rig.replica.view.container(IDENT) is found
+    await handler.handle(ReportContainersRequest(reports=(report,)), caller("w1"))
+    await handler.handle(DetachRequest(ids=(IDENT,)), caller("w1"))
+    assert rig.replica.view.container(IDENT) is stored
 
 
-async def test_a_node_that_was_removed_asks_in_vain(rig, attaching, autojump_clock):
+async def test_requests_of_a_removed_node_are_refused(rig, handler, autojump_clock):
     await rig.proposer.propose(DeleteNode(id="w1", expect=rig.the_node("w1").version))
     for request in (AttachRequest(container=a_container()), ContainersRequest()):
         with pytest.raises(NotAllowed, match="removed"):
-            await attaching.handle(request, who("w1"))
+            await handler.handle(request, caller("w1"))
 
 
 @pytest.mark.parametrize(
@@ -106,45 +106,47 @@ async def test_a_node_that_was_removed_asks_in_vain(rig, attaching, autojump_clo
         {"hostname": "h" * 256},
     ],
 )
-async def test_what_would_fill_the_log_is_refused(attaching, fields):
+async def test_a_malformed_or_oversized_container_is_refused(handler, fields):
     request = AttachRequest(container=a_container(**fields))
     with pytest.raises(InvalidInput):
-        await attaching.handle(request, who("w1"))
+        await handler.handle(request, caller("w1"))
 
 
-async def test_reports_are_bounded(attaching):
+async def test_a_container_report_with_an_oversized_name_is_refused(handler):
     report = ContainerReport(IDENT, "abc", "n" * 256, running=True)
     with pytest.raises(InvalidInput):
-        await attaching.handle(ReportContainersRequest(reports=(report,)), who("w1"))
+        await handler.handle(ReportContainersRequest(reports=(report,)), caller("w1"))
 
 
-async def test_a_refusal_keeps_its_reason(attaching):
-    await attach(attaching)
-    asked = (Attachment("net", "10.9.0.2"),)
+async def test_attach_to_an_address_in_use_names_its_owner(handler):
+    await attach(handler)
+    requested = (Attachment("net", "10.9.0.2"),)
     with pytest.raises(FailedPrecondition, match="in use by container box on node w1"):
-        await attach(attaching, "w2", id="d" * 25, attachments=asked)
+        await attach(handler, "w2", id="d" * 25, attachments=requested)
 
 
-async def news(agent: Agent) -> ForwardingUpdate:
+async def next_update(agent: Agent) -> ForwardingUpdate:
     message = await agent.channel.receive()
     assert isinstance(message, ForwardingUpdate)
     return message
 
 
-async def tasks_told(agent: Agent) -> tuple[TaskRecord, ...]:
-    """What it hears next of tasks and containers: news of nodes come in between."""
-    while not (message := await news(agent)).tasks:
+async def next_task_records(agent: Agent) -> tuple[TaskRecord, ...]:
+    """The next records of tasks and containers, skipping updates about nodes."""
+    while not (message := await next_update(agent)).tasks:
         pass
     return message.tasks
 
 
-async def test_nodes_in_the_network_are_told_of_a_container(rig, attaching, autojump_clock):
-    """Its own too, which takes part in the network with it; one in no network is not."""
+async def test_nodes_in_a_network_receive_the_record_of_an_attached_container(
+    rig, handler, autojump_clock
+):
+    """The container's own node receives it too; a node outside the network does not."""
     async with rig.running() as nursery:
         near = await rig.agent(nursery, "w1")
         await near.welcomed()
-        await attach(attaching)
-        (record,) = await tasks_told(near)
+        await attach(handler)
+        (record,) = await next_task_records(near)
         assert record == TaskRecord(
             id=IDENT,
             service_id="",
@@ -156,38 +158,36 @@ async def test_nodes_in_the_network_are_told_of_a_container(rig, attaching, auto
         await far.welcomed()
         assert far.forwarding[0].tasks == ()
         report = ContainerReport(IDENT, "abc", "new", running=True)
-        await attaching.handle(ReportContainersRequest(reports=(report,)), who("w1"))
-        (record,) = await tasks_told(near)
+        await handler.handle(ReportContainersRequest(reports=(report,)), caller("w1"))
+        (record,) = await next_task_records(near)
         assert (record.name, record.container_id, record.serving) == ("new", "abc", True)
-        await attach(attaching, "w2", id="d" * 25)
-        assert {task.id for task in await tasks_told(far)} == {IDENT, "d" * 25}
-        await attaching.handle(DetachRequest(ids=(IDENT,)), who("w1"))
-        while IDENT not in (await news(far)).gone:
+        await attach(handler, "w2", id="d" * 25)
+        assert {task.id for task in await next_task_records(far)} == {IDENT, "d" * 25}
+        await handler.handle(DetachRequest(ids=(IDENT,)), caller("w1"))
+        while IDENT not in (await next_update(far)).gone:
             pass
 
 
-async def test_a_node_is_told_which_network_has_a_name_now(attaching):
-    """By name, identifier or the beginning of one; its own news may be older."""
-
-    async def asked(wanted: str) -> str | None:
-        answer = await attaching.handle(NetworkRequest(wanted=wanted), who("w1"))
+async def test_a_network_is_found_by_name_or_id_prefix(handler):
+    async def requested(wanted: str) -> str | None:
+        answer = await handler.handle(NetworkRequest(wanted=wanted), caller("w1"))
         assert isinstance(answer, NetworkResponse)
         return answer.network.id if answer.network else None
 
-    assert [await asked(name) for name in ("net", "ne")] == ["net"] * 2
-    assert [await asked(name) for name in ("fron", "")] == [None] * 2
+    assert [await requested(name) for name in ("net", "ne")] == ["net"] * 2
+    assert [await requested(name) for name in ("fron", "")] == [None] * 2
 
 
-async def test_a_beginning_that_several_networks_have_is_an_error(attaching):
-    """But for the whole identifier or name of one of them."""
+async def test_an_ambiguous_network_id_prefix_is_an_error(handler):
+    """An exact ID or name still wins."""
     for ident, name in (("nest1", "first"), ("nest2", "nest")):
         spec = NetworkSpec(name=name, attachable=True)
-        await attaching._proposer.propose(PutNetwork(network=Network(id=ident, spec=spec)))
+        await handler._proposer.propose(PutNetwork(network=Network(id=ident, spec=spec)))
     for wanted, ident in (("nest1", "nest1"), ("nest", "nest2")):
-        answer = await attaching.handle(NetworkRequest(wanted=wanted), who("w1"))
+        answer = await handler.handle(NetworkRequest(wanted=wanted), caller("w1"))
         assert isinstance(answer, NetworkResponse)
         assert answer.network is not None
         assert answer.network.id == ident
     with pytest.raises(InvalidInput, match="network nes is ambiguous") as refused:
-        await attaching.handle(NetworkRequest(wanted="nes"), who("w1"))
+        await handler.handle(NetworkRequest(wanted="nes"), caller("w1"))
     assert refused.value.advice == "use the identifier: nest1, nest2"

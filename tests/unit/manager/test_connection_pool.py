@@ -8,7 +8,7 @@ from swarmlet.rpc.channel import ConnectionLost
 from trio.testing import memory_stream_pair
 
 
-async def test_a_call_that_outlives_its_manager_loses_its_connection():
+async def test_a_call_after_the_pool_has_stopped_fails_and_closes_its_stream():
     ours, theirs = memory_stream_pair()
 
     async def dial(_member):

@@ -1,4 +1,4 @@
-"""The leader compares the state of managers, and has one that differs begin anew."""
+"""The leader compares the managers' states, and resets a manager that differs."""
 
 from collections.abc import Callable
 
@@ -25,7 +25,7 @@ from tests.unit.manager.rig import Rig
 
 
 @pytest.mark.parametrize(
-    ("digests", "voters", "odd", "sure"),
+    ("digests", "voters", "diverged", "has_majority"),
     [
         ({"m1": b"a", "m2": b"a", "m3": b"a"}, 3, "", True),
         ({"m1": b"a", "m2": b"a", "m3": b"b"}, 3, "m3", True),
@@ -35,8 +35,13 @@ from tests.unit.manager.rig import Rig
         ({"m1": b"a", "m2": b"a", "m3": b"b"}, 5, "m3", False),  # two did not answer
     ],
 )
-def test_who_differs_from_most_managers_or_else_from_the_leader(digests, voters, odd, sure):
-    assert find_divergence(digests, "m1", voters=voters) == (frozenset(odd.split()), sure)
+def test_divergence_is_measured_against_the_majority_or_else_the_leader(
+    digests, voters, diverged, has_majority
+):
+    assert find_divergence(digests, "m1", voters=voters) == (
+        frozenset(diverged.split()),
+        has_majority,
+    )
 
 
 async def _no_link(member: str) -> trio.abc.Stream:
@@ -44,14 +49,14 @@ async def _no_link(member: str) -> trio.abc.Stream:
 
 
 class Others(ManagerConnectionPool):
-    """Managers that have what the leader has, but for those that are ``odd``."""
+    """Managers whose digest equals the leader's, except those in ``diverged``."""
 
     def __init__(self) -> None:
         super().__init__(_no_link)
         self.rig: Rig | None = None
-        self.odd: set[str] = set()
+        self.diverged: set[str] = set()
         self.asked: list[str] = []
-        self.renewed: list[str] = []
+        self.resets: list[str] = []
         self.lost_requests = 0
 
     async def call(self, member: str, body: RpcRequest) -> RpcResponse:
@@ -59,13 +64,13 @@ class Others(ManagerConnectionPool):
             if self.lost_requests:
                 self.lost_requests -= 1
                 await trio.sleep_forever()
-            self.renewed.append(member)
+            self.resets.append(member)
             return EmptyResponse()
         assert isinstance(body, DigestRequest)
         assert self.rig
         self.asked.append(member)
         digest = snapshot.digest(self.rig.replica._store)()
-        return DigestResponse(digest=b"other" if member in self.odd else digest)
+        return DigestResponse(digest=b"other" if member in self.diverged else digest)
 
 
 async def at_once(compute: Callable[[], bytes]) -> bytes:
@@ -74,7 +79,7 @@ async def at_once(compute: Callable[[], bytes]) -> bytes:
 
 @pytest.fixture
 async def others(monkeypatch):
-    # A clock that jumps would do so while a thread computes.
+    # The mock clock would jump while a thread computes.
     monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
     others = Others()
     rig = others.rig = Rig(others)
@@ -89,10 +94,10 @@ async def others(monkeypatch):
 
 
 async def compare(others: Others, reads: int = FORMAT, times: int = 2) -> None:
-    """Let the leader compare so often."""
+    """Run the leader's consistency check for a number of intervals."""
     rig = others.rig
     assert rig
-    agreement = ConsistencyChecker(
+    checker = ConsistencyChecker(
         "m1",
         rig.replica,
         rig.proposer,
@@ -101,7 +106,7 @@ async def compare(others: Others, reads: int = FORMAT, times: int = 2) -> None:
         reads=lambda: dict.fromkeys(("m2", "m3"), reads),
     )
     with trio.move_on_after(INTERVAL * (times + 0.5)):
-        await agreement.run()
+        await checker.run()
 
 
 async def test_managers_that_agree_are_compared_once_until_something_changes(
@@ -111,44 +116,44 @@ async def test_managers_that_agree_are_compared_once_until_something_changes(
     assert sorted(others.asked) == ["m2", "m3"]
 
 
-async def test_a_manager_that_differs_is_named_and_begins_anew(others, autojump_clock):
-    others.odd = {"m3"}
+async def test_a_diverged_manager_is_marked_and_reset(others, autojump_clock):
+    others.diverged = {"m3"}
     rig = others.rig
     assert rig
     await compare(others, times=4)
-    assert others.renewed == ["m3"]  # once: the defect may be there still
+    assert others.resets == ["m3"]  # only once: the fault may recur
     assert rig.the_node("m3").status.message == STATE_DIFFERS
-    others.odd = set()
+    others.diverged = set()
     await compare(others)
     assert rig.the_node("m3").status.message == ""
 
 
-async def test_a_lost_request_to_begin_anew_is_repeated(others, autojump_clock):
+async def test_a_lost_reset_request_is_retried(others, autojump_clock):
     """Also when nothing else changes in the cluster."""
-    others.odd, others.lost_requests = {"m3"}, 2
+    others.diverged, others.lost_requests = {"m3"}, 2
     await compare(others, times=50)
-    assert others.renewed == ["m3"]
+    assert others.resets == ["m3"]
 
 
-async def test_a_leader_that_differs_lets_another_lead(others, autojump_clock):
-    others.odd = {"m2", "m3"}
+async def test_a_diverged_leader_steps_down(others, autojump_clock):
+    others.diverged = {"m2", "m3"}
     rig = others.rig
     assert rig
     await compare(others, times=1)
-    assert (others.renewed, rig.consensus.leadership.is_leader) == ([], False)
+    assert (others.resets, rig.consensus.leadership.is_leader) == ([], False)
 
 
-async def test_of_two_managers_nobody_knows_which_is_right(others, autojump_clock):
-    others.odd = {"m2"}
+async def test_two_managers_that_differ_are_not_reset(others, autojump_clock):
+    others.diverged = {"m2"}
     rig = others.rig
     assert rig
     await rig.consensus.remove_member("m3")
     await compare(others)
-    assert (others.renewed, rig.consensus.leadership.is_leader) == ([], True)
+    assert (others.resets, rig.consensus.leadership.is_leader) == ([], True)
     assert rig.the_node("m2").status.message == STATE_DIFFERS
 
 
-async def test_a_manager_of_an_older_release_is_not_asked(others, autojump_clock):
-    """It would close the connection."""
+async def test_a_manager_of_an_older_version_gets_no_digest_request(others, autojump_clock):
+    """An older manager would close the connection on the unknown request."""
     await compare(others, reads=FIRST)
     assert others.asked == []

@@ -55,22 +55,22 @@ from tests.unit.net.clusters import keys
 
 @pytest.fixture
 async def rig():
-    """A manager that leads, and a node ``w1`` that has not come yet."""
+    """A leader, and a node ``w1`` that has not connected yet."""
     rig = Rig()
     await rig.found()
     await rig.node("w1")
     return rig
 
 
-async def greeted(port: int = 2377) -> trio.abc.Stream:
-    """The manager's end of a connection on which an agent has said hello."""
+async def stream_with_hello(port: int = 2377) -> trio.abc.Stream:
+    """The manager's end of a connection on which an agent has sent Hello."""
     ours, theirs = trio.testing.memory_stream_pair()
     channel: Channel[ManagerMessage] = Channel(theirs, ManagerMessage, peer="manager")
     await channel.send(Hello(description=DESCRIPTION, listen_port=port, swarmlet_version="0"))
     return ours
 
 
-async def test_agent_gets_everything_of_its_node_and_nothing_else(rig, autojump_clock):
+async def test_an_agent_first_receives_all_tasks_of_its_own_node_only(rig, autojump_clock):
     """The first assignment set is full, and holds only tasks of that node."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "m1", slot=2)
@@ -80,7 +80,7 @@ async def test_agent_gets_everything_of_its_node_and_nothing_else(rig, autojump_
         assert [task.task_id for task in full.tasks] == ["t1"]
 
 
-async def test_changes_follow_as_differences(rig, autojump_clock):
+async def test_task_changes_are_sent_incrementally(rig, autojump_clock):
     """A new task, a changed desired state and a deleted task each arrive once."""
     async with rig.welcomed() as agent:
         await rig.task("t1", "w1")
@@ -118,8 +118,8 @@ async def test_agent_cannot_report_the_task_of_another_node(rig, autojump_clock)
         assert rig.status_of("t1").state is TaskState.ASSIGNED
 
 
-async def test_a_worker_cannot_have_the_container_of_another_ones_task(rig, autojump_clock):
-    """What users ask of that container would go to it."""
+async def test_a_worker_cannot_claim_the_container_of_another_task(rig, autojump_clock):
+    """Otherwise user requests for that container would be routed to the worker."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "m1", slot=2)
     theirs = TaskStatus(
@@ -135,9 +135,9 @@ async def test_a_worker_cannot_have_the_container_of_another_ones_task(rig, auto
             await agent.say(StatusReport(seq=seq, statuses=(("t1", status),)))
             await agent.acknowledged(seq)
             assert rig.status_of("t1").container == (own if seq >= 3 else None)
-        found = rig.replica.view.task_by_container("b" * 12)
-        assert found is not None
-        assert found.id == "t2"
+        owner = rig.replica.view.task_by_container("b" * 12)
+        assert owner is not None
+        assert owner.id == "t2"
 
 
 async def test_hello_makes_a_node_ready_at_the_address_it_calls_from(rig, autojump_clock):
@@ -153,10 +153,10 @@ async def test_hello_makes_a_node_ready_at_the_address_it_calls_from(rig, autoju
 
 
 @pytest.mark.parametrize("runs", [True, False])
-async def test_a_node_that_is_back_does_not_start_again_what_others_do(
+async def test_a_returning_node_does_not_restart_a_task_that_was_replaced(
     rig, *, runs, autojump_clock
 ):
-    """A reboot ended it, and its successor runs. What only stood still goes on."""
+    """A task that a reboot ended is shut down; one that kept running continues."""
     up = TaskStatus(state=TaskState.RUNNING, at=NOW)
     for task_id, node_id in (("t1", "w1"), ("t2", "m1")):
         await rig.task(task_id, node_id)
@@ -170,8 +170,8 @@ async def test_a_node_that_is_back_does_not_start_again_what_others_do(
         assert task.desired is (TaskState.RUNNING if runs else TaskState.SHUTDOWN)
 
 
-async def test_what_a_node_says_of_itself_may_change(rig, autojump_clock):
-    """Its keys, say; others are told, and it stays what it was besides."""
+async def test_a_node_can_update_its_description(rig, autojump_clock):
+    """The new tunnel keys reach the node's record, and its status is unchanged."""
     tunnel = TunnelKeys(lanes=("key", ""))
     async with rig.welcomed() as agent:
         before = rig.the_node("w1").status
@@ -185,8 +185,8 @@ async def test_what_a_node_says_of_itself_may_change(rig, autojump_clock):
         assert record.tunnel == tunnel
 
 
-async def test_a_node_cannot_have_the_key_of_another_one(rig, autojump_clock):
-    """It would be sent that node's packets. What the other one has let go of is free."""
+async def test_a_node_cannot_announce_the_tunnel_key_of_another_node(rig, autojump_clock):
+    """It would receive the other node's packets. A key that was given up may be reused."""
     first, second = TunnelKeys(lanes=("key1", "key2")), TunnelKeys(lanes=("key3", "key1"))
     own = TunnelKeys(lanes=("key2", "key4"), lane=1)
     await rig.node("w2")
@@ -194,21 +194,23 @@ async def test_a_node_cannot_have_the_key_of_another_one(rig, autojump_clock):
         agents = {name: await rig.agent(nursery, name) for name in ("w1", "w2")}
         for agent in agents.values():
             await agent.welcomed()
-        for name, said, kept in (
+        for name, announced, kept in (
             ("w1", first, first),
             ("w2", second, None),
             ("w1", own, own),
             ("w2", second, second),
         ):
-            await agents[name].say(DescriptionUpdate(description=replace(DESCRIPTION, tunnel=said)))
+            await agents[name].say(
+                DescriptionUpdate(description=replace(DESCRIPTION, tunnel=announced))
+            )
             await trio.sleep(2)
             description = rig.the_node(name).description
             assert description is not None
             assert description.tunnel == kept, name
 
 
-async def test_of_many_descriptions_the_last_one_counts(rig, autojump_clock):
-    """The log gets few of them, however fast they come."""
+async def test_only_the_last_of_many_rapid_descriptions_is_kept(rig, autojump_clock):
+    """Only a few of them are written to the log."""
     async with rig.welcomed() as agent:
         before = rig.replica.view.index
         for number in range(100):
@@ -231,8 +233,7 @@ async def test_a_node_cannot_fill_the_log_with_its_description(rig, autojump_clo
         assert rig.the_node("w1").description == DESCRIPTION
 
 
-async def test_beats_are_heard_and_answered(rig, autojump_clock):
-    """Each side learns from a beat that the other lives."""
+async def test_a_heartbeat_is_recorded_and_answered(rig, autojump_clock):
     async with rig.welcomed() as agent:
         before = len(rig.ears.nodes)
         await agent.say(Heartbeat())
@@ -241,7 +242,7 @@ async def test_beats_are_heard_and_answered(rig, autojump_clock):
 
 
 async def test_unknown_node_is_refused(rig, autojump_clock):
-    """A node that was removed is told so, not ignored."""
+    """A removed node receives a refusal with the reason."""
     async with rig.running() as nursery:
         agent = await rig.agent(nursery, "gone")
         answer = await agent.hear()
@@ -259,13 +260,13 @@ async def test_session_of_a_removed_node_ends(rig, autojump_clock):
 
 
 async def test_newer_session_of_a_node_replaces_the_older(rig, autojump_clock):
-    """A connection that is dead without knowing it does not keep its node out."""
+    """A half-open connection does not lock its node out."""
     async with rig.running() as nursery:
         old = await rig.agent(nursery)
         await old.welcomed()
         new = await rig.agent(nursery)
         await new.welcomed()
-        assert isinstance(await old.hear(), ProbeRequest)  # is it there?
+        assert isinstance(await old.hear(), ProbeRequest)  # the leader's ping
         with pytest.raises(ConnectionLost):
             await old.hear()
         await new.say(Heartbeat())
@@ -275,13 +276,12 @@ async def test_newer_session_of_a_node_replaces_the_older(rig, autojump_clock):
 @pytest.mark.parametrize(
     ("instance", "resumed", "wins"), [("b", False, False), ("b", True, True), ("a", True, False)]
 )
-async def test_of_two_machines_with_one_identity_the_first_keeps_its_place(
+async def test_of_two_machines_with_one_identity_the_first_keeps_its_session(
     instance, resumed, wins, rig, autojump_clock
 ):
-    """A copy is told the way out, and operators where it is.
+    """The clone is refused with advice, and its host is recorded in the node's status.
 
-    Unless it was quicker after a change of leaders: only the other one had a session before. Where
-    the memory was copied with the disk, both had.
+    Exception: after a leader change, the machine that resumes a session wins even if it is second.
     """
     async with rig.running() as nursery:
         first = await rig.agent(nursery, host="10.0.0.1", instance="a")
@@ -305,31 +305,32 @@ async def test_of_two_machines_with_one_identity_the_first_keeps_its_place(
 
 
 @pytest.mark.parametrize("reason", GoodbyeReason)
-async def test_only_who_leaves_has_no_certificate_any_more(reason, rig, autojump_clock):
-    """A rotation of the CA waits for all others."""
-    has = Credentials("root")
+async def test_only_a_node_that_leaves_has_its_credentials_cleared(reason, rig, autojump_clock):
+    """A CA rotation still waits for nodes that only restart or shut down."""
+    credentials = Credentials("root")
     async with rig.welcomed() as agent:
-        await agent.say(DescriptionUpdate(description=replace(DESCRIPTION, credentials=has)))
+        await agent.say(
+            DescriptionUpdate(description=replace(DESCRIPTION, credentials=credentials))
+        )
         await trio.testing.wait_all_tasks_blocked()
         await agent.say(Goodbye(reason=reason))
         await trio.testing.wait_all_tasks_blocked()
         description = rig.the_node("w1").description
         assert description is not None
         left = reason is GoodbyeReason.LEAVE
-        assert description.credentials == (Credentials() if left else has)
+        assert description.credentials == (Credentials() if left else credentials)
 
 
 @pytest.mark.parametrize("reason", GoodbyeReason)
-async def test_goodbye_tells_why_a_session_ends(reason, rig, autojump_clock):
-    """The failure detector learns whether the host, or only the daemon, went away."""
+async def test_the_failure_detector_receives_the_reason_of_a_goodbye(reason, rig, autojump_clock):
     async with rig.welcomed() as agent:
         await agent.say(Goodbye(reason=reason))
         await trio.testing.wait_all_tasks_blocked()
         assert rig.ears.goodbyes == [("w1", reason)]
 
 
-async def test_a_state_of_a_later_release_keeps_no_other_report_back(rig, autojump_clock):
-    """It is passed over and acknowledged: an agent would repeat it for ever, with all others."""
+async def test_an_unknown_task_state_does_not_block_the_rest_of_a_report(rig, autojump_clock):
+    """The unknown status is skipped and acknowledged, or the agent would resend it forever."""
     for task_id, slot in (("t1", 1), ("t2", 2)):
         await rig.task(task_id, "w1", slot=slot)
     async with rig.welcomed() as agent:
@@ -342,8 +343,8 @@ async def test_a_state_of_a_later_release_keeps_no_other_report_back(rig, autoju
         assert rig.status_of("t2").state is TaskState.RUNNING
 
 
-async def test_a_goodbye_is_read_though_who_said_it_has_hung_up(rig, monkeypatch, autojump_clock):
-    """A leader that restarts says it to the next one while that still tells it what to run."""
+async def test_a_goodbye_is_read_even_after_a_send_has_failed(rig, monkeypatch, autojump_clock):
+    """A restarting leader sends Goodbye while its successor is still sending assignments."""
     hung_up = trio.Event()
 
     async def serve(*_: object) -> None:
@@ -360,20 +361,19 @@ async def test_a_goodbye_is_read_though_who_said_it_has_hung_up(rig, monkeypatch
         assert rig.ears.goodbyes == [("w1", GoodbyeReason.RESTART)]
 
 
-async def test_new_manager_is_made_known_to_agents(rig, autojump_clock):
-    """Agents always know where all managers are."""
+async def test_agents_receive_the_address_of_a_new_manager(rig, autojump_clock):
     async with rig.welcomed() as agent:
         manager = rig.the_node("m1")
         changed = type(manager)(
             id="m2", spec=manager.spec, role=manager.role, manager_addr="10.0.0.2:2377"
         )
         await rig.proposer.propose(PutNode(node=changed, expect=0))
-        news = await agent.hear()
-        assert isinstance(news, SessionSettings)
-        assert [peer.addr for peer in news.managers] == ["10.0.0.1:2377", "10.0.0.2:2377"]
+        settings = await agent.hear()
+        assert isinstance(settings, SessionSettings)
+        assert [peer.addr for peer in settings.managers] == ["10.0.0.1:2377", "10.0.0.2:2377"]
 
 
-async def test_worker_cannot_fill_the_log_with_words(rig, autojump_clock):
+async def test_an_oversized_status_message_is_truncated(rig, autojump_clock):
     """A status of megabytes is cut before it is replicated, and still acknowledged."""
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
@@ -395,8 +395,8 @@ async def test_report_of_thousands_of_tasks_is_committed_in_pieces(rig, autojump
         assert rig.status_of("t1").state is TaskState.RUNNING
 
 
-async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(rig, autojump_clock):
-    """Not even as something to skip: identifiers of megabytes would kill the leader."""
+async def test_a_report_on_unknown_tasks_is_not_written_to_the_log(rig, autojump_clock):
+    """A task ID of megabytes in the log would crash the leader."""
     async with rig.welcomed() as agent:
         before = rig.consensus.applied
         running = TaskStatus(state=TaskState.RUNNING, at=NOW)
@@ -406,43 +406,42 @@ async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(rig, au
 
 
 @pytest.mark.parametrize("port", [0, -1, 65_536, 2**63 - 1])
-async def test_agent_that_listens_on_no_port_gets_no_session(port, rig, autojump_clock):
-    """Others will be asked to probe that port; it must be one."""
+async def test_a_hello_with_an_invalid_port_is_refused(port, rig, autojump_clock):
+    """Other nodes will probe that port, so it must be valid."""
     async with rig.running():
-        stream = await greeted(port)
+        stream = await stream_with_hello(port)
         with pytest.raises(RemoteProtocolError):
             await rig.dispatcher.serve(stream, "w1", "10.0.0.9")
 
 
-async def test_hello_that_arrives_after_the_leadership_gets_no_session(rig, autojump_clock):
+async def test_a_hello_after_the_end_of_the_leadership_is_refused(rig, autojump_clock):
     """A dispatcher whose leadership ended must not keep an agent from the real leader."""
     async with rig.running():
         pass
-    stream = await greeted()
+    stream = await stream_with_hello()
     with pytest.raises(ConnectionLost):
         await rig.dispatcher.serve(stream, "w1", "10.0.0.9")
 
 
-async def test_only_a_quorum_may_say_that_a_node_was_removed(rig, autojump_clock):
-    """A leader that was deposed without noticing does not know who joined since."""
+async def test_an_unknown_node_is_not_refused_as_removed_without_a_quorum(rig, autojump_clock):
+    """A leader that was deposed without noticing lacks the nodes that joined since."""
     async with rig.running():
         rig.consensus.lose_leadership()
-        stream = await greeted()
+        stream = await stream_with_hello()
         with pytest.raises(ConnectionLost):
             await rig.dispatcher.serve(stream, "w9", "10.0.0.9")
 
 
-async def test_promotion_during_the_greeting_is_told(rig, autojump_clock):
-    """What changes while an agent is greeted is not taken for told."""
+async def test_a_promotion_during_the_welcome_is_sent_afterwards(rig, autojump_clock):
     async with rig.running() as nursery:
         agent = await rig.agent(nursery)
         await trio.testing.wait_all_tasks_blocked()  # Welcome waits to be read
         node = rig.the_node("w1")
         await rig.members.update_node("w1", node.version, replace(node.spec, role=Role.MANAGER))
         await agent.welcomed()
-        news = await agent.hear()
-        assert isinstance(news, SessionSettings)
-        assert news.role is Role.MANAGER
+        settings = await agent.hear()
+        assert isinstance(settings, SessionSettings)
+        assert settings.role is Role.MANAGER
 
 
 async def test_large_assignment_set_comes_in_pieces_that_fit(rig, monkeypatch, autojump_clock):
@@ -464,16 +463,16 @@ async def test_large_assignment_set_comes_in_pieces_that_fit(rig, monkeypatch, a
         assert arrived == named
 
 
-@pytest.mark.parametrize("leads_there", [True, False])
+@pytest.mark.parametrize("is_reachable", [True, False])
 async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
-    rig, monkeypatch, *, leads_there, autojump_clock
+    rig, monkeypatch, *, is_reachable, autojump_clock
 ):
-    """Not to the one that the present leader sees, unless the other leads nowhere."""
+    """The connection's source address is used only if the advertised one is unreachable."""
 
     async def reaches(node_id: str, addr: str) -> bool:
         await trio.lowlevel.checkpoint()
         assert (node_id, addr) == ("w1", "192.168.50.7:7946")
-        return leads_there
+        return is_reachable
 
     monkeypatch.setattr(rig.dispatcher, "_is_reachable", reaches)
     ours, theirs = trio.testing.memory_stream_pair()
@@ -487,10 +486,10 @@ async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
         await channel.receive()
     record = peer_record(rig.the_node("w1"))
     assert record is not None
-    assert record.addr == ("192.168.50.7" if leads_there else "10.0.0.9")
+    assert record.addr == ("192.168.50.7" if is_reachable else "10.0.0.9")
 
 
-async def test_a_status_that_the_state_has_costs_no_entry(rig):
+async def test_an_unchanged_status_adds_no_log_entry(rig):
     await rig.task("t1", "w1")
     statuses = (("t1", TaskStatus(state=TaskState.RUNNING, at=NOW)),)
     async with rig.welcomed() as agent:
@@ -502,9 +501,7 @@ async def test_a_status_that_the_state_has_costs_no_entry(rig):
         assert rig.replica.view.index == index
 
 
-async def test_a_released_agent_is_polled_while_it_sleeps_out_a_longer_heartbeat(
-    rig, autojump_clock
-):
+async def test_an_old_agent_is_pinged_after_the_heartbeat_period_is_shortened(rig, autojump_clock):
     async def set_heartbeat(seconds: float) -> None:
         cluster = rig.replica.view.cluster
         spec = replace(
@@ -526,7 +523,7 @@ async def test_a_released_agent_is_polled_while_it_sleeps_out_a_longer_heartbeat
 
 @pytest.mark.parametrize("other_change", [False, True])
 async def test_many_joins_are_announced_together(other_change, rig, monkeypatch, autojump_clock):
-    """The first ones do not wait, and no other change does."""
+    """The first joins are announced at once, and any other change flushes the batch."""
     monkeypatch.setattr(fanout, "RECORD_RATE", 0.1)
     joiners = [f"new{number}" for number in range(20)]
     async with rig.running() as nursery:
@@ -561,7 +558,7 @@ async def test_no_probe_comes_before_the_welcome(rig):
         nursery.cancel_scope.cancel()
 
 
-async def test_heartbeats_of_a_small_cluster_move_together_in_small_steps(rig, autojump_clock):
+async def test_heartbeats_of_a_small_cluster_are_aligned_in_small_steps(rig, autojump_clock):
     async with rig.welcomed() as agent:
         for arrival, shift in ((1.4, -0.1), (2.6, 0.1), (3.97, 0.03)):
             await trio.sleep_until(arrival)
@@ -579,7 +576,9 @@ async def test_heartbeats_of_a_large_cluster_are_grouped(rig, autojump_clock):
             assert (await agent.hear()).shift == pytest.approx(shift)
 
 
-async def test_growth_is_told_with_the_next_heartbeat_and_shrinkage_at_once(rig, autojump_clock):
+async def test_cluster_growth_is_sent_with_the_next_heartbeat_and_shrinkage_at_once(
+    rig, autojump_clock
+):
     for number in range(297):
         await rig.node(f"n{number}")
     async with rig.welcomed() as agent:
@@ -593,7 +592,7 @@ async def test_growth_is_told_with_the_next_heartbeat_and_shrinkage_at_once(rig,
         assert (await agent.hear()).cluster_size == 200
 
 
-async def test_new_tasks_gather_in_a_large_cluster_but_stops_do_not(rig, autojump_clock):
+async def test_new_tasks_are_batched_in_a_large_cluster_but_stops_are_not(rig, autojump_clock):
     async def received() -> tuple[float, list[str]]:
         tasks = (await agent.hear()).tasks
         return round(trio.current_time(), 1), sorted(task.task_id for task in tasks)
@@ -643,7 +642,7 @@ def describing(**fields: object) -> Hello:
 async def test_only_a_new_or_moved_worker_is_found_behind_nat(
     rig, monkeypatch, *, sessions, answers, behind_nat, autojump_clock
 ):
-    """Each session is a greeting and the last byte of the address that the leader sees."""
+    """Each session is a Hello and the last byte of its source address."""
     await rig.proposer.adopt_format(FORMAT)
     remaining = list(answers)
 

@@ -1,4 +1,4 @@
-"""Nodes end up with exactly the records that concern them, however changes are cut and gathered."""
+"""Nodes end up with exactly the records that they need, however changes are split and batched."""
 
 from random import Random
 
@@ -56,7 +56,7 @@ class Subscribers:
         await trio.sleep(PATIENCE)
 
     async def session(self, node_id: str, pause: float = 0) -> None:
-        """End the node's session, and hold a new one. ``w4`` runs the first release."""
+        """Replace a node's session with a new one. ``w4`` runs version 0.1."""
         if old := self._scopes.get(node_id):
             old.cancel()
         async with trio.open_nursery() as nursery:
@@ -206,7 +206,7 @@ async def test_nodes_converge_on_their_records(rig, large, seed, autojump_clock,
 
 @pytest.mark.parametrize("seed", range(8))
 async def test_nodes_that_read_at_different_times_converge_on_shared_pages(rig, seed, monkeypatch):
-    """A page that another node got first may hold records that are outdated or gone by now."""
+    """A page that was built for another node may hold outdated or deleted records."""
     monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 2)
     monkeypatch.setattr(forwarding_sync, "_WHOLE_PAGES", 1)
     rng, view, table = Random(seed), rig.replica.view, RecordTable()
@@ -219,8 +219,8 @@ async def test_nodes_that_read_at_different_times_converge_on_shared_pages(rig, 
             table.refresh(view, item.id)
         table.publish()
         [node_id] = rng.choices(NODES, weights=(8, 4, 2, 1))
-        feed, records = nodes[node_id]
-        for update in feed.next_messages(view):
+        sync, records = nodes[node_id]
+        for update in sync.next_messages(view):
             records.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(update), type=type(update)))
         assert records.tables.services | records.tables.tasks == expected(view, node_id)
 
@@ -247,7 +247,9 @@ async def test_a_new_leader_sends_only_what_a_node_has_missed(rig):
     assert first_update(old, update.digests).full
 
 
-async def test_changes_gather_and_go_only_to_their_network(rig, autojump_clock, monkeypatch):
+async def test_record_changes_are_batched_and_sent_only_within_their_network(
+    rig, autojump_clock, monkeypatch
+):
     monkeypatch.setattr(fanout, "RECORD_RATE", 2)
     monkeypatch.setattr(fanout, "RECORD_BURST", 0)
     agents = Subscribers(rig)
@@ -304,7 +306,9 @@ async def test_nodes_of_a_large_cluster_get_equal_updates_and_new_tasks_with_the
 
 
 @pytest.mark.parametrize(("large", "sizes"), [(True, [1, 4]), (False, [1] * 5)])
-async def test_removals_gather_in_a_large_cluster(rig, large, sizes, autojump_clock, monkeypatch):
+async def test_task_removals_are_batched_in_a_large_cluster(
+    rig, large, sizes, autojump_clock, monkeypatch
+):
     if large:
         make_large(monkeypatch)
     monkeypatch.setattr(session, "START_SPACING", 1.0)
@@ -349,8 +353,10 @@ async def test_a_few_acknowledgements_wait_for_a_broadcast(
             assert round(trio.current_time()) == 10 + delay
 
 
-async def test_a_stop_asks_again_a_node_that_was_not_asked_to_confirm(rig, autojump_clock):
-    """Nodes outside the network hear nothing of the stop itself once the port is unpublished."""
+async def test_a_stop_requests_confirmation_from_nodes_that_once_forwarded_to_the_task(
+    rig, autojump_clock
+):
+    """Once the port is unpublished, nodes outside the network get no record of the stop itself."""
     agents = Subscribers(rig)
     await deploy(rig, 0, "a", published=True)
     await start(rig, 0, 1, "w1")
@@ -402,7 +408,7 @@ async def stop(rig: Rig, *task_ids: str) -> None:
     ("labels", "delay"), [(TRAEFIK, 20), ({"swarmlet.lb.shutdown-delay": "1m"}, 60)]
 )
 async def test_a_node_learns_of_a_stop_after_the_shutdown_delay(rig, labels, delay, autojump_clock):
-    """Also a node of the first release, and one that connects again meanwhile."""
+    """Also on a node of version 0.1 that reconnects meanwhile."""
     agents = Subscribers(rig)
     await run_two_tasks(rig, labels)
     async with rig.running() as nursery:

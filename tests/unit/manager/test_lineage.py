@@ -1,4 +1,4 @@
-"""A manager that lacks what a node has obeyed refuses it, and stops if it was rolled back."""
+"""A manager refuses a node that has seen a later state, and stops if it was rolled back."""
 
 from random import Random
 
@@ -26,7 +26,7 @@ from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
 from tests.unit.manager.rig import Rig, now
 from tests.unit.manager.test_manager import ManagerRig
 
-#: Seconds of virtual time in which a manager does all that it can.
+# Seconds of virtual time after which a manager has settled.
 SETTLED = 60
 
 
@@ -85,7 +85,7 @@ async def test_a_position_of_an_earlier_leadership_is_accepted(original, later, 
     assert not await has_stopped(original.members.lineage)
 
 
-async def test_a_copy_stops_even_if_its_index_has_overtaken_the_position(
+async def test_a_rolled_back_manager_stops_even_if_its_index_has_passed_the_position(
     copy, later, autojump_clock
 ):
     for number in range(9):
@@ -144,14 +144,14 @@ async def test_a_manager_without_a_quorum_does_not_stop_for_a_later_position(
     assert not await has_stopped(copy.members.lineage)
 
 
-async def test_a_deposed_leader_names_no_position_of_its_successor(original, later, autojump_clock):
+async def test_a_deposed_leader_does_not_advance_its_position(original, later, autojump_clock):
     original.consensus.gain_leadership()  # a later term, in which it has begun no epoch
     await original.node("w2")
     assert original.members.lineage.position() == later
 
 
 @pytest.mark.parametrize("node_id", ["w1", "joined-later"])
-async def test_a_node_that_knows_more_is_neither_welcomed_nor_removed(
+async def test_a_node_with_a_later_position_is_neither_welcomed_nor_removed(
     original, later, node_id, autojump_clock
 ):
     async with original.running() as nursery:
@@ -161,14 +161,14 @@ async def test_a_node_that_knows_more_is_neither_welcomed_nor_removed(
     assert refusal.code == OlderLeader.code
 
 
-async def test_a_removed_node_is_told_that_its_position_was_compared(
+async def test_the_refusal_of_a_removed_node_confirms_that_its_position_was_compared(
     original, later, autojump_clock
 ):
     async with original.running() as nursery:
         refusal = await (await original.agent(nursery, "gone", position=later)).hear()
     assert (refusal.code, refusal.compared) == ("node-removed", True)
-    question = NodeKnownRequest(node_id="gone", position=later)
-    answer = await original.members.handle_join_call(question, RemoteNode("", None, "", "h"))
+    request = NodeKnownRequest(node_id="gone", position=later)
+    answer = await original.members.handle_join_call(request, RemoteNode("", None, "", "h"))
     assert (answer.known, answer.compared) == (False, True)
 
 
@@ -181,7 +181,7 @@ async def test_a_removed_node_is_told_that_its_position_was_compared(
     ],
     ids=lambda request: type(request).__name__,
 )
-async def test_a_node_that_knows_more_gets_no_certificate_and_no_change_of_its_vote(
+async def test_a_node_with_a_later_position_gets_no_certificate_and_no_voter_change(
     original, later, request_, autojump_clock
 ):
     await original.node("m2", role=Role.MANAGER)
@@ -212,7 +212,7 @@ async def test_a_task_comes_after_its_position_if_the_agent_reads_positions(
         assert (updates[-1].position.index, updates[-1].orders) == (assigned_at, True)
 
 
-async def test_the_only_manager_asks_its_nodes_and_stops_before_it_leads(
+async def test_a_rolled_back_sole_manager_checks_its_nodes_and_stops_before_it_leads(
     copy, later, autojump_clock
 ):
     copy.read_position.return_value, index = later, copy.replica.view.index
@@ -237,7 +237,9 @@ async def test_the_only_manager_leads_although_a_node_does_not_answer(
     assert len(copy.replica.view.epochs) == 1
 
 
-async def test_a_leader_asks_a_manager_that_it_does_not_know_and_stops(copy, later, autojump_clock):
+async def test_a_rolled_back_leader_stops_when_an_unknown_manager_has_a_later_position(
+    copy, later, autojump_clock
+):
     async def meet_stranger() -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(copy.manager.run)

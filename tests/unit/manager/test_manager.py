@@ -1,4 +1,4 @@
-"""Who may speak Raft to a manager."""
+"""A whole manager: which peers it serves, certificate renewal, and failure detection."""
 
 from random import Random
 from unittest import mock
@@ -45,11 +45,11 @@ from tests.unit.manager.rig import DESCRIPTION, Agent, Rig, now
 
 
 class Member(MemoryConsensus):
-    """A member whose peers talk until they are cut off."""
+    """A Raft member that serves its peers until they are cancelled."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__("m1", replica)
-        self.talking: list[str] = []
+        self.served: list[str] = []
         self.regressed: list[str] = []
         self.others: list[str] = []
         self.forced_new_cluster = self.removed = False
@@ -62,11 +62,11 @@ class Member(MemoryConsensus):
         await trio.sleep_forever()
 
     async def serve_peer(self, peer_id: str, stream: trio.abc.Stream) -> None:
-        self.talking.append(peer_id)
+        self.served.append(peer_id)
         try:
             await trio.sleep_forever()
         finally:
-            self.talking.remove(peer_id)
+            self.served.remove(peer_id)
 
     async def notify_removed(self, peer_id: str, stream: trio.abc.Stream) -> None:
         await stream.send_all(f"farewell {peer_id}".encode())
@@ -88,9 +88,9 @@ async def _alive(node_id: str, addr: str) -> bool:
 
 
 class ManagerRig(Rig):
-    """A whole manager, its replica and member in the test's hand."""
+    """A whole manager whose replica and Raft member the test controls."""
 
-    def __init__(self, *, finds_fit: ReadinessProbe = _silent, now: WallClock = now) -> None:
+    def __init__(self, *, probe_health: ReadinessProbe = _silent, now: WallClock = now) -> None:
         super().__init__()
         self.member = Member(self.replica)
         self.named_managers: set[str] = set()
@@ -101,7 +101,7 @@ class ManagerRig(Rig):
             member=self.member,
             dial=_no_link,
             probe=_silent,
-            probe_health=finds_fit,
+            probe_health=probe_health,
             has_link=lambda: True,
             feature_tasks=lambda _: (),
             answer_node_call=mock.AsyncMock(),
@@ -118,7 +118,7 @@ class ManagerRig(Rig):
 
 
 async def test_new_member_with_an_empty_replica_listens_to_any_manager():
-    """It knows nobody yet: the certificate must do."""
+    """Without a state, the certificate must suffice."""
     rig = ManagerRig()
     with trio.move_on_after(0.01):
         await rig.talk("m2")
@@ -126,22 +126,19 @@ async def test_new_member_with_an_empty_replica_listens_to_any_manager():
 
 
 @pytest.mark.parametrize("stored", ["unknown", "worker"])
-async def test_certificate_of_a_manager_that_is_none_any_more_is_refused(stored, autojump_clock):
-    """A certificate lives 90 days; a demotion or a removal counts at once, and it is told so.
-
-    Of several that come back together, none may lead the others.
-    """
+async def test_a_demoted_or_removed_manager_is_refused_and_notified(stored, autojump_clock):
+    """A demotion or removal applies at once, although the certificate is still valid."""
     rig = ManagerRig()
     await rig.found()
     await rig.node("worker")
     ours, theirs = trio.testing.memory_stream_pair()
     await rig.manager.serve_raft(ours, RemoteNode(stored, Role.MANAGER, "c1", "10.0.0.9"))
     assert await theirs.receive_some() == f"farewell {stored}".encode()
-    assert rig.member.talking == []
+    assert rig.member.served == []
 
 
-async def test_worker_is_refused_whatever_the_store_says():
-    """Both must agree: certificate and state."""
+async def test_raft_messages_with_a_worker_certificate_are_refused():
+    """Both the certificate and the state must show a manager."""
     rig = ManagerRig()
     await rig.found()
     await rig.node("m2", role=Role.MANAGER)
@@ -150,7 +147,6 @@ async def test_worker_is_refused_whatever_the_store_says():
 
 
 async def test_open_stream_of_a_removed_manager_is_cut(autojump_clock):
-    """Who was let in while a manager is cut off when it is none any more."""
     rig = ManagerRig()
     await rig.found()
     await rig.node("m2", role=Role.MANAGER)
@@ -158,13 +154,13 @@ async def test_open_stream_of_a_removed_manager_is_cut(autojump_clock):
         await nursery.start(rig.manager.run)
         nursery.start_soon(rig.talk, "m2")
         await trio.testing.wait_all_tasks_blocked()
-        assert rig.member.talking == ["m2"]
+        assert rig.member.served == ["m2"]
         demoted = NodeChange(id="m2", role=Role.WORKER)
         await rig.proposer.propose(ChangeNodes(changes=(demoted,)))
         node = rig.the_node("m2")
         await rig.proposer.propose(DeleteNode(id="m2", expect=node.version))
         await trio.testing.wait_all_tasks_blocked()
-        assert rig.member.talking == []
+        assert rig.member.served == []
         nursery.cancel_scope.cancel()
 
 
@@ -175,7 +171,7 @@ async def test_open_stream_of_a_removed_manager_is_cut(autojump_clock):
 async def test_a_follower_accepts_a_leader_that_was_promoted_while_it_was_away(
     named, leader, accepted, autojump_clock
 ):
-    """Its replica still has a worker there; the list that its agent got from a leader decides."""
+    """The replica still shows a worker, so the agent's list of managers decides."""
     rig = ManagerRig()
     await rig.found()
     await rig.node("w1")
@@ -184,7 +180,7 @@ async def test_a_follower_accepts_a_leader_that_was_promoted_while_it_was_away(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rig.talk, "w1")
         await trio.testing.wait_all_tasks_blocked()
-        assert rig.member.talking == (["w1"] if accepted else [])
+        assert rig.member.served == (["w1"] if accepted else [])
         nursery.cancel_scope.cancel()
 
 
@@ -195,10 +191,10 @@ async def test_an_empty_member_takes_no_raft_message_while_it_may_still_be_a_vot
         await rig.talk("m2")
 
 
-async def test_lost_leader_gets_no_more_time_than_a_lost_worker(autojump_clock):
-    """Its successor knows that it is gone; the others get longer, to find the successor.
+async def test_a_lost_leader_is_marked_down_without_the_doubled_timeout(autojump_clock):
+    """Other nodes get a longer timeout, to find the new leader.
 
-    A member names itself the leader some time before it leads: that is nobody's loss.
+    A member reports itself as leader just before it leads, which must not count as a lost leader.
     """
     rig = ManagerRig()
     await rig.found()
@@ -219,8 +215,8 @@ async def test_lost_leader_gets_no_more_time_than_a_lost_worker(autojump_clock):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_leader_that_restarts_has_the_time_that_its_goodbye_asks_for(autojump_clock):
-    """Also if its successor hears the goodbye at once."""
+async def test_a_restarting_leader_is_not_marked_down_during_its_grace_period(autojump_clock):
+    """Also if the new leader receives the Goodbye immediately."""
     rig = ManagerRig()
     await rig.found()
     await rig.node("m2", role=Role.MANAGER)
@@ -241,9 +237,9 @@ async def test_a_leader_that_restarts_has_the_time_that_its_goodbye_asks_for(aut
 
 
 @pytest.mark.parametrize("others", [["w1"], ["m2", "w1", "w2"]])
-async def test_a_leader_that_nobody_gets_through_to_calls_nobody_down(others, autojump_clock):
-    """They live, as it finds itself: it says what is wrong, and lets another manager lead."""
-    rig = ManagerRig(finds_fit=_alive)
+async def test_an_unreachable_leader_marks_no_node_down(others, autojump_clock):
+    """The nodes answer its probes, so it logs that it is unreachable and steps down."""
+    rig = ManagerRig(probe_health=_alive)
     await rig.found()
     for other in others:
         await rig.node(other, role=Role.MANAGER if other == "m2" else Role.WORKER)
@@ -263,7 +259,7 @@ async def test_a_leader_that_nobody_gets_through_to_calls_nobody_down(others, au
 @pytest.mark.parametrize("jumps_at", [0, 100], ids=["new-leader", "running-leader"])
 @pytest.mark.parametrize("days", [-365, 365])
 async def test_a_lost_task_is_given_up_after_five_real_minutes(days, jumps_at, autojump_clock):
-    """Its successor runs, and the leader's clock is not the one that recorded this."""
+    """Its replacement runs, and the leader's wall clock jumps by a year."""
 
     def clock() -> Instant:
         seconds = trio.current_time()
@@ -281,47 +277,45 @@ async def test_a_lost_task_is_given_up_after_five_real_minutes(days, jumps_at, a
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.manager.run)
         await trio.testing.wait_all_tasks_blocked()
-        for seconds, is_wanted in ((290, True), (jumps_at + 320, False)):
+        for seconds, is_active in ((290, True), (jumps_at + 320, False)):
             while trio.current_time() < seconds:
                 rig.manager.leader.on_heartbeat("m1")
                 await trio.sleep(1)
-            assert rig.replica.view.task("first").is_active is is_wanted
+            assert rig.replica.view.task("first").is_active is is_active
         nursery.cancel_scope.cancel()
 
 
-async def test_each_loss_of_a_managers_log_is_told_once(autojump_clock):
-    """The second as well: the operator who mended the first must hear of it."""
+async def test_each_loss_of_a_managers_log_is_logged_once(autojump_clock):
+    """A second loss after a repair is logged again."""
     rig = ManagerRig()
     await rig.found()
-    told = []
+    counts = []
     with structlog.testing.capture_logs() as logs:
         async with trio.open_nursery() as nursery:
             await nursery.start(rig.manager.run)
             for regressed in (["m2"], ["m2"], [], ["m2"]):
                 rig.member.regressed = regressed
                 await trio.sleep(10)
-                told.append(sum(line["event"] == "manager-lost-its-log" for line in logs))
+                counts.append(sum(line["event"] == "manager-lost-its-log" for line in logs))
             nursery.cancel_scope.cancel()
-    assert told == [1, 1, 1, 2]
+    assert counts == [1, 1, 1, 2]
 
 
 @pytest.mark.parametrize("refused", ["", "the node had a newer one", "another machine is node w1"])
-async def test_an_expired_certificate_gets_its_node_a_new_one_and_nothing_else(
-    refused, autojump_clock
-):
-    """Unless the node was heard since, or answers now: then this is an old copy of its disk."""
+async def test_an_expired_certificate_allows_only_its_renewal(refused, autojump_clock):
+    """Renewal is refused if the node was seen since, or answers now: the caller is an old clone."""
     rig = ManagerRig()
     await rig.found()
     await rig.node("w1")
     ended = Instant(now() - SECOND)
-    who = RemoteNode("w1", Role.WORKER, "c1", "10.0.0.9", ended)
+    remote = RemoteNode("w1", Role.WORKER, "c1", "10.0.0.9", ended)
     renewal = RenewRequest(csr=ca.signing_request(ca.new_key()), instance="a")
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.manager.run)
         await trio.testing.wait_all_tasks_blocked()
         if refused:
             ours, theirs = trio.testing.memory_stream_pair()
-            nursery.start_soon(rig.manager.serve_agent, ours, replace(who, expired=None))
+            nursery.start_soon(rig.manager.serve_agent, ours, replace(remote, expired=None))
             hello = Hello(
                 description=DESCRIPTION, listen_port=1, swarmlet_version="0", instance="b"
             )
@@ -331,7 +325,7 @@ async def test_an_expired_certificate_gets_its_node_a_new_one_and_nothing_else(
                 nursery.start_soon(agent.live)
             await trio.testing.wait_all_tasks_blocked()
         ours, theirs = trio.testing.memory_stream_pair()
-        nursery.start_soon(rig.manager.serve_manager, ours, who)
+        nursery.start_soon(rig.manager.serve_manager, ours, remote)
         caller = RpcClient(theirs, peer="m1")
         nursery.start_soon(caller.run)
         with pytest.raises(CallRefused, match="expired"):
@@ -351,8 +345,8 @@ async def test_a_node_with_an_expired_certificate_learns_only_where_the_leader_i
 
     async def ask(node_id: str) -> object:
         ours, theirs = trio.testing.memory_stream_pair()
-        who = RemoteNode(node_id, Role.WORKER, "c1", "10.0.0.9", Instant(now() - SECOND))
-        nursery.start_soon(rig.manager.serve_manager, ours, who)
+        remote = RemoteNode(node_id, Role.WORKER, "c1", "10.0.0.9", Instant(now() - SECOND))
+        nursery.start_soon(rig.manager.serve_manager, ours, remote)
         caller = RpcClient(theirs, peer="m1")
         nursery.start_soon(caller.run)
         return await caller.call(AddressesRequest())
@@ -367,17 +361,17 @@ async def test_a_node_with_an_expired_certificate_learns_only_where_the_leader_i
         nursery.cancel_scope.cancel()
 
 
-async def test_a_copy_of_the_leader_is_found_where_it_is(autojump_clock):
-    """Not where others reach the leader, which calls itself by another way."""
+async def test_a_clone_of_the_leader_is_reported_with_its_source_address(autojump_clock):
+    """The clone's source address is recorded, not the leader's own address."""
     rig = ManagerRig()
     await rig.found()
-    who = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.9")
+    remote = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.9")
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.manager.run)
         await trio.testing.wait_all_tasks_blocked()
         for copy, host in ((False, "127.0.0.1"), (True, "10.0.0.9")):
             ours, theirs = trio.testing.memory_stream_pair()
-            nursery.start_soon(rig.manager.serve_agent, ours, replace(who, host=host))
+            nursery.start_soon(rig.manager.serve_agent, ours, replace(remote, host=host))
             agent = Agent(Channel(theirs, ManagerMessage, peer="m1"))
             await agent.say(
                 Hello(description=DESCRIPTION, listen_port=1, swarmlet_version="0", copy=copy)
@@ -389,12 +383,12 @@ async def test_a_copy_of_the_leader_is_found_where_it_is(autojump_clock):
         nursery.cancel_scope.cancel()
 
 
-async def test_managers_of_another_cluster_of_two_are_named_and_not_served(autojump_clock):
-    """As workers of this one they would forget what only they have. It is logged once."""
+async def test_managers_of_the_other_side_of_a_split_are_reported_and_refused(autojump_clock):
+    """As workers of this cluster they would lose their own state. The split is logged once."""
     rig = ManagerRig()
     await rig.found()
     await rig.node("m2")
-    who = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
+    remote = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.manager.run)
         await trio.testing.wait_all_tasks_blocked()
@@ -405,23 +399,25 @@ async def test_managers_of_another_cluster_of_two_are_named_and_not_served(autoj
         assert [entry["event"] for entry in logs].count("split-cluster-detected") == 1
         ours, theirs = trio.testing.memory_stream_pair()
         with pytest.raises(NotAllowed, match="another cluster"):
-            await rig.manager.serve_agent(ours, who)
-        nursery.start_soon(rig.manager.serve_manager, ours, who)
+            await rig.manager.serve_agent(ours, remote)
+        nursery.start_soon(rig.manager.serve_manager, ours, remote)
         with pytest.raises(CallRefused, match="another cluster"):
             await call_once(theirs, RenewRequest(csr=b""), peer="m1")
         rig.member.forced_new_cluster = True
-        said = rig.manager.split_detector.describe()
-        assert "two clusters" in said
+        description = rig.manager.split_detector.describe()
+        assert "two clusters" in description
         assert (
             "this manager continued alone (init --force-new-cluster), and m2 continued without it"
-            in said
+            in description
         )
-        assert "swarmlet leave --force" in said
+        assert "swarmlet leave --force" in description
         nursery.cancel_scope.cancel()
 
 
-async def test_a_leader_that_hangs_up_is_perhaps_older(monkeypatch):
-    """It does not know the call. Its cluster goes on, and the operator learns another way."""
+async def test_a_leadership_transfer_that_loses_its_connection_suggests_an_older_leader(
+    monkeypatch,
+):
+    """An older leader closes the connection on the unknown call."""
 
     async def broken(*_: object) -> None:
         raise ConnectionLost("m2: broke before the answer")
@@ -435,8 +431,8 @@ async def test_a_leader_that_hangs_up_is_perhaps_older(monkeypatch):
     assert "older version" in caught.value.advice
 
 
-async def test_a_newer_format_is_written_once_all_managers_say_that_they_read_it(autojump_clock):
-    """Each says so to the leader when its agent connects; one of before says nothing."""
+async def test_the_format_is_raised_once_all_managers_read_it(autojump_clock):
+    """Each manager's Hello names the newest format that it reads."""
     rig = ManagerRig()
     await rig.found()
     await rig.node("m2", role=Role.MANAGER)
@@ -444,8 +440,8 @@ async def test_a_newer_format_is_written_once_all_managers_say_that_they_read_it
 
     async def connect(node_id: str, reads: int) -> None:
         ours, theirs = trio.testing.memory_stream_pair()
-        who = RemoteNode(node_id, Role.MANAGER, "c1", "10.0.0.9")
-        nursery.start_soon(rig.manager.serve_agent, ours, who)
+        remote = RemoteNode(node_id, Role.MANAGER, "c1", "10.0.0.9")
+        nursery.start_soon(rig.manager.serve_agent, ours, remote)
         channel: Channel[ManagerMessage] = Channel(theirs, ManagerMessage, peer="manager")
         await channel.send(
             Hello(description=DESCRIPTION, listen_port=1, swarmlet_version="0", reads=reads)

@@ -1,4 +1,4 @@
-"""Joining, renewal and roles, as managers answer for them."""
+"""How managers handle joins, certificate renewals, role changes and removals."""
 
 import msgspec
 import pytest
@@ -48,7 +48,7 @@ async def rig():
     return rig
 
 
-def _ask(token: str) -> JoinClusterRequest:
+def _join_request(token: str) -> JoinClusterRequest:
     return JoinClusterRequest(
         token=token,
         csr=ca.signing_request(ca.new_key()),
@@ -57,8 +57,7 @@ def _ask(token: str) -> JoinClusterRequest:
     )
 
 
-async def test_stranger_learns_the_ca_and_nothing_else(rig):
-    """Without a certificate one may ask for the CA or to join; all else is refused."""
+async def test_a_caller_without_a_certificate_gets_the_ca_but_no_manager_call(rig):
     cluster = rig.replica.view.cluster
     assert cluster is not None
     answer = await rig.members.handle_join_call(CaRequest(), STRANGER)
@@ -69,11 +68,11 @@ async def test_stranger_learns_the_ca_and_nothing_else(rig):
 
 @pytest.mark.parametrize("role", Role)
 async def test_token_makes_a_node_of_its_role(role, rig):
-    """Whoever joins is in the store, with a certificate for the token's role."""
+    """The new node is stored, with a certificate for the token's role."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
     token = cluster.tokens.manager if role is Role.MANAGER else cluster.tokens.worker
-    joined = await rig.members.handle_join_call(_ask(token), STRANGER)
+    joined = await rig.members.handle_join_call(_join_request(token), STRANGER)
     assert isinstance(joined, JoinClusterResponse)
     subject = ca.subject_of_pem(joined.cert)
     assert (subject.node_id, subject.role, subject.cluster_id) == (joined.node_id, role, "c1")
@@ -81,26 +80,26 @@ async def test_token_makes_a_node_of_its_role(role, rig):
     assert (node.role, node.spec.role) == (role, role)
 
 
-async def test_wrong_token_leaves_no_trace(rig):
+async def test_a_wrong_token_adds_no_node(rig):
     """A refused join adds no node."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
     pinned = tokens.parse(cluster.tokens.worker).digest
     with pytest.raises(tokens.TokenWrong):
-        await rig.members.handle_join_call(_ask(f"SWMTKN-1-{pinned}-{'0' * 25}"), STRANGER)
+        await rig.members.handle_join_call(_join_request(f"SWMTKN-1-{pinned}-{'0' * 25}"), STRANGER)
     assert [node.id for node in rig.replica.view.nodes()] == ["m1"]
 
 
-async def test_worker_cannot_call_what_is_the_managers(rig):
+async def test_a_worker_cannot_make_manager_calls(rig):
     """Role is checked on every call, by certificate and by store."""
     await rig.node("w1")
     for certified in Role:
-        who = RemoteNode("w1", certified, "c1", "10.0.0.9")
+        caller = RemoteNode("w1", certified, "c1", "10.0.0.9")
         with pytest.raises(NotAllowed):
-            await rig.members.handle_node_call(ReadIndexRequest(), who)
+            await rig.members.handle_node_call(ReadIndexRequest(), caller)
 
 
-async def test_who_cannot_take_over_is_told_so_and_nothing_changes(rig):
+async def test_a_leadership_transfer_to_a_non_member_is_refused(rig):
     manager = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.1")
     with pytest.raises(FailedPrecondition, match="m9 cannot take over now"):
         await rig.members.handle_node_call(TransferLeadershipRequest(member="m9"), manager)
@@ -140,7 +139,7 @@ async def test_a_manager_with_a_wrong_clock_gives_certificates_that_are_valid(ri
 
 
 async def test_last_manager_cannot_be_demoted(rig):
-    """Docker's words, which clients match."""
+    """The message is Docker's, since clients match on it."""
     node = rig.the_node("m1")
     with pytest.raises(FailedPrecondition, match="attempting to demote the last manager"):
         await rig.members.update_node("m1", node.version, replace(node.spec, role=Role.WORKER))
@@ -162,7 +161,7 @@ async def test_update_of_a_node_is_one_entry(rig):
 
 
 async def test_refused_demotion_leaves_the_rest_of_the_spec(rig):
-    """An update that is refused changed nothing; one without a demotion is not refused."""
+    """A refused update changes nothing; the same update without the demotion succeeds."""
     node = rig.the_node("m1")
     spec = replace(node.spec, role=Role.WORKER, labels={"zone": "a"})
     with pytest.raises(FailedPrecondition, match="attempting to demote the last manager"):
@@ -174,7 +173,7 @@ async def test_refused_demotion_leaves_the_rest_of_the_spec(rig):
 
 
 async def test_manager_and_ready_node_cannot_be_removed(rig, autojump_clock):
-    """Docker's words again, for both refusals; force overrides the second only."""
+    """Both messages are Docker's; force overrides only the second refusal."""
     with pytest.raises(FailedPrecondition, match="is a member of the raft"):
         await rig.members.remove_node("m1", force=True)
     await rig.node("w1")
@@ -215,7 +214,7 @@ async def test_removal_waits_for_the_demotion_before_it(rig, nursery, autojump_c
     assert rig.replica.view.node("m2") is None
 
 
-async def test_removal_waits_for_the_goodbye_before_it(rig, nursery, autojump_clock):
+async def test_removal_waits_for_a_leaving_node_to_be_marked_down(rig, nursery, autojump_clock):
     await rig.node("w1")
     await _set_ready(rig, "w1")
 
@@ -254,66 +253,64 @@ async def test_demotion_waits_for_the_promotion_before_it(rig, nursery, autojump
         ("host.example:99", "host.example:99"),
     ],
 )
-def test_address_is_completed_by_where_the_caller_is(given, expected):
-    """An unspecified address is replaced by the caller's own."""
+def test_an_unspecified_address_is_replaced_by_the_callers_host(given, expected):
     assert complete_addr(given, "10.0.0.9") == expected
 
 
 @pytest.mark.parametrize("given", ["", "host", "host:0", "host:99999", "host:port"])
 def test_address_without_a_usable_port_is_refused(given):
-    """A member that nobody can reach is not added."""
     with pytest.raises(InvalidInput):
         complete_addr(given, "10.0.0.9")
 
 
-async def test_manager_that_nobody_reaches_is_not_made_a_member(rig):
-    """It would hold up every later change of members; its address must not spread either."""
+async def test_an_unreachable_manager_is_not_added_to_raft(rig):
+    """It would block every later membership change; its address is not stored either."""
     await rig.node("m2", role=Role.MANAGER)
 
     async def silent(node_id: str, addr: str) -> bool:
         return False
 
     rig.members.probe = silent
-    who = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
+    caller = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
     with pytest.raises(InvalidInput, match="cannot connect to"):
-        await rig.members.handle_node_call(JoinRaftRequest(addr="9.9.9.9:2377"), who)
+        await rig.members.handle_node_call(JoinRaftRequest(addr="9.9.9.9:2377"), caller)
     assert rig.the_node("m2").manager_addr == ""
     assert [m.id for m in rig.consensus.members()] == ["m1"]
 
 
 async def test_manager_that_cannot_read_the_log_is_not_made_a_member(rig):
-    """It would stop at the first entry, and count as a voter all the same."""
+    """It would stop at the first entry and still count as a voter."""
     await rig.node("m2", role=Role.MANAGER)
-    who = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
+    caller = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
     await rig.proposer.adopt_format(FORMAT)
     with pytest.raises(
         InvalidInput, match=f"write format {FORMAT}, but this node reads only up to format 5"
     ):
-        await rig.members.handle_node_call(JoinRaftRequest(addr="10.0.0.9:2377"), who)
+        await rig.members.handle_node_call(JoinRaftRequest(addr="10.0.0.9:2377"), caller)
     cluster = rig.replica.view.cluster
     assert cluster is not None
     with pytest.raises(InvalidInput, match="this node reads only up to format 5"):
-        await rig.members.handle_join_call(_ask(cluster.tokens.manager), STRANGER)
-    await rig.members.handle_join_call(_ask(cluster.tokens.worker), STRANGER)
+        await rig.members.handle_join_call(_join_request(cluster.tokens.manager), STRANGER)
+    await rig.members.handle_join_call(_join_request(cluster.tokens.worker), STRANGER)
     assert [m.id for m in rig.consensus.members()] == ["m1"]
-    await rig.members.handle_node_call(JoinRaftRequest(addr="10.0.0.9:2377", reads=FORMAT), who)
+    await rig.members.handle_node_call(JoinRaftRequest(addr="10.0.0.9:2377", reads=FORMAT), caller)
     assert [m.id for m in rig.consensus.members()] == ["m1", "m2"]
 
 
 async def test_proposal_of_a_newer_version_is_refused_before_it_is_committed(rig):
-    """Committed, it would stop this member: upgrades must not cost the quorum."""
+    """Such an entry would stop this member, and an upgrade must not lose the quorum."""
     before = rig.consensus.applied
     newer = msgspec.msgpack.encode((99, 0, []))
-    who = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.1")
+    caller = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.1")
     with pytest.raises(InvalidInput, match="format 99"):
         await rig.members.handle_node_call(
-            ProposeRequest(client="c", seq=1, floor=1, command=newer), who
+            ProposeRequest(client="c", seq=1, floor=1, command=newer), caller
         )
     assert rig.consensus.applied == before
 
 
-async def test_a_manager_that_goes_on_alone_makes_workers_of_the_others(rig):
-    """Those that were on their way to be managers too; repeated, it changes nothing more."""
+async def test_a_manager_that_continues_alone_demotes_all_others(rig):
+    """Also nodes whose promotion is pending; repeating the demotion changes nothing."""
     await rig.node("m2", role=Role.MANAGER, addr="10.0.0.2:2377")
     await rig.node("w1")
     promoted = rig.the_node("w1")
@@ -322,8 +319,8 @@ async def test_a_manager_that_goes_on_alone_makes_workers_of_the_others(rig):
     )
     for _ in range(2):
         await rig.members.demote_other_managers("m1", "10.0.0.7:2377")
-        found = {n.id: (n.spec.role, n.role, n.manager_addr) for n in rig.replica.view.nodes()}
-        assert found == {
+        stored = {n.id: (n.spec.role, n.role, n.manager_addr) for n in rig.replica.view.nodes()}
+        assert stored == {
             "m1": (Role.MANAGER, Role.MANAGER, "10.0.0.7:2377"),
             "m2": (Role.WORKER, Role.WORKER, ""),
             "w1": (Role.WORKER, Role.WORKER, ""),
@@ -331,27 +328,29 @@ async def test_a_manager_that_goes_on_alone_makes_workers_of_the_others(rig):
     assert rig.the_node("w1").spec.labels == {"zone": "a"}
 
 
-async def test_who_joins_while_the_ca_is_replaced_trusts_the_old_and_is_certified_by_the_new(rig):
-    """Like everybody else then; and rubbish for a request leaves no node that is waited for."""
+async def test_a_join_during_a_ca_rotation_gets_the_old_root_and_a_certificate_of_the_new(rig):
+    """Also, an invalid signing request leaves no node for the rotation to wait for."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
     successor = ca.create_root(NOW)
     successor = replace(successor, cross=ca.cross_certify(cluster.root_ca, successor, NOW))
     changed = replace(cluster, next_ca=successor)
     await rig.proposer.propose(PutCluster(cluster=changed, expect=cluster.version))
-    joined = await rig.members.handle_join_call(_ask(cluster.tokens.worker), STRANGER)
+    joined = await rig.members.handle_join_call(_join_request(cluster.tokens.worker), STRANGER)
     assert isinstance(joined, JoinClusterResponse)
     assert joined.ca == cluster.root_ca.cert
     assert ca.credentials(joined.ca, joined.cert) == ca_rotation.desired_credentials(changed)
     before = len(list(rig.replica.view.nodes()))
     with pytest.raises(InvalidInput):
-        await rig.members.handle_join_call(replace(_ask(cluster.tokens.worker), csr=b""), STRANGER)
+        await rig.members.handle_join_call(
+            replace(_join_request(cluster.tokens.worker), csr=b""), STRANGER
+        )
     assert len(list(rig.replica.view.nodes())) == before
 
 
 async def join(rig: Rig) -> JoinClusterResponse:
     return await rig.members.handle_join_call(
-        _ask(rig.replica.view.cluster.tokens.worker), STRANGER
+        _join_request(rig.replica.view.cluster.tokens.worker), STRANGER
     )
 
 
@@ -419,7 +418,7 @@ async def test_only_a_worker_that_has_just_joined_can_withdraw(rig, monkeypatch)
     assert {node.id for node in rig.replica.view.nodes()} == {"m1", "w2"}
 
 
-async def test_an_older_release_cannot_join_a_cluster_that_encrypts(rig):
+async def test_an_older_version_cannot_join_a_cluster_that_encrypts(rig):
     await rig.proposer.adopt_format(formats.V0_3)
     cluster = rig.replica.view.cluster
     spec = replace(cluster.spec, labels={"swarmlet.network.encrypt": "true"})
@@ -427,5 +426,5 @@ async def test_an_older_release_cannot_join_a_cluster_that_encrypts(rig):
         PutCluster(cluster=replace(cluster, spec=spec), expect=cluster.version)
     )
     with pytest.raises(FailedPrecondition, match="encrypts"):
-        await rig.members.handle_join_call(_ask(cluster.tokens.worker), STRANGER)
+        await rig.members.handle_join_call(_join_request(cluster.tokens.worker), STRANGER)
     assert len(rig.replica.view.nodes()) == 1

@@ -47,7 +47,7 @@ def _service(name: str, id_: str = "s1") -> PutService:
     return PutService(service=Service(id=id_, spec=ServiceSpec(name=name)), expect=0)
 
 
-async def test_refused_command_raises_the_error_that_it_stands_for():
+async def test_a_refused_command_raises_the_matching_error_type():
     """A refusal of the state machine reaches the caller as its own type."""
     rig = Rig()
     await rig.proposer.propose(_service("web"))
@@ -59,7 +59,7 @@ async def test_refused_command_raises_the_error_that_it_stands_for():
         await rig.proposer.propose(DeleteService(id="nope"))
 
 
-async def test_lost_answer_is_not_a_second_proposal():
+async def test_a_proposal_retried_after_a_lost_answer_is_applied_once():
     """When the answer is lost, the retry is the same proposal: it is applied once."""
     rig = Rig()
     rig.consensus.lose_answers(2)
@@ -69,7 +69,6 @@ async def test_lost_answer_is_not_a_second_proposal():
 
 
 async def test_write_without_a_leader_fails_within_two_seconds(autojump_clock):
-    """A write does not hang when there is no leader; it says what is missing."""
     rig = Rig()
     rig.consensus.lose_leadership()
     start = trio.current_time()
@@ -79,7 +78,6 @@ async def test_write_without_a_leader_fails_within_two_seconds(autojump_clock):
 
 
 async def test_write_waits_for_an_election(autojump_clock, nursery):
-    """A leader that is found in time serves the write that waited."""
     rig = Rig()
     rig.consensus.lose_leadership()
 
@@ -92,7 +90,7 @@ async def test_write_waits_for_an_election(autojump_clock, nursery):
     assert rig.replica.view.service_by_name("web") is not None
 
 
-async def test_call_to_a_dead_leader_ends_when_another_leads(autojump_clock, nursery):
+async def test_a_write_to_a_dead_leader_goes_to_its_successor(autojump_clock, nursery):
     """A leader whose host lost its power never answers; the write goes to its successor."""
     hung, _kept = trio.testing.memory_stream_pair()
 
@@ -100,10 +98,10 @@ async def test_call_to_a_dead_leader_ends_when_another_leads(autojump_clock, nur
         assert member == "m2"
         return hung
 
-    links = ManagerConnectionPool(dial)
-    rig = Rig(links)
+    pool = ManagerConnectionPool(dial)
+    rig = Rig(pool)
     rig.consensus.lose_leadership(to="m2")
-    await nursery.start(links.run)
+    await nursery.start(pool.run)
 
     async def elect() -> None:
         await trio.sleep(0.5)
@@ -143,7 +141,7 @@ async def test_forwarded_write_returns_when_the_local_replica_has_it(autojump_cl
 
 
 class Lagging:
-    """A follower whose leader is known and answers, and whose replica follows when it is told."""
+    """A follower whose leader answers, and whose replica advances only on command."""
 
     def __init__(self, nursery: trio.Nursery, *, silent: bool = False, slow: float = 0) -> None:
         self.nursery, self.silent, self.slow = nursery, silent, slow
@@ -161,7 +159,7 @@ class Lagging:
         await trio.testing.wait_all_tasks_blocked()
 
     async def follow_always(self) -> None:
-        """Let the replica apply what there is, for ever."""
+        """Keep applying entries forever."""
         while True:
             self.rig.consensus._advance()
             await trio.sleep(0.1)
@@ -182,10 +180,8 @@ class Lagging:
         return ProposeResponse(index=applied.index, value=applied.value)
 
 
-async def test_committed_write_is_no_failure_where_the_replica_does_not_follow(
-    autojump_clock, nursery
-):
-    """It is durable, and will be here too; that this manager is behind is said and logged once."""
+async def test_a_committed_write_succeeds_although_the_local_replica_lags(autojump_clock, nursery):
+    """The write is durable; the lag is reported, and logged once."""
     lagging = Lagging(nursery)
     await lagging.start()
     proposer = lagging.rig.proposer
@@ -203,8 +199,8 @@ async def test_committed_write_is_no_failure_where_the_replica_does_not_follow(
     nursery.cancel_scope.cancel()
 
 
-async def test_barrier_of_a_replica_that_does_not_follow_says_so(autojump_clock, nursery):
-    """There is a leader: that there is none would send the operator the wrong way."""
+async def test_a_barrier_on_a_lagging_replica_raises_replica_behind(autojump_clock, nursery):
+    """The error is ReplicaBehind, since NoQuorum would mislead the operator."""
     lagging = Lagging(nursery)
     await lagging.start()
     await lagging.leader.proposer.propose(_service("web"))
@@ -217,8 +213,7 @@ async def test_barrier_of_a_replica_that_does_not_follow_says_so(autojump_clock,
     nursery.cancel_scope.cancel()
 
 
-async def test_leader_that_is_known_and_silent_is_not_missing(autojump_clock, nursery):
-    """What became of the write is not known, and neither of them says more than that."""
+async def test_a_silent_leader_causes_a_timeout_and_not_no_quorum(autojump_clock, nursery):
     lagging = Lagging(nursery, silent=True)
     await lagging.start()
     with pytest.raises(OutcomeUnknown, match="may have been made"):
@@ -228,9 +223,7 @@ async def test_leader_that_is_known_and_silent_is_not_missing(autojump_clock, nu
     nursery.cancel_scope.cancel()
 
 
-async def test_leader_that_is_slow_is_waited_for_longer_than_one_that_is_missing(
-    autojump_clock, nursery
-):
+async def test_a_slow_leader_gets_a_longer_timeout_than_a_missing_one(autojump_clock, nursery):
     lagging = Lagging(nursery, slow=NO_QUORUM_AFTER + 1)
     await lagging.start()
     nursery.start_soon(lagging.follow_always)
@@ -240,7 +233,7 @@ async def test_leader_that_is_slow_is_waited_for_longer_than_one_that_is_missing
     nursery.cancel_scope.cancel()
 
 
-async def test_leader_that_is_lost_while_it_is_waited_for_is_missing(autojump_clock, nursery):
+async def test_losing_the_leader_during_a_barrier_raises_no_quorum(autojump_clock, nursery):
     lagging = Lagging(nursery, silent=True)
     await lagging.start()
 
@@ -254,8 +247,7 @@ async def test_leader_that_is_lost_while_it_is_waited_for_is_missing(autojump_cl
     nursery.cancel_scope.cancel()
 
 
-async def test_leader_that_reaches_no_quorum_says_so(autojump_clock, monkeypatch):
-    """It leads for a moment longer: a silent leader would be the wrong word."""
+async def test_a_leader_without_a_majority_raises_no_quorum(autojump_clock, monkeypatch):
     rig = Rig()
 
     async def frozen(*_: object, **__: object) -> None:
@@ -268,8 +260,8 @@ async def test_leader_that_reaches_no_quorum_says_so(autojump_clock, monkeypatch
         await rig.proposer.propose(_service("web"))
 
 
-async def test_leader_that_is_cut_off_says_so_within_two_seconds(autojump_clock, tmp_path):
-    """It steps down, and whoever waits for it hears of the missing quorum."""
+async def test_an_isolated_leader_raises_no_quorum_within_two_seconds(autojump_clock, tmp_path):
+    """The leader steps down, which fails the waiting write."""
     async with running(tmp_path, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         (name,) = (name for name, member in cluster.members.items() if member is leader)
@@ -297,17 +289,16 @@ def test_large_decisions_are_cut_into_proposals_of_bounded_size():
     """No proposal holds more items than fit in a Raft entry, and none is lost or reordered."""
     ids = tuple(str(i) for i in range(MAX_ITEMS * 2 + 5))
     commands = (DeleteService(id="a"), DeleteTasks(ids=ids), DeleteNode(id="n", expect=1))
-    cut = list(split_batches(commands))
-    sizes = [sum(len(c.ids) if isinstance(c, DeleteTasks) else 1 for c in b) for b in cut]
+    batches = list(split_batches(commands))
+    sizes = [sum(len(c.ids) if isinstance(c, DeleteTasks) else 1 for c in b) for b in batches]
     assert max(sizes) <= MAX_ITEMS
-    flat = [i for b in cut for c in b if isinstance(c, DeleteTasks) for i in c.ids]
+    flat = [i for b in batches for c in b if isinstance(c, DeleteTasks) for i in c.ids]
     assert tuple(flat) == ids
-    assert isinstance(cut[0][0], DeleteService)
-    assert isinstance(cut[-1][-1], DeleteNode)
+    assert isinstance(batches[0][0], DeleteService)
+    assert isinstance(batches[-1][-1], DeleteNode)
 
 
 async def test_loop_decides_again_when_its_proposal_is_refused(autojump_clock, nursery):
-    """A decision made on a state that moved on is made again, on the new one, until it holds."""
     rig = Rig()
     seen: list[set[str]] = []
 
@@ -319,8 +310,8 @@ async def test_loop_decides_again_when_its_proposal_is_refused(autojump_clock, n
         command = _service("web")
         return Decision((PutService(service=command.service, expect=expect),))
 
-    rule = LoopSpec("test", lambda _view, change: change.services | {"s1"}, decide)
-    loop = ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=now)
+    spec = LoopSpec("test", lambda _view, change: change.services | {"s1"}, decide)
+    loop = ReconcileLoop(spec, replica=rig.replica, proposer=rig.proposer, now=now)
     nursery.start_soon(loop.run)
     await trio.sleep(1)  # of the mock clock
     assert rig.replica.view.service("s1") is not None
@@ -329,16 +320,16 @@ async def test_loop_decides_again_when_its_proposal_is_refused(autojump_clock, n
     nursery.cancel_scope.cancel()
 
 
-async def test_loop_is_not_kept_busy_by_what_is_refused_for_good(autojump_clock, nursery):
-    """It tries again now and then, and at once when something changes."""
+async def test_a_loop_backs_off_when_its_proposal_is_always_refused(autojump_clock, nursery):
+    """It retries with a backoff, and at once when the state changes."""
     rig = Rig()
     refused = PutService(service=_service("web").service, expect=99)
 
     def decide(view: StoreView, dirty: set[str], at: Instant) -> Decision:
         return Decision() if view.service("s2") else Decision((refused,))
 
-    rule = LoopSpec("test", lambda _view, change: change.services | {"s1"}, decide)
-    loop = ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=now)
+    spec = LoopSpec("test", lambda _view, change: change.services | {"s1"}, decide)
+    loop = ReconcileLoop(spec, replica=rig.replica, proposer=rig.proposer, now=now)
     nursery.start_soon(loop.run)
     await trio.sleep(60)
     assert 30 < loop.refusals < 100
@@ -350,7 +341,6 @@ async def test_loop_is_not_kept_busy_by_what_is_refused_for_good(autojump_clock,
 
 
 async def test_loop_sees_every_change_that_came_while_it_was_busy(autojump_clock, nursery):
-    """Dirty identifiers gather while a loop proposes; none is forgotten."""
     rig = Rig()
     seen: set[str] = set()
 
@@ -375,7 +365,7 @@ async def test_loop_sees_every_change_that_came_while_it_was_busy(autojump_clock
 async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
     autojump_clock, nursery, monkeypatch
 ):
-    """A cache that has seen only a part of a change must not be asked."""
+    """A cache that has seen only part of a change must not be used for a decision."""
     monkeypatch.setattr("swarmlet.manager.loops.PART_ITEMS", 3)
     rig = Rig()
     await rig.proposer.propose(*(_service(f"web{number}", f"s{number}") for number in range(5)))
@@ -390,15 +380,15 @@ async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
         decided.append((sum(parts), len(batch)))
         return Decision(deferred=frozenset(batch if len(decided) == 1 else ()))
 
-    rule = LoopSpec("test", dirty, decide, batch=2)
-    nursery.start_soon(ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=now).run)
+    spec = LoopSpec("test", dirty, decide, batch=2)
+    nursery.start_soon(ReconcileLoop(spec, replica=rig.replica, proposer=rig.proposer, now=now).run)
     await trio.sleep(1)
     assert max(parts) <= 3
     assert decided == [(5, 2), (5, 2), (5, 2), (5, 1)]
 
 
 @pytest.mark.parametrize(("nodes", "expected"), [(1, [1, 1, 1]), (2, [1, 2])])
-async def test_changes_gather_only_in_a_large_cluster(
+async def test_changes_are_debounced_only_in_a_large_cluster(
     nodes, expected, autojump_clock, nursery, monkeypatch
 ):
     monkeypatch.setattr("swarmlet.manager.loops.DEBOUNCE_NODES", 2)
@@ -410,8 +400,8 @@ async def test_changes_gather_only_in_a_large_cluster(
         sizes.append(len(batch))
         return Decision()
 
-    rule = LoopSpec("test", lambda _view, change: change.services, decide)
-    nursery.start_soon(ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=now).run)
+    spec = LoopSpec("test", lambda _view, change: change.services, decide)
+    nursery.start_soon(ReconcileLoop(spec, replica=rig.replica, proposer=rig.proposer, now=now).run)
     await trio.sleep(1)
     for number in range(3):
         await rig.proposer.propose(_service(f"web{number}", f"s{number}"))
@@ -428,8 +418,8 @@ async def test_a_loop_with_a_deadline_notices_a_jump_of_the_clock(hours, nursery
         decided.extend(time for _ in dirty)
         return build_decision((), dict.fromkeys(dirty, time + 3600 * SECOND))
 
-    rule = LoopSpec("hourly", lambda _, change: {"job"} if change.cluster else set(), decide)
-    loop = ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=lambda: clock[-1])
+    spec = LoopSpec("hourly", lambda _, change: {"job"} if change.cluster else set(), decide)
+    loop = ReconcileLoop(spec, replica=rig.replica, proposer=rig.proposer, now=lambda: clock[-1])
     nursery.start_soon(loop.run)
     await trio.sleep(1)
     clock.append(NOW + hours * 3600 * SECOND)

@@ -9,7 +9,7 @@ from swarmlet.state.commands import DeleteTasks, ReportTasks, TaskReport
 from tests.unit.manager.rig import NOW, Rig
 
 
-async def test_what_waits_together_is_committed_together(autojump_clock, nursery):
+async def test_queued_commands_are_committed_in_one_entry(autojump_clock, nursery):
     """A hundred commands that wait cost one log entry."""
     rig = Rig()
     committer = Committer(rig.proposer)
@@ -36,10 +36,8 @@ async def test_no_proposal_outgrows_its_limit(autojump_clock, nursery):
     nursery.cancel_scope.cancel()
 
 
-async def test_commit_whose_outcome_is_not_known_is_not_dropped(
-    autojump_clock, nursery, monkeypatch
-):
-    """A leader with a slow disk has a quorum, and nothing commits in time."""
+async def test_a_commit_that_times_out_is_retried(autojump_clock, nursery, monkeypatch):
+    """A leader with a slow disk has a quorum, but its commits time out."""
     rig = Rig()
     committer = Committer(rig.proposer)
     propose, slow = rig.consensus.propose, [trio.sleep_forever] * 2
@@ -50,9 +48,9 @@ async def test_commit_whose_outcome_is_not_known_is_not_dropped(
         return await propose(command, ident=ident)
 
     monkeypatch.setattr(rig.consensus, "propose", at_last)
-    done = committer.submit(DeleteTasks(ids=("a",)))
+    committed = committer.submit(DeleteTasks(ids=("a",)))
     nursery.start_soon(committer.run)
-    await done.wait()
+    await committed.wait()
     assert rig.consensus.applied == 1
     nursery.cancel_scope.cancel()
 
@@ -62,16 +60,16 @@ async def test_commit_is_tried_again_until_there_is_a_quorum(autojump_clock, nur
     rig = Rig()
     committer = Committer(rig.proposer)
     rig.consensus.lose_leadership()
-    done = committer.submit(DeleteTasks(ids=("a",)))
+    committed = committer.submit(DeleteTasks(ids=("a",)))
     nursery.start_soon(committer.run)
     await trio.sleep(10)
-    assert not done.is_set()
+    assert not committed.is_set()
     rig.consensus.gain_leadership()
-    await done.wait()
+    await committed.wait()
     nursery.cancel_scope.cancel()
 
 
-async def test_commands_gather_only_after_a_batch_that_was_not_full(autojump_clock, nursery):
+async def test_the_committer_lingers_only_after_a_batch_that_was_not_full(autojump_clock, nursery):
     rig = Rig()
     committer, command = Committer(rig.proposer, linger=lambda: 1.0), DeleteTasks(ids=("a",))
     events = [committer.submit(command) for _ in range(MAX_COMMANDS + 1)]

@@ -11,7 +11,7 @@ from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutNode
 
 from tests.unit.manager.rig import Rig
 
-#: Seconds of virtual time in which the leader does all that it can.
+# Seconds of virtual time after which the leader has settled.
 SETTLED = 60
 
 
@@ -75,7 +75,7 @@ async def test_a_promotion_is_complete_only_when_the_node_votes(rig, autojump_cl
     assert rig.members.roles.is_complete("w1", Role.MANAGER)
 
 
-async def test_a_node_that_was_demoted_before_it_asked_for_its_vote_gets_none(rig, autojump_clock):
+async def test_a_node_demoted_before_it_joins_raft_is_not_made_a_voter(rig, autojump_clock):
     await rig.node("m2", role=Role.MANAGER)
     await ask_for_role(rig, "m2", Role.WORKER)
     with pytest.raises(NotAllowed, match="was demoted"):
@@ -151,7 +151,7 @@ async def test_a_demotion_that_is_taken_back_while_it_waits_for_an_answer_remove
 
 
 async def test_the_leader_takes_back_the_demotion_of_the_last_voter(rig, nursery, autojump_clock):
-    """Two demotions at once have each counted on the other manager."""
+    """Two concurrent demotions each relied on the other manager staying."""
     await store_role(rig, "m1", Role.WORKER)
     nursery.start_soon(rig.members.roles.reconcile)
     await trio.sleep(SETTLED)

@@ -1,4 +1,4 @@
-"""What agents are told of a task."""
+"""The assignments that agents receive."""
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +11,7 @@ from swarmlet.state.commands import PutCluster, PutService
 from tests.fakes.world import World, a_node, a_service
 
 
-def test_only_who_may_still_pull_is_told_the_login():
+def test_only_an_active_task_is_sent_the_registry_login():
     world = World()
     world.nodes(a_node("n0"))
     world.ok(PutService(service=replace(a_service(replicas=1), registry_auth="login"), expect=0))
@@ -23,7 +23,7 @@ def test_only_who_may_still_pull_is_told_the_login():
     assert assignments.build_assignment(world.store, world.task(task.id)).registry_auth == ""
 
 
-def test_tasks_log_as_the_cluster_says_unless_their_service_does():
+def test_a_task_gets_the_clusters_log_driver_unless_it_has_its_own():
     world = World()
     world.nodes(a_node("n0"))
     world.service(a_service(replicas=1))
@@ -45,8 +45,10 @@ def test_tasks_log_as_the_cluster_says_unless_their_service_does():
 
 
 @pytest.mark.parametrize(("before", "after", "given"), [(2, 60, 60), (60, 2, 60), (None, 5, None)])
-def test_more_time_to_stop_counts_for_the_tasks_that_the_change_replaces(before, after, given):
-    """Less does not: the old tasks may need what they were given."""
+def test_a_longer_stop_grace_period_applies_to_the_tasks_that_the_update_replaces(
+    before, after, given
+):
+    """A shorter grace period does not apply to them: they may need their original one."""
     world = World()
     world.nodes(a_node("n0"))
     world.service(stopping_within(before))
@@ -69,5 +71,5 @@ def stopping_within(seconds: int | None) -> Service:
 
 
 def period(world: World, task_id: str) -> int | None:
-    told = assignments.build_assignment(world.store, world.task(task_id))
-    return told.spec.container.stop_grace_period
+    assignment = assignments.build_assignment(world.store, world.task(task_id))
+    return assignment.spec.container.stop_grace_period

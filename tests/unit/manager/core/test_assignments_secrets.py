@@ -1,4 +1,4 @@
-"""Secrets and configs go to the nodes that run tasks which name them, and to no others."""
+"""Secrets and configs are sent only to the nodes whose tasks use them."""
 
 import pytest
 from msgspec.structs import replace
@@ -22,11 +22,11 @@ from tests.unit.manager.rig import NOW, Agent, Rig
 
 
 def placed(world: World, task_id: str, *, service: str = "web", node: str = "n0") -> None:
-    found = world.found(service)
+    stored = world.found(service)
     world.ok(
         CreateTasks(
             service_id=service,
-            spec_version=found.spec_version,
+            spec_version=stored.spec_version,
             tasks=(NewTask(id=task_id, slot=1),),
         )
     )
@@ -45,58 +45,58 @@ def world():
     return world
 
 
-def said(messages: list[Payloads]) -> list[tuple[dict[str, bytes], tuple[str, ...]]]:
+def contents(messages: list[Payloads]) -> list[tuple[dict[str, bytes], tuple[str, ...]]]:
     return [(message.data, message.gone) for message in messages]
 
 
-def test_what_many_tasks_share_is_sent_once(world):
-    feed = PayloadSync()
+def test_a_secret_shared_by_many_tasks_is_sent_once(world):
+    sync = PayloadSync()
     for number in range(100):
         placed(world, f"t{number}")
     ids = [f"t{number}" for number in range(100)]
-    assert said(feed.next_messages(world.store, ids[:60])) == [
+    assert contents(sync.next_messages(world.store, ids[:60])) == [
         ({"id-conf": b"c", "id-key": b"k"}, ())
     ]
-    assert feed.next_messages(world.store, ids) == []
-    assert feed.sent_ids == ("id-conf", "id-key")
+    assert sync.next_messages(world.store, ids) == []
+    assert sync.sent_ids == ("id-conf", "id-key")
 
 
-def test_it_goes_with_the_last_task_that_needs_it(world):
-    feed = PayloadSync()
+def test_a_secret_is_revoked_with_the_last_task_that_uses_it(world):
+    sync = PayloadSync()
     placed(world, "t1")
     placed(world, "t2")
-    feed.next_messages(world.store, ["t1", "t2"])
+    sync.next_messages(world.store, ["t1", "t2"])
     world.report("t1", TaskState.FAILED)
-    assert feed.next_messages(world.store, ["t1"]) == []
+    assert sync.next_messages(world.store, ["t1"]) == []
     world.ok(ChangeTasks(changes=(TaskChange(id="t2", desired=TaskState.SHUTDOWN),)))
-    assert feed.next_messages(world.store, ["t2"]) == []  # it runs yet
+    assert sync.next_messages(world.store, ["t2"]) == []  # it still runs
     world.ok(DeleteTasks(ids=("t2",)))
-    assert said(feed.next_messages(world.store, ["t2"])) == [({}, ("id-conf", "id-key"))]
-    assert feed.sent_ids == ()
+    assert contents(sync.next_messages(world.store, ["t2"])) == [({}, ("id-conf", "id-key"))]
+    assert sync.sent_ids == ()
 
 
-def test_a_successor_keeps_what_it_shares(world):
-    feed = PayloadSync()
+def test_a_secret_stays_if_the_replacement_task_uses_it_too(world):
+    sync = PayloadSync()
     placed(world, "t1")
-    feed.next_messages(world.store, ["t1"])
+    sync.next_messages(world.store, ["t1"])
     world.service(a_service(secrets=("key", "other")))
     placed(world, "t2")
     world.report("t1", TaskState.SHUTDOWN)
-    assert said(feed.next_messages(world.store, ["t1", "t2"])) == [
+    assert contents(sync.next_messages(world.store, ["t1", "t2"])) == [
         ({"id-other": b"o"}, ("id-conf",))
     ]
 
 
-def test_a_task_that_waits_for_a_place_needs_nothing(world):
-    feed = PayloadSync()
-    found = world.found()
+def test_an_unscheduled_task_gets_no_secrets(world):
+    sync = PayloadSync()
+    stored = world.found()
     task = NewTask(id="t1", slot=1, node_id="n0")
-    command = CreateTasks(service_id="web", spec_version=found.spec_version, tasks=(task,))
+    command = CreateTasks(service_id="web", spec_version=stored.spec_version, tasks=(task,))
     world.ok(command)
-    assert feed.next_messages(world.store, ["t1"]) == []
+    assert sync.next_messages(world.store, ["t1"]) == []
 
 
-def test_much_data_goes_in_several_messages(world, monkeypatch):
+def test_large_secrets_are_split_over_several_messages(world, monkeypatch):
     monkeypatch.setattr(assignments, "MAX_DATA", 10)
     names = ("a", "b", "c", "d")
     world.secrets(*(a_secret(name, data=bytes(6 if name != "c" else 20)) for name in names))
@@ -106,7 +106,7 @@ def test_much_data_goes_in_several_messages(world, monkeypatch):
     assert [list(message.data) for message in messages] == [["id-a"], ["id-b"], ["id-c"], ["id-d"]]
 
 
-def test_templates_are_named(world):
+def test_templated_configs_are_marked_in_the_message(world):
     template = a_config("page", data=b"{{.Task.Slot}}")
     spec = replace(template.spec, templating=Driver(name="golang"))
     world.configs(replace(template, spec=spec))
@@ -116,7 +116,7 @@ def test_templates_are_named(world):
     assert (sorted(message.data), message.templates) == (["id-key", "id-page"], ("id-page",))
 
 
-def test_no_text_of_a_message_shows_data():
+def test_the_repr_of_a_payload_message_hides_its_data():
     assert "hidden" not in repr(Payloads(data={"id-key": b"hidden"}))
 
 
@@ -136,40 +136,40 @@ async def rig():
     return rig
 
 
-async def heard(agent: Agent, count: int) -> list[object]:
+async def receive_many(agent: Agent, count: int) -> list[object]:
     return [await agent.hear() for _ in range(count)]
 
 
-async def test_data_comes_before_the_task_and_to_its_node_only(rig, autojump_clock):
+async def test_a_secret_is_sent_before_its_task_and_only_to_that_node(rig, autojump_clock):
     async with rig.running() as nursery:
-        one, other = await rig.agent(nursery, "w1"), await rig.agent(nursery, "w2")
-        for agent in (one, other):
+        first, other = await rig.agent(nursery, "w1"), await rig.agent(nursery, "w2")
+        for agent in (first, other):
             assert (await agent.welcomed()).payloads == ()
         await rig.task("t1", "w1")
-        data, tasks = await heard(one, 2)
+        data, tasks = await receive_many(first, 2)
         assert data == Payloads(data={"id-key": b"k"})
         assert isinstance(tasks, Assignments)
         assert [task.task_id for task in tasks.tasks] == ["t1"]
         await rig.proposer.propose(PutService(service=a_service("s2"), expect=0))
         stop = TaskChange(id="t1", desired=TaskState.SHUTDOWN)
         await rig.proposer.propose(ChangeTasks(changes=(stop,)))
-        assert isinstance(await one.hear(), Assignments)
+        assert isinstance(await first.hear(), Assignments)
         ended = TaskStatus(state=TaskState.SHUTDOWN, at=NOW)
-        await one.say(StatusReport(seq=1, statuses=(("t1", ended),)))
-        while not isinstance(message := await one.hear(), Payloads):
+        await first.say(StatusReport(seq=1, statuses=(("t1", ended),)))
+        while not isinstance(message := await first.hear(), Payloads):
             pass
         assert message == Payloads(gone=("id-key",))
         await rig.task("t2", "w2", slot=2)
-        assert await other.hear() == Payloads(data={"id-key": b"k"})  # the first that it heard
+        assert await other.hear() == Payloads(data={"id-key": b"k"})  # its first message
 
 
-async def test_a_new_session_says_what_may_be_kept(rig, autojump_clock):
+async def test_a_new_session_lists_the_payloads_that_the_node_may_keep(rig, autojump_clock):
     await rig.task("t1", "w1")
     async with rig.running() as nursery:
         for _ in range(2):
             agent = await rig.agent(nursery)
-            await agent.hear()  # the greeting
-            data, tasks = await heard(agent, 2)
+            await agent.hear()  # Welcome
+            data, tasks = await receive_many(agent, 2)
             assert data == Payloads(data={"id-key": b"k"})
             assert isinstance(tasks, Assignments)
             assert (tasks.full, tasks.payloads) == (True, ("id-key",))
