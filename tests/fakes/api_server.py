@@ -1,4 +1,4 @@
-"""A daemon's API on a unix socket, in a thread: answers what it is told, remembers what it got."""
+"""A fake daemon API on a unix socket, in a thread: scripted responses, recorded requests."""
 
 import json
 import socket
@@ -18,7 +18,7 @@ Answer = tuple[int, Json]
 
 @dataclass
 class Pieces:
-    """An answer that goes on: chunks, and whether it breaks off after them."""
+    """A chunked response; with ``cut`` it breaks off without the final chunk."""
 
     chunks: Iterable[bytes]
     cut: bool = False
@@ -33,7 +33,7 @@ class Pieces:
 
 @dataclass
 class Upgraded:
-    """An answer that leaves the connection to somebody who is no HTTP server."""
+    """A 101 response that hands the raw connection to a function."""
 
     talk: Callable[[socket.socket], None]
 
@@ -44,7 +44,7 @@ class Upgraded:
 
 
 class Request:
-    """What a client sent."""
+    """A request that the fake API received."""
 
     def __init__(self, method: str, target: str, body: Json, headers: dict[str, str]) -> None:
         parts = urlsplit(target)
@@ -66,7 +66,7 @@ Responder = Json | Callable[[Request], Json]
 
 
 class FakeApi:
-    """Routes of ``METHOD /path`` to answers: JSON, an :class:`Answer`, or a function of Request."""
+    """Maps ``METHOD /path`` to a response: JSON, an :class:`Answer`, or a function of Request."""
 
     def __init__(self) -> None:
         self.routes: dict[str, Responder] = {}
@@ -85,10 +85,10 @@ class FakeApi:
 
     def answer(self, request: Request) -> Answer:
         self.requests.append(request)
-        found = self.routes.get(repr(request), (404, {"message": f"{request} not found"}))
-        if callable(found):
-            found = found(request)
-        return found if isinstance(found, tuple) else (200, found)
+        response = self.routes.get(repr(request), (404, {"message": f"{request} not found"}))
+        if callable(response):
+            response = response(request)
+        return response if isinstance(response, tuple) else (200, response)
 
 
 class _UnixServer(socketserver.ThreadingUnixStreamServer):
@@ -97,7 +97,7 @@ class _UnixServer(socketserver.ThreadingUnixStreamServer):
     request_queue_size = 64  # as many as a client may ask at once
 
     def handle_error(self, *args: object) -> None:
-        """A client that hangs up is no news."""
+        """Ignore errors, such as a client that disconnects."""
 
 
 @contextmanager

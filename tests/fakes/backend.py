@@ -1,4 +1,4 @@
-"""A daemon behind the API: the real state machine and store, without Raft, agents or disks."""
+"""A fake daemon behind the API: the real state machine and store, without Raft or agents."""
 
 from collections.abc import (
     AsyncIterator,
@@ -105,7 +105,7 @@ START = Instant(1_763_814_522_422_455_520)
 
 
 class FakeUsage:
-    """What nodes say that they use: what the test has written here."""
+    """A usage monitor that returns the samples set by the test."""
 
     def __init__(self) -> None:
         self.watchers = 0
@@ -146,7 +146,7 @@ class FakeChecker:
 
 
 class FakeNodeCalls:
-    """Answers calls by ``replies``: a function of the request for each method, for all nodes."""
+    """Answers calls to any node from ``replies``, which has a function for each method."""
 
     def __init__(self, backend: "FakeBackend") -> None:
         self._backend = backend
@@ -174,10 +174,10 @@ def _root_ca() -> RootCa:
 
 
 class FakeBackend:
-    """See :class:`swarmlet.api.backend.Backend`.
+    """A fake :class:`swarmlet.api.backend.Backend`.
 
-    ``works``: services get tasks that run at once (or, if False, none). ``quorum`` False makes
-    writes and barriers fail; ``behind`` is what :meth:`stale_reason` says.
+    With ``works``, services get running tasks at once. ``quorum`` False makes writes and barriers
+    fail. ``behind`` is the result of :meth:`stale_reason`.
     """
 
     def __init__(self, *, active: bool = True, works: bool = False) -> None:
@@ -189,16 +189,16 @@ class FakeBackend:
         self._watches: set[Watch] = set()
         self.quorum = True
         self.behind = ""
-        #: What opens it while it is locked.
+        # The key that unlocks this manager.
         self.unlock_key = "SWMKEY-1-right"
         self.works = works
         self.barriers = 0
         self.joined: JoinRequest | None = None
         self.restored: RestoreRequest | None = None
-        #: So many writes come too late: another one of the cluster object is first.
+        # The number of coming writes that a concurrent write of the cluster object precedes.
         self.rivals = 0
         self.rotated: list[tuple[bool, bool]] = []
-        #: The manager that was last asked to lead.
+        # The target of the last leadership transfer.
         self.led_by = ""
         self.lifecycle = self
         self.node_calls = FakeNodeCalls(self)
@@ -206,14 +206,14 @@ class FakeBackend:
         #: The node parts of features, by their classes.
         self.parts = {UsageMonitor: self.used, NetworkChecker: self.checker}
         self.live_notes: list[tuple[str, str]] = []
-        #: What containers ask for names that are not the cluster's, by identifier.
+        # The upstream name servers of attached containers, by ID.
         self.nameservers: dict[str, tuple[str, ...]] = {}
-        #: Who listens on the hosts of nodes, and how often somebody asked for that.
+        # The listening ports of each node, and the number of requests for them.
         self.listening: dict[str, tuple[Listener, ...]] = {}
         self.asked_for_listeners = 0
         #: Nodes that do not answer.
         self.silent: set[str] = set()
-        #: The one engine that all nodes have.
+        # The socket of the engine that all nodes share.
         self.engine_socket: Path | None = None
         self._local = LocalState(state="inactive")
         self._rng = Random(1)
@@ -248,7 +248,7 @@ class FakeBackend:
     def add_node(
         self, hostname: str, *, role: Role = Role.WORKER, node_id: str = "", addr: str = "10.66.0.9"
     ) -> Node:
-        """A node that is ready."""
+        """Add a ready node."""
         node_id = node_id or self.new_id()
         node = Node(
             id=node_id,
@@ -264,20 +264,20 @@ class FakeBackend:
             manager_addr=f"{addr}:2377" if role is Role.MANAGER else "",
         )
         self.apply(PutNode(node=node, expect=0))
-        found = self.store.node(node_id)
-        assert found is not None
-        return found
+        stored = self.store.node(node_id)
+        assert stored is not None
+        return stored
 
     def add_network(self, name: str, **fields: Any) -> Network:
-        """An overlay network."""
+        """Add an overlay network."""
         spec = NetworkSpec(name=name, driver="overlay", **fields)
         self.apply(PutNetwork(network=Network(id=self.new_id(), spec=spec)))
-        found = self.store.network_by_name(name)
-        assert found is not None
-        return found
+        stored = self.store.network_by_name(name)
+        assert stored is not None
+        return stored
 
     def apply(self, *commands: AnyCommand) -> None:
-        """Apply commands as one log entry, through their form in the log."""
+        """Apply commands as one log entry, encoding and decoding them on the way."""
         batch = decode(encode(commands, self.now()))
         assert isinstance(batch, Batch)
         assert batch.format == FORMAT
@@ -292,7 +292,7 @@ class FakeBackend:
                 raise_refusal(outcome)
 
     def become(self, local: LocalState) -> None:
-        """Take another part in the cluster."""
+        """Change this node's membership state or role."""
         self._local = local
         for watch in self._watches:
             watch.wake()
@@ -325,8 +325,8 @@ class FakeBackend:
             return self.store
         if self._local.state == "locked":
             raise SwarmLocked(messages.LOCKED)
-        word = messages.NOT_A_MANAGER if self._local.role is None else messages.WORKER_ONLY
-        raise NotASwarmManager(word)
+        message = messages.NOT_A_MANAGER if self._local.role is None else messages.WORKER_ONLY
+        raise NotASwarmManager(message)
 
     def state(self) -> Callable[[], bytes]:
         return snapshot.snapshot_store(self.view())
@@ -474,11 +474,11 @@ class FakeBackend:
         return self
 
     async def find_network(self, reference: str) -> NetworkRecord | None:
-        found = find_network(self.store, reference)
-        return forwarding.network_record(found) if found else None
+        stored = find_network(self.store, reference)
+        return forwarding.network_record(stored) if stored else None
 
     def publishing_services(self) -> list[ServiceRecord]:
-        records = [forwarding.service_record(one) for one in self.store.services()]
+        records = [forwarding.service_record(service) for service in self.store.services()]
         return [record for record in records if record is not None]
 
     @asynccontextmanager
@@ -487,13 +487,13 @@ class FakeBackend:
     ) -> AsyncIterator[list[Endpoint]]:
         self.nameservers[container.id] = nameservers
         self.apply(AttachContainer(container=container))
-        found = self.store.container(container.id)
-        assert found is not None
-        given = {a.network_id: a.address for a in found.attachments}
+        stored = self.store.container(container.id)
+        assert stored is not None
+        addresses = {a.network_id: a.address for a in stored.attachments}
         networks = [n for a in container.attachments if (n := self.store.network(a.network_id))]
         try:
             yield [
-                Endpoint(f"copy-of-{n.spec.name}", given[n.id], n.gateway, n.spec.name)
+                Endpoint(f"copy-of-{n.spec.name}", addresses[n.id], n.gateway, n.spec.name)
                 for n in networks
             ]
         except EngineError:
@@ -515,13 +515,13 @@ class FakeBackend:
         self.asked_for_listeners += 1
         return self.listening
 
-    # --- a cluster that does at once what it is asked ---
+    # --- simulated orchestration ---
 
     def work(self) -> None:
         """Give every service its tasks, and let them run; remove those of removed services."""
         for service in list(self.store.services()):
             if service.spec.is_job:
-                self._carry_out(service)
+                self._run_job(service)
             else:
                 self._replace_tasks(service)
         kept = {service.id for service in self.store.services()}
@@ -542,8 +542,8 @@ class FakeBackend:
         if service.update_status is not None and not service.update_status.completed_at:
             self._complete(service)
 
-    def _carry_out(self, job: Service) -> None:
-        """Do what is decided, twice: tasks that stop make room for new ones."""
+    def _run_job(self, job: Service) -> None:
+        """Run the orchestrator for a job, twice: stopped tasks make room for new ones."""
         for _ in range(2):
             decision = orchestrator.decide(self.store, [job.id], self.now(), self.new_id)
             self.apply(*decision.commands)
@@ -562,11 +562,11 @@ class FakeBackend:
     def _complete(self, service: Service) -> None:
         status = service.update_status
         assert status is not None
-        done = updater.final_status(status, self.now())
-        self.apply(SetUpdateStatus(id=service.id, expect=service.version, update_status=done))
+        final = updater.final_status(status, self.now())
+        self.apply(SetUpdateStatus(id=service.id, expect=service.version, update_status=final))
 
     def start(self, service: Service, slot: int = 1, node_id: str = "") -> Task:
-        """A task that runs."""
+        """Create a running task."""
         task_id = self.new_id()
         new = NewTask(id=task_id, slot=slot, node_id=node_id)
         node_id = node_id or min(node.id for node in self.store.nodes())
@@ -579,7 +579,7 @@ class FakeBackend:
         return task
 
     def end(self, task: Task, state: TaskState) -> None:
-        """A task that ended."""
+        """End a task in the given state."""
         self.apply(self._observed(task.id, state, node_id=None, desired=TaskState.SHUTDOWN))
 
     def _observed(

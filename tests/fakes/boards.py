@@ -1,7 +1,4 @@
-"""Clusters as a board tells of them: a shop with a few troubles, and crowds of any size.
-
-All is made from a seed: the same lines each time.
-"""
+"""Deterministic dashboard data: a shop with a few problems, and large clusters of any size."""
 
 import math
 import random
@@ -38,9 +35,9 @@ def ago(seconds: float) -> Instant:
 
 
 def node(name: str, **more: object) -> NodeRow:
-    """A machine of 4 cores and 16 GiB, a manager if its name says so."""
+    """A node with 4 cores and 16 GiB; a manager if its name begins with ``mgr``."""
     manager = name.startswith("mgr")
-    told = {
+    fields = {
         "role": "manager" if manager else "worker",
         "state": "ready",
         "availability": "active",
@@ -51,34 +48,34 @@ def node(name: str, **more: object) -> NodeRow:
         "nano_cpus": 4 * CORE,
         "memory": 16 * GIB,
     }
-    return NodeRow(id=f"id-{name}", name=name, **(told | more))
+    return NodeRow(id=f"id-{name}", name=name, **(fields | more))
 
 
 def service(name: str, wanted: int, image: str, **more: object) -> ServiceRow:
-    """A replicated service, of the stack that its name says."""
+    """A replicated service; the part of its name before ``_`` is its stack."""
     stack = name.partition("_")[0] if "_" in name else ""
-    told = {"mode": "replicated", "version": 11, "created": ago(9 * _DAY), "stack": stack}
-    told["networks"] = (f"net-{stack}",) if stack else ()
-    return ServiceRow(id=f"svc-{name}", name=name, wanted=wanted, image=image, **(told | more))
+    fields = {"mode": "replicated", "version": 11, "created": ago(9 * _DAY), "stack": stack}
+    fields["networks"] = (f"net-{stack}",) if stack else ()
+    return ServiceRow(id=f"svc-{name}", name=name, wanted=wanted, image=image, **(fields | more))
 
 
 def task(of: ServiceRow, slot: int, node: str, **more: object) -> TaskRow:
-    """A task that runs for two days; of a global service if its slot is 0."""
-    told = {
+    """A task that has run for two days; slot 0 is for global services."""
+    fields = {
         "state": "running",
         "desired": "running",
         "since": ago(2 * _DAY + 4 * 3600 + slot),
         "created": ago(2 * _DAY + 4 * 3600 + slot + 3),
         "image": of.image,
     }
-    told |= more
-    ident = f"{of.name}{slot}{node}{told['created']}"
+    fields |= more
+    ident = f"{of.name}{slot}{node}{fields['created']}"
     short = f"{random.Random(ident).getrandbits(130):025x}"[:25]
-    return TaskRow(id=short, service=of.id, slot=slot, node=f"id-{node}" if node else "", **told)
+    return TaskRow(id=short, service=of.id, slot=slot, node=f"id-{node}" if node else "", **fields)
 
 
-def _used(seed: str, tick: int, cores: float, memory: float, net: float) -> ResourceUsage:
-    """Something that goes up and down, with a peak now and then."""
+def _usage(seed: str, tick: int, cores: float, memory: float, net: float) -> ResourceUsage:
+    """Pseudo-random resource usage that oscillates, with occasional peaks."""
     rng = random.Random(f"{seed}{tick}")
     phase = random.Random(seed).random() * 6
     wave = 1 + 0.3 * math.sin(tick / 17 + phase) + 0.15 * math.sin(tick / 5 + phase)
@@ -95,8 +92,8 @@ def _used(seed: str, tick: int, cores: float, memory: float, net: float) -> Reso
     )
 
 
-#: Of each service of the shop: cores and GiB that all its tasks use, and MiB a second.
-_APPETITE: Final = {
+# For each service of the shop: its total cores, GiB of memory, and MiB/s of traffic.
+_TYPICAL_USAGE: Final = {
     "shop_web": (0.61, 2.1, 5.0),
     "shop_api": (1.22, 4.8, 3.0),
     "shop_worker": (3.1, 11.0, 0.8),
@@ -106,8 +103,8 @@ _APPETITE: Final = {
 }
 
 
-def _of_shop() -> BoardRows:
-    """Six nodes and one that is drained; an update under way, one task that finds no place."""
+def _shop_rows() -> BoardRows:
+    """The shop's rows: seven nodes (one drained), a running update, and one unschedulable task."""
     workers = [f"wrk-{n}" for n in range(1, 5)]
     nodes = [node(f"mgr-{n}", leader=n == 1) for n in (1, 2, 3)]
     nodes += [node(n, labels={"zone": "ab"[i % 2]}) for i, n in enumerate(workers)]
@@ -129,10 +126,10 @@ def _of_shop() -> BoardRows:
     worker = service("shop_worker", 20, "shop/worker:1.9.0")
     base = service("shop_db", 1, "postgres:17")
     batch = service("batch_nightly", 60, "batch/nightly:7", mode="replicated-job")
-    tasks = [task(agent, 0, one.name) for one in nodes[:-1]]
+    tasks = [task(agent, 0, row.name) for row in nodes[:-1]]
     hosts = ["wrk-1", "wrk-2", "wrk-3", "mgr-1", "mgr-2", "mgr-3"]
-    for one in (web, worker, base):
-        tasks += [task(one, n, hosts[n % len(hosts)]) for n in range(1, one.wanted + 1)]
+    for row in (web, worker, base):
+        tasks += [task(row, n, hosts[n % len(hosts)]) for n in range(1, row.wanted + 1)]
     tasks += _updated(api, hosts)
     tasks += [
         task(batch, n, hosts[n % 3], state="complete", desired="complete", since=ago(900 - n))
@@ -155,7 +152,7 @@ def _of_shop() -> BoardRows:
 
 
 def _updated(api: ServiceRow, hosts: list[str]) -> Iterator[TaskRow]:
-    """Six tasks of the new version, one on its way after a failure, one of the old version."""
+    """The tasks of a service in mid-update: six new, one restarting after a failure, one old."""
     for slot in (1, 2, 3, 4, 6, 7):
         since = {"since": ago(70 - 8 * slot), "created": ago(75 - 8 * slot)}
         yield task(api, slot, hosts[slot % len(hosts)], **since)
@@ -170,27 +167,27 @@ def _updated(api: ServiceRow, hosts: list[str]) -> Iterator[TaskRow]:
 
 
 def sample(rows: BoardRows, tick: int, *, tasks: bool = True) -> UsageSample:
-    """What is used ``tick`` times two seconds after now."""
+    """The usage sample ``tick`` times two seconds after now."""
     nodes = {
-        one.id: _used(
-            one.id, tick, *((0.2, 1.1, 0.1) if one.availability == "drain" else (1.7, 7.5, 3.0))
+        row.id: _usage(
+            row.id, tick, *((0.2, 1.1, 0.1) if row.availability == "drain" else (1.7, 7.5, 3.0))
         )
-        for one in rows.nodes
-        if one.state == "ready"
+        for row in rows.nodes
+        if row.state == "ready"
     }
     used = {
-        one.id: _used(one.id, tick, *_APPETITE[one.name])
-        for one in rows.services
-        if one.name in _APPETITE
+        row.id: _usage(row.id, tick, *_TYPICAL_USAGE[row.name])
+        for row in rows.services
+        if row.name in _TYPICAL_USAGE
     }
     return UsageSample(
         at=Instant(NOW + tick * 2 * SECOND),
         nodes=nodes,
         services=used,
         tasks={
-            one.id: _used(one.id, tick, 0.14, 0.25, 0.2)
-            for one in rows.tasks
-            if one.state == "running"
+            row.id: _usage(row.id, tick, 0.14, 0.25, 0.2)
+            for row in rows.tasks
+            if row.state == "running"
         }
         if tasks
         else {},
@@ -211,8 +208,8 @@ _EVENTS: Final = (
 
 @cache
 def shop() -> Board:
-    """The first line of a shop's board, with the last five minutes."""
-    rows = _of_shop()
+    """The first board message of the shop, with five minutes of usage."""
+    rows = _shop_rows()
     past = [sample(rows, tick, tasks=tick == 0) for tick in range(-150, 1)]
     matched = {"id-mgr-1": 18204, "id-mgr-2": 18204, "id-mgr-3": 18201}
     return Board(
@@ -237,7 +234,7 @@ def shop() -> Board:
 
 @cache
 def crowd(tasks: int, *, each: int = 50) -> Board:
-    """The first line of a cluster with so many tasks, ``each`` to a service, 50 to a node."""
+    """The first board message of a large cluster: ``each`` tasks per service, 50 per node."""
     nodes = [node(f"mgr-{n}", leader=n == 1) for n in (1, 2, 3)]
     nodes += [node(f"wrk-{n:03}") for n in range(1, max(2, tasks // 50))]
     names = [f"team{n % 20:02}_service{n:03}" for n in range(tasks // each)]
@@ -245,8 +242,8 @@ def crowd(tasks: int, *, each: int = 50) -> Board:
         service(name, each, f"registry.example.com/{name}:1.{n}") for n, name in enumerate(names)
     ]
     made = [
-        task(one, slot, nodes[(number * each + slot) % len(nodes)].name)
-        for number, one in enumerate(services)
+        task(row, slot, nodes[(number * each + slot) % len(nodes)].name)
+        for number, row in enumerate(services)
         for slot in range(1, each + 1)
     ]
     rows = BoardRows(nodes=tuple(nodes), services=tuple(services), tasks=tuple(made))
@@ -256,20 +253,20 @@ def crowd(tasks: int, *, each: int = 50) -> Board:
 
 
 def later(board: Board, tick: int) -> Board:
-    """A line after ``tick`` times two seconds: new samples, and a task of twenty starts anew."""
+    """A board update ``tick`` times two seconds later: new samples, and a few restarted tasks."""
     at = Instant(NOW + tick * 2 * SECOND)
     tasks = board.rows.tasks[tick % 20 :: 400]
-    anew = {"state": "starting", "desired": "running", "since": at}
-    changed = tuple(msgspec.structs.replace(one, **anew) for one in tasks)
+    restarted = {"state": "starting", "desired": "running", "since": at}
+    changed = tuple(msgspec.structs.replace(row, **restarted) for row in tasks)
     return Board(at=at, rows=BoardRows(tasks=changed), samples=(sample(board.rows, tick),))
 
 
 def without_quorum(board: Board) -> Board:
-    """A line of the one manager of three that is left."""
+    """A board update from the last reachable manager of three."""
     managers = [
-        msgspec.structs.replace(one, reachable=one.name == "mgr-2", leader=False)
-        for one in board.rows.nodes
-        if one.manager
+        msgspec.structs.replace(row, reachable=row.name == "mgr-2", leader=False)
+        for row in board.rows.nodes
+        if row.manager
     ]
     return Board(
         at=Instant(NOW + 2 * SECOND),

@@ -1,4 +1,4 @@
-"""Commands "in a container" for a fake API: processes of this machine."""
+"""Exec support for the fake API: commands run as local processes."""
 
 import os
 import pty
@@ -18,10 +18,10 @@ _CHUNK: Final = 32 * 1024
 
 
 class Commands:
-    """Runs what it is asked to; ``wish`` is what it was asked for. One command at a time."""
+    """Runs one exec at a time; ``config`` is the body of the request that created it."""
 
     def __init__(self, api: FakeApi, container: str) -> None:
-        self.wish: Json = {}
+        self.config: Json = {}
         self.process: subprocess.Popen[bytes] | None = None
         self.terminal = -1
         api.on(f"POST /containers/{container}/exec", self._create)
@@ -30,7 +30,7 @@ class Commands:
         api.on("GET /exec/1/json", self._inspect)
 
     def _create(self, request: Request) -> Json:
-        self.wish = request.body
+        self.config = request.body
         return 201, {"Id": "1"}
 
     def _resize(self, request: Request) -> Json:
@@ -43,8 +43,8 @@ class Commands:
         return {"Running": status is None, "ExitCode": status}
 
     def _talk(self, client: socket.socket) -> None:
-        command = self.wish["Cmd"]
-        if self.wish["Tty"]:
+        command = self.config["Cmd"]
+        if self.config["Tty"]:
             self.terminal, inside = pty.openpty()
             self.process = subprocess.Popen(
                 command, stdin=inside, stdout=inside, stderr=inside, start_new_session=True
@@ -60,11 +60,11 @@ class Commands:
             outputs = [(self.process.stdout.fileno(), 1), (self.process.stderr.fileno(), 2)]
             into = os.dup(self.process.stdin.fileno())
             self.process.stdin.close()
-        threading.Thread(target=_feed, args=(client, into, self.wish), daemon=True).start()
-        said = [threading.Thread(target=_say, args=(fd, n, client)) for fd, n in outputs]
-        for thread in said:
+        threading.Thread(target=_copy_input, args=(client, into, self.config), daemon=True).start()
+        writers = [threading.Thread(target=_copy_output, args=(fd, n, client)) for fd, n in outputs]
+        for thread in writers:
             thread.start()
-        for thread in said:
+        for thread in writers:
             thread.join()
         self.process.wait()
         for stream in (self.process.stdout, self.process.stderr):
@@ -72,19 +72,19 @@ class Commands:
                 stream.close()
 
 
-def _feed(client: socket.socket, into: int, wish: Json) -> None:
-    """What the client sends; its end is the end of stdin."""
+def _copy_input(client: socket.socket, into: int, config: Json) -> None:
+    """Copy the client's input to the command's stdin, and close it at EOF."""
     with suppress(OSError):
-        while wish["AttachStdin"] and (data := client.recv(_CHUNK)):
+        while config["AttachStdin"] and (data := client.recv(_CHUNK)):
             while data:
                 data = data[os.write(into, data) :]
-    if not wish["Tty"]:
+    if not config["Tty"]:
         os.close(into)
 
 
-def _say(source: int, stream: int, client: socket.socket) -> None:
-    """What the command says, in frames unless it has a terminal (stream 0)."""
-    with suppress(OSError):  # the end of a terminal is one
+def _copy_output(source: int, stream: int, client: socket.socket) -> None:
+    """Copy the command's output to the client, in frames unless it has a terminal (stream 0)."""
+    with suppress(OSError):  # a closed terminal raises EIO
         while data := os.read(source, _CHUNK):
             head = struct.pack(">BxxxI", stream, len(data)) if stream else b""
             client.sendall(head + data)

@@ -1,6 +1,6 @@
-"""Consensus of one member in memory: for unit tests of what stands on it. Deterministic.
+"""A deterministic one-member Consensus in memory, for unit tests of its users.
 
-A proposal is applied at once, in the caller's task. Leadership is in the test's hand.
+A proposal is applied at once, in the caller's task. The test controls leadership.
 """
 
 import math
@@ -24,6 +24,7 @@ from swarmlet.consensus.interface import (
 )
 from swarmlet.consensus.requests import LeadershipNotifier
 from swarmlet.errors import Damaged, FailedPrecondition, InvalidInput, SwarmletError
+from swarmlet.runtime.wakeup import Wakeup
 
 
 class MemoryConsensus:
@@ -39,20 +40,20 @@ class MemoryConsensus:
         self.silent: set[str] = set()
         self._lose_answers = 0
         self._stopped: Damaged | None = None
-        self._advanced = trio.Event()
+        self._advanced = Wakeup()
         leader = member_id if leads else None
         self._leadership = LeadershipNotifier(Leadership(term=1, leader=leader, is_leader=leads))
 
-    # -- what a test does
+    # -- controls for tests
 
     def lose_leadership(self, to: str | None = None) -> None:
-        """Let ``to``, or for now nobody, lead."""
+        """Make ``to`` the leader, or leave the cluster without one."""
         self._leadership.publish(
             Leadership(term=self.leadership.term + 1, leader=to, is_leader=False)
         )
 
     def gain_leadership(self) -> None:
-        """Lead, in a new term."""
+        """Become the leader, in a new term."""
         self._leadership.publish(
             Leadership(term=self.leadership.term + 1, leader=self._me, is_leader=True)
         )
@@ -61,11 +62,11 @@ class MemoryConsensus:
         """Apply the next ``count`` proposals, and raise OutcomeUnknown to their callers."""
         self._lose_answers = count
 
-    # -- the port
+    # -- Consensus
 
     @property
     def leadership(self) -> Leadership:
-        """What the test decided last."""
+        """The leadership that the test set last."""
         return self._leadership.current
 
     @property
@@ -78,11 +79,11 @@ class MemoryConsensus:
         return self._leadership.watch()
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
-        """Cancel what is inside once another member leads, or none."""
+        """Cancel the block when ``leader`` stops leading."""
         return self._leadership.while_led_by(leader)
 
     async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> ApplyResult:
-        """Apply at once."""
+        """Apply a command at once."""
         await trio.lowlevel.checkpoint()
         self._require_leader()
         if len(command) > MAX_COMMAND_BYTES:
@@ -105,13 +106,13 @@ class MemoryConsensus:
         return self._applied
 
     async def wait_applied(self, index: int) -> None:
-        """Wait for a proposal of another task."""
+        """Wait until the entry at ``index`` is applied."""
         await trio.lowlevel.checkpoint()
         while self._applied < index:
             await self._advanced.wait()
 
     def members(self) -> list[MemberStatus]:
-        """Return those the test added; they are up to date, and answer unless ``silent``."""
+        """The members that the test added: all up to date, and answering unless in ``silent``."""
         return [
             MemberStatus(
                 id=member,
@@ -124,28 +125,28 @@ class MemoryConsensus:
         ]
 
     def has_lease(self) -> bool:
-        """Never: each read asks for an index."""
+        """Always False, so that each read needs a barrier."""
         return False
 
     def is_dialable(self) -> bool:
-        """Nothing is between it and the others."""
+        """Always True: there is no network."""
         return True
 
     def has_quorum_contact(self) -> bool:
-        """Whether it leads: nothing is between it and the others."""
+        """Whether this member leads; there is no network."""
         return self.leadership.is_leader
 
     def statistics(self) -> RaftStatistics:
-        """Return where it is: all that was proposed is committed, and applied."""
+        """Raft statistics in which every entry is committed and applied."""
         at = self._applied
         return RaftStatistics(term=self.leadership.term, commit=at, applied=at, last=at)
 
     def regressed_members(self) -> list[str]:
-        """Nobody loses anything here."""
+        """Always empty: no member loses its log."""
         return []
 
     async def add_member(self, member: str) -> None:
-        """Note a member."""
+        """Add a voter."""
         await trio.lowlevel.checkpoint()
         self._require_leader()
         if member not in self._members:
@@ -153,7 +154,7 @@ class MemoryConsensus:
             self._advance()
 
     async def remove_member(self, member: str) -> None:
-        """Forget a member."""
+        """Remove a voter."""
         await trio.lowlevel.checkpoint()
         self._require_leader()
         if self._members == [member]:
@@ -174,7 +175,7 @@ class MemoryConsensus:
             raise NoSuccessor(target)
         self.lose_leadership(others[0])
 
-    # -- inside
+    # -- internals
 
     def _require_leader(self) -> None:
         if self._stopped is not None:
@@ -192,5 +193,4 @@ class MemoryConsensus:
 
     def _advance(self) -> None:
         self._applied += 1
-        self._advanced.set()
-        self._advanced = trio.Event()
+        self._advanced.notify()

@@ -20,7 +20,7 @@ INFO = {"ID": "ENGINE", "Name": "host1", "Containers": 3, "Swarm": {"LocalNodeSt
 
 
 class Visit:
-    """One request at the engine, and the means to answer it."""
+    """One request to the fake engine, with methods to answer it."""
 
     def __init__(self, stream: trio.SocketStream, http: h11.Connection, head: h11.Request) -> None:
         self.stream = stream
@@ -65,7 +65,7 @@ class Visit:
         await self.send(head, *data, h11.EndOfMessage())
 
     async def hijack(self, raw_head: bytes) -> PushbackStream:
-        """Answer with these bytes and take the connection."""
+        """Send a raw response head and take over the connection."""
         await self.read_body()
         first = bytes(self.http.trailing_data[0])
         await self.stream.send_all(raw_head)
@@ -76,7 +76,7 @@ Script = Callable[[Visit], Awaitable[None]]
 
 
 class FakeEngine:
-    """Answers ``/version``, ``/_ping`` and ``/info``; the rest as ``scripts`` say, by path."""
+    """Answers ``/version``, ``/_ping`` and ``/info``, and other paths from ``scripts``."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

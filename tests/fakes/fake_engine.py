@@ -1,7 +1,6 @@
-"""A stand-in for the Docker Engine: a real unix socket, h11, and faults on request.
+"""A stateful fake Docker Engine: a real unix socket, h11, and injectable faults.
 
-It does what an engine does for the calls that swarmlet makes: states of containers, events, error
-bodies. Faults: ``slow``, ``refuse``, ``drop`` for calls that match, ``cut`` for the event stream.
+It implements the calls that swarmlet makes, with container states, events and error bodies.
 """
 
 import contextlib
@@ -39,7 +38,7 @@ class Dropped(Exception):
 
 
 class FakeEngine:
-    """State of one engine. Tests read ``calls`` and ``containers`` and steer with the methods."""
+    """The state of one engine. Tests read ``calls`` and ``containers``, and inject faults."""
 
     server = "Docker/20.10 (linux)"
 
@@ -66,7 +65,7 @@ class FakeEngine:
 
     @contextlib.contextmanager
     def fault(self, what: str, effect: Callable[[], Any]) -> Any:
-        """While inside, ``effect`` (which may raise or return an awaitable) precedes such calls."""
+        """Run ``effect``, which may raise or be async, before each call that matches ``what``."""
         pattern = re.compile(what)
         entry = (lambda method, path: bool(pattern.search(f"{method} {path}")), effect)
         self._faults.append(entry)
@@ -76,13 +75,13 @@ class FakeEngine:
             self._faults.remove(entry)
 
     def cut_streams(self) -> None:
-        """End every stream of events, as an engine that goes away."""
+        """End every event stream, as when the engine stops."""
         for watcher in list(self._watchers):
             watcher.close()
         self._watchers.clear()
 
     def end(self, container_id: str, code: int, *, oom: bool = False, silent: bool = False) -> None:
-        """A container ends by itself; ``silent``: nobody is told."""
+        """Let a container exit; with ``silent``, no event is sent."""
         container = self.containers[container_id]
         container["State"] |= {
             "Status": "exited",
@@ -92,7 +91,7 @@ class FakeEngine:
             "OOMKilled": oom,
             "FinishedAt": self._now(),
         }
-        if "Health" in container["State"]:  # as engines have it, whatever the checks said
+        if "Health" in container["State"]:  # as in real engines, whatever the last check said
             container["State"]["Health"]["Status"] = "unhealthy"
         if not silent:
             self._emit("die", container, exitCode=str(code))
@@ -112,7 +111,7 @@ class FakeEngine:
         self._emit(f"health_status: {status}", container)
 
     def record_check(self, container_id: str, exit_code: int, output: str = "") -> None:
-        """A health check has ended and left the health as it is: engines send no event for it."""
+        """Record a health check that does not change the status; engines send no event for it."""
         now = self._now()
         result = {"ExitCode": exit_code, "Output": output, "Start": now, "End": now}
         self.containers[container_id]["State"]["Health"].setdefault("Log", []).append(result)
@@ -122,12 +121,12 @@ class FakeEngine:
 
     def of(self, task_id: str) -> Json:
         """The container of a task."""
-        (found,) = (
+        (container,) = (
             c
             for c in self.containers.values()
             if c["Config"]["Labels"].get("swarmlet.task") == task_id
         )
-        return found
+        return container
 
     # --- serving --------------------------------------------------------------------------------
 
@@ -193,8 +192,8 @@ class FakeEngine:
         return wire.our_state is h11.DONE and wire.their_state is h11.DONE
 
     def _check_version(self, path: str) -> None:
-        asked = _VERSION.match(path)
-        version = parse_version(asked[1] if asked else self.api_version)
+        prefix = _VERSION.match(path)
+        version = parse_version(prefix[1] if prefix else self.api_version)
         if version < parse_version(self.oldest_api):
             raise Refusal(400, "client version is too old")
         if version > parse_version(self.api_version):
@@ -279,7 +278,7 @@ class FakeEngine:
                 return self._create_network(body)
             case "POST", _, "connect":
                 container = self._find(body["Container"])
-                self._plug(container, name, body["EndpointConfig"])
+                self._connect(container, name, body["EndpointConfig"])
             case "POST", _, "disconnect":
                 container = self._find(body["Container"])
                 network = self._network(name)
@@ -305,15 +304,15 @@ class FakeEngine:
         self.networks[network_id] = {**body, "Id": network_id}
         return {"Id": network_id}
 
-    def _plug(self, container: Json, network_id: str, endpoint: Json) -> None:
+    def _connect(self, container: Json, network_id: str, endpoint: Json) -> None:
         network = self._network(network_id)
-        places = container["NetworkSettings"]["Networks"]
-        places[network["Name"]] = {"NetworkID": network["Id"], **endpoint}
+        endpoints = container["NetworkSettings"]["Networks"]
+        endpoints[network["Name"]] = {"NetworkID": network["Id"], **endpoint}
 
     def _network(self, name: str) -> Json:
         """The network of that identifier or name."""
-        found = (n for n in self.networks.values() if name in (n["Id"], n["Name"]))
-        network = next(found, None)
+        matches = (n for n in self.networks.values() if name in (n["Id"], n["Name"]))
+        network = next(matches, None)
         if network is None:
             raise Refusal(404, f"network {name} not found")
         return network
@@ -357,8 +356,8 @@ class FakeEngine:
             raise Refusal(404, f"No such image: {body['Image']}")
         if any(c["Name"] == f"/{name}" for c in self.containers.values()):
             raise Refusal(409, f'Conflict. The container name "/{name}" is already in use')
-        places = (body.get("NetworkingConfig") or {}).get("EndpointsConfig") or {}
-        for network_id in places:
+        endpoints = (body.get("NetworkingConfig") or {}).get("EndpointsConfig") or {}
+        for network_id in endpoints:
             self._network(network_id)  # a create that is refused leaves no container
         container_id = f"{next(self._ids):064x}"
         self.containers[container_id] = {
@@ -372,8 +371,8 @@ class FakeEngine:
                 "OOMKilled": False, "StartedAt": NEVER, "FinishedAt": NEVER,
             },
         }  # fmt: skip
-        for network_id, endpoint in places.items():
-            self._plug(self.containers[container_id], network_id, endpoint)
+        for network_id, endpoint in endpoints.items():
+            self._connect(self.containers[container_id], network_id, endpoint)
         return {"Id": container_id}
 
     def _start(self, container: Json) -> None:

@@ -1,4 +1,4 @@
-"""A stand-in for Podman: the fake engine with what Podman does in another way."""
+"""A fake Podman: the fake engine with Podman's differences."""
 
 import json
 from collections.abc import Collection
@@ -10,14 +10,14 @@ _OWN = "/v5.0.0/libpod"
 
 
 class FakePodman(FakeEngine):
-    """Built without systemd: it checks a container only when it is asked to.
+    """Podman built without systemd, which runs a health check only on request.
 
-    ``healthy`` is what it finds then. A network has what its own API says of it under ``own``.
+    ``healthy`` is the result of that check. Each network has its libpod form under ``own``.
     """
 
     server = "Libpod/5.4.2 (linux)"
     healthy = True
-    #: Networks of the cluster whose bridges, and so whose subnets, the host has.
+    # The cluster networks whose bridge, and so whose subnet, already exists on the host.
     bridged: Collection[str] = ()
 
     def _handle(self, method: str, path: str, query: Json, body: Json) -> Any:

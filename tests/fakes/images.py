@@ -23,7 +23,7 @@ def descriptor(data, media_type, **more):
 
 
 def image_blobs(*layers, architecture="amd64"):
-    """The layers, the configuration and the manifest."""
+    """The blobs of an image: its layers, its configuration, and last its manifest."""
     rootfs = {"type": "layers", "diff_ids": list(map(digest_of, layers))}
     config = json.dumps({"architecture": architecture, "os": "linux", "rootfs": rootfs}).encode()
     manifest = {
@@ -55,7 +55,7 @@ def attested(manifest, statement=b"built at noon"):
 
 
 def oci_archive(*blobs):
-    """The last blob is the image's manifest or index."""
+    """An OCI archive of these blobs; the last one is the manifest or index."""
     top = descriptor(blobs[-1], json.loads(blobs[-1])["mediaType"])
     files = {f"blobs/sha256/{digest_of(blob)[7:]}": blob for blob in blobs}
     return tar_of(

@@ -1,18 +1,18 @@
-"""A host's files as :mod:`swarmlet.agent.usage` reads them, below a temporary folder."""
+"""Fake /proc and /sys files for :mod:`swarmlet.agent.usage`, in a temporary folder."""
 
 from pathlib import Path
 
 from swarmlet.agent.usage import KernelCounters
 from swarmlet.runtime.clock import SECOND
 
-#: Ticks a second, in which processors count.
+# Clock ticks per second in CPU counters.
 TICKS = 100
 
 _DEVICES = "Inter-|\n face |\n"
 
 
 class FakeKernel:
-    """``now`` is its clock; files are written as they are read: whole."""
+    """Writes the kernel counters of a host and its containers; ``now`` is its clock."""
 
     def __init__(self, root: Path, *, unified: bool = True) -> None:
         self.root = root
@@ -30,19 +30,19 @@ class FakeKernel:
         path.write_text(text)
 
     def host(self, *, cpu: float = 0, memory: int = 0, traffic: int = 0, disk: int = 0) -> None:
-        """Seconds of processors, KiB of memory, bytes in and out, sectors read and written."""
+        """Set the host's counters: CPU seconds, KiB of memory, network bytes and disk sectors."""
         self.write("proc/stat", f"cpu  {round(cpu * TICKS)} 0 0 900 0 0 0 0 0 0\n")
         self.write("proc/meminfo", f"MemTotal: 9000 kB\nMemAvailable: {9000 - memory} kB\n")
-        of_cards = f"  eth0: {traffic} 0 0 0 0 0 0 0 {traffic} 0\n"
-        of_bridges = "docker0: 5 0 0 0 0 0 0 0 5 0\n"
-        self.write("proc/self/net/dev", _DEVICES + of_cards + of_bridges)
-        of_disks = [f"253 0 {name} 0 0 {disk} 0 0 0 {disk}\n" for name in ("vda", "vda1", "dm-0")]
-        self.write("proc/diskstats", "".join(of_disks))
+        cards = f"  eth0: {traffic} 0 0 0 0 0 0 0 {traffic} 0\n"
+        bridges = "docker0: 5 0 0 0 0 0 0 0 5 0\n"
+        self.write("proc/self/net/dev", _DEVICES + cards + bridges)
+        disks = [f"253 0 {name} 0 0 {disk} 0 0 0 {disk}\n" for name in ("vda", "vda1", "dm-0")]
+        self.write("proc/diskstats", "".join(disks))
 
     def container(
         self, ident: str, pid: int, *, cpu: float = 0, memory: int = 0, traffic: int = 0
     ) -> None:
-        """Seconds of processors, bytes of memory, bytes in and out."""
+        """Set a container's counters: CPU seconds, bytes of memory, and network bytes."""
         nanos = round(cpu * SECOND)
         if self.unified:
             self.write(f"proc/{pid}/cgroup", f"0::/docker/{ident}\n")

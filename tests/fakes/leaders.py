@@ -1,4 +1,4 @@
-"""A cluster whose leaders vanish after any command."""
+"""A World whose leader can crash after any command."""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from tests.fakes.world import World
 
 
 class Leaders(World):
-    """``crashes`` are the numbers of commands after which a leader goes, counted from the start."""
+    """A World whose leader crashes after the command numbers in ``crashes``."""
 
     def __init__(self, crashes: Iterator[int]) -> None:
         super().__init__()
@@ -17,28 +17,28 @@ class Leaders(World):
         self._crash_at = 0
 
     def begin(self) -> None:
-        """Count from now on."""
+        """Start counting commands, and arm the first crash."""
         self.commands = 0
         self._crash_at = next(self._crashes, 0)
 
     def lead(self) -> bool:
-        """One round of the loops, until the leader vanishes; whether anything was decided."""
-        any_ = False
+        """Run one round of the loops, or until a crash; return whether anything was decided."""
+        decided = False
         for decide in self.deciders():
             for command in decide().commands:
-                any_ = True
+                decided = True
                 self.ok(command)
                 self.commands += 1
                 self.check()
                 if self.commands == self._crash_at:
                     self.new_leader()
                     return True  # what else was decided is lost
-        return any_
+        return decided
 
     def check(self) -> None:
-        """What must hold at every step."""
+        """Check invariants after each command; subclasses override it."""
 
     def new_leader(self) -> None:
-        """It knows what is in the store, and nothing else."""
+        """Replace the leader by one that has only a snapshot of the store."""
         self.store = snapshot.restore_store(snapshot.snapshot_store(self.store)())
         self._crash_at = next(self._crashes, 0)

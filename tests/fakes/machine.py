@@ -1,4 +1,4 @@
-"""A machine with swarmlet on it, whose service manager does what it is told."""
+"""A fake machine with swarmlet installed, and a fake systemd."""
 
 import shutil
 from contextlib import ExitStack
@@ -11,7 +11,7 @@ from tests.fakes.api_server import FakeApi, serve
 
 
 class Machine:
-    """One with swarmlet on it: unit, link, state, and a daemon that its service manager runs."""
+    """An installation in a temporary folder: unit, link, state, and a fake daemon."""
 
     def __init__(self, root: Path) -> None:
         self.places = InstallPaths(

@@ -52,10 +52,9 @@ class PlainStream(trio.abc.Stream):
 
 
 class NodeNetwork:
-    """The directory of all its nodes. Those whose ID begins with "m" are certified as managers.
+    """An in-process network of nodes; those whose ID begins with "m" are managers.
 
-    ``members`` and ``manager_ids`` are what the cluster knows; a node without an entry in ``nodes``
-    does not answer.
+    ``members`` and ``manager_ids`` are the cluster's view; a node missing from ``nodes`` is down.
     """
 
     def __init__(self, nursery, *members):
@@ -65,7 +64,7 @@ class NodeNetwork:
         self.nodes = {}
 
     def add(self, node_id):
-        """Start a node, or replace it by a new one. Returns its calls."""
+        """Start or replace a node, and return its NodeCalls."""
         self.nodes[node_id] = NodeCalls(node_id, self, partial(self.dial, node_id))
         return self.nodes[node_id]
 

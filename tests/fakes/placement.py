@@ -29,7 +29,7 @@ def with_volume(service):
 
 
 class PlacementWorld(World):
-    """Its nodes n0, n1, … have 8 processors each."""
+    """A World with the real placer, and nodes n0, n1, … of 8 CPUs each."""
 
     def __init__(self, nodes=3):
         super().__init__()
@@ -38,7 +38,7 @@ class PlacementWorld(World):
         self.elect()
 
     def elect(self):
-        """A new leader knows only the store."""
+        """Simulate a new leader, which has only the store."""
         self.placer, self.timers = Placer(self.new_id, 200), WakeupTimers()
         change = full_change_set(self.store)
         change.tasks.update((task.id, task) for task in self.store.tasks())

@@ -1,4 +1,4 @@
-"""A cluster with one service that is released in steps, down to the rules of its nodes."""
+"""A cluster with one service under a canary release, including its nodes' forwarding rules."""
 
 import re
 from collections import Counter
@@ -20,7 +20,10 @@ OLD, NEW = "app:1", "app:2"
 
 
 class Releasing(Leaders):
-    """``traffic`` are the totals of each task by image; ``answer`` is the result of any query."""
+    """A canary release.
+
+    ``traffic`` is each task's totals by image; ``answer`` any query's result.
+    """
 
     def __init__(self, steps="10%:5s,50%:manual,100%", *, nodes=3, labels=None, **options):
         super().__init__(iter(()))
@@ -56,7 +59,7 @@ class Releasing(Leaders):
         self.update(replace(service, spec=replace(service.spec, labels=labels)))
 
     def analyse(self):
-        """One second passes."""
+        """Advance one second and run the release analysis."""
         self.monotonic += 1
         self.pass_time(1)
         service = self.found()

@@ -42,7 +42,7 @@ class StackWorld(World):
         self.elect()
 
     def elect(self) -> None:
-        """A new leader knows only the state."""
+        """Simulate a new leader, which has only the store."""
         self.supervisor = DeploymentSupervisor(self.new_id)
 
     @property
@@ -101,7 +101,7 @@ class StackWorld(World):
         self.conclude()
 
     def start_rollback(self, target: int | None = None) -> None:
-        """Ask for a rollback as the API does."""
+        """Request a rollback as the API does."""
         target = target or rollback.default_target("shop", self.history)
         steps = rollback.plan(self.store, "shop", self.history, target, automatic=False)
         self.ok(

@@ -15,7 +15,7 @@ def ago(seconds: float) -> str:
 def node(hostname: str, *, leader: bool = False, state: str = "ready", **spec: Json) -> Json:
     """A node whose identifier is made of its name."""
     manager = hostname.startswith("mgr")
-    found: Json = {
+    result: Json = {
         "ID": f"id-{hostname}".ljust(25, "0"),
         "Version": {"Index": 7},
         "Spec": {
@@ -28,12 +28,12 @@ def node(hostname: str, *, leader: bool = False, state: str = "ready", **spec: J
         "Status": {"State": state, "Addr": "10.0.0.11"},
     }
     if manager:
-        found["ManagerStatus"] = {
+        result["ManagerStatus"] = {
             "Leader": leader,
             "Reachability": "reachable",
             "Addr": "10.0.0.11:2377",
         }
-    return found
+    return result
 
 
 def info(hostname: str, *, manager: bool = True, managers: int = 1) -> Json:
@@ -109,7 +109,7 @@ def task(
 def health(owner: Json, state: str, *reasons: Json, running: int = 1, **more: Json) -> Json:
     """The service as a manager shows it with its health."""
     replicas = owner["Spec"]["Mode"]["Replicated"]["Replicas"]
-    told = {
+    fields = {
         "State": state,
         "Converged": state in {"running", "ended"},
         "RunningTasks": running,
@@ -124,11 +124,11 @@ def health(owner: Json, state: str, *reasons: Json, running: int = 1, **more: Js
         "Remarks": [],
         "UnheardNodes": {},
     }
-    return owner | {"Health": told | more}
+    return owner | {"Health": fields | more}
 
 
 def reason(cause: str, task: str, words: str = "", *, state: str = "pending") -> Json:
-    """Why a slot does not run."""
+    """A health reason: why a task does not run."""
     return {
         "Cause": cause,
         "Task": task,

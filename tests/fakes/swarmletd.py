@@ -15,7 +15,7 @@ from typing import Any
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Serves one fake daemon; a test sets ``nodes``, the server carries its own ``hostname``."""
+    """The HTTP handler of a fake daemon; its host name is the name of its socket's folder."""
 
     protocol_version = "HTTP/1.1"
 
@@ -58,7 +58,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - its name there
-        """Say nothing."""
+        """Suppress request logging."""
 
     def address_string(self) -> str:
         return "unix"

@@ -1,4 +1,4 @@
-"""A person at a terminal: sees what a program draws, presses keys, changes the window's size."""
+"""A pseudo-terminal for tests: reads what a program draws, sends keys, and resizes."""
 
 import fcntl
 import os
@@ -15,12 +15,12 @@ from typing import Any
 
 import pyte
 
-#: Seconds that anybody would wait for a screen to change.
+# Timeout in seconds for a screen to change.
 PATIENCE = 60.0
 
 
 class Seat:
-    """A terminal with a program of ours on it."""
+    """A swarmlet command running on an emulated terminal."""
 
     def __init__(self, *args: str, size: tuple[int, int] = (120, 40), **env: str) -> None:
         self.near, far = pty.openpty()
@@ -51,11 +51,11 @@ class Seat:
 
     @property
     def text(self) -> str:
-        """What is on the screen."""
+        """The text on the screen."""
         return "\n".join(line.rstrip() for line in self.screen.display)
 
     def sees(self, *words: str) -> str:
-        """Look until all words are on the screen."""
+        """Wait until all these words are on the screen, and return its text."""
         return self.until(lambda text: all(word in text for word in words), words)
 
     def until(self, fits: Callable[[str], bool], what: Any = "") -> str:
@@ -69,7 +69,7 @@ class Seat:
         return self.text
 
     def look(self, seconds: float) -> bool:
-        """Take what is drawn within a time; returns whether something was."""
+        """Read output for at most ``seconds``; return whether there was any."""
         if not select.select([self.near], (), (), seconds)[0]:
             return False
         data = os.read(self.near, 65536)
@@ -78,7 +78,7 @@ class Seat:
         return True
 
     def end(self) -> int:
-        """Wait for the end of the program, and look at what it drew last."""
+        """Wait for the program to exit, read its last output, and return its status."""
         while self.process.poll() is None:
             self.look(0.1)
         while self.look(0):
@@ -86,7 +86,7 @@ class Seat:
         return self.process.returncode
 
     def hang_up(self) -> None:
-        """Close the window."""
+        """Close the terminal."""
         for file in self._open:
             os.close(file)
         self._open = ()

@@ -118,8 +118,8 @@ class VolumeWorld(World):
                 continue
             node = view.node(group.primary)
             lost_for = max(self.now - node.status.since, 0) if node else 0
-            given = planner.PlannerInput(self.now, lost_for, self.format_of, self.new_id)
-            plan = planner.plan(view, group, given)
+            planner_input = planner.PlannerInput(self.now, lost_for, self.format_of, self.new_id)
+            plan = planner.plan(view, group, planner_input)
             if plan.commands:
                 self.ok(*plan.commands)
             elif waiting := [op for op in plan.runnable if op not in self.claims]:
@@ -142,7 +142,7 @@ class VolumeWorld(World):
         return grouping.locate(self.store, name, listings)
 
     def advance(self, call):
-        """One step of a call."""
+        """Run one step of a volume operation."""
         try:
             next(call.steps)
         except StopIteration as stop:

@@ -1,4 +1,4 @@
-"""A cluster of one store: commands go straight to the state machine, agents do as they are told."""
+"""A simulated cluster on one store: commands go straight to the state machine, agents obey."""
 
 from collections.abc import Callable, Iterable
 from itertools import count
@@ -129,14 +129,14 @@ def a_node(
 
 
 def named(kind: str, *names: str) -> tuple[GenericResource, ...]:
-    """Generic resources, one a name."""
+    """Named generic resources, one for each name."""
     return tuple(
         GenericResource(named_resource_spec=NamedResource(kind=kind, value=name)) for name in names
     )
 
 
 def counted(kind: str, count: int) -> tuple[GenericResource, ...]:
-    """So many generic resources without names."""
+    """A discrete generic resource with this count."""
     discrete = DiscreteResource(kind=kind, value=count)
     return (GenericResource(discrete_resource_spec=discrete),)
 
@@ -145,8 +145,8 @@ def a_network(
     name: str = "net", *, subnet: str = "", ip_range: str = "", attachable: bool = False
 ) -> Network:
     """A network; its identifier is its name with ``id-`` before it."""
-    asked = Ipam(config=(IpamConfig(subnet=subnet, ip_range=ip_range),)) if subnet else None
-    spec = NetworkSpec(name=name, ipam=asked, ingress=name == "ingress", attachable=attachable)
+    ipam = Ipam(config=(IpamConfig(subnet=subnet, ip_range=ip_range),)) if subnet else None
+    spec = NetworkSpec(name=name, ipam=ipam, ingress=name == "ingress", attachable=attachable)
     return Network(id=f"id-{name}", spec=spec)
 
 
@@ -161,7 +161,7 @@ def a_config(name: str = "conf", *, data: bytes = b"x = 1") -> Config:
 
 
 def a_file(name: str, *, mode: int = 0o444) -> FileTarget:
-    """Where clients put a secret or a config unless told otherwise."""
+    """The default file target of a secret or config."""
     return FileTarget(name=name, uid="0", gid="0", mode=mode)
 
 
@@ -184,7 +184,7 @@ def a_service(
     configs: tuple[str, ...] = (),
     generic: tuple[GenericResource, ...] = (),
 ) -> Service:
-    """A service; ``replicas`` None makes it global. Secrets and configs are named."""
+    """A service; ``replicas`` None makes it global. Secrets and configs are given by name."""
     mode = ServiceMode(replicated=Replicated(replicas=replicas))
     if replicas is None:
         mode = ServiceMode(global_=Global())
@@ -246,14 +246,14 @@ def a_job(
 
 
 class World:
-    """The store, a clock, and what the leader's loops and the agents do, one step at a time."""
+    """A store, a clock, and the leader's loops and the agents, which tests run step by step."""
 
     def __init__(self) -> None:
         self.store = Store()
         self.store.format = self.store.effective_format = FORMAT  # all managers run this version
         self.now = START
         self.steady_since = Instant(0)
-        #: How far tasks of an image get, where they do not simply run.
+        # The state that tasks of an image reach, if it is not RUNNING.
         self.fates: dict[str, TaskState] = {}
         self._ids = count()
 
@@ -283,7 +283,7 @@ class World:
         self.ok(PutService(service=new, expect=old.version if old else 0))
 
     def history_limit(self, number: int) -> None:
-        """How many ended tasks of a slot are kept."""
+        """Set the number of ended tasks that are kept for each slot."""
         old = self.store.cluster
         kept = OrchestrationConfig(task_history_retention_limit=number)
         cluster = Cluster(
@@ -372,7 +372,7 @@ class World:
         return (self.enforce, self.orchestrate, self.schedule, self.migrate, self.reap)
 
     def settle(self) -> None:
-        """All loops until none has anything to do; agents do nothing meanwhile."""
+        """Run all loops until none has anything to do; agents do nothing meanwhile."""
         for _ in range(100):
             commands = [command for decide in self.deciders() for command in self._step(decide)]
             if not commands:
@@ -388,7 +388,7 @@ class World:
     # agents
 
     def obey(self) -> None:
-        """Every agent on a living node brings its tasks to where they are wanted."""
+        """Advance every task on a ready node towards its desired state, as its agent would."""
         for task in list(self.store.tasks()):
             node = self.store.node(task.node_id)
             living = node is not None and node.status.state is NodeState.READY
@@ -399,7 +399,7 @@ class World:
                 self.report(task.id, goal)
 
     def goal(self, task: Task) -> TaskState:
-        """Where the agent of a task brings it next."""
+        """The state to which a task's agent brings it next."""
         fate = self.fate(task)
         if task.desired > TaskState.RUNNING:
             return TaskState.SHUTDOWN
@@ -408,11 +408,11 @@ class World:
         return fate
 
     def fate(self, task: Task) -> TaskState:
-        """How far a task gets when it is let go."""
+        """The state that a task reaches once it is started."""
         return self.fates.get(task.spec.container.image, TaskState.RUNNING)
 
     def run(self, *, rounds: int = 60) -> None:
-        """Loops and obedient agents until the cluster is at rest."""
+        """Run loops and agents until nothing changes."""
         for _ in range(rounds):
             before = self.store.index
             self.settle()
@@ -422,7 +422,7 @@ class World:
         raise AssertionError("the cluster never comes to rest")
 
     def finish(self, service_id: str = "web", *, rounds: int = 300) -> UpdateStatus:
-        """Loops, agents and time until no update is in progress; how it ended."""
+        """Run loops, agents and time until a service's update ends; return its final status."""
         for _ in range(rounds):
             status = self.found(service_id).update_status
             assert status is not None
@@ -437,7 +437,7 @@ class World:
         raise AssertionError("the update never ends")
 
     def wait(self) -> None:
-        """Let time pass until something is due."""
+        """Advance the clock to the next deadline of a loop."""
         due = min((at for decide in self.deciders() if (at := decide().wake_at)), default=None)
         assert due is not None, "nothing will ever happen again"
         assert due > self.now
@@ -447,7 +447,7 @@ class World:
         self.now = Instant(self.now + int(seconds * SECOND))
 
     def jump(self, seconds: float) -> None:
-        """The leader's clock is set, or a manager with another clock leads."""
+        """Make the leader's clock jump, as after a clock change or a new leader."""
         self.pass_time(seconds)
         self.steady_since = self.now
 

@@ -1,4 +1,4 @@
-"""A small HTTP client on any stream, and ways to put a server at its other end."""
+"""A small HTTP client for any stream, and helpers that connect it to a server."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,7 +12,7 @@ from swarmlet.api.server import Api
 
 
 class Reply:
-    """An answer."""
+    """An HTTP response."""
 
     def __init__(self, head: h11.Response | h11.InformationalResponse, body: bytes) -> None:
         self.status = head.status_code
@@ -31,7 +31,7 @@ class Reply:
 
 
 class Client:
-    """One connection."""
+    """An HTTP client on one connection."""
 
     def __init__(self, stream: trio.abc.HalfCloseableStream) -> None:
         self.stream = stream
@@ -79,7 +79,7 @@ class Client:
 
 @asynccontextmanager
 async def connected(server: HttpServer) -> AsyncIterator[Client]:
-    """A client of a server, through memory."""
+    """A client connected to a server by an in-memory stream."""
     near, far = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.serve_stream, far)
@@ -88,6 +88,6 @@ async def connected(server: HttpServer) -> AsyncIterator[Client]:
 
 
 async def ask(api: Api, method: str, target: str, body: object = None, **headers: str) -> Reply:
-    """One call on a connection of its own."""
+    """Send one request on a new connection."""
     async with connected(api.http) as client:
         return await client.ask(method, target, body, **headers)

@@ -1,4 +1,4 @@
-"""Garbage never crashes the API: every answer to it is a refusal."""
+"""Garbage never crashes the API: it is accepted as valid, or refused."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -50,7 +50,7 @@ JSON = st.recursive(
     max_leaves=30,
 )
 
-#: Nearly a container that names networks, with anything in any place.
+# Nearly valid container bodies with networks, with arbitrary values in any field.
 CONTAINERS = st.fixed_dictionaries(
     {},
     optional={
@@ -74,7 +74,7 @@ CONTAINERS = st.fixed_dictionaries(
 
 @given(JSON)
 def test_any_json_is_a_sound_service_or_a_refusal(value):
-    """What is accepted survives the log and can be shown."""
+    """An accepted spec can be encoded for the log and shown."""
     try:
         spec = bodies.decode_body(msgspec.json.encode(value), ServiceSpec)
     except InvalidInput:
@@ -96,7 +96,7 @@ RANGES = st.one_of(
 
 @given(RANGES, RANGES, RANGES, st.dictionaries(st.sampled_from("ab"), RANGES))
 def test_any_addresses_are_a_sound_network_or_a_refusal(subnet, ip_range, gateway, others):
-    """What is accepted the state machine can read."""
+    """The state machine can apply an accepted network."""
     config = {
         "Subnet": subnet,
         "IPRange": ip_range,
@@ -114,7 +114,7 @@ def test_any_addresses_are_a_sound_network_or_a_refusal(subnet, ip_range, gatewa
             msgspec.json.encode(network_shapes.network_to_json(network))
 
 
-#: Nearly a secret or a config, with anything in any place.
+# Nearly valid secrets and configs, with arbitrary values in any field.
 FILES = JSON | st.fixed_dictionaries(
     {"Name": st.just("one"), "Data": st.sampled_from(["eA==", "eA", "-_", "="]) | LEAVES},
     optional={"Labels": JSON, "Driver": JSON, "Templating": JSON},
@@ -140,15 +140,15 @@ def test_any_json_is_a_sound_cluster_or_a_refusal(value):
 
 
 @given(CONTAINERS)
-def test_any_json_is_a_container_with_networks_or_without(body):
-    """What of it is for the engine to refuse goes there as it came."""
+def test_any_container_body_can_be_parsed_for_networks(body):
+    """Invalid parts are passed on unchanged, for the engine to refuse."""
     names = {name: name for name in attachments.requested_networks(body)}
     attachments.requested_hostname(body)
-    place = Endpoint("f" * 64, "10.9.0.5", "10.9.0.1", "front")
+    endpoint = Endpoint("f" * 64, "10.9.0.5", "10.9.0.1", "front")
     for name in names:
-        asked = attachments.requested_endpoint(body, name)
-        msgspec.json.encode((asked.address, asked.aliases))
-        own, _ = attachments.create_body(body, ident="c", names=names, endpoints={name: place})
+        requested = attachments.requested_endpoint(body, name)
+        msgspec.json.encode((requested.address, requested.aliases))
+        own, _ = attachments.create_body(body, ident="c", names=names, endpoints={name: endpoint})
         assert own["HostConfig"]["Dns"] == ["10.9.0.1"]
         msgspec.json.encode(own)
 

@@ -1,4 +1,4 @@
-"""Large bodies are read in steps between which other tasks run, and mean what small ones mean."""
+"""Large bodies are processed in time slices, with the same results as small ones."""
 
 from unittest.mock import patch
 
@@ -34,9 +34,9 @@ async def test_the_history_of_a_large_spec_has_each_difference(api):
     await update(api, "web", spec(TaskTemplate=template(Env=["A=1", ENV[0]]), Labels={}))
     await update(api, "web", spec(TaskTemplate=template(Env=ENV), Labels=labels))
     newest, _, _ = await get(api, "/swarmlet/services/web/history")
-    *of_labels, of_env = newest["Differences"]
-    assert {change["Path"] for change in of_labels} == {f"Labels.{name}" for name in labels}
-    assert (of_env["Before"], of_env["After"]) == (["A=1"], ENV[1:])
+    *label_changes, env_change = newest["Differences"]
+    assert {change["Path"] for change in label_changes} == {f"Labels.{name}" for name in labels}
+    assert (env_change["Before"], env_change["After"]) == (["A=1"], ENV[1:])
 
 
 def test_null_among_strings_is_an_empty_one():
@@ -47,7 +47,7 @@ def test_null_among_strings_is_an_empty_one():
 @pytest.mark.parametrize(
     "body", [{"Args": ["\ud83d", "\ude00"]}, {"Labels": {"\udc00": ""}}, {"Labels": {"": "\udc00"}}]
 )
-def test_half_a_character_among_strings_is_refused(body):
+def test_an_unpaired_surrogate_in_a_string_is_refused(body):
     with pytest.raises(InvalidInput, match="not valid UTF-8"):
         bodies.convert(body, ContainerSpec)
 

@@ -1,4 +1,4 @@
-"""Long answers are sent in chunks, and made only as fast as their client reads."""
+"""Long responses are sent in chunks, and built only as fast as their client reads."""
 
 from typing import Any
 
@@ -53,7 +53,7 @@ async def test_chunks_add_up_to_the_whole_answer(api, path, monkeypatch):
 
 
 async def begin_list(api: Api, nursery: trio.Nursery) -> Client:
-    """Ask for all tasks on a stream without a buffer, and read only the head of the answer."""
+    """Request all tasks on an unbuffered stream, and read only the response's head."""
     near, far = lockstep_stream_pair()
     nursery.start_soon(api.http.serve_stream, far)
     client, headers = Client(near), [("Host", "test"), ("Connection", "close")]

@@ -1,4 +1,4 @@
-"""The API on TCP: who gets in, who does not, and what goes through."""
+"""The API on TCP: client authentication, revocation, and raw streams."""
 
 import contextlib
 import socket
@@ -52,7 +52,7 @@ class Rig:
         return self.backend.store.cluster.root_ca
 
     async def enroll(self, name: str, *, life: int = 0) -> Path:
-        """The files of a new client."""
+        """Create a client and return the directory of its certificate files."""
         key = ca.new_key()
         body = {"Name": name, "SigningRequest": ca.signing_request(key).decode(), "Life": life}
         async with connected(self.api.http) as client:
@@ -83,7 +83,7 @@ class Rig:
         )
 
 
-def a_real_authority(backend: FakeBackend) -> None:
+def install_real_ca(backend: FakeBackend) -> None:
     cluster = backend.store.cluster
     assert cluster is not None
     changed = replace(cluster, root_ca=ca.create_root(wall_clock()))
@@ -94,7 +94,7 @@ def a_real_authority(backend: FakeBackend) -> None:
 def backend():
     backend = FakeBackend(works=True)
     backend.now = wall_clock
-    a_real_authority(backend)
+    install_real_ca(backend)
     return backend
 
 
@@ -125,7 +125,7 @@ async def test_a_client_with_a_certificate_of_the_cluster_gets_in(rig):
     assert await rig.call(certs, "GET", "/nodes", host="localhost")
 
 
-async def test_what_a_client_changes_is_remembered_with_its_name(rig):
+async def test_the_history_records_the_name_of_a_remote_client(rig):
     certs = await rig.enroll("laptop")
     client = Client(TlsAddress("127.0.0.1", rig.port, certs), timeout=5)
     await trio.to_thread.run_sync(client.post, "/services/create", SPEC)
@@ -134,8 +134,8 @@ async def test_what_a_client_changes_is_remembered_with_its_name(rig):
     assert (author["Client"], author["Address"], author["User"]) == ("laptop", "127.0.0.1", "")
 
 
-async def test_a_port_where_nobody_listens_is_told_as_one(rig):
-    """Sockets that a daemon forgot are for those who use one."""
+async def test_a_closed_port_is_reported_as_having_no_listener(rig):
+    """The advice about stale socket files applies only to unix sockets."""
     certs = await rig.enroll("laptop")
     with socket.socket() as mute:
         mute.bind(("127.0.0.1", 0))
@@ -146,12 +146,12 @@ async def test_a_port_where_nobody_listens_is_told_as_one(rig):
 
 
 async def test_a_manager_that_is_frozen_or_gone_is_passed_over(rig, monkeypatch):
-    """The kernel of the frozen one takes the connection, but nobody shakes hands."""
+    """The frozen manager's kernel accepts the connection, but the handshake never completes."""
     monkeypatch.setattr("swarmlet.client.api.DIAL_TIMEOUT", 0.2)
     certs = await rig.enroll("laptop")
     with socket.socket() as frozen, socket.socket() as gone:
-        for one in (frozen, gone):
-            one.bind(("127.0.0.1", 0))
+        for item in (frozen, gone):
+            item.bind(("127.0.0.1", 0))
         frozen.listen()
         ports = (frozen.getsockname()[1], gone.getsockname()[1], rig.port)
         first, *others = (TlsAddress("127.0.0.1", port, certs) for port in ports)
@@ -160,8 +160,8 @@ async def test_a_manager_that_is_frozen_or_gone_is_passed_over(rig, monkeypatch)
         assert client.path == others[-1]
 
 
-async def test_who_makes_and_revokes_clients_need_not_wait_for_others(rig):
-    """Nobody named a version of the cluster: a change by others is no conflict."""
+async def test_creating_and_revoking_clients_retries_on_conflict(rig):
+    """These requests name no cluster version, so concurrent writes are no conflict."""
     rig.backend.rivals = 4
     certs = await rig.enroll("laptop")
     assert rig.backend.rivals == 0
@@ -173,20 +173,20 @@ async def test_who_makes_and_revokes_clients_need_not_wait_for_others(rig):
     assert cluster.api_clients == ()
 
 
-async def test_a_revoked_client_is_told_so_and_its_connections_end(rig):
+async def test_a_revoked_client_is_refused_and_its_connections_end(rig):
     certs = await rig.enroll("laptop")
-    open_one = await rig.connect(certs)
-    await open_one.send_all(PING)
-    assert (await open_one.receive_some()).startswith(b"HTTP/1.1 200")
+    connection = await rig.connect(certs)
+    await connection.send_all(PING)
+    assert (await connection.receive_some()).startswith(b"HTTP/1.1 200")
     await rig.call(certs, "DELETE", "/swarmlet/clients/laptop")
-    assert await open_one.receive_some() == b""
+    assert await connection.receive_some() == b""
     with pytest.raises(RemoteError, match="it was revoked") as refused:
         await rig.call(certs, "GET", "/nodes")
     assert refused.value.status == 403
 
 
-async def test_a_node_is_no_client(rig):
-    """Its certificate is of the same authority, and good between nodes only."""
+async def test_a_node_certificate_gives_no_api_access(rig):
+    """It is from the same CA, but valid only between nodes."""
     key = ca.new_key()
     subject = ca.CertificateSubject("n1", Role.MANAGER, "c1")
     day = Nanos(24 * 3600 * SECOND)
@@ -195,7 +195,7 @@ async def test_a_node_is_no_client(rig):
         await rig.call(rig.save("node", key, cert), "GET", "/nodes")
 
 
-async def test_the_port_between_nodes_serves_no_client(rig, tmp_path):
+async def test_a_client_certificate_is_refused_on_the_node_port(rig, tmp_path):
     manager, root = identity.manager(tmp_path / "manager")
     cluster = rig.backend.store.cluster
     assert cluster is not None
@@ -206,25 +206,25 @@ async def test_the_port_between_nodes_serves_no_client(rig, tmp_path):
     ours.save(Identity("laptop", Role.MANAGER, "c1", key, cert, root.cert))
     greeted = []
 
-    async def greet(stream: trio.abc.Stream, who: RemoteNode) -> None:
-        greeted.append(who.node_id)
+    async def greet(stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        greeted.append(caller.node_id)
         await stream.send_all(b"!")
 
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    place = f"127.0.0.1:{listener.socket.getsockname()[1]}"
+    addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
     handlers = dict.fromkeys(AlpnProtocol, greet)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve, listener, lambda: server_context(manager), handlers)
         for files in (manager, ours):
             for protocol in AlpnProtocol:
-                stream = await dial(place, client_context(files, protocol), name=MANAGER_NAME)
-                assert await everything(stream) == (b"!" if files is manager else b"")
+                stream = await dial(addr, client_context(files, protocol), name=MANAGER_NAME)
+                assert await read_all(stream) == (b"!" if files is manager else b"")
                 await trio.aclose_forcefully(stream)
         nursery.cancel_scope.cancel()
     assert greeted == ["m1"] * len(AlpnProtocol)
 
 
-async def test_who_shows_no_certificate_or_a_foreign_one_does_not_get_in(rig):
+async def test_a_missing_or_foreign_certificate_is_refused(rig):
     certs = await rig.enroll("laptop")
     other, key = ca.create_root(wall_clock()), ca.new_key()
     holder = ca.CertificateProfile("c1", "swarm-client", "laptop", names=(), uses=())
@@ -235,16 +235,16 @@ async def test_who_shows_no_certificate_or_a_foreign_one_does_not_get_in(rig):
     assert "your certificate is not valid for its cluster" in refused.value.why
     nobody = await rig.connect(certs, ssl.create_default_context(cafile=certs / "ca.pem"))
     await nobody.send_all(PING)
-    assert await everything(nobody) == b""
+    assert await read_all(nobody) == b""
 
 
 async def test_plain_http_gets_no_answer(rig):
     stream = await rig.dial()
     await stream.send_all(PING)
-    assert await everything(stream) == b""
+    assert await read_all(stream) == b""
 
 
-async def test_who_hangs_up_at_any_moment_leaves_no_descriptor(rig):
+async def test_a_disconnect_at_any_point_leaks_no_file_descriptor(rig):
     certs = await rig.enroll("laptop")
     before = descriptors()
     for data in [hello(), hello()[:50], b"\x16", b"", PING] * 5:
@@ -264,7 +264,7 @@ def descriptors() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-async def test_a_node_that_manages_nothing_serves_nobody(rig):
+async def test_a_worker_refuses_tcp_clients(rig):
     certs = await rig.enroll("laptop")
     rig.backend.become(replace(rig.backend.local_state(), role=Role.WORKER))
     with pytest.raises(DaemonUnreachable) as refused:
@@ -272,9 +272,9 @@ async def test_a_node_that_manages_nothing_serves_nobody(rig):
     assert "it is not a manager" in refused.value.why
 
 
-async def test_a_new_authority_shows_itself_at_once(rig):
+async def test_the_server_certificate_follows_a_new_ca_at_once(rig):
     old = await rig.enroll("old")
-    a_real_authority(rig.backend)
+    install_real_ca(rig.backend)
     with pytest.raises(DaemonUnreachable, match="tcp://127") as refused:
         await rig.call(old, "GET", "/nodes")
     assert "manager of this cluster" in refused.value.why
@@ -282,7 +282,7 @@ async def test_a_new_authority_shows_itself_at_once(rig):
 
 
 def rotate(backend: FakeBackend, *, to_the_end: bool) -> None:
-    """Take the CA's replacement to where the successor certifies, or to where it is the root."""
+    """Advance a CA rotation until the new CA issues certificates, or until it is the root."""
     cluster = backend.store.cluster
     assert cluster is not None
     successor = cluster.next_ca
@@ -300,21 +300,21 @@ def rotate(backend: FakeBackend, *, to_the_end: bool) -> None:
 async def states(rig: Rig) -> Json:
     async with connected(rig.api.http) as client:
         listed: Json = (await client.ask("GET", "/swarmlet/clients")).json
-    return {one["Name"]: one["Void"] for one in listed}
+    return {item["Name"]: item["Void"] for item in listed}
 
 
-async def test_a_client_of_before_a_rotation_is_void_and_gets_a_new_certificate(rig):
-    """Its connections end as well: what stands must not hide that the next one fails."""
+async def test_a_ca_rotation_voids_older_client_certificates(rig):
+    """Its open connections end too, so that they do not hide that new ones fail."""
     certs = await rig.enroll("laptop")
     await rig.enroll("ci")
-    open_one = await rig.connect(certs)
-    await open_one.send_all(PING)
-    assert (await open_one.receive_some()).startswith(b"HTTP/1.1 200")
+    connection = await rig.connect(certs)
+    await connection.send_all(PING)
+    assert (await connection.receive_some()).startswith(b"HTTP/1.1 200")
     rotate(rig.backend, to_the_end=False)
     assert await states(rig) == {"ci": False, "laptop": False}
     assert await rig.call(certs, "GET", "/nodes")
     rotate(rig.backend, to_the_end=True)
-    assert await everything(open_one) == b""
+    assert await read_all(connection) == b""
     assert await states(rig) == {"ci": True, "laptop": True}
     with pytest.raises(DaemonUnreachable):
         await rig.call(certs, "GET", "/nodes")
@@ -323,7 +323,7 @@ async def test_a_client_of_before_a_rotation_is_void_and_gets_a_new_certificate(
     assert await states(rig) == {"ci": True, "laptop": False}
 
 
-async def test_who_gets_a_certificate_during_a_rotation_keeps_it(rig):
+async def test_a_client_certificate_issued_during_a_rotation_stays_valid(rig):
     rotate(rig.backend, to_the_end=False)
     certs = await rig.enroll("laptop")
     assert await rig.call(certs, "GET", "/nodes")
@@ -333,7 +333,7 @@ async def test_who_gets_a_certificate_during_a_rotation_keeps_it(rig):
 
 
 async def test_an_expired_client_is_refused(rig):
-    """Where the clock that judges certificates is behind, the list still knows."""
+    """The cluster's list of clients has the expiry, even if TLS accepts the certificate."""
     certs = await rig.enroll("brief", life=60 * SECOND)
     rig.backend.now = lambda: Instant(wall_clock() + 61 * SECOND)
     with pytest.raises(RemoteError, match="has expired"):
@@ -343,8 +343,8 @@ async def test_an_expired_client_is_refused(rig):
 UPGRADED = b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
 
 
-async def test_each_side_of_a_raw_stream_ends_by_itself(rig, engine):
-    """``exec -i`` with a file as input: its end is passed on, and then the output comes."""
+async def test_a_raw_stream_supports_half_close(rig, engine):
+    """``exec -i`` with a file as input: EOF is passed on, and then the output arrives."""
 
     async def count(visit: Visit) -> None:
         stream = await visit.hijack(UPGRADED)
@@ -362,13 +362,13 @@ async def test_each_side_of_a_raw_stream_ends_by_itself(rig, engine):
     )
     assert (await stream.receive_some()).startswith(b"HTTP/1.1 101")
     await stream.send_all(b"x" * 1_000_000)
-    # What Go's CloseWrite does; trio has no word for it.
+    # Like Go's CloseWrite; trio has no public method for it.
     await stream._retry(stream._ssl_object.unwrap, ignore_want_read=True)
-    assert await everything(stream) == b"1000000 bytes"
+    assert await read_all(stream) == b"1000000 bytes"
 
 
-async def test_our_own_client_has_such_streams_too(rig, engine):
-    """Much goes both ways at once, and our end comes while the other's output is under way."""
+async def test_the_swarmlet_client_supports_raw_streams_with_half_close(rig, engine):
+    """Much data flows both ways at once, and input ends while output is still arriving."""
     size = 3_000_000
 
     async def echo(visit: Visit) -> None:
@@ -379,7 +379,7 @@ async def test_our_own_client_has_such_streams_too(rig, engine):
         await stream.aclose()
 
     def talk(client: Client) -> bytes:
-        heard = bytearray()
+        output = bytearray()
         near, far = socket.socketpair()
 
         def send() -> None:
@@ -389,31 +389,31 @@ async def test_our_own_client_has_such_streams_too(rig, engine):
         with near, far, client.upgrade("/v1.41/exec/e/start", {}) as there:
             writer = threading.Thread(target=send)
             writer.start()
-            relay(client, there, heard.extend, source=near.fileno(), watchers={})
+            relay(client, there, output.extend, source=near.fileno(), watchers={})
             writer.join()
-        return bytes(heard)
+        return bytes(output)
 
     engine.scripts["/v1.41/exec/e/start"] = echo
     client = Client(TlsAddress("127.0.0.1", rig.port, await rig.enroll("laptop")), timeout=5)
-    heard = await trio.to_thread.run_sync(talk, client)
-    assert heard == b"first," + b"x" * size + b",last"
+    output = await trio.to_thread.run_sync(talk, client)
+    assert output == b"first," + b"x" * size + b",last"
     del engine.scripts["/v1.41/exec/e/start"]
     with pytest.raises(RemoteError):
         await trio.to_thread.run_sync(talk, client)
 
 
-async def test_an_answer_is_read_whole_by_who_still_sends(rig):
-    """A server that closed at once would have its answer cut off by a reset."""
+async def test_an_error_response_reaches_a_client_that_is_still_sending(rig):
+    """If the server closed at once, a TCP reset would discard its response."""
     stream = await rig.connect(await rig.enroll("laptop"))
     head = b"POST /services/create HTTP/1.1\r\nHost: x\r\nContent-Length: 90000000\r\n\r\n"
     await stream.send_all(head + b" " * 9_000_000)
-    assert (await everything(stream)).startswith(b"HTTP/1.1 413")
+    assert (await read_all(stream)).startswith(b"HTTP/1.1 413")
 
 
-async def everything(stream: trio.abc.ReceiveStream) -> bytes:
-    """All that comes until the end, or what is as good as one (after our own, trio calls it so)."""
-    found = bytearray()
+async def read_all(stream: trio.abc.ReceiveStream) -> bytes:
+    """Read a stream until EOF or until it breaks."""
+    received = bytearray()
     with contextlib.suppress(trio.BrokenResourceError):
         while data := await stream.receive_some():
-            found += data
-    return bytes(found)
+            received += data
+    return bytes(received)

@@ -1,4 +1,4 @@
-"""An update or a rollback that gives a service other data at a path names the former volume."""
+"""An update or a rollback warns when a mount path changes from one volume to another."""
 
 from typing import Any
 
@@ -70,7 +70,7 @@ async def roll_back(api: Api, target: object) -> list[str]:
         ([bind("/etc/localtime", "/etc/localtime")], [], []),
     ],
 )  # fmt: skip
-async def test_an_update_names_what_a_path_led_to(api, old, new, expected):
+async def test_an_update_warns_when_a_path_gets_a_different_volume(api, old, new, expected):
     await create(api, spec(*old))
     assert changes(await update(api, spec(*new))) == expected
 
@@ -82,7 +82,7 @@ async def test_a_label_can_change_the_volume_through_a_template(api):
     ]
 
 
-async def test_other_options_are_warned_of_and_not_shown(api):
+async def test_changed_volume_options_are_warned_of_without_showing_their_values(api):
     old, new = ({"Options": {"type": "cifs", "o": f"password={word}"}} for word in ("s3a", "s3b"))
     await create(api, spec(volume("va", DriverConfig=old)))
     [warning] = await update(api, spec(volume("va", DriverConfig=new)))
@@ -90,7 +90,7 @@ async def test_other_options_are_warned_of_and_not_shown(api):
     assert "password" not in warning
 
 
-async def test_a_rollback_names_the_volume_that_it_leaves(api):
+async def test_a_rollback_warns_when_a_path_gets_a_different_volume(api):
     await create(api, spec(volume("va")))
     first = (await get(api, "/services/git"))["Version"]["Index"]
     await update(api, spec(volume("vb")))
@@ -102,7 +102,9 @@ async def test_a_rollback_names_the_volume_that_it_leaves(api):
 
 
 @pytest.mark.parametrize("state", [UpdateState.PAUSED, UpdateState.UPDATING, UpdateState.COMPLETED])
-async def test_the_volume_of_tasks_that_an_update_has_not_reached_is_named(api, backend, state):
+async def test_an_unfinished_update_repeats_the_warning_about_the_previous_volume(
+    api, backend, state
+):
     await create(api, spec(volume("va")))
     await update(api, spec(volume("vb")))
     backend.works = False

@@ -35,7 +35,7 @@ BOX = "0123456789ab" + "0" * 52
 
 
 def answers(engine: FakeEngine, path: str, status: int, body: Json = None) -> None:
-    """Let the engine answer one path so."""
+    """Script the engine's response for one path."""
 
     async def answer(visit: Visit) -> None:
         await visit.read_body()
@@ -45,19 +45,19 @@ def answers(engine: FakeEngine, path: str, status: int, body: Json = None) -> No
 
 
 def has_box(engine: FakeEngine, *networks: str, **labels: str) -> None:
-    """Let the engine have a container ``box``, in these networks."""
-    seen = {
+    """Give the engine a container ``box`` in these networks."""
+    details = {
         "Id": BOX,
         "Name": "/box",
         "Config": {"Labels": labels, "Hostname": BOX[:12]},
         "NetworkSettings": {"Networks": {name: {} for name in networks}},
     }
-    answers(engine, "/v1.41/containers/box/json", 200, seen)
+    answers(engine, "/v1.41/containers/box/json", 200, details)
 
 
 @pytest.fixture
 def front(backend, engine):
-    """An attachable network; the engine has one of its own, and creates containers."""
+    """An attachable network ``front``; the engine has a local network and can create containers."""
     has(engine, engine_network("mine"))
     answers(engine, "/v1.41/containers/create", 201, {"Id": BOX, "Warnings": []})
     return backend.add_network("front", attachable=True).id
@@ -68,9 +68,9 @@ def attached(backend: FakeBackend) -> list[AttachedContainer]:
 
 
 def sent(engine: FakeEngine, path: str) -> Json:
-    """The body that the engine got at a path, last."""
-    found = [v.body for v in engine.visits if v.target.partition("?")[0] == f"/v1.41{path}"]
-    return msgspec.json.decode(found[-1])
+    """The body of the engine's last request at a path."""
+    items = [v.body for v in engine.visits if v.target.partition("?")[0] == f"/v1.41{path}"]
+    return msgspec.json.decode(items[-1])
 
 
 async def create(api: Api, mode: str = "front", **endpoints: Json) -> Reply:
@@ -92,22 +92,24 @@ async def create(api: Api, mode: str = "front", **endpoints: Json) -> Reply:
         ("{}", "", ["a", "b", "c"]),
     ],
 )
-async def test_containers_of_tasks_are_told_from_others(api, engine, filters, more, shown):
-    """``docker ps --filter is-task=true``: to the engine none is one."""
+async def test_the_is_task_filter_separates_task_containers_from_others(
+    api, engine, filters, more, shown
+):
+    """``docker ps --filter is-task=true``: the engine itself recognises no swarmlet task."""
     has(engine)
-    found = [{"Id": "a", "Labels": {TASK_LABEL: "t"}}, {"Id": "b", "Labels": None}, {"Id": "c"}]
-    answers(engine, "/v1.41/containers/json", 200, found)
+    items = [{"Id": "a", "Labels": {TASK_LABEL: "t"}}, {"Id": "b", "Labels": None}, {"Id": "c"}]
+    answers(engine, "/v1.41/containers/json", 200, items)
     reply = await ask(api, "GET", f"/containers/json?filters={quote(filters)}{more}")
     assert isinstance(reply.json, list)
-    assert [one["Id"] for one in reply.json] == shown
-    asked = parse_qs(urlsplit(engine.visits[-1].target).query)
-    assert asked == {"filters": ["{}"], **({"all": ["1"]} if more else {})}
+    assert [container["Id"] for container in reply.json] == shown
+    requested = parse_qs(urlsplit(engine.visits[-1].target).query)
+    assert requested == {"filters": ["{}"], **({"all": ["1"]} if more else {})}
 
 
-async def test_containers_are_in_the_networks_that_the_cluster_lists(api, backend, engine):
-    """Compose makes a container anew whose networks are not the listed ones; Prometheus joins them.
+async def test_containers_show_the_clusters_network_ids(api, backend, engine):
+    """Compose recreates a container whose network IDs are not the listed ones.
 
-    The engine has a copy of each, with an identifier of its own.
+    The engine has a local copy of each network, with a different ID.
     """
     front = backend.add_network("front", attachable=True)
     copy, own = copy_of(front), engine_network("mine")
@@ -124,8 +126,8 @@ async def test_containers_are_in_the_networks_that_the_cluster_lists(api, backen
     query = f"all=1&limit=3&filters={quote(msgspec.json.encode({'network': [front.id, 'x']}))}"
     reply = await ask(api, "GET", f"/containers/json?{query}")
     assert reply.json == [box(front.id), {"Id": "b"}]
-    asked = parse_qs(urlsplit(engine.visits[-1].target).query)
-    assert asked == {
+    requested = parse_qs(urlsplit(engine.visits[-1].target).query)
+    assert requested == {
         "all": ["1"],
         "limit": ["3"],
         "filters": [msgspec.json.encode({"network": [copy["Id"], "x"]}).decode()],
@@ -139,40 +141,46 @@ async def test_a_label_for_services_on_a_plain_container_is_warned_of(api, engin
     assert "swarmlet.shm-size: has no effect on containers outside services" in warning
 
 
-async def test_a_container_has_its_place_before_the_engine_hears_of_it(api, backend, engine, front):
+async def test_a_container_gets_its_overlay_address_before_the_engine_creates_it(
+    api, backend, engine, front
+):
     reply = await create(api, front={"Aliases": ["db"]})
     assert (reply.status, reply.json) == (201, {"Id": BOX, "Warnings": []})
-    (one,) = attached(backend)
-    assert (one.name, one.hostname, one.node_id) == ("box", "h", backend.local_state().node_id)
-    assert [(a.network_id, a.address, a.aliases) for a in one.attachments] == [
+    (container,) = attached(backend)
+    assert (container.name, container.hostname, container.node_id) == (
+        "box",
+        "h",
+        backend.local_state().node_id,
+    )
+    assert [(a.network_id, a.address, a.aliases) for a in container.attachments] == [
         (front, "10.0.1.2", ("db",))
     ]
-    assert backend.nameservers == {one.id: ("9.9.9.9",)}
+    assert backend.nameservers == {container.id: ("9.9.9.9",)}
     body = sent(engine, "/containers/create")
-    assert body["Labels"][ATTACHED_LABEL] == one.id
+    assert body["Labels"][ATTACHED_LABEL] == container.id
     assert body["HostConfig"] == {"NetworkMode": "front", "Dns": ["10.0.1.1"]}
-    place = {"Aliases": ["db"], "IPAMConfig": {"IPv4Address": "10.0.1.2"}}
-    assert body["NetworkingConfig"]["EndpointsConfig"] == {"front": place}
-    asked = urlsplit(engine.visits[-1].target)
-    assert parse_qs(asked.query, keep_blank_values=True) == {"name": ["box"], "platform": [""]}
+    endpoint = {"Aliases": ["db"], "IPAMConfig": {"IPv4Address": "10.0.1.2"}}
+    assert body["NetworkingConfig"]["EndpointsConfig"] == {"front": endpoint}
+    requested = urlsplit(engine.visits[-1].target)
+    assert parse_qs(requested.query, keep_blank_values=True) == {"name": ["box"], "platform": [""]}
 
 
-async def test_a_network_is_named_by_its_identifier_as_well(api, backend, engine, front):
-    for spelled in (front, front[:9]):
-        assert (await create(api, spelled)).status == 201
+async def test_a_container_can_name_its_network_by_id_or_prefix(api, backend, engine, front):
+    for reference in (front, front[:9]):
+        assert (await create(api, reference)).status == 201
         assert sent(engine, "/containers/create")["HostConfig"]["NetworkMode"] == "front"
     assert len(attached(backend)) == 2
 
 
 async def test_further_networks_are_connected_one_by_one(api, backend, engine, front):
-    """Engines before API 1.44 take one with the create; also one of the engine's own."""
+    """Engines before API 1.44 accept only one network in a create."""
     backend.add_network("back", attachable=True)
     for name in ("back", "mine"):
         answers(engine, f"/v1.41/networks/{name}/connect", 200)
     reply = await create(api, front={}, back={}, mine={"Aliases": ["m"]})
     assert reply.status == 201
-    (one,) = attached(backend)
-    assert [a.address for a in one.attachments] == ["10.0.1.2", "10.0.2.2"]
+    (container,) = attached(backend)
+    assert [a.address for a in container.attachments] == ["10.0.1.2", "10.0.2.2"]
     assert sent(engine, "/networks/back/connect") == {
         "Container": BOX,
         "EndpointConfig": {"IPAMConfig": {"IPv4Address": "10.0.2.2"}},
@@ -181,10 +189,10 @@ async def test_further_networks_are_connected_one_by_one(api, backend, engine, f
     assert sent(engine, "/containers/create")["HostConfig"]["Dns"] == ["10.0.1.1", "10.0.2.1"]
 
 
-async def test_an_old_engine_is_asked_for_its_own_networks_one_by_one_too(
+async def test_further_local_networks_are_connected_one_by_one_on_an_old_engine(
     api, backend, engine, front
 ):
-    """Compose and ``docker run`` name all of them at once where the API is 1.44 or newer."""
+    """From API 1.44 on, Compose and ``docker run`` send all networks in the create."""
     has(engine, engine_network("mine"), engine_network("other"))
     answers(engine, "/v1.41/networks/other/connect", 200)
     reply = await create(api, "mine", other={"Aliases": ["o"]}, mine={"Aliases": ["m"]})
@@ -199,8 +207,8 @@ async def test_an_old_engine_is_asked_for_its_own_networks_one_by_one_too(
     assert attached(backend) == []
 
 
-async def test_an_old_engine_is_told_the_mac_address_where_it_looks_for_it(api, engine, front):
-    """``docker run --mac-address``; since API 1.44 it is a setting of the network."""
+async def test_an_old_engine_gets_the_mac_address_in_its_top_level_field(api, engine, front):
+    """``docker run --mac-address``; since API 1.44 it is a setting of the endpoint."""
     has(engine, engine_network("bridge"))
     reply = await create(api, "default", default={"MacAddress": "02:42:ac:11:00:08"})
     assert reply.status == 201
@@ -229,16 +237,18 @@ async def test_a_mac_address_in_an_overlay_is_used_or_warned_of(api, backend, en
         ({"VolumeOptions": {"Subpath": ""}, "BindOptions": None}, ""),
     ],
 )
-async def test_an_old_engine_does_not_show_more_of_a_mount_than_was_asked_for(
+async def test_mount_options_that_an_old_engine_would_ignore_are_refused(
     api, engine, front, options, refused
 ):
-    """It would ignore what it does not know, and the client thinks that it knows."""
+    """An old engine would ignore the option and expose more of the mount than requested."""
     mount = {"Type": "volume", "Source": "v", "Target": "/v", **options}
     reply = await ask(api, "POST", "/containers/create", {"HostConfig": {"Mounts": [mount]}})
     assert (reply.status, reply.message if refused else "") == (400 if refused else 201, refused)
 
 
-async def test_who_cannot_be_connected_everywhere_is_not_there_at_all(api, backend, engine, front):
+async def test_a_failed_connect_removes_the_new_container_and_its_addresses(
+    api, backend, engine, front
+):
     answers(engine, "/v1.41/networks/mine/connect", 403, {"message": "no, thank you"})
     answers(engine, f"/v1.41/containers/{BOX}", 204)
     refused = await create(api, front={}, mine={})
@@ -247,7 +257,7 @@ async def test_who_cannot_be_connected_everywhere_is_not_there_at_all(api, backe
     assert attached(backend) == []
 
 
-async def test_what_the_engine_refuses_gives_its_place_back(api, backend, engine, front):
+async def test_a_create_that_the_engine_refuses_releases_its_address(api, backend, engine, front):
     answers(engine, "/v1.41/containers/create", 409, {"message": "Conflict."})
     refused = await create(api)
     assert (refused.status, refused.message) == (409, "Conflict.")
@@ -256,17 +266,17 @@ async def test_what_the_engine_refuses_gives_its_place_back(api, backend, engine
 
 
 async def test_an_address_that_is_taken_is_refused_with_its_owner(api, backend, engine, front):
-    asked = {"IPAMConfig": {"IPv4Address": "10.0.1.9"}}
-    assert (await create(api, front=asked)).status == 201
+    requested = {"IPAMConfig": {"IPv4Address": "10.0.1.9"}}
+    assert (await create(api, front=requested)).status == 201
     seen = len(engine.visits)
-    refused = await create(api, front=asked)
+    refused = await create(api, front=requested)
     assert refused.status == 400
     assert "address 10.0.1.9 of network front is in use by container box" in refused.message
     assert not any("create" in visit.target for visit in engine.visits[seen:])
 
 
 @pytest.mark.parametrize("name", ["closed", "ingress"])
-async def test_what_is_not_attachable_is_refused_in_dockers_words(
+async def test_a_network_that_is_not_attachable_is_refused_in_dockers_words(
     api, backend, engine, front, name
 ):
     backend.add_network("closed")
@@ -278,7 +288,7 @@ async def test_what_is_not_attachable_is_refused_in_dockers_words(
     assert (refused.status, refused.message) == (403, text)
 
 
-async def test_a_mode_without_networks_excludes_them(api, backend, front):
+async def test_host_none_and_container_modes_cannot_join_an_overlay(api, backend, front):
     for mode in ("host", "none", "container:x"):
         refused = await create(api, mode, front={})
         assert refused.status == 400
@@ -287,7 +297,9 @@ async def test_a_mode_without_networks_excludes_them(api, backend, front):
 
 
 @pytest.mark.parametrize("mode", ["", "default", "host", "container:x", "mine"])
-async def test_other_containers_are_the_engines(api, engine, front, mode):
+async def test_a_create_without_an_overlay_is_passed_to_the_engine_unchanged(
+    api, engine, front, mode
+):
     body = {"Image": "i", "HostConfig": {"NetworkMode": mode}}
     await ask(api, "POST", "/containers/create?name=x", body)
     assert engine.visits[-1].target == "/v1.41/containers/create?name=x"
@@ -295,18 +307,17 @@ async def test_other_containers_are_the_engines(api, engine, front, mode):
 
 
 @pytest.mark.parametrize("body", [b"{", b"[]", b'"x"', b'{"HostConfig":7}'])
-async def test_what_is_no_container_the_engine_refuses(api, engine, body):
+async def test_a_malformed_create_body_is_passed_to_the_engine_unchanged(api, engine, body):
     await ask(api, "POST", "/containers/create?name=x", body)
     assert engine.visits[-1].body == body
 
 
-async def test_a_worker_attaches_as_well(api, backend, engine, front):
-    """It knows the networks that it was told of, a copy or not."""
+async def test_a_container_on_a_worker_can_join_an_overlay(api, backend, engine, front):
     node = backend.add_node("w1")
     backend.become(LocalState(state="active", node_id=node.id, role=Role.WORKER))
-    for spelled in ("front", front, front[:9]):
-        assert (await create(api, spelled)).status == 201
-    assert {one.node_id for one in attached(backend)} == {node.id}
+    for reference in ("front", front, front[:9]):
+        assert (await create(api, reference)).status == 201
+    assert {container.node_id for container in attached(backend)} == {node.id}
     refused = await create(api, "ingress")
     assert refused.message == messages.NOT_ATTACHABLE.format(name="ingress")
     await create(api, "mine")
@@ -320,9 +331,14 @@ async def test_a_container_is_connected_and_disconnected(api, backend, engine, f
     config = {"Aliases": ["db"]}
     body = {"Container": "box", "EndpointConfig": config}
     assert (await ask(api, "POST", "/networks/front/connect", body)).status == 200
-    (one,) = attached(backend)
-    assert (one.id, one.name, one.container_id, one.hostname) == (BOX[:25], "box", BOX, "")
-    assert one.attachments[0].aliases == ("db",)
+    (container,) = attached(backend)
+    assert (container.id, container.name, container.container_id, container.hostname) == (
+        BOX[:25],
+        "box",
+        BOX,
+        "",
+    )
+    assert container.attachments[0].aliases == ("db",)
     assert sent(engine, "/networks/copy-of-front/connect") == {
         "Container": BOX,
         "EndpointConfig": {**config, "IPAMConfig": {"IPv4Address": "10.0.1.2"}},
@@ -333,17 +349,15 @@ async def test_a_container_is_connected_and_disconnected(api, backend, engine, f
     assert attached(backend) == []
 
 
-async def test_the_nodes_own_place_in_a_network_can_be_disconnected_by_force(api, engine, front):
-    """Ansible does so with all that it finds in a network, before it removes that."""
+async def test_the_nodes_own_endpoint_can_be_disconnected_by_force(api, engine, front):
+    """Ansible force-disconnects every listed endpoint before it removes a network."""
     leave = {"Container": "front-endpoint", "Force": True}
     assert (await ask(api, "POST", "/networks/front/disconnect", leave)).status == 200
     leave["Force"] = False
     assert (await ask(api, "POST", "/networks/front/disconnect", leave)).status == 404
 
 
-async def test_a_connection_that_the_engine_refuses_gives_its_place_back(
-    api, backend, engine, front
-):
+async def test_a_connect_that_the_engine_refuses_releases_its_address(api, backend, engine, front):
     has_box(engine)
     answers(engine, "/v1.41/networks/copy-of-front/connect", 403, {"message": "host mode"})
     refused = await ask(api, "POST", "/networks/front/connect", {"Container": "box"})
@@ -351,17 +365,17 @@ async def test_a_connection_that_the_engine_refuses_gives_its_place_back(
     assert attached(backend) == []
 
 
-async def test_who_is_in_a_network_is_not_connected_again(api, engine, front):
+async def test_connecting_a_container_twice_is_refused(api, engine, front):
     has_box(engine, "front")
     refused = await ask(api, "POST", "/networks/front/connect", {"Container": "box"})
     assert refused.status == 403
     assert refused.message == "box is already attached to network front"
 
 
-async def test_a_task_of_a_removed_service_is_leaving_its_networks_already(
+async def test_a_forced_disconnect_succeeds_for_a_task_of_a_removed_service(
     api, backend, engine, front
 ):
-    """Who forces it out wants to remove the network next, and that waits for the task."""
+    """The client removes the network next, which waits for the task."""
     service = await create_service(api)
     leave = {"Container": "box", "Force": True}
     has_box(engine, **{TASK_LABEL: "t1", SERVICE_LABEL: service})
@@ -372,7 +386,7 @@ async def test_a_task_of_a_removed_service_is_leaving_its_networks_already(
     assert (await ask(api, "POST", "/networks/front/disconnect", leave)).status == 403
 
 
-async def test_the_networks_of_a_task_are_its_services(api, backend, engine, front):
+async def test_a_task_container_cannot_be_connected_or_disconnected(api, backend, engine, front):
     has_box(engine, **{TASK_LABEL: "t1"})
     for verb, flag in (("connect", "--network-add"), ("disconnect", "--network-rm")):
         refused = await ask(api, "POST", f"/networks/front/{verb}", {"Container": "box"})
@@ -382,7 +396,7 @@ async def test_the_networks_of_a_task_are_its_services(api, backend, engine, fro
     assert attached(backend) == []
 
 
-async def test_a_container_must_be_named_and_be_there(api, engine, front):
+async def test_connect_and_disconnect_need_an_existing_container(api, engine, front):
     answers(engine, "/v1.41/containers/none/json", 404, {"message": "No such container: none"})
     for verb in ("connect", "disconnect"):
         refused = await ask(api, "POST", f"/networks/front/{verb}", {})
@@ -391,7 +405,7 @@ async def test_a_container_must_be_named_and_be_there(api, engine, front):
         assert (refused.status, refused.message) == (404, "No such container: none")
 
 
-async def test_networks_of_the_engine_are_its_business(api, engine, front):
+async def test_connect_and_disconnect_of_a_local_network_go_to_the_engine(api, engine, front):
     body = {"Container": "c"}
     for verb in ("connect", "disconnect"):
         await ask(api, "POST", f"/networks/mine/{verb}", body)
@@ -399,7 +413,7 @@ async def test_networks_of_the_engine_are_its_business(api, engine, front):
         assert engine.visits[-1].body == msgspec.json.encode(body)
 
 
-async def test_a_network_shows_its_containers_and_is_not_removed_under_them(
+async def test_a_network_lists_its_containers_and_cannot_be_removed_while_it_has_any(
     api, backend, front, autojump_clock
 ):
     await create(api)
@@ -417,8 +431,8 @@ async def test_a_network_shows_its_containers_and_is_not_removed_under_them(
     refused = await ask(api, "DELETE", "/networks/front")
     assert refused.status == 400
     assert "network front is in use by container box on node n1" in refused.message
-    used = quote('{"dangling":["true"]}')
-    assert "front" not in [n["Name"] for n in await get(api, f"/networks?filters={used}")]
+    unused_filter = quote('{"dangling":["true"]}')
+    assert "front" not in [n["Name"] for n in await get(api, f"/networks?filters={unused_filter}")]
 
 
 async def test_a_network_is_removed_when_a_busy_node_reports_late(
@@ -436,7 +450,7 @@ async def test_a_network_is_removed_when_a_busy_node_reports_late(
 
 
 def publishes(backend: FakeBackend, port: int) -> None:
-    """Let a service ``web`` have a port of every node."""
+    """Create a service ``web`` that publishes a port on every node."""
     ports = (PortConfig(target_port=80, published_port=port),)
     spec = ServiceSpec(
         name="web",
@@ -448,8 +462,8 @@ def publishes(backend: FakeBackend, port: int) -> None:
 
 def has_publishing_box(engine: FakeEngine, port: str, **config: Json) -> None:
     bindings = {"80/tcp": [{"HostIp": "", "HostPort": port}]}
-    seen = {"Id": BOX, "Name": "/box", "HostConfig": {"PortBindings": bindings, **config}}
-    answers(engine, "/v1.41/containers/box/json", 200, seen)
+    details = {"Id": BOX, "Name": "/box", "HostConfig": {"PortBindings": bindings, **config}}
+    answers(engine, "/v1.41/containers/box/json", 200, details)
 
 
 @pytest.mark.parametrize("verb", ["start", "restart"])
@@ -463,7 +477,7 @@ async def test_a_container_does_not_start_on_a_services_port(api, backend, engin
     assert [v.method for v in engine.visits if "/containers/" in v.target] == ["GET"]
 
 
-async def test_one_that_removes_itself_is_gone_when_it_does_not_start(api, backend, engine):
+async def test_an_auto_remove_container_is_removed_when_its_port_is_refused(api, backend, engine):
     publishes(backend, 8080)
     has_publishing_box(engine, "8080", AutoRemove=True)
     answers(engine, f"/v1.41/containers/{BOX}", 204)

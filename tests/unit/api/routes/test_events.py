@@ -1,4 +1,4 @@
-"""``/events``: the cluster's and the engine's, in one stream."""
+"""``/events``: the events of the cluster and of the engine, in one stream."""
 
 import math
 from collections.abc import Callable
@@ -23,7 +23,7 @@ Json = Any
 Play = Callable[..., None]
 
 
-def said(action: str, at: int) -> bytes:
+def engine_event(action: str, at: int) -> bytes:
     """An event of the engine."""
     actor = {"ID": "c" * 64, "Attributes": {"name": "box"}}
     event = {"Type": "container", "Action": action, "Actor": actor, "scope": "local"}
@@ -31,20 +31,20 @@ def said(action: str, at: int) -> bytes:
 
 
 class Events:
-    """What the engine has to tell: the past at once, and what follows when it is told to."""
+    """A scripted engine event source: past events at once, and live ones on demand."""
 
     def __init__(self) -> None:
         self.past = b""
-        self.asked: list[dict[str, str]] = []
+        self.queries: list[dict[str, str]] = []
         self._begun, self._streams = trio.open_memory_channel[trio.MemorySendChannel[bytes]](9)
 
     async def live(self) -> trio.MemorySendChannel[bytes]:
-        """Where the next stream that goes on takes its events from."""
+        """The channel that feeds the engine's next live stream."""
         return await self._streams.receive()
 
     async def answer(self, visit: Visit) -> None:
         query = dict(parse_qsl(visit.target.partition("?")[2]))
-        self.asked.append(query)
+        self.queries.append(query)
         if "until" in query:
             await visit.answer(200, self.past)
             return
@@ -56,15 +56,15 @@ class Events:
 
 
 @pytest.fixture
-def told(engine):
+def source(engine):
     events = Events()
     engine.scripts["/v1.41/events"] = events.answer
     return events
 
 
 @pytest.fixture
-async def client(api, told):
-    """A client that listens from now on."""
+async def client(api, source):
+    """A client that streams events from now on."""
     async with connected(api.http) as client:
         await client.send(
             h11.Request(method="GET", target="/v1.43/events", headers=[("Host", "x")]),
@@ -77,7 +77,7 @@ async def client(api, told):
 
 
 async def is_cut(client: Client) -> bool:
-    """Whether its stream ends without its last chunk."""
+    """Whether a client's stream ends without its final chunk."""
     try:
         while isinstance(await client.event(), h11.Data):
             pass
@@ -93,7 +93,7 @@ async def next_event(client: Client) -> Json:
 
 
 async def past(api: Api, filters: Json = None, since: str = "1", until: str = "") -> list[Json]:
-    """What has been until now, or until a moment before."""
+    """The past events, until now or until ``until``."""
     until = until or f"{START // SECOND}.500000001"
     named = f"&filters={quote(msgspec.json.encode(filters).decode())}" if filters else ""
     reply = await ask(api, "GET", f"/v1.43/events?since={since}&until={until}{named}")
@@ -101,16 +101,15 @@ async def past(api: Api, filters: Json = None, since: str = "1", until: str = ""
     return [msgspec.json.decode(line) for line in reply.body.splitlines()]
 
 
-async def test_the_past_of_both_is_in_the_order_of_time(api, backend, told):
-    """A stream whose end has passed ends."""
+async def test_past_events_of_cluster_and_engine_are_merged_by_time(api, backend, source):
     network = backend.add_network("net")
     first = network.updated_at
-    told.past = said("create", first - 1) + said("start", first + 1)
+    source.past = engine_event("create", first - 1) + engine_event("start", first + 1)
     backend.add_network("later")
-    found = await past(api, {"event": ["create", "start"], "type": ["container", "network"]})
-    names = [event["Actor"]["Attributes"]["name"] for event in found]
+    events = await past(api, {"event": ["create", "start"], "type": ["container", "network"]})
+    names = [event["Actor"]["Attributes"]["name"] for event in events]
     assert names == ["ingress", "box", "net", "box", "later"]
-    assert found[2] == {
+    assert events[2] == {
         "Type": "network",
         "Action": "create",
         "Actor": {"ID": network.id, "Attributes": {"name": "net"}},
@@ -120,9 +119,9 @@ async def test_the_past_of_both_is_in_the_order_of_time(api, backend, told):
     }
 
 
-async def test_the_engine_is_asked_for_what_the_client_wants(api, told):
+async def test_the_engine_receives_the_clients_time_range_and_filters(api, source):
     await past(api, {"container": ["box"]}, since="5.25", until="7")
-    assert told.asked == [
+    assert source.queries == [
         {"since": "5.250000000", "until": "7.000000000", "filters": '{"container":["box"]}'}
     ]
 
@@ -143,51 +142,51 @@ async def test_the_engine_is_asked_for_what_the_client_wants(api, told):
         ({"of-a-later-version": ["x"], "type": ["node"]}, ["n1"]),
     ],
 )
-async def test_filters_choose_among_the_clusters(api, backend, told, filters, expected):
+async def test_filters_select_cluster_events(api, backend, source, filters, expected):
     network = backend.add_network("net")
     assert (await ask(api, "DELETE", f"/networks/{network.id}")).status == 204
-    found = await past(api, filters)
-    assert [event["Actor"]["Attributes"]["name"] for event in found] == expected
+    events = await past(api, filters)
+    assert [event["Actor"]["Attributes"]["name"] for event in events] == expected
 
 
-async def test_it_ends_when_its_time_is_up(api, backend, told, autojump_clock):
+async def test_the_event_stream_ends_at_until(api, backend, source, autojump_clock):
     backend.add_network("net")
-    found = await past(api, {"type": ["network"]}, until=str(START // SECOND + 3600))
-    assert [event["Actor"]["Attributes"]["name"] for event in found] == ["ingress", "net"]
+    events = await past(api, {"type": ["network"]}, until=str(START // SECOND + 3600))
+    assert [event["Actor"]["Attributes"]["name"] for event in events] == ["ingress", "net"]
 
 
-async def test_what_happens_is_told_at_once(client, backend, told):
+async def test_new_events_are_streamed_at_once(client, backend, source):
     backend.add_network("net")
     assert (await next_event(client))["Actor"]["Attributes"] == {"name": "net"}
-    (await told.live()).send_nowait(said("die", START))
+    (await source.live()).send_nowait(engine_event("die", START))
     assert (await next_event(client))["Action"] == "die"
 
 
-async def test_an_engine_that_restarts_does_not_end_it(client, backend, told):
-    """What the new engine remembers of the time since is told too."""
-    engine = await told.live()
-    engine.send_nowait(said("die", START))
+async def test_an_engine_restart_does_not_end_a_managers_event_stream(client, backend, source):
+    """The stream resumes after the last event received."""
+    engine = await source.live()
+    engine.send_nowait(engine_event("die", START))
     await next_event(client)
     engine.close()
     backend.add_network("net")
     assert (await next_event(client))["Type"] == "network"
-    engine = await told.live()
+    engine = await source.live()
     seconds, nanos = divmod(START + 1, SECOND)
-    assert told.asked[-1] == {"since": f"{seconds}.{nanos:09}"}
-    engine.send_nowait(said("start", START))
+    assert source.queries[-1] == {"since": f"{seconds}.{nanos:09}"}
+    engine.send_nowait(engine_event("start", START))
     assert (await next_event(client))["Action"] == "start"
 
 
-async def test_without_an_engine_managers_tell_what_they_know(api, backend, engine):
+async def test_only_a_manager_serves_events_while_its_engine_is_down(api, backend, engine):
     engine.path.unlink()
     assert [event["Type"] for event in await past(api)] == ["node", "network"]
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/events?since=1&until=2")).status == 503
 
 
-async def test_a_worker_tells_its_engines_only(api, backend, told):
+async def test_a_worker_serves_only_engine_events(api, backend, source):
     backend.become(replace(backend.local_state(), role=Role.WORKER))
-    told.past = said("create", START)
+    source.past = engine_event("create", START)
     assert [event["Action"] for event in await past(api)] == ["create"]
 
 
@@ -197,19 +196,19 @@ def worker(backend):
 
 
 @pytest.mark.usefixtures("worker")
-async def test_on_a_worker_it_ends_with_its_engine(client, told):
-    (await told.live()).close()
+async def test_a_workers_event_stream_ends_with_its_engine(client, source):
+    (await source.live()).close()
     assert await is_cut(client)
 
 
-async def test_a_client_that_loses_its_place_is_cut_off(client, backend):
-    """Others and memory do not pay for it: it asks again, and looks what there is."""
+async def test_a_client_that_falls_behind_the_event_log_is_disconnected(client, backend):
+    """Nothing is buffered for a slow client; it has to reconnect."""
     for _ in range(EVENTS_KEPT + 1):
         backend.told.publish(backend.told.page().events[-1])
     assert await is_cut(client)
 
 
-async def test_a_manager_that_is_none_any_more_ends_it(client, backend):
+async def test_the_event_stream_ends_when_the_manager_is_demoted(client, backend):
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     backend.told.wake()
     assert await is_cut(client)
@@ -218,6 +217,6 @@ async def test_a_manager_that_is_none_any_more_ends_it(client, backend):
 @pytest.mark.parametrize(
     "query", ["since=yesterday", "until=-1", "since=7&until=5", "filters=x", "since=1.0000000001"]
 )
-async def test_a_bad_query_is_refused(api, told, query):
+async def test_a_bad_query_is_refused(api, source, query):
     assert (await ask(api, "GET", f"/events?{query}")).status == 400
-    assert told.asked == []
+    assert source.queries == []

@@ -1,4 +1,4 @@
-"""Every route with bodies that are nearly right: what is wrong is refused, and never more.
+"""Fuzzes every route with nearly valid bodies: each is accepted or refused, never a crash.
 
 A longer campaign: ``HYPOTHESIS_PROFILE=nightly pytest tests/unit/api/routes/test_fuzz_routes.py``.
 """
@@ -134,7 +134,7 @@ CONTAINER: Json = {
     "NetworkingConfig": {"EndpointsConfig": {"front": {"Aliases": ["x"], "IPAMConfig": {}}}},
 }
 
-#: A sound body for the routes that take one, by method and pattern.
+# A valid body for each route that takes one, by method and pattern.
 BODIES: dict[str, Json] = {
     "POST /swarm/init": {
         "ListenAddr": "0.0.0.0",
@@ -211,7 +211,7 @@ NUMBERS = st.sampled_from(
 
 DEEP = st.integers(20, 400).map(lambda depth: json.loads("[" * depth + "]" * depth))
 
-#: What no field, or only another one, takes.
+# Values that are invalid, or valid only for another field.
 VALUES: st.SearchStrategy[Json] = st.one_of(
     TEXTS,
     NUMBERS,
@@ -224,7 +224,7 @@ VALUES: st.SearchStrategy[Json] = st.one_of(
 
 
 class Change(NamedTuple):
-    """One thing that is wrong: ``steps`` lead to a place in a body, whatever its shape."""
+    """One mutation of a body; ``steps`` select a position in it, whatever its shape."""
 
     steps: list[int]
     value: Json
@@ -243,7 +243,7 @@ CHANGES = st.lists(
 
 
 def apply(body: Json, change: Change) -> Json:
-    """Go down as far as there is a way, and do it there."""
+    """Follow the steps as deep as the body allows, and mutate it there."""
     place, keys = body, list[Json]()
     for step in change.steps:
         keys = list(place) if isinstance(place, dict) else list(range(len(place)))
@@ -251,12 +251,12 @@ def apply(body: Json, change: Change) -> Json:
             break
         key = keys[step % len(keys)]
         if step == change.steps[-1] or not isinstance(place[key], dict | list):
-            return _done(place, key, change)
+            return _mutate(place, key, change)
         place = place[key]
     return None
 
 
-def _done(place: Json, key: Json, change: Change) -> None:
+def _mutate(place: Json, key: Json, change: Change) -> None:
     if change.how == "drop":
         del place[key]
     elif change.how == "add" and isinstance(place, dict):
@@ -295,7 +295,7 @@ IDENTS = st.one_of(
 
 
 async def prepare(rig: Rig) -> None:
-    """One object of each kind."""
+    """Create one object of each kind."""
     backend = rig.backend
     cluster = backend.store.cluster
     assert cluster is not None
@@ -314,17 +314,17 @@ async def prepare(rig: Rig) -> None:
 
 def version_of(rig: Rig, ident: str) -> int:
     store = rig.backend.store
-    found = (
+    stored = (
         store.service_by_name(ident)
         or store.secrets.by_name(ident)
         or store.configs.by_name(ident)
         or next((node for node in store.nodes() if node.hostname == ident), None)
         or store.cluster
     )
-    return found.version if found else 0
+    return stored.version if stored else 0
 
 
-#: What shows all that is stored.
+# The routes that list all stored objects.
 LISTS = (
     "services",
     "nodes",
@@ -337,7 +337,7 @@ LISTS = (
 )
 
 
-class Asked(NamedTuple):
+class RouteCall(NamedTuple):
     """A call of a route."""
 
     route: Route
@@ -347,7 +347,7 @@ class Asked(NamedTuple):
 
     @property
     def body(self) -> bytes:
-        """The route's sound body, changed; none for a route that takes none."""
+        """The route's valid body with the mutations applied; empty if the route takes none."""
         name = f"{self.route.method} /{'/'.join(self.route.pattern)}"
         body = copy.deepcopy(BODIES.get(name))
         if body is None:
@@ -357,37 +357,39 @@ class Asked(NamedTuple):
         return json.dumps(body).encode()
 
 
-#: The board has no end but its reader's (tests/unit/api/routes/test_board.py).
-ENDING = [route for route in CORE_ROUTES + FEATURE_ROUTES if route.pattern != ("swarmlet", "board")]
+# The board streams until its client disconnects, so it is left out.
+FINITE = [
+    route for route in CORE_ROUTES + FEATURE_ROUTES if route.pattern != ("swarmlet", "board")
+]
 
-#: Those that take a body come more often.
+# POST routes are drawn more often.
 CALLS = st.builds(
-    Asked, st.sampled_from([*ENDING, *(r for r in ENDING if r.method == "POST")] * 2),
+    RouteCall, st.sampled_from([*FINITE, *(r for r in FINITE if r.method == "POST")] * 2),
     IDENTS, QUERIES, CHANGES,
 )  # fmt: skip
 
 
-async def visit(rig: Rig, asked: Asked) -> None:
-    pattern = asked.route.pattern
-    path = "/".join(quote(asked.ident, safe="") if part == "{id}" else part for part in pattern)
-    words = {"version": str(version_of(rig, asked.ident)), **asked.query}
+async def visit(rig: Rig, call: RouteCall) -> None:
+    pattern = call.route.pattern
+    path = "/".join(quote(call.ident, safe="") if part == "{id}" else part for part in pattern)
+    words = {"version": str(version_of(rig, call.ident)), **call.query}
     text = "&".join(f"{key}={quote(value, safe='')}" for key, value in words.items())
-    reply = await ask(rig.api, asked.route.method, f"/{path}?{text}", asked.body or None)
+    reply = await ask(rig.api, call.route.method, f"/{path}?{text}", call.body or None)
     if reply.status == 500:
         assert "out of sequence" in reply.message
 
 
 @given(st.lists(CALLS, min_size=1, max_size=8))
-def test_routes_take_or_refuse_anything(inline_threads, calls):
-    """What they take can be stored and shown."""
+def test_no_fuzzed_request_crashes_a_route(inline_threads, calls):
+    """Whatever is accepted can be stored and listed."""
 
     async def main() -> None:
         with trio.fail_after(4000):
             async with trio.open_nursery() as nursery:
                 rig = Rig(nursery)
                 await prepare(rig)
-                for asked in calls:
-                    await visit(rig, asked)
+                for call in calls:
+                    await visit(rig, call)
                 for path in LISTS:
                     shown = await ask(rig.api, "GET", f"/{path}")
                     assert shown.status in {200, 503}, shown.body

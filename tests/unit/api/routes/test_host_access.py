@@ -1,4 +1,4 @@
-"""Services that ask for power over hosts, by labels."""
+"""Services that request host privileges by labels."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from tests.unit.api.routes.test_swarm import create, service, spec, template, up
 
 Json = Any
 
-POWERS = {
+PRIVILEGES = {
     "swarmlet.privileged": "true",
     "swarmlet.devices": "/dev/fuse",
     "swarmlet.gpus": "all",
@@ -35,9 +35,9 @@ def labelled(labels: dict[str, str], *, on_container: bool) -> Json:
 
 
 @pytest.mark.parametrize("on_container", [True, False])
-@pytest.mark.parametrize("label", POWERS)
-async def test_power_over_hosts_needs_the_clusters_leave(api, backend, label, on_container):
-    body = labelled({label: POWERS[label]}, on_container=on_container)
+@pytest.mark.parametrize("label", PRIVILEGES)
+async def test_host_privileges_need_the_clusters_permission(api, backend, label, on_container):
+    body = labelled({label: PRIVILEGES[label]}, on_container=on_container)
     refused = await ask(api, "POST", "/services/create", body)
     assert refused.status == 403
     assert f"asks for {label}" in refused.message
@@ -54,18 +54,18 @@ async def test_power_over_hosts_needs_the_clusters_leave(api, backend, label, on
         ("swarmlet.privileged", "false"),
     ],
 )
-async def test_what_gives_no_power_needs_none(api, label, text):
+async def test_labels_that_grant_no_privilege_need_no_permission(api, label, text):
     await create(api, labelled({label: text}, on_container=False))
 
 
-async def test_a_service_loses_its_next_change_with_the_leave(api, backend):
-    """What runs goes on; going back to what is not allowed any more is refused as well."""
+async def test_privileged_updates_are_refused_once_the_permission_is_withdrawn(api, backend):
+    """Running tasks continue, but a rollback to a privileged spec is refused too."""
     allow(backend)
-    plain, powerful = spec(), labelled(POWERS, on_container=True)
-    await create(api, powerful)
+    plain, privileged = spec(), labelled(PRIVILEGES, on_container=True)
+    await create(api, privileged)
     assert (await update(api, "web", plain)).status == 200
     allow(backend, "false")
-    assert (await update(api, "web", powerful)).status == 403
+    assert (await update(api, "web", privileged)).status == 403
     assert (await update(api, "web", plain, "&rollback=previous")).status == 403
     assert (await update(api, "web", plain)).status == 200
 
@@ -84,7 +84,9 @@ async def test_a_service_loses_its_next_change_with_the_leave(api, backend):
         ("swarmlet.gpus", "some", "all or a number"),
     ],
 )
-async def test_a_label_that_cannot_be_read_is_refused_with_its_form(api, label, text, words):
+async def test_a_malformed_host_access_label_is_refused_with_the_expected_form(
+    api, label, text, words
+):
     refused = await ask(
         api, "POST", "/services/create", labelled({label: text}, on_container=False)
     )
@@ -93,7 +95,7 @@ async def test_a_label_that_cannot_be_read_is_refused_with_its_form(api, label, 
     assert words in refused.message
 
 
-async def test_only_these_labels_of_a_service_replace_its_tasks(api, backend):
+async def test_a_host_access_label_replaces_tasks_but_an_ordinary_label_does_not(api, backend):
     await create(api)
     before = service(backend).spec_version
     await update(api, "web", spec(Labels={"l": "2"}))

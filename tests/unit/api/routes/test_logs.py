@@ -1,4 +1,4 @@
-"""Logs of services and tasks: what is asked of engines, and what clients get."""
+"""Logs of services and tasks: the requests to engines, and the streams to clients."""
 
 import itertools
 
@@ -21,7 +21,7 @@ def at(second: int) -> bytes:
     return b"2026-11-22T13:10:%02d.000000000Z" % second
 
 
-def said(second: int, text: bytes, stream: int = 1) -> bytes:
+def log_frame(second: int, text: bytes, stream: int = 1) -> bytes:
     """A line as the engine sends it."""
     return log_lines.frame_line(LogLine(stream, at(second) + b" " + text + b"\n"))
 
@@ -45,9 +45,9 @@ async def service(api, engine, backend):
     backend.engine_socket = engine.path
     body = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}
     await ask(api, "POST", "/services/create", body)
-    found = backend.store.service_by_name("web")
-    assert found is not None
-    return found
+    result = backend.store.service_by_name("web")
+    assert result is not None
+    return result
 
 
 def task_of(backend: FakeBackend, service: Service) -> Task:
@@ -63,46 +63,48 @@ async def lines(api: Api, query: str, path: str = "/v1.43/services/web/logs") ->
 @pytest.mark.parametrize(
     ("version", "kind"), [("v1.41", "raw"), ("v1.42", "multiplexed"), ("v1.47", "multiplexed")]
 )
-async def test_each_line_is_a_frame(api, engine, service, version, kind):
-    engine.scripts[PATH] = script(said(1, b"out") + said(2, b"err", 2))
+async def test_each_log_line_is_sent_as_one_frame(api, engine, service, version, kind):
+    engine.scripts[PATH] = script(log_frame(1, b"out") + log_frame(2, b"err", 2))
     reply = await ask(api, "GET", f"/{version}/services/web/logs?stdout=1&stderr=1")
     assert MultiplexedLogDecoder().feed(reply.body) == [LogLine(1, b"out\n"), LogLine(2, b"err\n")]
     assert reply.headers["content-type"] == f"application/vnd.docker.{kind}-stream"
 
 
-async def test_details_say_whose_a_line_is(api, engine, backend, service):
+async def test_log_details_name_the_node_service_and_task(api, engine, backend, service):
     task = task_of(backend, service)
     line = LogLine(1, at(1) + b" env=prod out\n")
     engine.scripts[PATH] = script(log_lines.frame_line(line))
-    (found,) = await lines(api, "stdout=1&details=1", f"/tasks/{task.id}/logs")
-    assert found.text.decode() == (
+    (result,) = await lines(api, "stdout=1&details=1", f"/tasks/{task.id}/logs")
+    assert result.text.decode() == (
         f"com.docker.swarm.node.id={task.node_id},com.docker.swarm.service.id={service.id},"
         f"com.docker.swarm.task.id={task.id},env=prod out\n"
     )
 
 
-async def test_no_word_is_taken_for_details_that_an_engine_does_not_send(api, engine, service):
-    """Podman's lines begin with the text, whatever is asked for."""
+async def test_the_first_word_of_a_podman_log_line_is_not_taken_for_details(api, engine, service):
+    """Podman's lines have no details field, even if one is requested."""
 
     async def podman(visit: Visit) -> None:
-        await visit.answer(200, said(1, b"two words"), headers=[("Server", "Libpod/5.8.2 (linux)")])
+        await visit.answer(
+            200, log_frame(1, b"two words"), headers=[("Server", "Libpod/5.8.2 (linux)")]
+        )
 
     engine.scripts[PATH] = podman
-    (found,) = await lines(api, "stdout=1&details=1")
-    assert found.text.endswith(b" two words\n")
+    (result,) = await lines(api, "stdout=1&details=1")
+    assert result.text.endswith(b" two words\n")
 
 
-async def test_the_engine_is_asked_for_what_the_client_wants(api, engine, service):
-    engine.scripts[PATH] = script(said(1, b"out"))
-    found = await lines(api, "stderr=1&tail=5&since=1795353033.5&timestamps=1")
-    assert found == [LogLine(1, at(1) + b" out\n")]
+async def test_the_engine_receives_the_clients_log_options(api, engine, service):
+    engine.scripts[PATH] = script(log_frame(1, b"out"))
+    result = await lines(api, "stderr=1&tail=5&since=1795353033.5&timestamps=1")
+    assert result == [LogLine(1, at(1) + b" out\n")]
     assert engine.visits[-1].target == (
         f"{PATH}?stdout=0&stderr=1&follow=0&details=0&timestamps=1&since=1795353033.5&tail=5"
     )
 
 
 @pytest.mark.parametrize(
-    ("query", "said_in"),
+    ("query", "expected"),
     [
         ("", "you must choose at least one stream"),
         ("stdout=1&tail=-3", "negative tail values not supported"),
@@ -110,19 +112,19 @@ async def test_the_engine_is_asked_for_what_the_client_wants(api, engine, servic
         ("stdout=1&since=yesterday", "could not parse since timestamp"),
     ],
 )
-async def test_a_bad_query_is_refused(api, service, query, said_in):
+async def test_a_bad_query_is_refused(api, service, query, expected):
     reply = await ask(api, "GET", f"/services/web/logs?{query}")
-    assert (reply.status, said_in in reply.message) == (400, True)
+    assert (reply.status, expected in reply.message) == (400, True)
 
 
-async def test_unknown_services_and_tasks(api):
+async def test_logs_of_an_unknown_service_or_task_are_not_found(api):
     for path in ("/services/nope/logs", "/tasks/nope/logs"):
         assert (await ask(api, "GET", f"{path}?stdout=1")).status == 404
 
 
 async def test_a_node_that_does_not_answer_is_named_at_the_end(api, engine, backend, service):
-    """What there is comes first; the client prints the rest as an error."""
-    engine.scripts[PATH] = script(said(1, b"out"))
+    """The available lines come first, then an error line."""
+    engine.scripts[PATH] = script(log_frame(1, b"out"))
     silent = backend.add_node("n2")
     backend.start(service, slot=2, node_id=silent.id)
     backend.silent.add(silent.id)
@@ -137,35 +139,35 @@ async def test_a_container_that_is_gone_has_no_log(api, engine, service):
     assert await lines(api, "stdout=1") == []
 
 
-async def test_a_driver_that_cannot_read_is_told(api, engine, service):
+async def test_the_error_of_an_unreadable_log_driver_reaches_the_client(api, engine, service):
     engine.scripts[PATH] = script(501)
     (line,) = await lines(api, "stdout=1")
     assert b"no such thing" in line.text
 
 
-async def test_a_log_that_is_followed_goes_on_where_it_broke_off(
+async def test_a_followed_log_resumes_after_its_last_line(
     api, engine, backend, service, autojump_clock
 ):
-    """Until the task has ended: then what is left is read once more, and the answer ends."""
+    """After the task has ended, the log is read once more and the response ends."""
     task = task_of(backend, service)
-    before, after = said(1, b"one"), said(2, b"two") + said(3, b"three")
-    answers = script(before, 500, before + said(2, b"two"), after)
+    before, after = log_frame(1, b"one"), log_frame(2, b"two") + log_frame(3, b"three")
+    answers = script(before, 500, before + log_frame(2, b"two"), after)
 
     async def logs(visit: Visit) -> None:
         await answers(visit)
-        if len([one for one in engine.visits if PATH in one.target]) == 3:
+        if len([request for request in engine.visits if PATH in request.target]) == 3:
             backend.end(task, TaskState.COMPLETE)
 
     engine.scripts[PATH] = logs
-    found = await lines(api, "stdout=1&follow=1", f"/tasks/{task.id}/logs")
-    assert [line.text for line in found] == [b"one\n", b"two\n", b"three\n"]
-    asked = [visit.target for visit in engine.visits if PATH in visit.target]
-    assert "since=0&" in asked[0]
-    assert "since=1795353001.000000000&tail=all" in asked[1]
+    result = await lines(api, "stdout=1&follow=1", f"/tasks/{task.id}/logs")
+    assert [line.text for line in result] == [b"one\n", b"two\n", b"three\n"]
+    targets = [visit.target for visit in engine.visits if PATH in visit.target]
+    assert "since=0&" in targets[0]
+    assert "since=1795353001.000000000&tail=all" in targets[1]
 
 
 async def test_tasks_that_come_later_are_followed_too(api, engine, backend, service):
-    engine.scripts[PATH] = script(said(1, b"out"))
+    engine.scripts[PATH] = script(log_frame(1, b"out"))
     async with connected(api.http) as client:
         await begin(client, "/v1.43/services/web/logs?stdout=1&follow=1")
         assert await next_lines(client) == [LogLine(1, b"out\n")]
@@ -173,11 +175,13 @@ async def test_tasks_that_come_later_are_followed_too(api, engine, backend, serv
         assert await next_lines(client) == [LogLine(1, b"out\n")]
 
 
-async def test_a_client_that_leaves_ends_the_reading(api, engine, service):
+async def test_a_client_disconnect_closes_the_engines_log_stream(api, engine, service):
     ended = []
 
     async def endless(visit: Visit) -> None:
-        await visit.send(h11.Response(status_code=200, headers=[]), h11.Data(data=said(1, b"out")))
+        await visit.send(
+            h11.Response(status_code=200, headers=[]), h11.Data(data=log_frame(1, b"out"))
+        )
         ended.append(await visit.stream.receive_some(1))
 
     engine.scripts[PATH] = endless
@@ -188,13 +192,13 @@ async def test_a_client_that_leaves_ends_the_reading(api, engine, service):
     assert ended == [b""]
 
 
-async def test_a_client_that_leaves_in_the_middle_is_no_failure(api, engine, service):
+async def test_a_client_disconnect_in_mid_stream_is_not_counted_as_a_failure(api, engine, service):
     """``docker service logs web | head``."""
 
     async def endless(visit: Visit) -> None:
         await visit.send(h11.Response(status_code=200, headers=[]))
         while True:
-            await visit.send(h11.Data(data=said(1, b"out")))
+            await visit.send(h11.Data(data=log_frame(1, b"out")))
 
     engine.scripts[PATH] = endless
     async with connected(api.http) as client:

@@ -1,4 +1,4 @@
-"""The cluster's networks through the API, beside an engine that has networks of its own."""
+"""The cluster's networks in the API, together with an engine's local networks."""
 
 import re
 from typing import Any
@@ -59,7 +59,7 @@ def copy_of(network: Network) -> Json:
 
 
 def balancer(address: str) -> Json:
-    """The node's own place in a network, as the engine of a real Swarm shows its."""
+    """The node's load balancer endpoint in a network, as a real Swarm shows it."""
     return {
         "Name": "ov-endpoint",
         "EndpointID": "",
@@ -70,14 +70,14 @@ def balancer(address: str) -> Json:
 
 
 def has(engine: FakeEngine, *networks: Json) -> None:
-    """Let the engine have networks: it lists them (by label), finds, removes and prunes them."""
+    """Script the engine to list, inspect, remove and prune these networks."""
 
     async def listing(visit: Visit) -> None:
         await visit.read_body()
         query = parse_qs(urlsplit(visit.target).query)
         wanted = msgspec.json.decode(query["filters"][0]) if query else {}
-        found = [n for n in networks if set(wanted.get("label", [])) <= n["Labels"].keys()]
-        await visit.answer(200, msgspec.json.encode(found))
+        result = [n for n in networks if set(wanted.get("label", [])) <= n["Labels"].keys()]
+        await visit.answer(200, msgspec.json.encode(result))
 
     async def pruned(visit: Visit) -> None:
         await visit.read_body()
@@ -143,13 +143,13 @@ async def test_a_network_is_created_as_the_stock_client_asks(api):
 
 
 @pytest.mark.parametrize("value", ["", "true", "false"])
-async def test_a_network_is_encrypted_when_that_is_named(api, value):
-    """Whatever the value is, as Docker has it."""
+async def test_the_encrypted_option_of_a_network_is_kept_with_any_value(api, value):
+    """As in Docker, the option's value is ignored."""
     await create(api, Options={"encrypted": value})
     assert (await get(api, "/networks/ov"))["Options"]["encrypted"] == value
 
 
-async def test_what_a_user_says_of_addresses_counts(api):
+async def test_a_networks_ipam_settings_are_kept_as_given(api):
     config = {
         "IPRange": "10.80.0.128/25",
         "Gateway": "10.80.0.2",
@@ -226,8 +226,8 @@ async def test_all_problems_of_a_network_come_in_one_message(api):
         assert text in reply.message
 
 
-async def test_a_name_is_taken_once(api, engine):
-    """By a network of the cluster, and by one of this node's engine."""
+async def test_a_network_name_cannot_be_used_twice(api, engine):
+    """Neither by a cluster network nor by a local network of this node."""
     await create(api)
     has(engine, engine_network("mine"))
     for name in ("ov", "mine"):
@@ -252,7 +252,7 @@ async def test_there_is_one_ingress_network(api):
     assert (await ask(api, "POST", "/networks/create", body)).status == 201
 
 
-async def test_what_has_no_effect_is_said(api):
+async def test_network_options_without_effect_are_warned_of(api):
     body = {
         "Name": "ov",
         "Driver": "overlay",
@@ -267,8 +267,8 @@ async def test_what_has_no_effect_is_said(api):
     assert (await get(api, "/networks/ov"))["Options"] == body["Options"]
 
 
-async def test_subnets_keep_clear_of_those_of_the_nodes(api, backend):
-    """Those that the cluster chooses, and those that a user does."""
+async def test_overlay_subnets_avoid_the_subnets_of_the_nodes(api, backend):
+    """This holds for automatic subnets and for those that a user chooses."""
     node = backend.add_node("h2")
     assert node.description is not None
     subnets = ("10.76.0.0/22", "192.168.7.0/24", "nonsense")
@@ -282,8 +282,8 @@ async def test_subnets_keep_clear_of_those_of_the_nodes(api, backend):
     assert "192.168.0.0/16 overlaps 192.168.7.0/24, which node h2 has" in reply.message
 
 
-async def test_one_nodes_wide_route_stops_no_network(api, backend):
-    """It is warned of where a user chose the subnet."""
+async def test_a_wide_route_on_one_node_does_not_block_new_networks(api, backend):
+    """A subnet that the user chose inside that route gets a warning."""
     node = backend.add_node("h2")
     assert node.description is not None
     changed = replace(node.description, subnets=("10.0.0.0/8", "10.76.1.7/32"))
@@ -296,7 +296,7 @@ async def test_one_nodes_wide_route_stops_no_network(api, backend):
     assert reply.json["Warning"].startswith("node h2 has a route to 10.0.0.0/8")
 
 
-async def test_a_worker_creates_the_engines_networks_only(api, backend, engine):
+async def test_a_worker_can_create_only_local_networks(api, backend, engine):
     async def created(visit: Visit) -> None:
         await visit.read_body()
         await visit.answer(201, b'{"Id":"x","Warning":""}')
@@ -316,13 +316,13 @@ async def test_a_worker_creates_the_engines_networks_only(api, backend, engine):
 # --- list and inspect ---
 
 
-async def test_the_clusters_networks_come_with_the_engines_each_once(api, backend, engine):
+async def test_cluster_and_local_networks_are_listed_once_each(api, backend, engine):
     network = backend.add_network("ov")
     has(engine, engine_network("bridge"), copy_of(network))
     assert await names(api) == ["ingress", "ov", "bridge"]
 
 
-async def test_a_worker_shows_a_copy_as_the_network_that_it_stands_for(api, backend, engine):
+async def test_a_worker_shows_a_local_copy_as_its_overlay_network(api, backend, engine):
     network = backend.add_network("ov")
     has(engine, engine_network("bridge"), copy_of(network))
     backend.become(WORKER)
@@ -368,7 +368,7 @@ async def test_networks_are_filtered(api, backend, engine):
         assert (await ask(api, "GET", f"/networks?filters={wrong}")).status == 400
 
 
-async def test_without_an_engine_the_clusters_networks_are_still_there(backend, tmp_path):
+async def test_cluster_networks_are_listed_while_the_engine_is_down(backend, tmp_path):
     api = Api(backend, EngineHttpClient(unix_connector(tmp_path / "nobody.sock")))
     reply = await ask(api, "GET", "/networks")
     assert isinstance(reply.json, list)
@@ -391,13 +391,13 @@ async def test_a_network_is_found_by_name_identifier_and_unique_prefix(api, back
     assert (refused.status, refused.message) == (404, "network mine not found")
 
 
-async def test_the_node_has_no_place_of_its_own_where_no_container_is(api, backend, engine):
-    """Who removes a network looks first whether anything is left in it."""
+async def test_a_network_without_containers_shows_no_load_balancer_endpoint(api, backend, engine):
+    """Clients check that a network is empty before they remove it."""
     has(engine, {**copy_of(backend.add_network("ov")), "Containers": {}})
     assert (await get(api, "/networks/ov"))["Containers"] == {}
 
 
-async def test_inspect_shows_containers_here_peers_and_on_demand_services(api, backend, engine):
+async def test_inspect_shows_local_containers_peers_and_with_verbose_services(api, backend, engine):
     network = backend.add_network("ov")
     has(engine, copy_of(network))
     ports = {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}
@@ -417,7 +417,7 @@ async def test_inspect_shows_containers_here_peers_and_on_demand_services(api, b
     assert web["Tasks"][0]["Name"].startswith("web.1.")
 
 
-async def test_every_node_that_is_up_takes_part_in_published_ports(api, backend, engine):
+async def test_the_peers_of_the_ingress_network_are_the_ready_nodes(api, backend, engine):
     has(engine)
     backend.add_node("up")
     down = backend.add_node("down")
@@ -473,8 +473,8 @@ async def test_removal_waits_for_tasks_that_are_stopping(
     backend.apply(DeleteTasks(ids=(task.id,)))
 
 
-async def test_a_network_with_a_task_that_goes_on_is_not_removed(api, backend):
-    """The service has left it, its old task is not told to stop yet: no need to wait for that."""
+async def test_a_network_with_a_running_task_is_not_removed(api, backend):
+    """The service has left the network but its old task still runs, so removal does not wait."""
     backend.works = False
     backend.add_network("ov")
     body = spec(TaskTemplate={**template(), "Networks": [{"Target": "ov"}]})
@@ -489,7 +489,7 @@ async def test_a_network_with_a_task_that_goes_on_is_not_removed(api, backend):
     assert (await ask(api, "DELETE", "/networks/ov")).status == 204
 
 
-async def test_prune_removes_what_nobody_uses_and_no_copy(api, backend, engine):
+async def test_prune_removes_unused_networks_but_no_local_copy_of_an_overlay(api, backend, engine):
     backend.add_network("used")
     backend.add_network("free")
     backend.add_network("kept", labels={"keep": "yes"})
@@ -509,7 +509,7 @@ async def test_prune_removes_what_nobody_uses_and_no_copy(api, backend, engine):
     assert (await ask(api, "POST", '/networks/prune?filters={"until":["x"]}')).status == 400
 
 
-async def test_outside_a_cluster_networks_are_the_engines(api, backend, engine):
+async def test_outside_a_cluster_network_requests_go_to_the_engine(api, backend, engine):
     has(engine, engine_network("bridge"))
     backend.become(LocalState(state="inactive"))
     assert await names(api) == ["bridge"]
@@ -521,8 +521,8 @@ async def test_outside_a_cluster_networks_are_the_engines(api, backend, engine):
 # --- services ---
 
 
-async def test_services_name_networks_and_keep_identifiers(api, backend):
-    """Sent again by another spelling, nothing changes and no task is replaced."""
+async def test_a_service_stores_its_networks_by_id(api, backend):
+    """Resending the spec with a name, ID or prefix replaces no task."""
     network = backend.add_network("ov")
     attachment = {"Target": "ov", "Aliases": ["w"]}
     await create_service(api, spec(TaskTemplate={**template(), "Networks": [attachment]}))
@@ -535,8 +535,8 @@ async def test_services_name_networks_and_keep_identifiers(api, backend):
     assert service(backend).spec_version == before
 
 
-async def test_networks_beside_the_template_are_shown_there_and_within_it(api, backend):
-    """docker-py names them beside the template, then within it: no task is replaced for that."""
+async def test_top_level_networks_are_also_shown_in_the_task_template(api, backend):
+    """docker-py moves the list into the task template, which must replace no task."""
     network = backend.add_network("ov")
     await create_service(api, spec(Networks=[{"Target": "ov"}]))
     shown = (await get(api, "/services/web"))["Spec"]
@@ -552,8 +552,8 @@ async def test_networks_beside_the_template_are_shown_there_and_within_it(api, b
     assert service(backend).spec_version == before
 
 
-async def test_a_client_that_knows_only_the_template_keeps_networks_beside_it(api, backend):
-    """The newest clients drop what is beside it from all that they send back."""
+async def test_a_client_that_drops_the_top_level_networks_changes_nothing(api, backend):
+    """The newest clients drop the top-level list from the specs that they send back."""
     network = backend.add_network("ov")
     await create_service(api, spec(Networks=[{"Target": "ov"}]))
     before = service(backend)
@@ -573,11 +573,11 @@ async def test_a_client_that_knows_only_the_template_keeps_networks_beside_it(ap
         ("beside", ["two"]),
         ("within", ["two"]),
         ("both", ["one", "two"]),
-        ("beside", []),  # of what is not shown there, nothing can be taken away
+        ("beside", []),  # a list that is not shown cannot be emptied
     ],
 )
 @pytest.mark.parametrize("changed", ["beside", "within"])
-async def test_of_networks_in_two_places_those_count_that_a_client_changed(
+async def test_of_two_network_lists_the_one_that_the_client_changed_wins(
     api, backend, first, changed, wanted
 ):
     ids = {backend.add_network(name).id: name for name in ("one", "two")}
@@ -597,9 +597,7 @@ async def test_of_networks_in_two_places_those_count_that_a_client_changed(
         assert joined() == targets
 
 
-async def test_of_networks_that_differ_in_two_places_the_templates_count_with_a_warning(
-    api, backend
-):
+async def test_if_both_network_lists_differ_the_templates_wins_with_a_warning(api, backend):
     one, two = (backend.add_network(name).id for name in ("one", "two"))
     body = spec(
         TaskTemplate={**template(), "Networks": [{"Target": "two"}]}, Networks=[{"Target": "one"}]
@@ -630,8 +628,8 @@ async def test_a_service_shows_its_addresses_and_published_ports(api, backend):
     assert first[0]["Addresses"][0] in {"10.0.1.3/24", "10.0.1.4/24"}
 
 
-async def test_addresses_in_a_network_that_is_gone_still_have_a_length(api, backend):
-    """The newest clients show no task at all if one address is none of a subnet."""
+async def test_task_addresses_in_a_removed_network_keep_their_prefix_length(api, backend):
+    """The newest clients show no task at all if one address lacks a prefix length."""
     backend.add_network("ov")
     await create_service(api, spec(TaskTemplate={**template(), "Networks": [{"Target": "ov"}]}))
     assert (await update(api, "web", spec())).status == 200
@@ -641,7 +639,7 @@ async def test_addresses_in_a_network_that_is_gone_still_have_a_length(api, back
     assert {a["Addresses"][0] for a in past} == {"10.0.1.3/24", "10.0.1.4/24"}
 
 
-async def test_a_task_shows_the_range_of_its_network_in_swarms_word(api):
+async def test_a_task_shows_its_networks_ip_range_in_the_field_range(api):
     ranges = {"Subnet": "10.80.0.0/24", "IPRange": "10.80.0.128/25"}
     wanted = {"Name": "ov", "Driver": "overlay", "IPAM": {"Config": [ranges]}}
     assert (await ask(api, "POST", "/networks/create", wanted)).status == 201
@@ -652,15 +650,15 @@ async def test_a_task_shows_the_range_of_its_network_in_swarms_word(api):
     ]
 
 
-async def test_a_list_shows_what_the_clients_version_has(api, engine):
+async def test_a_network_list_has_the_fields_of_the_clients_api_version(api, engine):
     has(engine)
     for version, has_it in (("1.46", False), ("1.47", True)):
         listed = await get(api, f"/v{version}/networks")
         assert ["EnableIPv4" in one for one in listed] == [has_it]
 
 
-async def test_connections_of_a_service_are_asked_of_its_nodes(api, backend):
-    """One that is silent is named, and does not keep the others' answers back."""
+async def test_connection_counts_of_a_service_are_collected_from_its_nodes(api, backend):
+    """A silent node is reported, and does not block the answers of others."""
     backend.add_network("ov")
     joined = {**template(), "Networks": [{"Target": "ov"}]}
     await create_service(api, spec(TaskTemplate=joined))
@@ -680,8 +678,7 @@ async def test_a_published_port_without_a_network_of_its_own_uses_ingress(api):
     assert [v["NetworkID"] for v in shown["Endpoint"]["VirtualIPs"]] == [ingress["Id"]]
 
 
-async def test_a_cluster_without_ingress_says_how_to_get_it(api):
-    """As one that is older than it, or whose user removed it."""
+async def test_publishing_without_an_ingress_network_says_how_to_create_one(api):
     assert (await ask(api, "DELETE", "/networks/ingress")).status == 204
     body = spec(EndpointSpec={"Ports": [{"TargetPort": 80}]})
     refused = await ask(api, "POST", "/services/create", body)
@@ -705,7 +702,9 @@ async def test_a_taken_port_names_its_owner(api):
         ("ingress", 400, "Service cannot be explicitly attached to the ingress network"),
     ],
 )
-async def test_networks_that_no_service_can_join(api, engine, target, status, text):
+async def test_a_service_cannot_join_an_unknown_local_or_ingress_network(
+    api, engine, target, status, text
+):
     has(engine, engine_network("mine"))
     body = spec(TaskTemplate={**template(), "Networks": [{"Target": target}]})
     refused = await ask(api, "POST", "/services/create", body)
@@ -713,14 +712,14 @@ async def test_networks_that_no_service_can_join(api, engine, target, status, te
     assert text in refused.message
 
 
-async def test_a_service_may_be_in_its_nodes_own_network(api, backend, engine):
-    """Clients look it up in the swarm's scope, or send what the engine calls it."""
-    theirs = engine_network("host")
-    has(engine, theirs)
-    found = (await ask(api, "GET", "/networks/host?scope=swarm")).json
-    assert isinstance(found, dict)
-    assert (found["Name"], found["Scope"], found["Driver"]) == ("host", "swarm", "host")
-    for number, target in enumerate((found["Id"], "host", theirs["Id"])):
+async def test_a_service_can_join_the_host_network(api, backend, engine):
+    """Clients look it up in the swarm scope, or send the engine's ID for it."""
+    local = engine_network("host")
+    has(engine, local)
+    result = (await ask(api, "GET", "/networks/host?scope=swarm")).json
+    assert isinstance(result, dict)
+    assert (result["Name"], result["Scope"], result["Driver"]) == ("host", "swarm", "host")
+    for number, target in enumerate((result["Id"], "host", local["Id"])):
         networks = [{"Target": target}]
         body = spec(Name=f"s{number}", TaskTemplate={**template(), "Networks": networks})
         await create_service(api, body)
@@ -741,7 +740,9 @@ async def test_a_service_may_be_in_its_nodes_own_network(api, backend, engine):
         (["bridge"], [{"TargetPort": 80}], "can publish ports only with mode=host"),
     ],
 )
-async def test_who_is_in_a_nodes_own_network_is_in_no_other(api, networks, ports, text):
+async def test_a_service_in_a_node_local_network_cannot_join_others_or_publish_by_ingress(
+    api, networks, ports, text
+):
     targets = [{"Target": name} for name in networks]
     body = spec(TaskTemplate={**template(), "Networks": targets}, EndpointSpec={"Ports": ports})
     refused = await ask(api, "POST", "/services/create", body)

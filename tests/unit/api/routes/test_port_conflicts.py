@@ -1,4 +1,4 @@
-"""Published ports that programs of the nodes' hosts have."""
+"""Published ports that conflict with programs listening on the nodes' hosts."""
 
 from typing import Any
 
@@ -36,28 +36,28 @@ def port(published: int = 0, target: int = 22, mode: str = "ingress") -> Json:
     return {"TargetPort": target, "PublishedPort": published, "PublishMode": mode}
 
 
-async def create(api: Api, wanted: Json) -> list[str]:
-    """The warnings."""
-    reply = await ask(api, "POST", "/services/create", wanted)
+async def create(api: Api, body: Json) -> list[str]:
+    """Create a service and return the warnings."""
+    reply = await ask(api, "POST", "/services/create", body)
     assert reply.status == 201, reply.message
     assert isinstance(reply.json, dict)
     return reply.json.get("Warnings") or []
 
 
-async def update(api: Api, wanted: Json) -> list[str]:
+async def update(api: Api, body: Json) -> list[str]:
     version = (await get(api, "/services/git"))["Version"]["Index"]
-    reply = await ask(api, "POST", f"/services/git/update?version={version}", wanted)
+    reply = await ask(api, "POST", f"/services/git/update?version={version}", body)
     assert reply.status == 200, reply.message
     assert isinstance(reply.json, dict)
     return reply.json["Warnings"] or []
 
 
 async def published(api: Api) -> list[int]:
-    found = await get(api, "/services/git")
-    return [one["PublishedPort"] for one in found["Endpoint"]["Ports"]]
+    result = await get(api, "/services/git")
+    return [entry["PublishedPort"] for entry in result["Endpoint"]["Ports"]]
 
 
-async def test_the_port_of_ssh_is_refused_unless_it_is_meant(api, listening):
+async def test_publishing_the_ssh_port_is_refused_without_the_override_label(api, listening):
     reply = await ask(api, "POST", "/services/create", spec(port(22)))
     assert reply.status == 400
     assert "22/tcp is the ssh port of node h2 (sshd listens there)" in reply.message
@@ -67,47 +67,47 @@ async def test_the_port_of_ssh_is_refused_unless_it_is_meant(api, listening):
     assert await published(api) == [22]
 
 
-async def test_other_programs_are_named(api, listening):
-    """Once: who changes the service later has heard of it; and as long as it is so, on request."""
-    (said,) = await create(api, spec(port(80)))
-    assert said.startswith("port 80/tcp is in use by nginx on node h2")
-    asked = listening.asked_for_listeners
+async def test_a_port_that_another_program_uses_is_warned_of_once(api, listening):
+    """Later updates do not repeat the warning; the list of conflicts still shows it."""
+    (warning,) = await create(api, spec(port(80)))
+    assert warning.startswith("port 80/tcp is in use by nginx on node h2")
+    count = listening.asked_for_listeners
     assert await update(api, spec(port(80), team="a")) == []
-    assert listening.asked_for_listeners == asked
-    (found,) = await get(api, "/swarmlet/port-conflicts")
-    assert (found["Service"], found["Conflict"]) == ("git", said)
+    assert listening.asked_for_listeners == count
+    (result,) = await get(api, "/swarmlet/port-conflicts")
+    assert (result["Service"], result["Conflict"]) == ("git", warning)
 
 
 async def test_a_service_that_has_the_port_of_ssh_can_be_changed(api, listening):
-    """It is from before that was refused, or the program came later."""
-    listening.listening, there = {}, listening.listening
+    """The service predates the check, or sshd started later."""
+    listening.listening, listeners = {}, listening.listening
     assert await create(api, spec(port(22))) == []
-    listening.listening = there
+    listening.listening = listeners
     assert await update(api, spec(port(22), team="a")) == []
     assert "sshd" in (await get(api, "/swarmlet/port-conflicts"))[0]["Conflict"]
 
 
-async def send_update(api: Api, wanted: Json, query: str = "") -> Json:
+async def send_update(api: Api, body: Json, query: str = "") -> Json:
     version = (await get(api, "/services/git"))["Version"]["Index"]
-    return await ask(api, "POST", f"/services/git/update?version={version}{query}", wanted)
+    return await ask(api, "POST", f"/services/git/update?version={version}{query}", body)
 
 
-async def test_a_port_that_leaves_its_one_address_is_checked_again(api, listening):
+async def test_a_port_is_checked_again_when_it_is_published_on_more_addresses(api, listening):
     local = {ADDRESS.name: "127.0.0.1"}
     await create(api, spec(port(22), port(80, 80), **local))
     reply = await send_update(api, spec(port(22), port(80, 80)))
     assert (reply.status, "ssh port of node h2" in reply.message) == (400, True)
-    (said,) = await update(api, spec(port(80, 80)))
-    assert "in use by nginx" in said
+    (warning,) = await update(api, spec(port(80, 80)))
+    assert "in use by nginx" in warning
     assert await update(api, spec(port(80, 80), **local)) == []
 
 
 async def test_a_rollback_is_checked_like_an_update(api, listening):
-    """The programs came after the service had given up their ports."""
-    listening.listening, there = {}, listening.listening
+    """The programs started after the service had released their ports."""
+    listening.listening, listeners = {}, listening.listening
     await create(api, spec(port(22)))
     await update(api, spec(port(2222)))
-    listening.listening = there
+    listening.listening = listeners
     reply = await send_update(api, spec(), "&rollback=previous")
     assert (reply.status, await published(api)) == (400, [2222])
     await update(api, spec(port(80)))
@@ -116,8 +116,8 @@ async def test_a_rollback_is_checked_like_an_update(api, listening):
     assert "in use by nginx" in reply.json["Warnings"][0]
 
 
-async def test_the_cluster_chooses_no_port_that_a_program_has(api, listening):
-    """And stays with its choice; the spec says as much as it was asked to, where that will do."""
+async def test_automatic_ports_avoid_ports_in_use_on_the_hosts(api, listening):
+    """The choice is stable, and is written into the spec only where necessary."""
     assert await create(api, spec(port(), port(target=80))) == []
     assert await published(api) == [30_001, 30_002]
     assert await update(api, spec(port(), port(target=80), team="a")) == []
@@ -131,7 +131,7 @@ async def test_the_cluster_chooses_no_port_that_a_program_has(api, listening):
 
 async def test_an_ipv6_address_is_refused_while_a_manager_is_older(api, backend):
     backend.store.format = 6
-    wanted = spec(port(8080), **{ADDRESS.name: "127.0.0.1,::1"})
-    reply = await ask(api, "POST", "/services/create", wanted)
+    body = spec(port(8080), **{ADDRESS.name: "127.0.0.1,::1"})
+    reply = await ask(api, "POST", "/services/create", body)
     assert "an IPv6 address in swarmlet.publish.address: a manager with an older" in reply.message
     assert not list(backend.store.services())

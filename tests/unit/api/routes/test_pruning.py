@@ -1,4 +1,4 @@
-"""Prunes and volumes: what the engine alone would take, or misunderstand."""
+"""Prunes and volumes: requests that the engine alone would handle wrongly."""
 
 from typing import Any
 
@@ -29,20 +29,20 @@ def removed(engine: FakeEngine) -> list[str]:
 
 
 def has_containers(engine: FakeEngine, **labels: dict[str, str]) -> None:
-    """Stopped ones, of a second ago; one that is called ``busy`` cannot be removed."""
+    """Give the engine stopped containers; the one named ``busy`` cannot be removed."""
     created = START // SECOND - 1
-    found = [
+    result = [
         {"Id": name, "Labels": own, "Created": created, "SizeRw": 10}
         for name, own in labels.items()
     ]
-    engine.scripts["/v1.41/containers/json"] = answering(found)
+    engine.scripts["/v1.41/containers/json"] = answering(result)
     for name in labels:
         gone = answering({"message": "running"}, 409) if name == "busy" else answering(None)
         engine.scripts[f"/v1.41/containers/{name}"] = gone
 
 
-async def test_containers_that_tasks_will_be_started_in_are_spared(api, engine, backend):
-    """Of tasks that have ended they go, as with Docker."""
+async def test_container_prune_spares_the_containers_of_live_tasks(api, engine, backend):
+    """Containers of ended tasks are removed, as in Docker."""
     body = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}
     body["Mode"] = {"Replicated": {"Replicas": 2}}
     await ask(api, "POST", "/services/create", body)
@@ -66,8 +66,8 @@ async def test_containers_that_tasks_will_be_started_in_are_spared(api, engine, 
     }
 
 
-async def test_images_keep_the_names_by_which_containers_know_them(api, engine):
-    """The engine leaves them one name only; a task that is started again asks for its own."""
+async def test_image_prune_keeps_the_tags_that_containers_use(api, engine):
+    """The engine keeps only one tag, but a restarted task needs its own."""
     images = [
         {"Id": "sha256:a", "RepoTags": ["app:1", "app:latest", "old/app:1"]},
         {"Id": "sha256:b", "RepoTags": ["db:1"]},
@@ -89,12 +89,12 @@ async def test_images_keep_the_names_by_which_containers_know_them(api, engine):
     }
 
 
-async def test_images_that_services_have_stay_where_nobody_uses_them(api, engine):
-    """Our own command line names them: a node does not know what others run."""
+async def test_image_prune_spares_the_images_named_in_keep(api, engine):
+    """The command line sends their names: a node does not have other nodes' tasks."""
 
     def image(name: str, *tags: str, users: int = 0, digest: str = "") -> Json:
-        found = {"Id": name, "RepoTags": list(tags), "RepoDigests": [digest] if digest else []}
-        return found | {"Containers": users, "Size": 9, "SharedSize": 2, "Created": 1}
+        result = {"Id": name, "RepoTags": list(tags), "RepoDigests": [digest] if digest else []}
+        return result | {"Containers": users, "Size": 9, "SharedSize": 2, "Created": 1}
 
     images = [
         image("used", "app:1", users=1),
@@ -126,25 +126,27 @@ def volume(name: str, users: int = 0, **labels: str) -> Json:
         ('{"all":["false"]}', ["a" * 64]),
     ],
 )
-async def test_an_old_engine_does_not_prune_volumes_with_names(api, engine, filters, expected):
-    """It would: only clients of its own time mean that."""
+async def test_volume_prune_on_an_old_engine_spares_named_volumes_unless_all_is_set(
+    api, engine, filters, expected
+):
+    """An old engine would remove them, which only old clients expect."""
     volumes = [volume("a" * 64), volume("b" * 64, 1), volume("data"), volume("kept", keep="yes")]
     engine.scripts["/v1.41/system/df"] = answering({"Volumes": volumes})
-    for one in volumes:
-        engine.scripts[f"/v1.41/volumes/{one['Name']}"] = answering(None)
+    for entry in volumes:
+        engine.scripts[f"/v1.41/volumes/{entry['Name']}"] = answering(None)
     reply = await ask(api, "POST", f"/v1.47/volumes/prune?filters={filters}")
     assert reply.json == {"VolumesDeleted": expected, "SpaceReclaimed": 5 * len(expected)}
     assert removed(engine) == expected
 
 
-async def test_a_client_of_the_engines_time_gets_the_engines_prune(api, engine):
+async def test_an_old_clients_volume_prune_goes_to_the_engine(api, engine):
     engine.scripts["/v1.41/volumes/prune"] = answering({"VolumesDeleted": ["data"]})
     reply = await ask(api, "POST", "/v1.41/volumes/prune")
     assert reply.json == {"VolumesDeleted": ["data"]}
 
 
-async def test_cluster_volumes_are_refused_and_others_are_the_engines(api, engine):
-    """An old engine would make an ordinary one of them."""
+async def test_csi_cluster_volumes_are_refused_and_other_volumes_go_to_the_engine(api, engine):
+    """An old engine would create an ordinary volume instead."""
     engine.scripts["/v1.41/volumes/create"] = answering({"Name": "data"}, 201)
     body: Json = {"Name": "data", "Driver": "csi", "ClusterVolumeSpec": {"Group": ""}}
     refused = await ask(api, "POST", "/v1.47/volumes/create", body)

@@ -39,7 +39,7 @@ async def make(api: Api, kind: str, *args: Any, **fields: Json) -> str:
 
 
 @KINDS
-async def test_what_was_created_is_shown(api, kind):
+async def test_a_created_secret_or_config_can_be_listed_and_inspected(api, kind):
     ident = await make(api, kind, "one", b"\0\xff", Labels={"a": "b"})
     (listed,) = await get(api, f"/{kind}s")
     assert listed == await get(api, f"/{kind}s/{ident}")
@@ -56,15 +56,17 @@ async def test_what_was_created_is_shown(api, kind):
 async def test_data_comes_in_either_base64(api, backend, kind, text):
     assert (await post(api, kind, body(Data=text))).status == 201
     table = backend.store.secrets if kind == "secret" else backend.store.configs
-    assert [one.data for one in table.all()] == [b"\xfb\xff\xbf"]
+    assert [item.data for item in table.all()] == [b"\xfb\xff\xbf"]
 
 
 @KINDS
 @pytest.mark.parametrize(
     ("text", "at"), [("cGFzc3dvcmQ==x", 12), ("Ä", 0), ("cGF zc3dvcmQ", 3), ("cGFzc", 5)]
 )
-async def test_a_refusal_says_where_and_does_not_quote_data(api, kind, text, at):
-    """Other people's tests look for Docker's words."""
+async def test_invalid_base64_is_refused_with_its_offset_and_without_quoting_the_data(
+    api, kind, text, at
+):
+    """The test suites of other clients match on Docker's message."""
     reply = await post(api, kind, body(Data=text))
     assert (reply.status, reply.message) == (
         400,
@@ -76,7 +78,7 @@ async def test_a_refusal_says_where_and_does_not_quote_data(api, kind, text, at)
 @pytest.mark.parametrize(
     "name", ["-a", "a-", ".a", "a b", "a/b", "ä", "a" * 65, "a\n", "a$", "_a", "a_"]
 )
-async def test_names_are_those_of_docker(api, kind, name):
+async def test_names_that_docker_refuses_are_refused(api, kind, name):
     reply = await post(api, kind, body(name))
     text = "only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be"
     assert (reply.status, reply.message) == (400, f"{PREFIX}invalid name, {text} [a-zA-Z0-9]")
@@ -89,7 +91,7 @@ async def test_names_with_dots_and_dashes_are_fine(api, kind, name):
 
 
 @pytest.mark.parametrize(("kind", "limit"), [("secret", 500 * 1024), ("config", 1000 * 1024)])
-async def test_data_has_a_size(api, kind, limit):
+async def test_empty_or_oversized_data_is_refused(api, kind, limit):
     text = f"{PREFIX}{kind} data must be larger than 0 and less than {limit} bytes"
     for data in (b"", bytes(limit)):
         reply = await post(api, kind, body(data=data))
@@ -98,7 +100,7 @@ async def test_data_has_a_size(api, kind, limit):
 
 
 @KINDS
-async def test_a_name_is_taken_once(api, kind):
+async def test_a_duplicate_name_is_a_conflict(api, kind):
     other = "config" if kind == "secret" else "secret"
     await make(api, other)
     await make(api, kind)
@@ -110,7 +112,7 @@ async def test_a_name_is_taken_once(api, kind):
 
 
 @KINDS
-async def test_what_cannot_be_honoured_is_refused(api, kind):
+async def test_secret_drivers_and_empty_names_are_refused(api, kind):
     if kind == "secret":
         reply = await post(api, kind, body(Driver={"Name": "vault"}))
         assert (reply.status, reply.message) == (
@@ -122,7 +124,7 @@ async def test_what_cannot_be_honoured_is_refused(api, kind):
 
 
 @KINDS
-async def test_templates_are_read_when_they_come(api, kind):
+async def test_a_template_is_validated_at_creation(api, kind):
     driver = {"Name": "golang"}
     ident = await make(api, kind, "one", b'{{ env "A" }}', Templating=driver)
     assert (await get(api, f"/{kind}s/{ident}"))["Spec"]["Templating"] == driver
@@ -141,23 +143,23 @@ async def test_templates_are_read_when_they_come(api, kind):
 
 
 @KINDS
-async def test_filters_name_any_and_label_all(api, kind):
+async def test_name_filters_match_any_value_and_label_filters_all(api, kind):
     idents = {name: await make(api, kind, name) for name in ("app", "app2", "db")}
     await make(api, kind, "box", Labels={"a": "1", "b": ""})
 
-    async def found(**wanted: Json) -> list[str]:
-        return sorted(one["Spec"]["Name"] for one in await get(api, f"/{kind}s", **wanted))
+    async def names(**wanted: Json) -> list[str]:
+        return sorted(item["Spec"]["Name"] for item in await get(api, f"/{kind}s", **wanted))
 
-    assert await found(name=["app"]) == ["app", "app2"]
-    assert await found(names=["app"]) == ["app"]
-    assert await found(names={"app": True, "db": True}) == ["app", "db"]
-    assert await found(id=[idents["db"][:7]]) == ["db"]
-    assert await found(id=[idents["db"]], names=["app"]) == ["app", "db"]
-    assert await found(label=["a"]) == ["box"]
-    assert await found(label={"a=1": True, "b": True}, name=["b"]) == ["box"]
-    assert await found(label=["a=2"]) == []
-    assert await found(name=["x"]) == []
-    assert len(await found()) == 4
+    assert await names(name=["app"]) == ["app", "app2"]
+    assert await names(names=["app"]) == ["app"]
+    assert await names(names={"app": True, "db": True}) == ["app", "db"]
+    assert await names(id=[idents["db"][:7]]) == ["db"]
+    assert await names(id=[idents["db"]], names=["app"]) == ["app", "db"]
+    assert await names(label=["a"]) == ["box"]
+    assert await names(label={"a=1": True, "b": True}, name=["b"]) == ["box"]
+    assert await names(label=["a=2"]) == []
+    assert await names(name=["x"]) == []
+    assert len(await names()) == 4
 
 
 @KINDS
@@ -168,7 +170,7 @@ async def test_an_unknown_filter_is_refused(api, kind):
 
 @KINDS
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
-async def test_what_is_not_there_is_not_found(api, kind, method):
+async def test_an_unknown_secret_or_config_is_not_found(api, kind, method):
     reply = await ask(api, method, f"/{kind}s/none")
     assert (reply.status, reply.message) == (404, f"{kind} none not found")
 
@@ -178,7 +180,7 @@ async def test_what_is_not_there_is_not_found(api, kind, method):
     ("method", "path"),
     [("GET", "s"), ("GET", "s/x"), ("POST", "s/create"), ("POST", "s/x/update"), ("DELETE", "s/x")],
 )
-async def test_only_managers_know(api, backend, kind, method, path):
+async def test_a_worker_refuses_secret_and_config_routes(api, backend, kind, method, path):
     backend.become(LocalState(state="active", node_id="w", role=Role.WORKER))
     reply = await ask(api, method, f"/{kind}{path}", body() if method == "POST" else None)
     assert (reply.status, reply.message) == (503, messages.WORKER_ONLY)
@@ -194,14 +196,14 @@ async def update(api: Api, kind: str, sent: Json, version: int | None = None) ->
 
 
 @KINDS
-async def test_labels_change_and_nothing_else(api, kind):
+async def test_an_update_can_change_only_labels(api, kind):
     await make(api, kind)
     assert (await update(api, kind, body(Labels={"a": "b"}))).status == 200
     without_data = {"Name": "one", "Labels": {"a": "c"}}
     assert (await update(api, kind, without_data)).status == 200
     now = await get(api, f"/{kind}s/one")
     assert now["Spec"]["Labels"] == {"a": "c"}
-    assert (await update(api, kind, without_data)).status == 200  # as a stack that is deployed anew
+    assert (await update(api, kind, without_data)).status == 200  # as when a stack is redeployed
     assert await get(api, f"/{kind}s/one") == now
     others: list[Json] = [body("two"), body(data=b"other"), {"Labels": {}}]
     for refused in others:
@@ -214,7 +216,7 @@ async def test_labels_change_and_nothing_else(api, kind):
 
 
 @KINDS
-async def test_an_update_names_the_version_that_it_changes(api, kind):
+async def test_an_update_with_an_old_version_is_refused(api, kind):
     await make(api, kind)
     old = (await get(api, f"/{kind}s/one"))["Version"]["Index"]
     await update(api, kind, body(Labels={"a": "b"}))
@@ -224,7 +226,7 @@ async def test_an_update_names_the_version_that_it_changes(api, kind):
 
 
 @KINDS
-async def test_what_is_removed_is_gone_and_its_name_free(api, kind):
+async def test_removal_frees_the_name_of_a_secret_or_config(api, kind):
     await make(api, kind)
     reply = await ask(api, "DELETE", f"/{kind}s/one")
     assert (reply.status, reply.body) == (204, b"")
@@ -233,7 +235,7 @@ async def test_what_is_removed_is_gone_and_its_name_free(api, kind):
 
 
 @KINDS
-async def test_what_services_use_stays(api, backend, kind):
+async def test_a_secret_or_config_in_use_cannot_be_removed(api, backend, kind):
     backend.apply(
         PutSecret(secret=a_secret("one"), expect=0), PutConfig(config=a_config("one"), expect=0)
     )
@@ -257,7 +259,7 @@ def reference(kind: str, ident: str, name: str, **file: Json) -> Json:
 
 
 @KINDS
-async def test_references_come_back_as_they_were_given(api, kind):
+async def test_a_services_secret_and_config_references_are_returned_as_given(api, kind):
     ident = await make(api, kind)
     given = [
         reference(kind, ident, "one"),
@@ -274,7 +276,7 @@ async def test_references_come_back_as_they_were_given(api, kind):
 
 
 @KINDS
-async def test_a_service_names_what_is_there(api, kind):
+async def test_a_service_with_an_unknown_secret_or_config_is_refused(api, kind):
     ident = await make(api, kind)
     for wrong in (reference(kind, "none", "two"), reference(kind, ident, "two")):
         sent = spec(TaskTemplate=template(**{f"{kind.title()}s": [wrong]}))
@@ -283,7 +285,7 @@ async def test_a_service_names_what_is_there(api, kind):
     assert await get(api, "/services") == []
 
 
-async def test_a_secret_stays_while_tasks_have_it_in_place_of_its_twin(api, backend):
+async def test_a_secret_cannot_be_removed_while_old_tasks_still_use_it(api, backend):
     backend.apply(*(PutSecret(secret=a_secret(name), expect=0) for name in ("one", "one.ab")))
     backend.apply(PutService(service=a_service(secrets=("one",)), expect=0))
     backend.work()

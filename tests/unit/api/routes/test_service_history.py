@@ -1,4 +1,4 @@
-"""Who changed a service: as the API learns and tells it."""
+"""The history of a service: its changes and their authors."""
 
 import getpass
 from typing import Any
@@ -20,7 +20,7 @@ async def history(api: Api) -> Json:
     return await get(api, "/swarmlet/services/web/history")
 
 
-async def test_each_change_is_told_with_its_fields(api):
+async def test_history_lists_each_change_with_its_changed_fields(api):
     await create(api, User_Agent="Docker-Client/28.3.0 (linux)")
     env = template(Env=["A=1", "B=2"])
     await update(api, "web", spec(TaskTemplate=env))
@@ -45,7 +45,7 @@ async def test_the_spec_that_a_client_read_and_sends_back_is_no_change(api):
     assert len(await history(api)) == 1
 
 
-async def test_a_way_back_says_so_and_may_lead_to_any_version(api, backend):
+async def test_a_rollback_to_any_version_is_recorded_with_its_reason(api, backend):
     await create(api)
     first = service(backend).written
     for image in ("two", "three"):
@@ -59,15 +59,15 @@ async def test_a_way_back_says_so_and_may_lead_to_any_version(api, backend):
     assert now.previous_spec.task_template.container.image == "two"
     assert now.update_status is not None
     assert now.update_status.state is UpdateState.ROLLBACK_COMPLETED
-    told = [(one["Action"], one["Reason"]) for one in (await history(api))[:3]]
-    assert told == [
+    actions = [(entry["Action"], entry["Reason"]) for entry in (await history(api))[:3]]
+    assert actions == [
         ("rollback", f"manually requested rollback to version {first}"),
         ("rollback", "manually requested rollback"),
         ("update", ""),
     ]
 
 
-async def test_there_is_no_way_to_a_version_that_is_not_known(api):
+async def test_a_rollback_to_an_unknown_version_is_refused(api):
     await create(api)
     refused = await update(api, "web", SPEC, "&rollback=7777")
     assert (refused.status, refused.message) == (404, "version 7777 of service web is not known")
@@ -75,7 +75,7 @@ async def test_there_is_no_way_to_a_version_that_is_not_known(api):
     assert (refused.status, refused.message) == (400, "unrecognized rollback option -1")
 
 
-async def test_who_calls_at_the_socket_is_known_by_name(backend, api, tmp_path):
+async def test_the_author_of_a_change_is_the_user_of_the_unix_socket(backend, api, tmp_path):
     path = tmp_path / "api.sock"
     with listening(path) as listener:
         async with trio.open_nursery() as nursery:
@@ -88,13 +88,13 @@ async def test_who_calls_at_the_socket_is_known_by_name(backend, api, tmp_path):
     assert change.author.node_id == backend.local_state().node_id
 
 
-async def test_a_client_may_call_itself_only_so_much(api):
+async def test_the_user_agent_in_the_history_is_truncated(api):
     await create(api, User_Agent="x" * 100_000)
     [change] = await history(api)
     assert len(change["Author"]["Program"]) == 120
 
 
-async def test_who_became_root_by_sudo_is_named(api, monkeypatch):
+async def test_the_history_records_the_login_behind_sudo(api, monkeypatch):
     monkeypatch.setattr(
         service_history, "_process", lambda _: service_history._Process(7, 0, 4_000_000)
     )

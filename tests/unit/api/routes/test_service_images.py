@@ -50,7 +50,7 @@ async def test_a_service_does_not_change_to_an_image_that_no_node_can_run(api, b
     assert service(backend) == before
 
 
-async def test_only_nodes_count_that_would_get_the_tasks(api, backend):
+async def test_the_platform_check_counts_only_nodes_that_would_get_the_tasks(api, backend):
     await add_node(backend, "n1", "x86_64")
     await add_node(backend, "n2", "aarch64")
     await add_node(backend, "n3", "s390x", availability=Availability.DRAIN)
@@ -70,7 +70,9 @@ async def test_only_nodes_count_that_would_get_the_tasks(api, backend):
         ("?requirePlatform=1", {"Global": {}}, False),
     ],
 )
-async def test_a_new_service_may_wait_for_its_nodes(api, backend, query, mode, is_refused):
+async def test_a_new_service_for_a_missing_platform_is_refused_only_on_request(
+    api, backend, query, mode, is_refused
+):
     await add_node(backend, "n1", "x86_64")
     for path in ("/swarmlet/services/check-platform", "/services/create"):
         reply = await ask(api, "POST", path + query, running("app:1", "s390x", Mode=mode))
@@ -83,7 +85,7 @@ async def test_a_new_service_may_wait_for_its_nodes(api, backend, query, mode, i
 
 @pytest.fixture
 def registry(monkeypatch):
-    """The logins that it was asked with. It answers only those who have one."""
+    """A registry that refuses anonymous requests; returns the logins that it received."""
     logins = []
 
     async def call(_, request):
@@ -106,7 +108,9 @@ async def store(backend, *, cached):
     await backend.propose(PutImage(image=image))
 
 
-async def test_the_cache_answers_only_in_its_own_name(api, backend, registry):
+async def test_a_cached_digest_is_returned_only_on_request_and_marked_as_cached(
+    api, backend, registry
+):
     await store(backend, cached=True)
     path = f"/distribution/{NAME}/json"
     assert OLD.encode() not in (await ask(api, "GET", path)).body
@@ -130,7 +134,7 @@ async def test_a_tag_that_a_client_could_not_resolve_is_pinned_with_a_warning(
     assert service(backend).spec.template.container.image == NAME, "as --no-resolve-image asks"
 
 
-async def test_a_pushed_tag_that_hides_a_registry_is_named(api, backend):
+async def test_a_pushed_tag_that_shadows_a_registry_is_warned_of(api, backend):
     await store(backend, cached=False)
     assert (await ask(api, "GET", f"/distribution/{NAME}/json")).json["Source"] == "store"
     created = await ask(api, "POST", "/services/create", running(f"{NAME}@{OLD}"))
@@ -149,7 +153,7 @@ async def renew(api, auth):
     return await ask(api, "POST", "/swarmlet/services/web/login", X_Registry_Auth=auth)
 
 
-async def test_a_new_login_runs_no_job_again(api, backend):
+async def test_a_new_login_does_not_rerun_a_job(api, backend):
     await create(api, running(Mode={"ReplicatedJob": {}}), X_Registry_Auth=login("1"))
     before = service(backend)
     assert (await renew(api, login("2"))).status == 204
@@ -161,10 +165,12 @@ async def test_a_new_login_runs_no_job_again(api, backend):
 async def test_a_new_login_leaves_an_update_paused_and_serves_its_rollback(api, backend):
     await create(api, running(), X_Registry_Auth=login("1"))
     await update(api, "web", running("reg.example/app:2"))
-    found, backend.works = service(backend), False
-    working = Fallback(found.previous_spec, 1, login("1"))
+    stored, backend.works = service(backend), False
+    working = Fallback(stored.previous_spec, 1, login("1"))
     paused = UpdateStatus(state=UpdateState.PAUSED, started_at=1, fallback=working)
-    await backend.propose(SetUpdateStatus(id=found.id, expect=found.version, update_status=paused))
+    await backend.propose(
+        SetUpdateStatus(id=stored.id, expect=stored.version, update_status=paused)
+    )
     await renew(api, login("2"))
     renewed = replace(working, registry_auth=login("2"))
     assert service(backend).update_status == replace(paused, fallback=renewed)
@@ -182,7 +188,7 @@ async def test_a_new_login_leaves_an_update_paused_and_serves_its_rollback(api, 
         ("other.example/app:2", login("2", server="other.example"), False),
     ],
 )
-async def test_the_previous_version_gets_a_login_that_fits_it(
+async def test_a_new_login_is_also_stored_for_the_previous_spec_if_it_applies(
     api, backend, image, auth, is_renewed
 ):
     await create(api, running(), X_Registry_Auth=login("1"))
@@ -191,7 +197,9 @@ async def test_the_previous_version_gets_a_login_that_fits_it(
 
 
 @pytest.mark.parametrize(("named", "is_taken"), [(NAME, True), ("other.example/app", False)])
-async def test_a_rollback_takes_a_login_for_its_own_registry(api, backend, named, is_taken):
+async def test_a_rollback_accepts_a_login_only_for_its_images_registry(
+    api, backend, named, is_taken
+):
     await create(api, running(), X_Registry_Auth="old")
     await update(api, "web", running("other.example/app"))
     await update(api, "web", running(named), "&rollback=previous", X_Registry_Auth="new")

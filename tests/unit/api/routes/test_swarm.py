@@ -81,9 +81,9 @@ async def update(api: Api, name: str, body: Json, query: str = "", **headers: st
 
 
 def service(backend: FakeBackend, name: str = "web") -> Service:
-    found = backend.store.service_by_name(name)
-    assert found is not None
-    return found
+    stored = backend.store.service_by_name(name)
+    assert stored is not None
+    return stored
 
 
 # --- swarm ---
@@ -114,7 +114,7 @@ async def test_init_join_and_leave_reach_the_daemon(api, backend):
     assert backend.joined.availability is Availability.DRAIN
 
 
-async def test_init_takes_what_the_stock_client_sends(api, backend):
+async def test_init_accepts_the_body_of_the_docker_cli(api, backend):
     backend.become(LocalState(state="inactive"))
     backend.store = FakeBackend(active=False).store
     body = {
@@ -132,7 +132,7 @@ async def test_init_takes_what_the_stock_client_sends(api, backend):
     assert (await ask(api, "POST", "/swarm/init", body)).json == backend.local_state().node_id
 
 
-async def test_init_takes_where_networks_get_their_addresses(api, backend):
+async def test_init_sets_the_address_pools_and_the_data_port(api, backend):
     backend.become(LocalState(state="inactive"))
     backend.store = FakeBackend(active=False).store
     body = {"DefaultAddrPool": ["10.20.0.0/16"], "SubnetSize": 26, "DataPathPort": 7789}
@@ -147,15 +147,15 @@ async def test_init_takes_where_networks_get_their_addresses(api, backend):
 async def test_the_default_pool_is_shown_unless_a_client_sends_an_empty_one(
     api, backend, sent, shown
 ):
-    """As in Swarm: docker-py sends null and looks at the pool, the stock client sends []."""
+    """As in Swarm: docker-py sends null and reads the pool, the Docker CLI sends []."""
     backend.become(LocalState(state="inactive"))
     backend.store = FakeBackend(active=False).store
     assert (await ask(api, "POST", "/swarm/init", sent)).status == 200
     assert (await get(api, "/swarm"))["DefaultAddrPool"] == shown
 
 
-async def test_a_cluster_that_goes_on_alone_is_asked_for_no_other_pools(api, backend, monkeypatch):
-    """Ansible's ``force`` comes with null, which is no wish for the default."""
+async def test_force_new_cluster_keeps_the_address_pools(api, backend, monkeypatch):
+    """Ansible's ``force`` sends null, which must not reset the pools to the default."""
     asked = []
 
     async def init(request: InitRequest) -> str:
@@ -168,15 +168,15 @@ async def test_a_cluster_that_goes_on_alone_is_asked_for_no_other_pools(api, bac
     assert asked == [()]
 
 
-async def test_the_progress_of_an_update_is_no_reason_to_refuse_the_next(api, backend, monkeypatch):
-    """Neither before the next one is read, nor between that and its writing."""
+async def test_update_progress_does_not_conflict_with_the_next_update(api, backend, monkeypatch):
+    """Neither before the request arrives, nor between its check and its commit."""
     await create(api)
     version = (await get(api, "/services/web"))["Version"]["Index"]
 
     def progress() -> None:
-        found = service(backend)
+        stored = service(backend)
         status = UpdateStatus(state=UpdateState.PAUSED, started_at=START, message="paused")
-        backend.apply(SetUpdateStatus(id=found.id, expect=found.version, update_status=status))
+        backend.apply(SetUpdateStatus(id=stored.id, expect=stored.version, update_status=status))
 
     propose = backend.propose
 
@@ -230,7 +230,7 @@ async def test_swarm_update_changes_settings_and_rotates_tokens(api, backend):
 
 
 async def test_the_longest_heartbeat_is_shown_as_it_was_given(api):
-    """One more, and no typed client could read the swarm."""
+    """A larger value would overflow in typed clients."""
     shown = await get(api, "/swarm")
     longest = {"HeartbeatPeriod": 2**63 - 1}
     path = f"/swarm/update?version={shown['Version']['Index']}"
@@ -239,7 +239,7 @@ async def test_the_longest_heartbeat_is_shown_as_it_was_given(api):
 
 
 async def test_tokens_are_rotated_beside_other_changes(api, backend):
-    """A client, or a step of the CA's replacement, that comes first does not undo the request."""
+    """A concurrent write of the cluster object does not fail the request."""
     before, backend.rivals = await get(api, "/swarm"), 4
     path = f"/swarm/update?version={before['Version']['Index']}&rotateWorkerToken=true"
     assert (await ask(api, "POST", path, before["Spec"])).status == 200
@@ -248,37 +248,37 @@ async def test_tokens_are_rotated_beside_other_changes(api, backend):
 
 
 def step(backend: FakeBackend) -> None:
-    """The node has what it is told to have; then the leader looks what is next."""
+    """Give the node its desired credentials, then advance the CA rotation by one step."""
     cluster, [node] = backend.store.cluster, backend.store.nodes()
     assert cluster is not None
     assert node.description is not None
-    told = replace(node.description, credentials=ca_rotation.desired_credentials(cluster))
-    backend.apply(ChangeNodes(changes=(NodeChange(id=node.id, description=told),)))
+    description = replace(node.description, credentials=ca_rotation.desired_credentials(cluster))
+    backend.apply(ChangeNodes(changes=(NodeChange(id=node.id, description=description),)))
     changed = ca_rotation.advance(cluster, backend.store.nodes(), backend.now(), Random(1))
     if changed is not None:
         backend.apply(PutCluster(cluster=changed, expect=cluster.version))
 
 
 async def test_the_stock_client_can_follow_a_rotation_of_the_ca(api, backend):
-    """It compares what each node has with what the swarm wants, and looks for the end."""
+    """It compares each node's TLSInfo with the swarm's, and waits for the rotation's end."""
     cluster = backend.store.cluster
     assert cluster is not None
     root = ca.create_root(backend.now())
     backend.apply(PutCluster(cluster=replace(cluster, root_ca=root), expect=cluster.version))
     before = await get(api, "/swarm")
     assert "ForceRotate" not in before["Spec"]["CAConfig"]
-    wish = before["Spec"] | {"CAConfig": before["Spec"]["CAConfig"] | {"ForceRotate": 1}}
+    body = before["Spec"] | {"CAConfig": before["Spec"]["CAConfig"] | {"ForceRotate": 1}}
     path = f"/swarm/update?version={before['Version']['Index']}"
-    assert (await ask(api, "POST", path, wish)).status == 200
+    assert (await ask(api, "POST", path, body)).status == 200
     seen = []
     for _ in range(4):
         swarm, [node] = await get(api, "/swarm"), await get(api, "/nodes")
-        assert swarm["Spec"] == wish
+        assert swarm["Spec"] == body
         wanted, held = swarm["TLSInfo"], node["Description"]["TLSInfo"]
         trusts_old = held.get("TrustRoot") == root.cert
         seen.append((swarm["RootRotationInProgress"], trusts_old, held == wanted))
         step(backend)
-    # Before anything; when the new CA may certify; once it is the only one; when the node knows.
+    # The stages: begun; the new CA issues; the new CA is the only root; the node trusts it.
     assert seen == [
         (True, True, False),
         (True, True, False),
@@ -286,13 +286,11 @@ async def test_the_stock_client_can_follow_a_rotation_of_the_ca(api, backend):
         (False, False, True),
     ]
     path = f"/swarm/update?version={(await get(api, '/swarm'))['Version']['Index']}"
-    assert (await ask(api, "POST", path, wish)).status == 200
+    assert (await ask(api, "POST", path, body)).status == 200
     assert not (await get(api, "/swarm"))["RootRotationInProgress"], "the same wish is no new one"
 
 
 async def test_autolock_is_turned_on_its_key_replaced_and_turned_off(api):
-    """One write each: the settings, and what the managers follow."""
-
     async def change(*, on: bool, rotate: bool = False) -> str:
         now = await get(api, "/swarm")
         spec = {**now["Spec"], "EncryptionConfig": {"AutoLockManagers": on}}
@@ -322,8 +320,8 @@ async def test_a_swarm_can_begin_locked(api, backend, body):
     assert (await get(api, "/swarm/unlockkey"))["UnlockKey"].startswith("SWMKEY-1-")
 
 
-async def test_a_locked_manager_says_how_to_go_on(api, backend):
-    """In Docker's words, whatever is asked of the swarm; the engine's own things still work."""
+async def test_a_locked_manager_refuses_with_advice_until_it_is_unlocked(api, backend):
+    """Every swarm route answers with Docker's message."""
     backend.become(LocalState(state="locked", error=messages.LOCKED))
     for path in ("/swarm", "/swarm/unlockkey", "/nodes", "/services", "/tasks", "/secrets"):
         reply = await ask(api, "GET", path)
@@ -374,29 +372,33 @@ async def test_node_update_replaces_labels_and_availability(api, backend):
     assert stale.message == "rpc error: code = Unknown desc = update out of sequence"
 
 
-def follow(backend: FakeBackend, monkeypatch: pytest.MonkeyPatch, note: Callable[[], None]) -> None:
-    """Have managers note something now, and again just before the next write."""
+def write_concurrently(
+    backend: FakeBackend, monkeypatch: pytest.MonkeyPatch, write_status: Callable[[], None]
+) -> None:
+    """Make a status write now, and again just before the next proposal."""
     propose = backend.propose
 
     async def late(*commands: AnyCommand) -> None:
         monkeypatch.setattr(backend, "propose", propose)
-        note()
+        write_status()
         await propose(*commands)
 
-    note()
+    write_status()
     monkeypatch.setattr(backend, "propose", late)
 
 
-async def test_what_managers_note_of_a_node_fails_no_change_of_it(api, backend, monkeypatch):
-    """Neither before the change arrives, nor between its check and its writing."""
+async def test_a_status_change_of_a_node_does_not_conflict_with_its_update(
+    api, backend, monkeypatch
+):
+    """Neither before the request arrives, nor between its check and its commit."""
     node = backend.add_node("worker1")
     states = itertools.cycle([NodeState.DOWN, NodeState.READY])
 
-    def note() -> None:
+    def write_status() -> None:
         status = replace(node.status, state=next(states))
         backend.apply(ChangeNodes(changes=(NodeChange(id=node.id, status=status),)))
 
-    follow(backend, monkeypatch, note)
+    write_concurrently(backend, monkeypatch, write_status)
     path = f"/nodes/worker1/update?version={node.version}"
     body = {"Labels": {"a": "b"}, "Role": "worker", "Availability": "drain"}
     assert (await ask(api, "POST", path, body)).status == 200
@@ -404,22 +406,24 @@ async def test_what_managers_note_of_a_node_fails_no_change_of_it(api, backend, 
     assert (after["Spec"], after["Status"]["State"]) == (body, "ready")
     again = await ask(api, "POST", path, body | {"Labels": {}})
     assert (again.status, again.message) == (500, OutOfSequence().message)
-    follow(backend, monkeypatch, note)
+    write_concurrently(backend, monkeypatch, write_status)
     assert (await ask(api, "DELETE", "/nodes/worker1?force=1")).status == 200
 
 
-async def test_what_managers_note_of_the_cluster_fails_no_change_of_it(api, backend, monkeypatch):
-    """A rotation of the CA goes on, and a client of the API comes, while settings are changed."""
+async def test_an_internal_write_of_the_cluster_does_not_conflict_with_its_update(
+    api, backend, monkeypatch
+):
+    """Here an API client is added while the settings are changed."""
     before = await get(api, "/swarm")
     client = ApiClient(name="ci", serial="f", created_at=START, expires_at=START)
 
-    def note() -> None:
+    def write_status() -> None:
         cluster = backend.store.cluster
         assert cluster is not None
         changed = replace(cluster, api_clients=(*cluster.api_clients, client))
         backend.apply(PutCluster(cluster=changed, expect=cluster.version))
 
-    follow(backend, monkeypatch, note)
+    write_concurrently(backend, monkeypatch, write_status)
     path = f"/swarm/update?version={before['Version']['Index']}"
     changed = {**before["Spec"], "Orchestration": {"TaskHistoryRetentionLimit": 2}}
     assert (await ask(api, "POST", path, changed)).status == 200
@@ -429,13 +433,13 @@ async def test_what_managers_note_of_the_cluster_fails_no_change_of_it(api, back
     assert (again.status, again.message) == (500, OutOfSequence().message)
 
 
-async def test_a_changed_role_goes_to_the_daemon(api, backend):
+async def test_a_role_change_is_committed_with_the_rest_of_the_node_spec(api, backend):
     node = backend.add_node("worker1")
     body = {"Labels": {"x": "y"}, "Role": "manager", "Availability": "active"}
     before = backend.store.index
     reply = await ask(api, "POST", f"/nodes/worker1/update?version={node.version}", body)
     assert reply.status == 200
-    assert backend.store.index == before + 1  # all or nothing: nobody's update gets between
+    assert backend.store.index == before + 1  # one atomic entry
     after = await get(api, "/nodes/worker1")
     assert after["Spec"] == body
     assert after["ManagerStatus"]["Reachability"] == "reachable"
@@ -456,7 +460,7 @@ async def test_an_incomplete_change_of_role_is_an_error_also_when_it_is_repeated
         assert reply.status == status
 
 
-async def test_another_manager_is_asked_to_lead_and_a_worker_is_not(api, backend):
+async def test_leadership_can_be_transferred_to_a_manager_but_not_to_a_worker(api, backend):
     backend.add_node("worker1")
     refused = await ask(api, "POST", "/swarmlet/nodes/worker1/lead")
     assert (refused.status, backend.led_by) == (400, "")
@@ -468,7 +472,7 @@ async def test_another_manager_is_asked_to_lead_and_a_worker_is_not(api, backend
     assert backend.barriers == 2  # the second one waits until this manager knows the new leader
 
 
-async def test_refusals_of_the_daemon_come_through(api, backend):
+async def test_refused_demotions_and_removals_reach_the_client_in_dockers_words(api, backend):
     own = backend.local_state().node_id
     version = (await get(api, f"/nodes/{own}"))["Version"]["Index"]
     body = {"Role": "worker", "Availability": "active"}
@@ -498,14 +502,14 @@ async def test_a_node_needs_a_role_and_an_availability(api, body):
     assert reply.message.startswith("invalid ")
 
 
-async def test_node_filters(api, backend):
+async def test_nodes_are_filtered_by_name_role_membership_label_and_id(api, backend):
     node = backend.add_node("worker1")
     body = {"Labels": {"zone": "a"}, "Role": "worker", "Availability": "active"}
     await ask(api, "POST", f"/nodes/worker1/update?version={node.version}", body)
 
     async def names(**filters: Json) -> list[str]:
-        found = await get(api, "/nodes", **filters)
-        return sorted(n["Description"]["Hostname"] for n in found)
+        stored = await get(api, "/nodes", **filters)
+        return sorted(n["Description"]["Hostname"] for n in stored)
 
     assert await names() == ["n1", "worker1"]
     assert await names(name=["work"]) == ["worker1"]
@@ -535,7 +539,7 @@ async def test_a_service_is_created_as_asked(api, backend):
 
 
 async def test_a_service_without_a_name_gets_one(api, backend, monkeypatch):
-    """The stock client leaves that to the daemon; a name that is taken is not given again."""
+    """The Docker CLI leaves naming to the daemon; a name in use gets a suffix."""
     monkeypatch.setattr("swarmlet.api.routes.services.generate_name", lambda _: "calm_otter")
     ids = [await create(api, spec(Name="")) for _ in range(2)]
     names = {s.id: s.spec.name for s in backend.store.services()}
@@ -564,18 +568,18 @@ async def test_null_in_a_list_of_texts_is_an_empty_one(api, backend):
     assert service(backend).spec.task_template.container.args == ("echo", "")
 
 
-async def test_words_of_ports_are_taken_as_swarm_takes_them(api, backend):
-    """Docker's client passes on what stack files say: ``protocol: UDP``, ``mode: overlay``."""
+async def test_port_protocol_and_mode_are_normalised_as_in_swarm(api, backend):
+    """The Docker CLI passes on stack file values such as ``protocol: UDP``, ``mode: overlay``."""
     port = {"TargetPort": 80, "Protocol": "UDP", "PublishMode": "overlay"}
     await create(api, spec(EndpointSpec={"Mode": "VIP", "Ports": [port]}))
     endpoint = service(backend).spec.endpoint_spec
     assert endpoint is not None
     assert endpoint.mode == "vip"
-    assert [(one.protocol, one.publish_mode) for one in endpoint.ports] == [("udp", "ingress")]
+    assert [(item.protocol, item.publish_mode) for item in endpoint.ports] == [("udp", "ingress")]
 
 
-async def test_a_preference_that_no_node_knows_is_taken_with_a_warning(api):
-    """As Docker takes it; docker-py's tests ask for one."""
+async def test_an_unknown_spread_descriptor_is_accepted_with_a_warning(api):
+    """Docker accepts it too, and docker-py's tests use one."""
     over = [{"Spread": {"SpreadDescriptor": key}} for key in ("org.example", "node.labels.zone")]
     body = spec(TaskTemplate={**template(), "Placement": {"Preferences": over}})
     reply = await ask(api, "POST", "/services/create", body)
@@ -602,7 +606,7 @@ async def test_names_that_differ_only_in_letter_case_are_the_same(api, path, bod
     assert "Abc already exists" in refused.message
 
 
-async def test_processes_cannot_be_reserved(api):
+async def test_a_pids_reservation_is_warned_of(api):
     reserved = {**template(), "Resources": {"Reservations": {"Pids": 5}}}
     created = await ask(api, "POST", "/services/create", spec(TaskTemplate=reserved))
     assert isinstance(created.json, dict)
@@ -661,7 +665,7 @@ async def test_all_problems_come_in_one_message(api):
         ),
     ],
 )
-async def test_wrong_json_is_refused_with_the_place(api, body, text):
+async def test_invalid_json_is_refused_with_the_path_of_the_error(api, body, text):
     reply = await ask(api, "POST", "/services/create", body)
     assert reply.status == 400, reply.body
     assert text in reply.message
@@ -672,7 +676,7 @@ async def test_a_body_beyond_bounds_is_refused(api):
     assert reply.status == 413
 
 
-async def test_how_to_update_is_kept_as_it_was_said(api):
+async def test_update_and_rollback_config_are_returned_as_given(api):
     config = {
         "Parallelism": 4,
         "Delay": 1,
@@ -691,7 +695,7 @@ async def test_how_to_update_is_kept_as_it_was_said(api):
 
 
 @pytest.mark.parametrize("ratio", [0, 1])
-async def test_numbers_are_written_as_go_does(api, ratio):
+async def test_whole_floats_are_encoded_without_a_fraction_as_in_go(api, ratio):
     """``docker inspect`` prints the answer as it comes."""
     body = spec(UpdateConfig={"Parallelism": 1, "MaxFailureRatio": ratio})
     assert (await ask(api, "POST", "/services/create", body)).status == 201
@@ -700,20 +704,20 @@ async def test_numbers_are_written_as_go_does(api, ratio):
         assert f'"MaxFailureRatio":{ratio},'.encode() in reply.body
 
 
-async def test_what_nothing_was_given_for_is_not_shown(api):
+async def test_an_empty_endpoint_spec_shows_an_empty_endpoint(api):
     """The stock client sends an empty EndpointSpec."""
     assert (await ask(api, "POST", "/services/create", spec(EndpointSpec={}))).status == 201
     assert (await get(api, "/services/web"))["Endpoint"] == {"Spec": {}}
 
 
-async def test_any_update_goes_on_with_a_paused_one(api, backend):
+async def test_any_update_resumes_a_paused_update(api, backend):
     await create(api)
     backend.works = False
     await update(api, "web", spec(TaskTemplate=template(Env=["A=b"])))
-    found = service(backend)
-    assert found.update_status is not None
-    stopped = replace(found.update_status, state=UpdateState.PAUSED, message="update paused")
-    backend.apply(SetUpdateStatus(id=found.id, expect=found.version, update_status=stopped))
+    stored = service(backend)
+    assert stored.update_status is not None
+    stopped = replace(stored.update_status, state=UpdateState.PAUSED, message="update paused")
+    backend.apply(SetUpdateStatus(id=stored.id, expect=stored.version, update_status=stopped))
     shown = await get(api, "/services/web")
     assert shown["UpdateStatus"]["State"] == "paused"
     assert "CompletedAt" not in shown["UpdateStatus"]
@@ -722,8 +726,8 @@ async def test_any_update_goes_on_with_a_paused_one(api, backend):
     assert (status["State"], status["Message"]) == ("updating", "update in progress")
 
 
-async def test_a_task_is_up_to_date_when_it_is_what_would_be_made_now(api, backend):
-    """After a change and back, though its version is another."""
+async def test_a_task_is_up_to_date_if_its_spec_equals_the_current_one(api, backend):
+    """Also after a change and its reversal, although the spec version differs."""
     await create(api)
     backend.works = False
     await update(api, "web", spec(TaskTemplate=template(Env=["A=b"])))
@@ -734,7 +738,7 @@ async def test_a_task_is_up_to_date_when_it_is_what_would_be_made_now(api, backe
 
 
 async def test_a_restart_policy_shows_its_attempts_and_keeps_tasks_when_sent_back(api, backend):
-    """``docker stack deploy`` names them only if the file does; a Swarm always shows them."""
+    """``docker stack deploy`` sends MaxAttempts only if the file has it; Swarm always shows it."""
     await create(api, spec(TaskTemplate=template() | {"RestartPolicy": {"Condition": "any"}}))
     tasks = {t.id for t in backend.store.tasks()}
     shown = (await get(api, "/services/web"))["Spec"]
@@ -743,7 +747,7 @@ async def test_a_restart_policy_shows_its_attempts_and_keeps_tasks_when_sent_bac
     assert {t.id for t in backend.store.tasks()} == tasks
 
 
-async def test_insert_defaults_shows_what_is_left_open(api):
+async def test_insert_defaults_fills_in_unset_fields(api):
     await create(api)
     plain = (await get(api, "/services/web"))["Spec"]
     assert "UpdateConfig" not in plain
@@ -758,7 +762,7 @@ async def test_insert_defaults_shows_what_is_left_open(api):
     assert full["Spec"]["EndpointSpec"] == {"Mode": "vip"}
 
 
-async def test_what_the_stock_client_reads_and_sends_back_restarts_nothing(api, backend):
+async def test_sending_back_an_inspected_spec_restarts_no_task(api, backend):
     await create(api)
     tasks = {t.id for t in backend.store.tasks()}
     shown = (await get(api, "/services/web"))["Spec"]
@@ -782,8 +786,10 @@ async def test_what_the_stock_client_reads_and_sends_back_restarts_nothing(api, 
         ),
     ],
 )
-async def test_what_no_typed_client_can_read_is_refused_and_not_shown(api, backend, part, text):
-    """One that an older release accepted must not cost a client its whole list."""
+async def test_values_that_typed_clients_cannot_decode_are_refused_and_hidden(
+    api, backend, part, text
+):
+    """A value that an older version stored must not break a client's whole list."""
     refused = await ask(api, "POST", "/services/create", spec(TaskTemplate=template(**part)))
     assert refused.status == 400
     assert text in refused.message
@@ -816,18 +822,17 @@ async def test_scaling_replaces_no_task(api, backend):
     assert service(backend).update_status is None
 
 
-async def test_how_a_service_stands_is_told_to_who_asks(api):
-    """Docker's clients do not, and see what they know."""
+async def test_service_health_is_included_only_on_request(api):
     await create(api, spec(Mode={"Replicated": {"Replicas": 2}}))
     assert "Health" not in await get(api, "/services/web")
     shown = (await ask(api, "GET", "/services/web?health=true")).json
     assert isinstance(shown, dict)
-    told = shown["Health"]
-    assert (told["State"], told["RunningTasks"], told["DesiredTasks"]) == ("running", 2, 2)
-    assert told["Reasons"] == []
+    health = shown["Health"]
+    assert (health["State"], health["RunningTasks"], health["DesiredTasks"]) == ("running", 2, 2)
+    assert health["Reasons"] == []
 
 
-async def test_an_update_is_underway_before_it_is_answered(api, backend):
+async def test_the_update_status_is_set_before_the_update_call_returns(api, backend):
     await create(api)
     backend.works = False
     await update(api, "web", spec(TaskTemplate=template(Env=["A=b"])))
@@ -853,11 +858,11 @@ async def test_rollback_exchanges_the_specs(api, backend):
     await update(api, "web", spec(TaskTemplate=template(Env=["A=b"])), X_Registry_Auth="bmV3")
     backend.works = False
     assert (await update(api, "web", {}, "&rollback=previous")).status == 200
-    found = service(backend)
-    assert found.spec.task_template.container.env == ()
-    assert found.previous_spec is not None
-    assert found.previous_spec.task_template.container.env == ("A=b",)
-    assert (found.registry_auth, found.previous_registry_auth) == ("", "bmV3")
+    stored = service(backend)
+    assert stored.spec.task_template.container.env == ()
+    assert stored.previous_spec is not None
+    assert stored.previous_spec.task_template.container.env == ("A=b",)
+    assert (stored.registry_auth, stored.previous_registry_auth) == ("", "bmV3")
     shown = (await get(api, "/services/web"))["UpdateStatus"]
     assert (shown["State"], shown["Message"]) == (
         "rollback_started",
@@ -880,7 +885,7 @@ async def test_registry_auth_comes_from_the_header_or_a_spec(api, backend):
     assert (await update(api, "web", SPEC, "&registryAuthFrom=moon")).status == 400
 
 
-async def test_what_an_update_may_not_do(api):
+async def test_an_update_cannot_rename_change_mode_or_use_an_old_version(api):
     await create(api)
     rename = await update(api, "web", spec(Name="other"))
     assert (rename.status, rename.message) == (400, "renaming services is not supported")
@@ -891,7 +896,7 @@ async def test_what_an_update_may_not_do(api):
     assert stale.message == "rpc error: code = Unknown desc = update out of sequence"
 
 
-async def test_a_removed_service_takes_its_tasks(api, backend):
+async def test_removing_a_service_removes_its_tasks(api, backend):
     await create(api)
     assert (await ask(api, "DELETE", "/services/web")).status == 200
     assert await get(api, "/services") == []
@@ -912,18 +917,18 @@ async def test_tasks_of_a_removed_service_are_found_by_its_labels_until_they_sto
     assert await get(api, "/tasks", label=["l=1"]) == []
 
 
-async def test_a_list_shows_each_service_as_it_is(api):
-    """Also when the same services, and what they show, were listed before a change."""
+async def test_the_service_list_is_current_after_each_change(api):
+    """The cache of list entries must not outlive a change."""
     await create(api)
     await create(api, spec(Name="api"))
     for labels in ({}, {"new": "1"}):
         await update(api, "web", spec(Labels=labels))
         shown = [await get(api, f"/services/{name}") for name in ("api", "web")]
         for listed in (await get(api, "/services"), await get(api, "/services")):
-            assert sorted(listed, key=lambda one: one["Spec"]["Name"]) == shown
+            assert sorted(listed, key=lambda item: item["Spec"]["Name"]) == shown
         with_status = (await ask(api, "GET", "/services?status=1")).json
         assert isinstance(with_status, list)
-        assert all(one.pop("ServiceStatus") for one in with_status)
+        assert all(item.pop("ServiceStatus") for item in with_status)
         assert with_status == await get(api, "/services")
 
 
@@ -948,7 +953,7 @@ async def test_a_flag_that_is_neither_yes_nor_no_is_refused(api, path, name):
     assert (await get(api, "/swarm"))["Version"]["Index"] == version
 
 
-async def test_service_filters(api):
+async def test_services_are_filtered_by_name_mode_label_and_runtime(api):
     await create(api)
     await create(api, spec(Name="api", Labels={}, Mode={"Global": {}}))
 
@@ -983,7 +988,7 @@ async def test_wrong_filters_are_refused(api, path, filters):
 # --- tasks ---
 
 
-async def test_a_task_is_restarted_once(api, backend):
+async def test_restarting_a_task_stops_it_and_cannot_be_repeated(api, backend):
     service_id = await create(api)
     task = next(iter(backend.store.tasks_of_service(service_id)))
     path = f"/swarmlet/tasks/{task.id}/restart"
@@ -1039,8 +1044,8 @@ async def test_a_stale_read_is_answered_at_once_and_says_so(api, backend):
     assert backend.barriers == 0
 
 
-async def test_a_manager_with_an_error_says_it_with_its_answers(api, backend):
-    """A list looks the same whether or not there is a second cluster."""
+async def test_a_managers_error_is_sent_in_a_response_header(api, backend):
+    """Otherwise a list would not reveal a split cluster."""
     assert "swarmlet-error" not in (await ask(api, "GET", "/nodes")).headers
     backend.become(replace(backend.local_state(), error="two\nclusters"))
     assert (await ask(api, "GET", "/nodes")).headers["swarmlet-error"] == "two clusters"
@@ -1063,7 +1068,7 @@ async def test_a_read_waits_for_writes_made_elsewhere(api, backend, path):
 async def test_a_read_does_not_wait_long_for_a_leader_or_a_replica(
     api, backend, path, why, monkeypatch
 ):
-    """What is known is told, and marked with the reason; a write begins with no such look."""
+    """A read returns the local state marked as stale; a write fails."""
     await create(api)
     waits: list[float] = []
 
@@ -1080,7 +1085,7 @@ async def test_a_read_does_not_wait_long_for_a_leader_or_a_replica(
     assert waits == [READ_BARRIER_TIMEOUT, 2.0]
 
 
-async def test_a_quorum_that_goes_during_a_read_leaves_a_marked_answer(api, backend):
+async def test_a_read_during_quorum_loss_is_marked_stale(api, backend):
     await create(api)
     backend.quorum = False  # and nobody has noticed yet
     reply = await ask(api, "GET", "/services/web")
@@ -1089,7 +1094,7 @@ async def test_a_quorum_that_goes_during_a_read_leaves_a_marked_answer(api, back
     assert (await ask(api, "DELETE", "/services/web")).status == 503
 
 
-async def test_a_label_change_leaves_a_running_update_to_its_end(api, backend):
+async def test_a_label_change_does_not_end_a_running_update(api, backend):
     await create(api)
     backend.works = False
     changed = spec(TaskTemplate=template(Env=["A=b"]))
@@ -1131,7 +1136,7 @@ async def test_a_node_that_is_down_is_shown_so(api, backend):
     }
 
 
-async def test_values_that_the_decoder_passes_over_are_warned_of(api):
+async def test_unknown_fields_and_values_of_a_spec_are_warned_of(api):
     container = {"image": "x", "Labels": {"own": "key"}, "Privileged": True, "Devices": []}
     ports = [{"TargetPort": 80, "PublishMode": "Host"}, {"TargetPort": 81, "PublishMode": "hots"}]
     body = {"TaskTemplate": {"ContainerSpec": container}, "EndpointSpec": {"Ports": ports}}

@@ -54,7 +54,7 @@ async def test_ping_says_whether_the_engine_has_experimental_features(api, engin
         (LocalState(state="locked"), "locked"),
     ],
 )
-async def test_ping_says_what_part_the_node_has(api, backend, local, word):
+async def test_ping_reports_the_nodes_swarm_state_and_role(api, backend, local, word):
     backend.become(local)
     assert (await ask(api, "GET", "/_ping")).headers["swarm"] == word
 
@@ -79,15 +79,15 @@ async def test_versions_out_of_range_are_refused(api, version, text):
         assert (reply.status, reply.message) == (400, text)
 
 
-async def test_tools_that_ask_in_an_old_version_are_answered(api, engine):
-    """Traefik's Swarm provider, up to 3.5, in 1.24; the engine is asked in what it speaks."""
+async def test_the_oldest_supported_api_version_works(api, engine):
+    """Traefik's Swarm provider, up to 3.5, uses API 1.24."""
     for path in ("/services", "/version", "/tasks?filters={}"):
         assert (await ask(api, "GET", f"/v1.24{path}")).status == 200
     await ask(api, "GET", "/v1.24/images/json")
     assert engine.visits[-1].target == "/v1.24/images/json"
 
 
-async def test_version_is_the_engines_with_our_range_and_component(api):
+async def test_version_adds_swarmlets_api_range_and_component_to_the_engines(api):
     body = (await ask(api, "GET", "/v1.45/version")).json
     assert isinstance(body, dict)
     assert (body["ApiVersion"], body["MinAPIVersion"]) == ("1.55", "1.24")
@@ -96,7 +96,7 @@ async def test_version_is_the_engines_with_our_range_and_component(api):
     assert body["Components"][0]["Details"]["ApiVersion"] == "1.55"
 
 
-async def test_info_is_the_engines_with_our_swarm(api, backend):
+async def test_info_adds_the_swarm_section_to_the_engines(api, backend):
     body = (await ask(api, "GET", "/info")).json
     assert isinstance(body, dict)
     assert (body["ID"], body["Containers"]) == ("ENGINE", 3)
@@ -107,7 +107,7 @@ async def test_info_is_the_engines_with_our_swarm(api, backend):
     assert "JoinTokens" not in swarm["Cluster"]
 
 
-async def test_info_of_a_node_in_no_swarm(api, backend):
+async def test_info_shows_an_inactive_swarm_outside_a_cluster(api, backend):
     backend.become(LocalState(state="inactive"))
     body = (await ask(api, "GET", "/info")).json
     assert isinstance(body, dict)
@@ -121,7 +121,7 @@ async def test_info_of_a_node_in_no_swarm(api, backend):
     }
 
 
-async def test_our_part_answers_without_an_engine(tmp_path):
+async def test_ping_version_and_info_work_without_an_engine(tmp_path):
     api = Api(FakeBackend(), EngineHttpClient(unix_connector(tmp_path / "none.sock")))
     assert (await ask(api, "GET", "/_ping")).status == 200
     assert (await ask(api, "GET", "/nodes")).status == 200
@@ -133,8 +133,7 @@ async def test_our_part_answers_without_an_engine(tmp_path):
     assert "Docker Engine" in info.json["Warnings"][0]
 
 
-async def test_every_answer_of_ours_says_which_node_gives_it(api, backend):
-    """Without asking the engine, and not at all outside of a cluster."""
+async def test_responses_carry_the_node_id_while_in_a_cluster(api, backend):
     for path in ("/nodes", "/nodes/nope", "/_ping"):
         headers = (await ask(api, "GET", path)).headers
         assert headers["swarmlet-node"] == backend.local_state().node_id
@@ -144,7 +143,7 @@ async def test_every_answer_of_ours_says_which_node_gives_it(api, backend):
 
 @pytest.mark.parametrize("path", ["/_ping", "/version", "/info"])
 async def test_an_engine_that_hangs_is_given_up_soon(api, engine, path, autojump_clock):
-    """It takes connections and says nothing, not even to a ping; a slow one answers pings."""
+    """It accepts connections but never answers, not even pings; a merely slow engine does."""
 
     async def hang(_: Visit) -> None:
         await trio.sleep_forever()
@@ -155,7 +154,7 @@ async def test_an_engine_that_hangs_is_given_up_soon(api, engine, path, autojump
     assert trio.current_time() - began < 3
 
 
-async def test_an_engine_with_much_to_tell_is_waited_for(api, engine, autojump_clock):
+async def test_a_slow_engine_that_answers_pings_is_waited_for(api, engine, autojump_clock):
     async def slow(visit: Visit) -> None:
         await trio.sleep(8)
         await visit.answer(200, b'{"Containers": 5000}')
@@ -179,12 +178,12 @@ async def test_an_engine_that_fails_is_quoted_with_its_status(api, engine):
     ("method", "path"),
     [("PUT", "/nodes"), ("GET", "/swarm/x"), ("POST", "/services"), ("DELETE", "/tasks/x")],
 )
-async def test_what_the_engine_api_does_not_have_is_not_found(api, method, path):
+async def test_an_unknown_swarm_route_is_not_found(api, method, path):
     reply = await ask(api, method, path)
     assert (reply.status, reply.message) == (404, "page not found")
 
 
-async def test_an_error_that_a_nursery_wrapped_is_told_like_any_other(api, backend, monkeypatch):
+async def test_an_error_in_an_exception_group_becomes_an_error_response(api, backend, monkeypatch):
     async def barrier(**_: float) -> None:
         async with trio.open_nursery():
             raise Unavailable("not now")
@@ -194,8 +193,8 @@ async def test_an_error_that_a_nursery_wrapped_is_told_like_any_other(api, backe
     assert (reply.status, reply.message) == (503, "not now")
 
 
-async def test_an_answer_that_is_cancelled_has_nobody_left_to_fail_for():
-    """A server that drains must not end with the reason why a client was cut off."""
+async def test_cancellation_wins_over_the_error_of_a_truncated_response():
+    """A draining server must not fail with the error of a cancelled response."""
     with trio.CancelScope() as scope, unwrap_errors():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.sleep_forever)

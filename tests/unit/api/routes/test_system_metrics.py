@@ -1,4 +1,4 @@
-"""Metrics, as Prometheus reads them, and what ``examples/`` makes of them."""
+"""Metrics in Prometheus's format, and their use in ``examples/``."""
 
 import re
 import sys
@@ -39,7 +39,7 @@ def samples(text: bytes) -> dict[tuple[str, ...], float]:
     }
 
 
-async def test_a_daemon_shows_what_its_parts_count(api, backend):
+async def test_metrics_include_the_samples_of_the_daemon_the_api_and_the_process(api, backend):
     backend.measured = [
         MetricSample(metrics.TASK_CPU, 1.5, ("web", "web.1")),
         MetricSample(metrics.TASK_CPU, 2.5, ("web", "web.2")),
@@ -49,16 +49,16 @@ async def test_a_daemon_shows_what_its_parts_count(api, backend):
     reply = await ask(api, "GET", "/swarmlet/metrics")
     assert reply.status == 200
     assert reply.headers["content-type"].startswith("text/plain")
-    found = samples(reply.body)
-    assert found["swarmlet_task_cpu_seconds_total", "web", "web.2"] == 2.5
-    assert found["swarmlet_raft_leads",] == 1
-    assert found["swarmlet_api_requests_total",] == 2
-    assert found["swarmlet_api_answer_seconds_count", "nodes"] == 1
-    assert found["process_resident_memory_bytes",] > 0
+    values = samples(reply.body)
+    assert values["swarmlet_task_cpu_seconds_total", "web", "web.2"] == 2.5
+    assert values["swarmlet_raft_leads",] == 1
+    assert values["swarmlet_api_requests_total",] == 2
+    assert values["swarmlet_api_answer_seconds_count", "nodes"] == 1
+    assert values["process_resident_memory_bytes",] > 0
 
 
-async def test_asking_often_costs_no_more(api, backend, autojump_clock):
-    """Anybody may ask on the port for metrics."""
+async def test_rendered_metrics_are_cached_for_a_second(api, backend, autojump_clock):
+    """The metrics port needs no authentication."""
     backend.measured = [MetricSample(metrics.RAFT_TERM, 1)]
     first = await api.metrics.render()
     backend.measured = [MetricSample(metrics.RAFT_TERM, 2)]
@@ -67,21 +67,20 @@ async def test_asking_often_costs_no_more(api, backend, autojump_clock):
     assert samples(await api.metrics.render())["swarmlet_raft_term",] == 2
 
 
-async def test_workers_show_theirs(api, backend):
+async def test_a_worker_serves_metrics(api, backend):
     backend.become(msgspec.structs.replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/swarmlet/metrics")).status == 200
 
 
-async def test_the_port_for_metrics_has_nothing_else(api):
-    """Anybody may ask there."""
+async def test_the_metrics_port_serves_no_other_route(api):
+    """The metrics port needs no authentication."""
     async with connected(HttpServer(api.metrics)) as client:
         assert b"swarmlet_api_connections 0.0" in (await client.ask("GET", "/metrics")).body
         for method, path in (("GET", "/nodes"), ("POST", "/metrics"), ("GET", "/swarmlet/board")):
             assert (await client.ask(method, path)).status == 404
 
 
-def test_names_are_as_prometheus_wants_them():
-    """Base units, and a total only where a value never falls."""
+def test_metric_names_and_help_texts_follow_the_conventions():
     for name, metric in KNOWN.items():
         assert re.fullmatch(r"swarmlet_[a-z_]+", name)
         assert metric.help.endswith(".")
@@ -90,7 +89,7 @@ def test_names_are_as_prometheus_wants_them():
 @pytest.mark.parametrize("file", ["dashboard.json", "alerts.yml"])
 def test_examples_name_metrics_that_exist(file):
     text = (EXAMPLES / file).read_text()
-    yaml.safe_load(text)  # of which JSON is a part
+    yaml.safe_load(text)  # JSON is valid YAML
     named = set(re.findall(r"\bswarmlet_[a-z_]+", text))
     known = set(KNOWN) | {f"{name}_{part}" for name in KNOWN for part in ("bucket", "sum", "count")}
     assert named
