@@ -182,10 +182,10 @@ class FakeBackend:
 
     def __init__(self, *, active: bool = True, works: bool = False) -> None:
         self.store = Store()
-        self.told = EventLog()
-        self.done = OwnEventFilter()
+        self.cluster_events = EventLog()
+        self.own_event_filter = OwnEventFilter()
         self.used = FakeUsage()
-        self.measured: list[MetricSample] = []
+        self.samples: list[MetricSample] = []
         self._watches: set[Watch] = set()
         self.quorum = True
         self.behind = ""
@@ -196,7 +196,7 @@ class FakeBackend:
         self.joined: JoinRequest | None = None
         self.restored: RestoreRequest | None = None
         # The number of coming writes that a concurrent write of the cluster object precedes.
-        self.rivals = 0
+        self.conflicts = 0
         self.rotated: list[tuple[bool, bool]] = []
         # The target of the last leadership transfer.
         self.led_by = ""
@@ -286,7 +286,7 @@ class FakeBackend:
         for watch in self._watches:
             watch.notify(change)
         for before, after in self.store.take_written():
-            self.told.publish(events.object_event(before, after, batch.at))
+            self.cluster_events.publish(events.object_event(before, after, batch.at))
         for outcome in outcomes:
             if outcome is not None:
                 raise_refusal(outcome)
@@ -366,13 +366,13 @@ class FakeBackend:
         return RaftStatus(leader=self._local.node_id, term=3, commit=self.store.index)
 
     def event_log(self) -> EventLog | None:
-        return self.told if self._local.role is Role.MANAGER else None
+        return self.cluster_events if self._local.role is Role.MANAGER else None
 
     async def metric_samples(self) -> list[MetricSample]:
-        return self.measured
+        return self.samples
 
     def own_events(self) -> OwnEventFilter:
-        return self.done
+        return self.own_event_filter
 
     def live_tasks(self) -> set[str]:
         own = self.store.tasks_on_node(self._local.node_id)
@@ -385,8 +385,8 @@ class FakeBackend:
 
     async def propose(self, *commands: AnyCommand) -> None:
         self._need_quorum()
-        if self.rivals and self.store.cluster is not None:
-            self.rivals -= 1
+        if self.conflicts and self.store.cluster is not None:
+            self.conflicts -= 1
             self.apply(PutCluster(cluster=self.store.cluster, expect=self.store.cluster.version))
         self.apply(*commands)
         if self.works:

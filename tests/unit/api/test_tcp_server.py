@@ -162,11 +162,11 @@ async def test_a_manager_that_is_frozen_or_gone_is_passed_over(rig, monkeypatch)
 
 async def test_creating_and_revoking_clients_retries_on_conflict(rig):
     """These requests name no cluster version, so concurrent writes are no conflict."""
-    rig.backend.rivals = 4
+    rig.backend.conflicts = 4
     certs = await rig.enroll("laptop")
-    assert rig.backend.rivals == 0
+    assert rig.backend.conflicts == 0
     assert await rig.call(certs, "GET", "/nodes")
-    rig.backend.rivals = 4
+    rig.backend.conflicts = 4
     await rig.call(certs, "DELETE", "/swarmlet/clients/laptop")
     cluster = rig.backend.store.cluster
     assert cluster is not None

@@ -204,13 +204,13 @@ async def test_a_workers_event_stream_ends_with_its_engine(client, source):
 async def test_a_client_that_falls_behind_the_event_log_is_disconnected(client, backend):
     """Nothing is buffered for a slow client; it has to reconnect."""
     for _ in range(EVENTS_KEPT + 1):
-        backend.told.publish(backend.told.page().events[-1])
+        backend.cluster_events.publish(backend.cluster_events.page().events[-1])
     assert await is_cut(client)
 
 
 async def test_the_event_stream_ends_when_the_manager_is_demoted(client, backend):
     backend.become(replace(backend.local_state(), role=Role.WORKER))
-    backend.told.wake()
+    backend.cluster_events.wake()
     assert await is_cut(client)
 
 

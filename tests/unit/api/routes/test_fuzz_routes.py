@@ -358,9 +358,7 @@ class RouteCall(NamedTuple):
 
 
 # The board streams until its client disconnects, so it is left out.
-FINITE = [
-    route for route in CORE_ROUTES + FEATURE_ROUTES if route.pattern != ("swarmlet", "board")
-]
+FINITE = [route for route in CORE_ROUTES + FEATURE_ROUTES if route.pattern != ("swarmlet", "board")]
 
 # POST routes are drawn more often.
 CALLS = st.builds(

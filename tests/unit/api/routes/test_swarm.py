@@ -240,7 +240,7 @@ async def test_the_longest_heartbeat_is_shown_as_it_was_given(api):
 
 async def test_tokens_are_rotated_beside_other_changes(api, backend):
     """A concurrent write of the cluster object does not fail the request."""
-    before, backend.rivals = await get(api, "/swarm"), 4
+    before, backend.conflicts = await get(api, "/swarm"), 4
     path = f"/swarm/update?version={before['Version']['Index']}&rotateWorkerToken=true"
     assert (await ask(api, "POST", path, before["Spec"])).status == 200
     after = await get(api, "/swarm")

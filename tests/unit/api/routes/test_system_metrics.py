@@ -40,7 +40,7 @@ def samples(text: bytes) -> dict[tuple[str, ...], float]:
 
 
 async def test_metrics_include_the_samples_of_the_daemon_the_api_and_the_process(api, backend):
-    backend.measured = [
+    backend.samples = [
         MetricSample(metrics.TASK_CPU, 1.5, ("web", "web.1")),
         MetricSample(metrics.TASK_CPU, 2.5, ("web", "web.2")),
         MetricSample(metrics.RAFT_LEADS, value=True),
@@ -59,9 +59,9 @@ async def test_metrics_include_the_samples_of_the_daemon_the_api_and_the_process
 
 async def test_rendered_metrics_are_cached_for_a_second(api, backend, autojump_clock):
     """The metrics port needs no authentication."""
-    backend.measured = [MetricSample(metrics.RAFT_TERM, 1)]
+    backend.samples = [MetricSample(metrics.RAFT_TERM, 1)]
     first = await api.metrics.render()
-    backend.measured = [MetricSample(metrics.RAFT_TERM, 2)]
+    backend.samples = [MetricSample(metrics.RAFT_TERM, 2)]
     assert await api.metrics.render() == first
     await trio.sleep(METRICS_TTL)
     assert samples(await api.metrics.render())["swarmlet_raft_term",] == 2

@@ -43,7 +43,7 @@ def _run(tmp_path: Path, *args: str, stdin: bytes | None = None) -> tuple[int, b
 def test_output_errors_and_exit_status_are_those_of_the_command(commands, tmp_path):
     done = _run(tmp_path, "web.2", "sh", "-c", "echo out; echo oops >&2; exit 7")
     assert done == (7, b"out\n", b"oops\n")
-    assert commands.wish["Tty"] is False
+    assert commands.config["Tty"] is False
 
 
 def test_task_restart_takes_a_task_and_refuses_a_service_name(api, web, cli):
@@ -118,7 +118,7 @@ def test_exec_on_a_terminal_runs_a_shell_and_forwards_keys_and_resizes(commands,
     user.until(b"20 50\r\n")
     user.type(b"exit 5\n")
     assert user.end() == 5
-    assert commands.wish["ConsoleSize"] == [33, 77]
+    assert commands.config["ConsoleSize"] == [33, 77]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
