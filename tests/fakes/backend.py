@@ -184,7 +184,7 @@ class FakeBackend:
         self.store = Store()
         self.cluster_events = EventLog()
         self.own_event_filter = OwnEventFilter()
-        self.used = FakeUsage()
+        self.usage = FakeUsage()
         self.samples: list[MetricSample] = []
         self._watches: set[Watch] = set()
         self.quorum = True
@@ -204,7 +204,7 @@ class FakeBackend:
         self.node_calls = FakeNodeCalls(self)
         self.checker = FakeChecker()
         #: The node parts of features, by their classes.
-        self.parts = {UsageMonitor: self.used, NetworkChecker: self.checker}
+        self.parts = {UsageMonitor: self.usage, NetworkChecker: self.checker}
         self.live_notes: list[tuple[str, str]] = []
         # The upstream name servers of attached containers, by ID.
         self.nameservers: dict[str, tuple[str, ...]] = {}

@@ -59,7 +59,7 @@ class _BoardStream:
     def __init__(self, call: ApiCall) -> None:
         self._call = call
         self._backend = call.backend
-        self._stale_reason = next(iter(call.doubts), "")
+        self._stale_reason = next(iter(call.stale_reasons), "")
         self._tables = BoardTables()
         self._event_position = 0
         self._raft: RaftStatus | None = None

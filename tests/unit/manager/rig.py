@@ -103,18 +103,18 @@ class Rig:
         self.members = MembershipServer(
             self.replica, self.consensus, self.proposer, probe=_always_reachable, now=now, rng=rng
         )
-        self.ears = LivenessRecorder()
+        self.liveness = LivenessRecorder()
         self.dispatcher = Dispatcher(
             self.replica,
             self.committer,
             now=now,
             barrier=self.proposer.barrier,
             is_reachable=_always_reachable,
-            liveness=self.ears,
+            liveness=self.liveness,
             lineage=self.members.lineage,
         )
 
-    async def found(self) -> RootCa:
+    async def init_cluster(self) -> RootCa:
         """Create the cluster object and this manager's node."""
         root = ca.create_root(NOW)
         digest, rng = ca.digest(root.cert), Random(3)
@@ -193,7 +193,7 @@ class Rig:
         ours, theirs = memory_stream_pair()
         nursery.start_soon(self.dispatcher.serve, ours, node_id, host)
         agent = Agent(Channel(theirs, ManagerMessage, peer="manager"))
-        await agent.say(
+        await agent.send(
             Hello(
                 description=DESCRIPTION,
                 listen_port=2377,
@@ -224,10 +224,10 @@ class Agent:
         self.channel = channel
         self.forwarding: list[ForwardingUpdate] = []
 
-    async def say(self, message: SessionMessage) -> None:
+    async def send(self, message: SessionMessage) -> None:
         await self.channel.send(message)
 
-    async def hear(self) -> ManagerMessage:
+    async def receive(self) -> ManagerMessage:
         """The next message, except forwarding updates, which are collected separately."""
         while isinstance(message := await self.channel.receive(), ForwardingUpdate):
             self.forwarding.append(message)
@@ -235,20 +235,20 @@ class Agent:
 
     async def live(self) -> None:
         """Answer the leader's next ping."""
-        while not isinstance(message := await self.hear(), ProbeRequest):
+        while not isinstance(message := await self.receive(), ProbeRequest):
             pass
-        await self.say(ProbeResponse(seq=message.seq, heard=False))
+        await self.send(ProbeResponse(seq=message.seq, heard=False))
 
     async def acknowledged(self, seq: int) -> None:
         """Wait for a report's acknowledgement, skipping assignments."""
-        while isinstance(message := await self.hear(), Assignments):
+        while isinstance(message := await self.receive(), Assignments):
             pass
         assert message == StatusAck(seq=seq)
 
     async def welcomed(self) -> Assignments:
         """Receive Welcome, and return the full assignment set that follows."""
-        assert isinstance(await self.hear(), Welcome)
-        full = await self.hear()
+        assert isinstance(await self.receive(), Welcome)
+        full = await self.receive()
         assert isinstance(full, Assignments)
         assert full.full
         return full

@@ -34,7 +34,7 @@ def caller(node_id: str) -> RemoteNode:
 async def rig():
     """A manager that leads, workers ``w1`` and ``w2``, and an attachable network ``net``."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     for node_id in ("w1", "w2"):
         await rig.node(node_id, addr="10.0.0.9")
     ipam = Ipam(config=(IpamConfig(subnet="10.9.0.0/24"),))

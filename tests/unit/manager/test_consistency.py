@@ -83,7 +83,7 @@ async def others(monkeypatch):
     monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
     others = Others()
     rig = others.rig = Rig(others)
-    await rig.found()
+    await rig.init_cluster()
     for node_id in ("m2", "m3"):
         await rig.node(node_id, role=Role.MANAGER, addr=f"{node_id}:2377")
         await rig.consensus.add_member(node_id)

@@ -57,7 +57,7 @@ from tests.unit.net.clusters import keys
 async def rig():
     """A leader, and a node ``w1`` that has not connected yet."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("w1")
     return rig
 
@@ -84,16 +84,16 @@ async def test_task_changes_are_sent_incrementally(rig, autojump_clock):
     """A new task, a changed desired state and a deleted task each arrive once."""
     async with rig.welcomed() as agent:
         await rig.task("t1", "w1")
-        first = await agent.hear()
+        first = await agent.receive()
         assert isinstance(first, Assignments)
         assert [(t.task_id, t.desired) for t in first.tasks] == [("t1", TaskState.RUNNING)]
         stop = TaskChange(id="t1", desired=TaskState.SHUTDOWN)
         await rig.proposer.propose(ChangeTasks(changes=(stop,)))
-        second = await agent.hear()
+        second = await agent.receive()
         assert isinstance(second, Assignments)
         assert [t.desired for t in second.tasks] == [TaskState.SHUTDOWN]
         await rig.proposer.propose(DeleteTasks(ids=("t1",)))
-        third = await agent.hear()
+        third = await agent.receive()
         assert isinstance(third, Assignments)
         assert third.gone == ("t1",)
 
@@ -103,7 +103,7 @@ async def test_report_is_acknowledged_only_when_it_is_committed(rig, autojump_cl
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
         running = TaskStatus(state=TaskState.RUNNING, at=NOW)
-        await agent.say(StatusReport(seq=4, statuses=(("t1", running),)))
+        await agent.send(StatusReport(seq=4, statuses=(("t1", running),)))
         await agent.acknowledged(4)
         assert rig.status_of("t1").state is TaskState.RUNNING
 
@@ -113,7 +113,7 @@ async def test_agent_cannot_report_the_task_of_another_node(rig, autojump_clock)
     await rig.task("t1", "m1")
     async with rig.welcomed() as agent:
         failed = TaskStatus(state=TaskState.FAILED, at=NOW)
-        await agent.say(StatusReport(seq=1, statuses=(("t1", failed),)))
+        await agent.send(StatusReport(seq=1, statuses=(("t1", failed),)))
         await agent.acknowledged(1)
         assert rig.status_of("t1").state is TaskState.ASSIGNED
 
@@ -132,7 +132,7 @@ async def test_a_worker_cannot_claim_the_container_of_another_task(rig, autojump
         for seq, claimed in enumerate(("b" * 64, "../" * 20, "a" * 64, "b" * 64), start=1):
             container = ContainerStatus(container_id=claimed)
             status = TaskStatus(state=TaskState.RUNNING, at=NOW, container=container)
-            await agent.say(StatusReport(seq=seq, statuses=(("t1", status),)))
+            await agent.send(StatusReport(seq=seq, statuses=(("t1", status),)))
             await agent.acknowledged(seq)
             assert rig.status_of("t1").container == (own if seq >= 3 else None)
         owner = rig.replica.view.task_by_container("b" * 12)
@@ -175,7 +175,7 @@ async def test_a_node_can_update_its_description(rig, autojump_clock):
     tunnel = TunnelKeys(lanes=("key", ""))
     async with rig.welcomed() as agent:
         before = rig.the_node("w1").status
-        await agent.say(DescriptionUpdate(description=replace(DESCRIPTION, tunnel=tunnel)))
+        await agent.send(DescriptionUpdate(description=replace(DESCRIPTION, tunnel=tunnel)))
         await trio.sleep(1)
         description = rig.the_node("w1").description
         assert description == replace(DESCRIPTION, tunnel=tunnel)
@@ -200,7 +200,7 @@ async def test_a_node_cannot_announce_the_tunnel_key_of_another_node(rig, autoju
             ("w1", own, own),
             ("w2", second, second),
         ):
-            await agents[name].say(
+            await agents[name].send(
                 DescriptionUpdate(description=replace(DESCRIPTION, tunnel=announced))
             )
             await trio.sleep(2)
@@ -215,7 +215,7 @@ async def test_only_the_last_of_many_rapid_descriptions_is_kept(rig, autojump_cl
         before = rig.replica.view.index
         for number in range(100):
             tunnel = TunnelKeys(lanes=(f"key{number}", ""))
-            await agent.say(DescriptionUpdate(description=replace(DESCRIPTION, tunnel=tunnel)))
+            await agent.send(DescriptionUpdate(description=replace(DESCRIPTION, tunnel=tunnel)))
         await trio.sleep(1)
         description = rig.the_node("w1").description
         assert description is not None
@@ -225,27 +225,27 @@ async def test_only_the_last_of_many_rapid_descriptions_is_kept(rig, autojump_cl
 
 async def test_a_node_cannot_fill_the_log_with_its_description(rig, autojump_clock):
     async with rig.welcomed() as agent:
-        await agent.say(
+        await agent.send(
             DescriptionUpdate(description=replace(DESCRIPTION, subnets=("x" * 70_000,)))
         )
         with pytest.raises(ConnectionLost):
-            await agent.hear()
+            await agent.receive()
         assert rig.the_node("w1").description == DESCRIPTION
 
 
 async def test_a_heartbeat_is_recorded_and_answered(rig, autojump_clock):
     async with rig.welcomed() as agent:
-        before = len(rig.ears.nodes)
-        await agent.say(Heartbeat())
-        assert isinstance(await agent.hear(), HeartbeatResponse)
-        assert len(rig.ears.nodes) == before + 1
+        before = len(rig.liveness.nodes)
+        await agent.send(Heartbeat())
+        assert isinstance(await agent.receive(), HeartbeatResponse)
+        assert len(rig.liveness.nodes) == before + 1
 
 
 async def test_unknown_node_is_refused(rig, autojump_clock):
     """A removed node receives a refusal with the reason."""
     async with rig.running() as nursery:
         agent = await rig.agent(nursery, "gone")
-        answer = await agent.hear()
+        answer = await agent.receive()
         assert isinstance(answer, SessionRefused)
         assert answer.code == "node-removed"
 
@@ -256,7 +256,7 @@ async def test_session_of_a_removed_node_ends(rig, autojump_clock):
         node = rig.the_node("w1")
         await rig.proposer.propose(DeleteNode(id="w1", expect=node.version))
         with pytest.raises(ConnectionLost):
-            await agent.hear()
+            await agent.receive()
 
 
 async def test_newer_session_of_a_node_replaces_the_older(rig, autojump_clock):
@@ -266,11 +266,11 @@ async def test_newer_session_of_a_node_replaces_the_older(rig, autojump_clock):
         await old.welcomed()
         new = await rig.agent(nursery)
         await new.welcomed()
-        assert isinstance(await old.hear(), ProbeRequest)  # the leader's ping
+        assert isinstance(await old.receive(), ProbeRequest)  # the leader's ping
         with pytest.raises(ConnectionLost):
-            await old.hear()
-        await new.say(Heartbeat())
-        assert isinstance(await new.hear(), HeartbeatResponse)
+            await old.receive()
+        await new.send(Heartbeat())
+        assert isinstance(await new.receive(), HeartbeatResponse)
 
 
 @pytest.mark.parametrize(
@@ -289,17 +289,17 @@ async def test_of_two_machines_with_one_identity_the_first_keeps_its_session(
         second = await rig.agent(nursery, host="10.0.0.2", instance=instance, resumed=resumed)
         await first.live()
         node, copy, host = (second, first, "10.0.0.1") if wins else (first, second, "10.0.0.2")
-        answer = await copy.hear()
+        answer = await copy.receive()
         assert isinstance(answer, SessionRefused)
         assert answer.code == "identity-in-use"
         assert "swarmlet leave --force" in answer.message
         if wins:
             await node.welcomed()
-        await node.say(Heartbeat())
-        while await node.hear() != HeartbeatResponse():
+        await node.send(Heartbeat())
+        while await node.receive() != HeartbeatResponse():
             pass
         with pytest.raises(ConnectionLost):
-            await copy.hear()
+            await copy.receive()
         status = rig.the_node("w1").status
         assert (status.state, status.message.endswith(f"at {host}")) == (NodeState.READY, True)
 
@@ -309,11 +309,11 @@ async def test_only_a_node_that_leaves_has_its_credentials_cleared(reason, rig, 
     """A CA rotation still waits for nodes that only restart or shut down."""
     credentials = Credentials("root")
     async with rig.welcomed() as agent:
-        await agent.say(
+        await agent.send(
             DescriptionUpdate(description=replace(DESCRIPTION, credentials=credentials))
         )
         await trio.testing.wait_all_tasks_blocked()
-        await agent.say(Goodbye(reason=reason))
+        await agent.send(Goodbye(reason=reason))
         await trio.testing.wait_all_tasks_blocked()
         description = rig.the_node("w1").description
         assert description is not None
@@ -324,9 +324,9 @@ async def test_only_a_node_that_leaves_has_its_credentials_cleared(reason, rig, 
 @pytest.mark.parametrize("reason", GoodbyeReason)
 async def test_the_failure_detector_receives_the_reason_of_a_goodbye(reason, rig, autojump_clock):
     async with rig.welcomed() as agent:
-        await agent.say(Goodbye(reason=reason))
+        await agent.send(Goodbye(reason=reason))
         await trio.testing.wait_all_tasks_blocked()
-        assert rig.ears.goodbyes == [("w1", reason)]
+        assert rig.liveness.goodbyes == [("w1", reason)]
 
 
 async def test_an_unknown_task_state_does_not_block_the_rest_of_a_report(rig, autojump_clock):
@@ -354,11 +354,11 @@ async def test_a_goodbye_is_read_even_after_a_send_has_failed(rig, monkeypatch, 
     monkeypatch.setattr(Fanout, "serve", serve)
     async with rig.running() as nursery:
         agent = await rig.agent(nursery)
-        assert isinstance(await agent.hear(), Welcome)
-        await agent.say(Goodbye(reason=GoodbyeReason.RESTART))
+        assert isinstance(await agent.receive(), Welcome)
+        await agent.send(Goodbye(reason=GoodbyeReason.RESTART))
         hung_up.set()
         await trio.sleep(1)
-        assert rig.ears.goodbyes == [("w1", GoodbyeReason.RESTART)]
+        assert rig.liveness.goodbyes == [("w1", GoodbyeReason.RESTART)]
 
 
 async def test_agents_receive_the_address_of_a_new_manager(rig, autojump_clock):
@@ -368,7 +368,7 @@ async def test_agents_receive_the_address_of_a_new_manager(rig, autojump_clock):
             id="m2", spec=manager.spec, role=manager.role, manager_addr="10.0.0.2:2377"
         )
         await rig.proposer.propose(PutNode(node=changed, expect=0))
-        settings = await agent.hear()
+        settings = await agent.receive()
         assert isinstance(settings, SessionSettings)
         assert [peer.addr for peer in settings.managers] == ["10.0.0.1:2377", "10.0.0.2:2377"]
 
@@ -378,7 +378,7 @@ async def test_an_oversized_status_message_is_truncated(rig, autojump_clock):
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
         failed = TaskStatus(state=TaskState.FAILED, at=NOW, err="x" * 3_000_000)
-        await agent.say(StatusReport(seq=1, statuses=(("t1", failed),)))
+        await agent.send(StatusReport(seq=1, statuses=(("t1", failed),)))
         await agent.acknowledged(1)
         assert rig.status_of("t1").state is TaskState.FAILED
         assert len(rig.status_of("t1").err) <= MAX_TEXT
@@ -390,7 +390,7 @@ async def test_report_of_thousands_of_tasks_is_committed_in_pieces(rig, autojump
     async with rig.welcomed() as agent:
         running = TaskStatus(state=TaskState.RUNNING, at=NOW, message="y" * MAX_TEXT)
         statuses = tuple((f"unknown{n}", running) for n in range(3_000))
-        await agent.say(StatusReport(seq=1, statuses=(*statuses, ("t1", running))))
+        await agent.send(StatusReport(seq=1, statuses=(*statuses, ("t1", running))))
         await agent.acknowledged(1)
         assert rig.status_of("t1").state is TaskState.RUNNING
 
@@ -400,7 +400,7 @@ async def test_a_report_on_unknown_tasks_is_not_written_to_the_log(rig, autojump
     async with rig.welcomed() as agent:
         before = rig.consensus.applied
         running = TaskStatus(state=TaskState.RUNNING, at=NOW)
-        await agent.say(StatusReport(seq=1, statuses=(("x" * 2_000_000, running),)))
+        await agent.send(StatusReport(seq=1, statuses=(("x" * 2_000_000, running),)))
         await agent.acknowledged(1)
         assert rig.consensus.applied == before
 
@@ -439,7 +439,7 @@ async def test_a_promotion_during_the_welcome_is_sent_afterwards(rig, autojump_c
         node = rig.the_node("w1")
         await rig.members.update_node("w1", node.version, replace(node.spec, role=Role.MANAGER))
         await agent.welcomed()
-        settings = await agent.hear()
+        settings = await agent.receive()
         assert isinstance(settings, SessionSettings)
         assert settings.role is Role.MANAGER
 
@@ -456,7 +456,7 @@ async def test_large_assignment_set_comes_in_pieces_that_fit(rig, monkeypatch, a
         assert sorted(named) == ["t1", "t2", "t3", "t4", "t5"]
         arrived = [task.task_id for task in full.tasks]
         while len(arrived) < 5:
-            more = await agent.hear()
+            more = await agent.receive()
             assert isinstance(more, Assignments)
             assert not more.full
             arrived += [task.task_id for task in more.tasks]
@@ -493,10 +493,10 @@ async def test_an_unchanged_status_adds_no_log_entry(rig):
     await rig.task("t1", "w1")
     statuses = (("t1", TaskStatus(state=TaskState.RUNNING, at=NOW)),)
     async with rig.welcomed() as agent:
-        await agent.say(StatusReport(seq=1, statuses=statuses))
+        await agent.send(StatusReport(seq=1, statuses=statuses))
         await agent.acknowledged(1)
         index = rig.replica.view.index
-        await agent.say(StatusReport(seq=2, statuses=statuses))
+        await agent.send(StatusReport(seq=2, statuses=statuses))
         await agent.acknowledged(2)
         assert rig.replica.view.index == index
 
@@ -529,7 +529,7 @@ async def test_many_joins_are_announced_together(other_change, rig, monkeypatch,
     async with rig.running() as nursery:
         agent = await rig.agent(nursery)
         await agent.welcomed()
-        nursery.start_soon(agent.hear)
+        nursery.start_soon(agent.receive)
 
         def announced() -> list[int]:
             return [sum(p.id in joiners for p in update.peers) for update in agent.forwarding[1:]]
@@ -541,7 +541,9 @@ async def test_many_joins_are_announced_together(other_change, rig, monkeypatch,
             await trio.sleep(0.1)
         assert announced() == [1] * fanout.JOIN_BURST
         if other_change:
-            await agent.say(DescriptionUpdate(description=replace(DESCRIPTION, hostname="renamed")))
+            await agent.send(
+                DescriptionUpdate(description=replace(DESCRIPTION, hostname="renamed"))
+            )
         await trio.sleep(0.1 if other_change else 10)
         assert announced()[fanout.JOIN_BURST :] == [len(joiners) - fanout.JOIN_BURST]
 
@@ -554,7 +556,7 @@ async def test_no_probe_comes_before_the_welcome(rig):
         assert "w1" in rig.dispatcher.sessions
         await rig.dispatcher.request_probe("w1", 1, "m1")
         nursery.start_soon(rig.committer.run)
-        assert isinstance(await agent.hear(), Welcome)
+        assert isinstance(await agent.receive(), Welcome)
         nursery.cancel_scope.cancel()
 
 
@@ -562,8 +564,8 @@ async def test_heartbeats_of_a_small_cluster_are_aligned_in_small_steps(rig, aut
     async with rig.welcomed() as agent:
         for arrival, shift in ((1.4, -0.1), (2.6, 0.1), (3.97, 0.03)):
             await trio.sleep_until(arrival)
-            await agent.say(Heartbeat())
-            assert (await agent.hear()).shift == pytest.approx(shift)
+            await agent.send(Heartbeat())
+            assert (await agent.receive()).shift == pytest.approx(shift)
 
 
 async def test_heartbeats_of_a_large_cluster_are_grouped(rig, autojump_clock):
@@ -572,8 +574,8 @@ async def test_heartbeats_of_a_large_cluster_are_grouped(rig, autojump_clock):
     async with rig.welcomed() as agent:
         for arrival, shift in ((1.02, -0.02), (2.47, 0.03)):
             await trio.sleep_until(arrival)
-            await agent.say(Heartbeat())
-            assert (await agent.hear()).shift == pytest.approx(shift)
+            await agent.send(Heartbeat())
+            assert (await agent.receive()).shift == pytest.approx(shift)
 
 
 async def test_cluster_growth_is_sent_with_the_next_heartbeat_and_shrinkage_at_once(
@@ -585,16 +587,16 @@ async def test_cluster_growth_is_sent_with_the_next_heartbeat_and_shrinkage_at_o
         await trio.sleep(1)
         await rig.node("last")
         await trio.sleep(0.9)
-        await agent.say(Heartbeat())
-        assert isinstance(await agent.hear(), HeartbeatResponse)
-        assert (await agent.hear()).cluster_size == 300
+        await agent.send(Heartbeat())
+        assert isinstance(await agent.receive(), HeartbeatResponse)
+        assert (await agent.receive()).cluster_size == 300
         await rig.proposer.propose(DeleteNode(id="last", expect=rig.the_node("last").version))
-        assert (await agent.hear()).cluster_size == 200
+        assert (await agent.receive()).cluster_size == 200
 
 
 async def test_new_tasks_are_batched_in_a_large_cluster_but_stops_are_not(rig, autojump_clock):
     async def received() -> tuple[float, list[str]]:
-        tasks = (await agent.hear()).tasks
+        tasks = (await agent.receive()).tasks
         return round(trio.current_time(), 1), sorted(task.task_id for task in tasks)
 
     for number in range(200):

@@ -78,7 +78,7 @@ class Subscribers:
             if isinstance(message, ForwardingUpdate) and self.records[node_id].apply(message):
                 self.messages[node_id] += 1
                 if message.confirm:
-                    await agent.say(ForwardingAck(seq=message.seq))
+                    await agent.send(ForwardingAck(seq=message.seq))
             for task in message.tasks if isinstance(message, Assignments) else ():
                 self.assigned[task.task_id] = task.desired
                 if task.state.ended:
@@ -93,7 +93,7 @@ class Subscribers:
 @pytest.fixture
 async def rig():
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     for node_id in NODES:
         await rig.node(node_id)
     await rig.proposer.propose(*(PutNetwork(network=a_network(n)) for n in (*NETWORKS, "ingress")))
@@ -346,7 +346,7 @@ async def test_a_few_acknowledgements_wait_for_a_broadcast(
         await deploy(rig, 0, "a", published=True)
         await trio.sleep(0.1)
         for seq in range(4):
-            await agent.say(StatusReport(seq=seq, statuses=()))
+            await agent.send(StatusReport(seq=seq, statuses=()))
             await trio.sleep(0.01)
         for seq, delay in enumerate(expected):
             await agent.acknowledged(seq)

@@ -43,7 +43,7 @@ async def lead(rig: Rig) -> LeaderPosition:
 async def original():
     """The only manager of a cluster with the worker w1."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.proposer.adopt_format(FORMAT)
     await rig.node("w1")
     return rig
@@ -156,7 +156,7 @@ async def test_a_node_with_a_later_position_is_neither_welcomed_nor_removed(
 ):
     async with original.running() as nursery:
         agent = await original.agent(nursery, node_id, position=replace(later, index=999))
-        refusal = await agent.hear()
+        refusal = await agent.receive()
     assert isinstance(refusal, SessionRefused)
     assert refusal.code == OlderLeader.code
 
@@ -165,7 +165,7 @@ async def test_the_refusal_of_a_removed_node_confirms_that_its_position_was_comp
     original, later, autojump_clock
 ):
     async with original.running() as nursery:
-        refusal = await (await original.agent(nursery, "gone", position=later)).hear()
+        refusal = await (await original.agent(nursery, "gone", position=later)).receive()
     assert (refusal.code, refusal.compared) == ("node-removed", True)
     request = NodeKnownRequest(node_id="gone", position=later)
     answer = await original.members.handle_join_call(request, RemoteNode("", None, "", "h"))
@@ -198,13 +198,13 @@ async def test_a_task_comes_after_its_position_if_the_agent_reads_positions(
 ):
     async with original.running() as nursery:
         agent = await original.agent(nursery, reads=reads, position=later)
-        welcome = await agent.hear()
+        welcome = await agent.receive()
         assert isinstance(welcome, Welcome)
         assert welcome.position.epoch == later.epoch
         await trio.testing.wait_all_tasks_blocked()
         await original.task("t1", "w1")
         assigned_at, updates = original.replica.view.index, []
-        while not (isinstance(message := await agent.hear(), Assignments) and message.tasks):
+        while not (isinstance(message := await agent.receive(), Assignments) and message.tasks):
             updates += [message] if isinstance(message, PositionUpdate) else []
     if reads < formats.V0_3:
         assert updates == []
@@ -254,7 +254,7 @@ async def test_a_rolled_back_leader_stops_when_an_unknown_manager_has_a_later_po
 
 async def test_the_first_epoch_begins_when_the_format_is_raised(autojump_clock, nursery):
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     assert (await lead(rig)).epoch == ""
     nursery.start_soon(rig.members.lineage.await_format)
     await trio.testing.wait_all_tasks_blocked()

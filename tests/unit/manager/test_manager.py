@@ -129,7 +129,7 @@ async def test_new_member_with_an_empty_replica_listens_to_any_manager():
 async def test_a_demoted_or_removed_manager_is_refused_and_notified(stored, autojump_clock):
     """A demotion or removal applies at once, although the certificate is still valid."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("worker")
     ours, theirs = trio.testing.memory_stream_pair()
     await rig.manager.serve_raft(ours, RemoteNode(stored, Role.MANAGER, "c1", "10.0.0.9"))
@@ -140,7 +140,7 @@ async def test_a_demoted_or_removed_manager_is_refused_and_notified(stored, auto
 async def test_raft_messages_with_a_worker_certificate_are_refused():
     """Both the certificate and the state must show a manager."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("m2", role=Role.MANAGER)
     with pytest.raises(NotAllowed):
         await rig.talk("m2", Role.WORKER)
@@ -148,7 +148,7 @@ async def test_raft_messages_with_a_worker_certificate_are_refused():
 
 async def test_open_stream_of_a_removed_manager_is_cut(autojump_clock):
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("m2", role=Role.MANAGER)
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.manager.run)
@@ -173,7 +173,7 @@ async def test_a_follower_accepts_a_leader_that_was_promoted_while_it_was_away(
 ):
     """The replica still shows a worker, so the agent's list of managers decides."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("w1")
     rig.member.lose_leadership(leader)
     rig.named_managers = {"w1"} if named else set()
@@ -197,7 +197,7 @@ async def test_a_lost_leader_is_marked_down_without_the_doubled_timeout(autojump
     A member reports itself as leader just before it leads, which must not count as a lost leader.
     """
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     for other in ("m2", "w1"):
         await rig.node(other, role=Role.MANAGER if other == "m2" else Role.WORKER)
     rig.member.lose_leadership("m2")
@@ -218,7 +218,7 @@ async def test_a_lost_leader_is_marked_down_without_the_doubled_timeout(autojump
 async def test_a_restarting_leader_is_not_marked_down_during_its_grace_period(autojump_clock):
     """Also if the new leader receives the Goodbye immediately."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("m2", role=Role.MANAGER)
     rig.member.lose_leadership("m2")
     async with trio.open_nursery() as nursery:
@@ -240,7 +240,7 @@ async def test_a_restarting_leader_is_not_marked_down_during_its_grace_period(au
 async def test_an_unreachable_leader_marks_no_node_down(others, autojump_clock):
     """The nodes answer its probes, so it logs that it is unreachable and steps down."""
     rig = ManagerRig(probe_health=_alive)
-    await rig.found()
+    await rig.init_cluster()
     for other in others:
         await rig.node(other, role=Role.MANAGER if other == "m2" else Role.WORKER)
     if "m2" in others:
@@ -266,7 +266,7 @@ async def test_a_lost_task_is_given_up_after_five_real_minutes(days, jumps_at, a
         return Instant(now() + int((seconds + (seconds >= jumps_at) * days * 86_400) * SECOND))
 
     rig = ManagerRig(now=clock)
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("w1")
     running = TaskStatus(state=TaskState.RUNNING, at=now())
     for task_id, node_id in (("first", "w1"), ("second", "m1")):
@@ -288,7 +288,7 @@ async def test_a_lost_task_is_given_up_after_five_real_minutes(days, jumps_at, a
 async def test_each_loss_of_a_managers_log_is_logged_once(autojump_clock):
     """A second loss after a repair is logged again."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     counts = []
     with structlog.testing.capture_logs() as logs:
         async with trio.open_nursery() as nursery:
@@ -305,7 +305,7 @@ async def test_each_loss_of_a_managers_log_is_logged_once(autojump_clock):
 async def test_an_expired_certificate_allows_only_its_renewal(refused, autojump_clock):
     """Renewal is refused if the node was seen since, or answers now: the caller is an old clone."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("w1")
     ended = Instant(now() - SECOND)
     remote = RemoteNode("w1", Role.WORKER, "c1", "10.0.0.9", ended)
@@ -320,7 +320,7 @@ async def test_an_expired_certificate_allows_only_its_renewal(refused, autojump_
                 description=DESCRIPTION, listen_port=1, swarmlet_version="0", instance="b"
             )
             agent = Agent(Channel(theirs, ManagerMessage, peer="m1"))
-            await agent.say(hello)
+            await agent.send(hello)
             if "another machine" in refused:
                 nursery.start_soon(agent.live)
             await trio.testing.wait_all_tasks_blocked()
@@ -340,7 +340,7 @@ async def test_an_expired_certificate_allows_only_its_renewal(refused, autojump_
 
 async def test_a_node_with_an_expired_certificate_learns_only_where_the_leader_is(autojump_clock):
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("w1")
 
     async def ask(node_id: str) -> object:
@@ -364,7 +364,7 @@ async def test_a_node_with_an_expired_certificate_learns_only_where_the_leader_i
 async def test_a_clone_of_the_leader_is_reported_with_its_source_address(autojump_clock):
     """The clone's source address is recorded, not the leader's own address."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     remote = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.9")
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.manager.run)
@@ -373,10 +373,10 @@ async def test_a_clone_of_the_leader_is_reported_with_its_source_address(autojum
             ours, theirs = trio.testing.memory_stream_pair()
             nursery.start_soon(rig.manager.serve_agent, ours, replace(remote, host=host))
             agent = Agent(Channel(theirs, ManagerMessage, peer="m1"))
-            await agent.say(
+            await agent.send(
                 Hello(description=DESCRIPTION, listen_port=1, swarmlet_version="0", copy=copy)
             )
-            await agent.hear()
+            await agent.receive()
             await trio.testing.wait_all_tasks_blocked()
         status = rig.the_node("m1").status
         assert (status.addr, status.message.endswith("at 10.0.0.9")) == ("10.0.0.1", True)
@@ -386,7 +386,7 @@ async def test_a_clone_of_the_leader_is_reported_with_its_source_address(autojum
 async def test_managers_of_the_other_side_of_a_split_are_reported_and_refused(autojump_clock):
     """As workers of this cluster they would lose their own state. The split is logged once."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("m2")
     remote = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
     async with trio.open_nursery() as nursery:
@@ -434,7 +434,7 @@ async def test_a_leadership_transfer_that_loses_its_connection_suggests_an_older
 async def test_the_format_is_raised_once_all_managers_read_it(autojump_clock):
     """Each manager's Hello names the newest format that it reads."""
     rig = ManagerRig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("m2", role=Role.MANAGER)
     await rig.node("w1")
 

@@ -44,7 +44,7 @@ STRANGER = RemoteNode("", None, "", "10.0.0.9")
 async def rig():
     """A manager that leads."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     return rig
 
 

@@ -33,7 +33,7 @@ STRANGER = RemoteNode("", None, "", "127.0.0.1")
 async def rig():
     """The leader m1 and the worker w1."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.proposer.adopt_format(FORMAT)
     await rig.node("w1")
     return rig

@@ -19,7 +19,7 @@ SETTLED = 60
 async def rig():
     """The leader m1, the only voter."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.proposer.adopt_format(FORMAT)
     return rig
 

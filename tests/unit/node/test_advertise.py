@@ -174,7 +174,7 @@ async def test_new_manager_address_is_committed_only_if_another_manager_reaches_
 ):
     """A typo must not make a healthy manager unreachable."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     manager = SimpleNamespace(replica=rig.replica, proposer=rig.proposer, is_voter=lambda: True)
     state = StateDir(tmp_path)
     state.save_node(replace(FILE, advertise_addr="10.0.0.13:2377"))

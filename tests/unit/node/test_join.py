@@ -56,7 +56,7 @@ async def manager(folder: Path, issuer: RootCa, life: Nanos = DAY) -> AsyncItera
     """Serve the join protocol as the only node of a cluster that trusts only ``NEXT``."""
     files, rig = IdentityFiles(folder), Rig()
     files.save(identity("m1", NEXT, issuer, life))
-    await rig.found()
+    await rig.init_cluster()
 
     async def answer(stream: trio.abc.Stream, caller: RemoteNode) -> None:
         await serve_calls(
@@ -209,7 +209,7 @@ async def test_join_token_is_sent_only_to_a_manager_of_the_tokens_ca(
 )
 async def test_a_refused_join_leaves_no_node(hours_behind, advertised, message, tmp_path, nursery):
     files, rig = IdentityFiles(tmp_path), Rig()
-    root = await rig.found()
+    root = await rig.init_cluster()
     files.save(identity("m1", root, root))
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     target = f"127.0.0.1:{listener.socket.getsockname()[1]}"

@@ -88,7 +88,7 @@ def test_dead_overlay_undoes_a_join_unless_a_firewall_is_the_only_possible_cause
 
 async def test_join_check_tells_the_joining_node_from_another_program_by_its_nonce():
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     [free] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     addr = f"127.0.0.1:{free.socket.getsockname()[1]}"
     await free.aclose()

@@ -380,7 +380,7 @@ async def test_a_log_that_is_set_aside_replaces_no_earlier_one(tmp_path, autojum
 async def test_a_promotion_is_reported_as_done_only_when_the_node_votes(tmp_path, autojump_clock):
     roles, rig = Daemon(tmp_path, await make_manager(tmp_path)).roles, Rig()
     roles.manager = rig
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("w1")
     with pytest.raises(FailedPrecondition, match="another change came between"):
         await roles.wait_role("w1", Role.MANAGER)

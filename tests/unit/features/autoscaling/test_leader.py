@@ -56,7 +56,7 @@ class Scene(Rig):
             if isinstance(request := await agent.channel.receive(), UsageRequest):
                 self.requests.append(request)
                 past = {NOW - age * SECOND: TaskUsage(3 * SECOND, 1024, 1) for age in (10, 7200)}
-                await agent.say(UsageResponse(seq=request.seq, tasks=self.usage, history=past))
+                await agent.send(UsageResponse(seq=request.seq, tasks=self.usage, history=past))
 
     def report(self, tasks=(), waiting=()):
         self.traffic.record(
@@ -67,7 +67,7 @@ class Scene(Rig):
 @asynccontextmanager
 async def leading(replicas, level=FORMAT, reads=FORMAT, **labels):
     scene = Scene()
-    await scene.found()
+    await scene.init_cluster()
     await scene.node("w1")
     await scene.proposer.adopt_format(level)
     service = replace(autoscaled(replicas, warmup="0s", **labels), id="s1")
@@ -166,11 +166,11 @@ async def test_an_old_worker_keeps_a_service_awake(autojump_clock):
 
 async def test_a_node_that_cannot_log_keeps_a_service_awake_and_is_named(autojump_clock):
     async with leading(0, min=0, max=1) as scene:
-        await scene.worker.say(TrafficReport(cannot_wake=True))
+        await scene.worker.send(TrafficReport(cannot_wake=True))
         await trio.sleep(40)
         assert scene.service.spec.replicas == 1
         assert "node w1 cannot wake it" in scene.service.scaling.problem
-        await scene.worker.say(TrafficReport())
+        await scene.worker.send(TrafficReport())
         await trio.sleep(40)
         assert scene.service.scaling.problem == ""
 

@@ -112,8 +112,8 @@ async def test_the_first_line_of_the_board_has_the_whole_cluster(backend, api):
         labels={"com.docker.stack.namespace": "shop"},
         endpoint_spec=EndpointSpec(ports=ports),
     )
-    backend.used.samples = [UsageSample(at=Instant(1), services={web.id: ResourceUsage(cpu=3)})]
-    backend.used.present = UsageSample(at=Instant(2), tasks={"t": ResourceUsage(cpu=4)})
+    backend.usage.samples = [UsageSample(at=Instant(1), services={web.id: ResourceUsage(cpu=3)})]
+    backend.usage.present = UsageSample(at=Instant(2), tasks={"t": ResourceUsage(cpu=4)})
     async with connected(api.http) as client:
         head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
         await client.send(head, h11.EndOfMessage())
@@ -250,8 +250,8 @@ async def test_the_usage_subscription_ends_when_the_dashboard_disconnects(backen
         await client.send(head, h11.EndOfMessage())
         await client.event()
         await Dashboard(client).line()
-        assert backend.used.watchers == 1
-    assert backend.used.watchers == 0
+        assert backend.usage.watchers == 1
+    assert backend.usage.watchers == 0
 
 
 async def test_a_dashboard_that_stops_reading_is_disconnected(backend, api, autojump_clock):
@@ -262,8 +262,8 @@ async def test_a_dashboard_that_stops_reading_is_disconnected(backend, api, auto
         await near.send_all(b"GET /swarmlet/board HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b"200" in await near.receive_some(4096)
         began = trio.current_time()
-        await eventually(lambda: backend.used.watchers, patience=math.inf)
-        await eventually(lambda: not backend.used.watchers, patience=math.inf)
+        await eventually(lambda: backend.usage.watchers, patience=math.inf)
+        await eventually(lambda: not backend.usage.watchers, patience=math.inf)
         assert trio.current_time() - began < HttpLimits().send_seconds + 5
         nursery.cancel_scope.cancel()
 

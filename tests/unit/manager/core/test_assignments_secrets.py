@@ -127,7 +127,7 @@ def test_the_repr_of_a_payload_message_hides_its_data():
 async def rig():
     """A manager that leads, two nodes, and a service whose tasks need a secret."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     await rig.node("w1")
     await rig.node("w2")
     await rig.proposer.propose(PutSecret(secret=a_secret("key", data=b"k"), expect=0))
@@ -137,7 +137,7 @@ async def rig():
 
 
 async def receive_many(agent: Agent, count: int) -> list[object]:
-    return [await agent.hear() for _ in range(count)]
+    return [await agent.receive() for _ in range(count)]
 
 
 async def test_a_secret_is_sent_before_its_task_and_only_to_that_node(rig, autojump_clock):
@@ -153,14 +153,14 @@ async def test_a_secret_is_sent_before_its_task_and_only_to_that_node(rig, autoj
         await rig.proposer.propose(PutService(service=a_service("s2"), expect=0))
         stop = TaskChange(id="t1", desired=TaskState.SHUTDOWN)
         await rig.proposer.propose(ChangeTasks(changes=(stop,)))
-        assert isinstance(await first.hear(), Assignments)
+        assert isinstance(await first.receive(), Assignments)
         ended = TaskStatus(state=TaskState.SHUTDOWN, at=NOW)
-        await first.say(StatusReport(seq=1, statuses=(("t1", ended),)))
-        while not isinstance(message := await first.hear(), Payloads):
+        await first.send(StatusReport(seq=1, statuses=(("t1", ended),)))
+        while not isinstance(message := await first.receive(), Payloads):
             pass
         assert message == Payloads(gone=("id-key",))
         await rig.task("t2", "w2", slot=2)
-        assert await other.hear() == Payloads(data={"id-key": b"k"})  # its first message
+        assert await other.receive() == Payloads(data={"id-key": b"k"})  # its first message
 
 
 async def test_a_new_session_lists_the_payloads_that_the_node_may_keep(rig, autojump_clock):
@@ -168,7 +168,7 @@ async def test_a_new_session_lists_the_payloads_that_the_node_may_keep(rig, auto
     async with rig.running() as nursery:
         for _ in range(2):
             agent = await rig.agent(nursery)
-            await agent.hear()  # Welcome
+            await agent.receive()  # Welcome
             data, tasks = await receive_many(agent, 2)
             assert data == Payloads(data={"id-key": b"k"})
             assert isinstance(tasks, Assignments)

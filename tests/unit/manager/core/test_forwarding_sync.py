@@ -44,7 +44,7 @@ from tests.unit.manager.rig import NOW, Agent, Rig
 async def rig():
     """A manager that leads, workers ``w1`` and ``w2``, and service ``s1`` in network ``net``."""
     rig = Rig()
-    await rig.found()
+    await rig.init_cluster()
     for node_id in ("w1", "w2"):
         await rig.node(node_id)
         status = NodeStatus(state=NodeState.READY, addr=f"10.99.0.{node_id[1:]}")
@@ -93,7 +93,7 @@ def task_ids(message: ForwardingUpdate) -> set[str]:
 
 async def next_orders(agent: Agent) -> list[tuple[str, TaskState]]:
     """The task IDs and desired states of the next assignments."""
-    order = await agent.hear()
+    order = await agent.receive()
     assert isinstance(order, Assignments)
     return [(t.task_id, t.desired) for t in order.tasks]
 
@@ -184,10 +184,10 @@ async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(rig, aut
         await shut_down(rig, "t1")
         update = [await next_update(agent) for agent in (near, far)]
         assert [(r.id, r.serving) for t in update for r in t.tasks] == [("t1", False)] * 2
-        await near.say(ForwardingAck(seq=update[0].seq))
+        await near.send(ForwardingAck(seq=update[0].seq))
         await trio.testing.wait_all_tasks_blocked()
         before = trio.current_time()
-        await far.say(ForwardingAck(seq=update[1].seq))
+        await far.send(ForwardingAck(seq=update[1].seq))
         assert await next_orders(near) == [("t1", TaskState.SHUTDOWN)]
         assert trio.current_time() - before < 1  # of the mock clock: nothing had to expire
 
@@ -213,11 +213,11 @@ async def test_a_stop_also_waits_for_a_ready_node_without_a_session(rig, autojum
         near = await rig.agent(nursery, "w1")
         everything = await near.welcomed()
         assert (everything.tasks, everything.others) == ((), ("t1",))
-        await near.say(ForwardingAck(seq=1))
+        await near.send(ForwardingAck(seq=1))
         far = await rig.agent(nursery, "w2")
         await far.welcomed()
         before = trio.current_time()
-        await far.say(ForwardingAck(seq=1))
+        await far.send(ForwardingAck(seq=1))
         assert await next_orders(near) == [("t1", TaskState.SHUTDOWN)]
         assert trio.current_time() - before < 1
 
@@ -228,9 +228,9 @@ async def test_a_node_that_is_lost_is_not_waited_for(rig, autojump_clock):
     async with rig.running() as nursery:
         near = await rig.agent(nursery, "w1")
         await near.welcomed()
-        await near.say(ForwardingAck(seq=1))
+        await near.send(ForwardingAck(seq=1))
         await shut_down(rig, "t1")
-        await near.say(ForwardingAck(seq=(await next_update(near)).seq))
+        await near.send(ForwardingAck(seq=(await next_update(near)).seq))
         await trio.testing.wait_all_tasks_blocked()
         before = trio.current_time()
         lost = NodeStatus(state=NodeState.DOWN, addr="10.99.0.2")
