@@ -529,11 +529,7 @@ class Forwarder:
             except ForwardingFailed:  # another program changed our tables
                 await self._replace_rules(new)
                 self._pinned_ports, full_reload = frozenset(), True
-        await self._end_flows(new, full_reload=full_reload)
-        await self._repair_neighbours()
-        await self._kernel.finish(changes)
-        self._plan, self._in_sync = new, True
-        self._logger.log_skipped(new.problems)
+        await self._finish(new, changes, full_reload=full_reload)
 
     async def _check(
         self, tables: ForwardingTables, to_check: KernelChange, *, in_sync: bool
@@ -564,39 +560,36 @@ class Forwarder:
             self._pinned_ports, full_reload = frozenset(), True
         elif commands:
             await self._nft.apply(commands)
+        await self._finish(new, changes, full_reload=full_reload)
+        self._plan_facts = facts
+        self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
+
+    async def _finish(
+        self, new: ForwardingPlan, changes: LinkChanges, *, full_reload: bool
+    ) -> None:
+        """Do the steps that must follow the change of the nft rules."""
         await self._end_flows(new, full_reload=full_reload)
         await self._repair_neighbours()
         await self._kernel.finish(changes)
-        self._plan, self._plan_facts, self._in_sync = new, facts, True
-        self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
+        self._plan, self._in_sync = new, True
         self._logger.log_skipped(new.problems)
 
     async def _replace_rules(self, new: ForwardingPlan) -> None:
         await self._nft.run(await self._compute(replace_script, new.rules))
 
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
-        """Delete flows to removed backends.
-
-        After a ``full_reload`` the sets of targets are empty.
-        """
+        """Delete flows to removed backends. A ``full_reload`` has emptied the sets of targets."""
         waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
         if full_reload or new.limits != self._plan.limits:
             await stale_flows.flush_stale_flows(self._commands, self._nft, new)
         else:
             await stale_flows.flush_changed_flows(
-                self._commands,
-                self._nft,
-                old=self._plan,
-                new=new,
-                bridge_nf=self._facts.bridge_nf,
+                self._commands, self._nft, old=self._plan, new=new, bridge_nf=self._facts.bridge_nf
             )
         await stale_flows.probe_clients(self._commands, waiting)
 
     async def _repair_neighbours(self) -> None:
-        """Reset neighbour entries learned before a port's owner was known.
-
-        Call it after the rules.
-        """
+        """Reset the neighbour entries that were learned before a port's owner was known."""
         ports = {name: port for name, port in self._facts.ports.items() if port.owner}
         await self._kernel.pin_port_owners(
             {n: p for n, p in ports.items() if p.number not in self._pinned_ports}

@@ -77,10 +77,7 @@ class ProcessSupervisor(abc.ABC):
         """Why the running process does not work, or ""."""
 
     async def _write(self, data: bytes) -> None:
-        """Replace the table, and request a process.
-
-        The caller holds ``_files``. Raises DiskFailed.
-        """
+        """Replace the table and request a process, while holding ``_files``. Raises DiskFailed."""
         if data != self._written or not self._requested.is_set():
             try:
                 await trio.to_thread.run_sync(files.replace, self.table, data)

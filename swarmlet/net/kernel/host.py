@@ -322,9 +322,7 @@ def _parse_state(
         InterfaceIndexes(
             frozenset(d["ifindex"] for d in own_devices.values()),
             frozenset(d["ifindex"] for d in devices if d["ifname"] in bridges),
-            address_device["ifindex"]
-            if (address_device := _underlay_device(tables, devices))
-            else 0,
+            holder["ifindex"] if (holder := _underlay_device(tables, devices)) else 0,
         ),
     )
 
@@ -355,11 +353,11 @@ def _after_checkpoint(entry: dict[str, Any]) -> dict[str, Any]:
 def _facts(
     tables: ForwardingTables, devices: list[dict[str, Any]], chains: IptablesChains
 ) -> HostNetworkFacts:
-    address_device = _underlay_device(tables, devices)
+    holder = _underlay_device(tables, devices)
     # A node's address may be on loopback, which is not the underlay.
-    underlay = address_device if address_device and address_device["ifname"] != "lo" else None
+    underlay = holder if holder and holder["ifname"] != "lo" else None
     return HostNetworkFacts(
-        has_address=address_device is not None,
+        has_address=holder is not None,
         underlay=underlay["ifname"] if underlay and '"' not in underlay["ifname"] else "",
         underlay_mtu=min(underlay["mtu"], 9000) if underlay else DEFAULT_MTU,
         bridge_nf=_bridge_nf(),

@@ -50,7 +50,7 @@ _RULES: Final = {
         f"-m connmark --mark {ACCEPTED:#x}/{ACCEPTED | PUBLISHED | EXTERNAL:#x} -j ACCEPT",
     ),
     ISOLATION_CHAIN: _Rule(ISOLATION_CHAIN, _ACCEPT),
-    # Never planned: releases up to 0.2 left it there.
+    # Never planned: versions up to 0.2 left it there.
     ENGINE_CHAIN: _Rule(ENGINE_CHAIN, _ACCEPT),
     INPUT_CHAIN: _Rule(INPUT_CHAIN, _ACCEPT),
     # VXLAN inside tunnels has no connection to mark. Our own table drops all else from there.

@@ -31,7 +31,7 @@ ENCRYPTION_OVERHEAD: Final = 80
 PROTOCOL: Final = 94
 
 #: The priority of our first policy rule unless other programs have earlier ones, and how many
-#: priorities we take. Releases up to 0.2 used 2000 to 2003 and 7000 to 7002.
+#: priorities we take. Versions up to 0.2 used 2000 to 2003 and 7000 to 7002.
 FIRST_RULE: Final = 6990
 RULE_PRIORITIES: Final = 5
 

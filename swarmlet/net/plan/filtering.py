@@ -377,10 +377,7 @@ def _foreign_output(*, encrypted: bool) -> str:
 
 
 def _forward(data_port: int, *, encrypted: bool) -> NftChain:
-    """The forward chain, which isolates networks.
-
-    It checks new connections of local tasks itself.
-    """
+    """The forward chain, which isolates networks from each other and from the outside."""
     return NftChain(
         (
             # Only the host may send into tunnels: peers would trust forwarded packets as its own.

@@ -279,7 +279,7 @@ def _removals(actual: LinkState, desired: LinkState) -> list[str]:
 
 
 def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], LinkState]:
-    """Commands for a VXLAN device, and what is left of ``actual`` after them."""
+    """The commands that create or change a VXLAN device, and ``actual`` without what they delete."""
     existing = actual.devices.get(name)
     if existing == desired:
         return [], actual
@@ -297,7 +297,7 @@ def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], Li
 
 
 def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange], LinkState]:
-    """Changes to the desired tunnels, and what is left of ``actual`` after them."""
+    """The changes that create or update tunnels, and ``actual`` without what they delete."""
     changed: list[TunnelChange] = []
     for name, tunnel in desired.tunnels.items():
         existing = actual.tunnels.get(name)

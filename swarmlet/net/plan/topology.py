@@ -54,10 +54,7 @@ def path_mtu(network: NetworkRecord, underlay_mtu: int, *, tunnelled: bool = Fal
 
 
 def reply_mtu(topology: "Topology", *, encrypted: bool, tunnelled: bool = False) -> int:
-    """The MTU of reply routes, or 0 for none.
-
-    One route serves all networks, so the least counts.
-    """
+    """The MTU of the reply routes, which all networks share: the smallest one set, or 0."""
     networks = [n for n in topology.networks.values() if n.mtu and n.encrypted is encrypted]
     limits = [path_mtu(network, topology.underlay_mtu, tunnelled=tunnelled) for network in networks]
     return min(limits, default=0)
