@@ -132,7 +132,7 @@ def test_a_task_discovers_the_path_mtu_of_the_overlay(lan):
     fits = {n: int(link.partition(" mtu ")[2].split()[0]) for n, link in links.items()}
     small, other = sorted(fits, key=lambda n: fits[n])
     target = lan.tables.tasks["web1" if other == 1 else "asker2"].attachments[0].address
-    with lan.containers[f"client_space{small}"].space.socket(socket.SOCK_DGRAM) as sock:
+    with lan.containers[f"asker{small}"].space.socket(socket.SOCK_DGRAM) as sock:
         sock.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_DO)
         sock.connect((target, 80))
 

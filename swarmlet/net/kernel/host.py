@@ -76,7 +76,7 @@ class KernelState(msgspec.Struct, frozen=True):
 
 
 class BridgeState(msgspec.Struct, frozen=True):
-    """The ports of our bridges, those in hairpin mode, and the bridges' mac_of addresses."""
+    """The ports of our bridges, those in hairpin mode, and the bridges' MAC addresses."""
 
     ports: Mapping[str, BridgePort]
     hairpin: frozenset[str]

@@ -100,7 +100,7 @@ STICKY_SEED: Final = 0x5A5A
 
 
 def vtep_mac(number: int) -> str:
-    """The mac_of address of a node's VXLAN devices."""
+    """The MAC address of a node's VXLAN devices."""
     return f"0a:58:64:40:{number >> 8:02x}:{number & 255:02x}"
 
 

@@ -279,7 +279,7 @@ def _removals(actual: LinkState, desired: LinkState) -> list[str]:
 
 
 def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], LinkState]:
-    """The commands that create or change a VXLAN device, and ``actual`` without what they delete."""
+    """The commands that set up a VXLAN device, and ``actual`` without what they delete."""
     existing = actual.devices.get(name)
     if existing == desired:
         return [], actual
