@@ -68,9 +68,8 @@ async def _get(server: PrometheusServer, endpoint: str, **params: object) -> tup
 async def _exchange(stream: trio.abc.Stream, host: str, target: str) -> tuple[int, bytes]:
     connection = h11.Connection(h11.CLIENT)
     headers = [("Host", host), ("Connection", "close")]
-    await stream.send_all(
-        connection.send(h11.Request(method="GET", target=target, headers=headers))
-    )
+    request = h11.Request(method="GET", target=target, headers=headers)
+    await stream.send_all(connection.send(request))
     status, body = 0, bytearray()
     while not isinstance(event := connection.next_event(), h11.EndOfMessage):
         if isinstance(event, h11.Response):

@@ -1,7 +1,8 @@
 """A program that freezes cgroups until its input ends or it times out, then thaws them.
 
 It outlives a daemon that crashes or hangs. Arguments: seconds, and each cgroup's ``freezer.state``
-(v1) or ``cgroup.freeze`` (v2). It first kills its process group, which relies on the pause.
+(v1) or ``cgroup.freeze`` (v2). Before the thaw it kills its process group, whose programs rely on
+the pause.
 """
 
 import os

@@ -211,11 +211,9 @@ class Autoscaler(LeaderTask):
             value = await prometheus.query(*policy.query)
         except QueryFailed as exc:
             return MetricReading(error=exc.message)
-        return (
-            MetricReading(value, 1)
-            if value >= 0
-            else MetricReading(error="the query returns a negative number")
-        )
+        if value < 0:
+            return MetricReading(error="the query returns a negative number")
+        return MetricReading(value, 1)
 
     def _read_tasks(
         self, service_id: str, usage: Mapping[str, TaskUsage], counter: LoadCounter
@@ -267,21 +265,17 @@ class Autoscaler(LeaderTask):
         for at, connections, rate, idle in self._past_traffic.get(service_id, ()):
             add(at, connections=connections, rate=rate, idle=idle)
         if not is_load_balanced(spec):
-            history["idle"] = dict.fromkeys(
-                map(Instant, range(start, end + 1, PAST_STEP)), math.inf
-            )
+            history["idle"] = {Instant(at): math.inf for at in range(start, end + 1, PAST_STEP)}
         elif policy and policy.needs_traffic and not history["rate"]:
             notes.append(
                 "connections are counted only after the labels are set; to collect figures "
                 "without scaling, set them with --scale-paused"
             )
         if policy and policy.query:
+            step = PAST_STEP // SECOND
             try:
                 values = await prometheus.query_range(
-                    *policy.query,
-                    start=start // SECOND,
-                    end=end // SECOND,
-                    step=PAST_STEP // SECOND,
+                    *policy.query, start=start // SECOND, end=end // SECOND, step=step
                 )
                 for seconds, value in values.items():
                     add(round(seconds) * SECOND, query=value)

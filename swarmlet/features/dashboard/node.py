@@ -61,8 +61,7 @@ class UsageAggregator:
         until = self._latest_at.get(node_id, 0)
         for sample in usage.past:
             if sample.at > until:
-                total = self._history.setdefault(sample.at, _empty_sample(sample.at))
-                _add(total, sample)
+                _add(self._history.setdefault(sample.at, _empty_sample(sample.at)), sample)
                 self._latest_at[node_id] = sample.at
         for timestamp in sorted(self._history)[:-PAST_SAMPLES]:
             del self._history[timestamp]
@@ -106,16 +105,16 @@ def _add(total: UsageSample, sample: UsageSample) -> None:
         total.services[ident] = before + usage if before else usage
 
 
-class UsageSubscription:
-    """The usage streams of all nodes, shared by all open dashboards."""
+class UsageSubscription(UsageAggregator):
+    """Sums the usage streams of all nodes. All open dashboards share one subscription."""
 
     def __init__(
         self, nodes: Callable[[], Awaitable[Sequence[Peer]]], follow: UsageStreamer
     ) -> None:
+        super().__init__()
         self.scope = trio.CancelScope()
         self._nodes = nodes
         self._follow = follow
-        self._aggregator = UsageAggregator()
         self._followed_ids: set[str] = set()
         #: The initial nodes that have not reported yet; None until the nodes are listed.
         self._awaited: set[str] | None = None
@@ -143,14 +142,14 @@ class UsageSubscription:
 
             def on_usage(usage: NodeUsage) -> None:
                 timeout_scope.deadline = trio.current_time() + REPORT_TIMEOUT
-                self._aggregator.add(peer.id, usage)
+                self.add(peer.id, usage)
                 self._mark_reported(peer.id)
 
             try:
                 await self._follow(peer, on_usage)
             except (SwarmletError, msgspec.MsgspecError) as exc:
                 log.info("usage-unavailable", node=peer.id, reason=str(exc))
-        self._aggregator.mark_unreachable(peer.id)
+        self.mark_unreachable(peer.id)
         self._followed_ids.discard(peer.id)
         self._mark_reported(peer.id)
 
@@ -165,14 +164,6 @@ class UsageSubscription:
         """Wait until all nodes have reported once, or for FIRST_SAMPLE_TIMEOUT."""
         with trio.move_on_after(FIRST_SAMPLE_TIMEOUT):
             await self._all_reported.wait()
-
-    def history(self) -> list[UsageSample]:
-        """The summed samples of the last minutes, the oldest first."""
-        return self._aggregator.history()
-
-    def current(self, timestamp: Instant) -> UsageSample:
-        """The current usage of all reachable nodes."""
-        return self._aggregator.current(timestamp)
 
 
 class UsageMonitor(NodePart):

@@ -48,9 +48,8 @@ ChangeWaiter = Callable[[], Awaitable[tuple[ChangeSet, bool]]]
 async def stream_board(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/board``. Managers only."""
     await fresh_view(call)
-    return ApiResponse(
-        headers=[(b"Content-Type", b"application/json")], stream=_BoardStream(call).run
-    )
+    headers = [(b"Content-Type", b"application/json")]
+    return ApiResponse(headers=headers, stream=_BoardStream(call).run)
 
 
 class _BoardStream:

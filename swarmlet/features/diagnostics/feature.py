@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.features.base import Feature
-from swarmlet.features.diagnostics import connections, routes
 from swarmlet.features.diagnostics.node import NetworkChecker
+from swarmlet.features.diagnostics.routes import ROUTES
 
-DIAGNOSTICS: Final = Feature(routes=routes.ROUTES + connections.ROUTES, node=NetworkChecker)
+DIAGNOSTICS: Final = Feature(routes=ROUTES, node=NetworkChecker)

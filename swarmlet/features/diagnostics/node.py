@@ -18,12 +18,7 @@ from swarmlet.net.kernel.ping import SMALL, TRIES, PingResults, ping_peers
 from swarmlet.net.plan import report
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.net.plan.planner import is_large
-from swarmlet.rpc.calls import (
-    CheckRequest,
-    CheckResponse,
-    ConnectionsRequest,
-    ConnectionsResponse,
-)
+from swarmlet.rpc.calls import CheckRequest, CheckResponse, ConnectionsRequest, ConnectionsResponse
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import CHECK, CONNECTIONS
 from swarmlet.runtime.pacing import compute
@@ -87,8 +82,7 @@ class NetworkChecker(NodePart):
         check = await self._networking.check(fix=fix)
         tables = self._networking.tables
         own = tables.own_peer
-        overlay = PingResults({}, {})
-        encrypted = PingResults({}, {})
+        overlay, encrypted = PingResults({}, {}), PingResults({}, {})
         control: dict[str, Connectivity] = {}
         ping = partial(
             self._ping, tries=TRIES if quick or len(peers) > PARALLEL_PROBES else PING_TRIES
@@ -99,9 +93,8 @@ class NetworkChecker(NodePart):
                 nursery.start_soon(ping, addresses, mtu, overlay, device)
             if check.encrypted_mtu:
                 addresses = _encrypted_addresses(tables, peers)
-                nursery.start_soon(
-                    ping, addresses, check.encrypted_mtu, encrypted, ENCRYPTED_DEVICE
-                )
+                mtu = check.encrypted_mtu
+                nursery.start_soon(ping, addresses, mtu, encrypted, ENCRYPTED_DEVICE)
             limit = trio.CapacityLimiter(PARALLEL_PROBES)
             for peer in filter(lambda peer: peer.addr, peers):
                 nursery.start_soon(self._probe, peer, limit, control)
@@ -129,13 +122,7 @@ class NetworkChecker(NodePart):
         )
 
     async def _ping(
-        self,
-        addresses: Mapping[str, str],
-        mtu: int,
-        results: PingResults,
-        device: str = DEVICE,
-        *,
-        tries: int,
+        self, addresses: Mapping[str, str], mtu: int, results: PingResults, device: str, tries: int
     ) -> None:
         replies = await ping_peers(
             list(addresses.values()), mtu=mtu, rng=self._rng, device=device, tries=tries

@@ -197,9 +197,8 @@ class ImageLeader:
 
     def _unconfirmed_holder(self, image: StoredImage) -> str | None:
         unconfirmed = self._unconfirmed.get(image.id, ())
-        return next(
-            (n for n in decisions.live_holders(self._catalog.view, image) if n in unconfirmed), None
-        )
+        live = decisions.live_holders(self._catalog.view, image)
+        return next((node_id for node_id in live if node_id in unconfirmed), None)
 
     async def _reconcile(self) -> None:
         collected_at = trio.current_time()
@@ -253,9 +252,8 @@ class ImageLeader:
         is_recheck = node_id in self._unconfirmed.get(image_id, ())
         try:
             with scope:
-                await self._catalog.nodes.call(
-                    node_id, messages.HOLDER, messages.CopyImage(image_id)
-                )
+                request = messages.CopyImage(image_id)
+                await self._catalog.nodes.call(node_id, messages.HOLDER, request)
                 problem = ""
         except SwarmletError as exc:
             problem = exc.message

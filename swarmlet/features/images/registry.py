@@ -85,14 +85,10 @@ class _RegistryHandler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def __init__(
-        self,
-        store: ImageStore,
-        authorization: str,
-        on_login: Callable[[], None],
-        sock: socket.socket,
+        self, store: ImageStore, login: str, on_login: Callable[[], None], sock: socket.socket
     ) -> None:
         self._store, self._blobs = store, store.blobs
-        self._authorization = authorization.encode()
+        self._authorization = login.encode()
         self._on_login = on_login
         self._may_push = self._has_body = self._has_replied = False
         self._repository = self._kind = ""

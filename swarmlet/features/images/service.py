@@ -180,9 +180,8 @@ class ImageService:
         pulled: list[str] = []
         with suppress(SwarmletError):  # first, so that the catalog's answer is newer
             pulled = await self.engine.untagged_digests()
-        held = await _in_thread(
-            partial(self.store.sweep, cache_life=cache_life, lease_life=lease_life)
-        )
+        sweep = partial(self.store.sweep, cache_life=cache_life, lease_life=lease_life)
+        held = await _in_thread(sweep)
         for name in pulled:
             address, _, image_id = name.partition("/")
             if address == self.address and image_id not in held.image_ids:

@@ -24,6 +24,7 @@ from swarmlet.model.specs import Platform
 
 log = structlog.get_logger()
 T = TypeVar("T")
+CatalogCaller = Callable[[CatalogRequest], ImageReply]
 
 #: Blobs of one image that are fetched at once.
 PARALLEL_BLOBS: Final = 4
@@ -47,10 +48,7 @@ class ImageStore:
     """Reads and writes images. ``call_catalog`` calls the managers, and raises their refusal."""
 
     def __init__(
-        self,
-        blobs: BlobStore,
-        transfers: BlobTransfers,
-        call_catalog: Callable[[CatalogRequest], ImageReply],
+        self, blobs: BlobStore, transfers: BlobTransfers, call_catalog: CatalogCaller
     ) -> None:
         self.blobs = blobs
         self.transfers = transfers

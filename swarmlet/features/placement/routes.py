@@ -41,13 +41,8 @@ async def start_rebalance(call: ApiCall) -> ApiResponse:
         _require_idle(call.backend.view())
         await call.backend.propose(*plan.commands())
     moves = sorted(plan.moves, key=lambda move: (move.task.service_name, move.task.slot))
-    return ApiResponse(
-        {
-            "Moves": [_move_to_json(view, task, target) for task, target in moves],
-            "Skipped": plan.skipped,
-            "Partial": plan.is_partial,
-        }
-    )
+    entries = [_move_to_json(view, task, target) for task, target in moves]
+    return ApiResponse({"Moves": entries, "Skipped": plan.skipped, "Partial": plan.is_partial})
 
 
 def _require_idle(view: StoreView) -> None:

@@ -160,13 +160,10 @@ async def begin_deployment(call: ApiCall) -> ApiResponse:
 
 async def inspect_deployment(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/stacks/{name}/deployments/{id}``: its progress, without its changes."""
-    view = await fresh_view(call)
-    deployment = _find(view, call.params["name"], call.params["id"])
-    verdict = (
-        judge(view, call.params["name"], deployment)
-        if deployment.state.is_open
-        else Verdict(Progress.RUNNING)
-    )
+    view, stack = await fresh_view(call), call.params["name"]
+    deployment = _find(view, stack, call.params["id"])
+    is_open = deployment.state.is_open
+    verdict = judge(view, stack, deployment) if is_open else Verdict(Progress.RUNNING)
     progress = {"WaitsFor": verdict.reason, "InRelease": verdict.progress is Progress.IN_RELEASE}
     return ApiResponse(_to_json(view, deployment) | progress)
 
@@ -186,9 +183,8 @@ async def report_progress(call: ApiCall) -> ApiResponse:
     # Prefer the leader's wording of a failure, so that the history is consistent.
     failure = written_failure(view, deployment) if state is DeploymentState.FAILED else ""
     message = (failure or body.message)[:_MESSAGE_CHARS]
-    await call.backend.propose(
-        SetDeploymentState(stack=stack, id=ident, state=state, message=message)
-    )
+    command = SetDeploymentState(stack=stack, id=ident, state=state, message=message)
+    await call.backend.propose(command)
     return ApiResponse()
 
 
@@ -228,9 +224,8 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
                 call.backend, step.spec, step.service
             )
     ident, author = call.backend.new_id(), await service_history.identify_author(call)
-    await call.backend.propose(
-        begin_rollback(stack, history, target, steps, ident=ident, author=author)
-    )
+    command = begin_rollback(stack, history, target, steps, ident=ident, author=author)
+    await call.backend.propose(command)
     return ApiResponse(response | {"ID": ident})
 
 
@@ -266,17 +261,16 @@ def _warnings(
             yield f"version {target} had failed: {deployment.message}"
     images: dict[str, None] = {}
     for step in steps:
-        is_pinned = step.spec is not None and "@" in step.spec.template.container.image
-        if step.spec is not None and step.action is Action.KEEP and is_pinned:
-            images[_image_warning(view, step.spec)] = None
-        elif step.spec is not None and step.action in {Action.UPDATE, Action.CREATE}:
-            images[_image_warning(view, step.spec)] = None
-            images |= dict.fromkeys(check_copies(view, step.spec, None))
+        if (spec := step.spec) is None:
+            continue
+        if step.action is Action.KEEP and "@" in spec.template.container.image:
+            images[_image_warning(view, spec)] = None
+        elif step.action in {Action.UPDATE, Action.CREATE}:
+            images[_image_warning(view, spec)] = None
+            images |= dict.fromkeys(check_copies(view, spec, None))
             if step.service is not None:
-                yield from changed_volume_warnings(step.service.spec, step.spec)
-            elif has_local_data(step.spec.task_template, step.spec.labels) and not is_managed(
-                step.spec
-            ):
+                yield from changed_volume_warnings(step.service.spec, spec)
+            elif has_local_data(spec.task_template, spec.labels) and not is_managed(spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"
     yield from filter(None, images)
 

@@ -19,7 +19,7 @@ from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, Vol
 from swarmlet.features.volumes.metrics import volume_metrics
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
-from swarmlet.model.volume_requests import ListVolumes, TryVolumes, VolumeReply
+from swarmlet.model.volume_requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
 from swarmlet.model.volumes import (
     OperationKind,
     OperationPhase,
@@ -167,13 +167,11 @@ class VolumeController(LeaderTask):
         started = [attempt.operation for attempt in attempts]
         if op := next((op for op in plan.runnable if op not in started), None):
             if not operations.is_repeatable(op):
-                return planner.VolumePlan(
-                    (operations.write(operations.without_operation(group, op)),)
-                )
+                drop = operations.write(operations.without_operation(group, op))
+                return planner.VolumePlan((drop,))
             op = operations.claim(view, op, now)
-            return planner.VolumePlan(
-                (operations.write(operations.with_operation(group, op)),), (op,)
-            )
+            claim = operations.write(operations.with_operation(group, op))
+            return planner.VolumePlan((claim,), (op,))
         return plan._replace(runnable=())
 
     async def _reconcile(self, nursery: trio.Nursery, ident: str) -> None:
@@ -218,11 +216,9 @@ class VolumeController(LeaderTask):
             images = _prefetch_request(view, group, in_use=op.kind is OperationKind.MOVE)
             await self._client.call(op.target, images, addrs)
         for node_id, request in calls:
-            message = (
-                _verify_request(view, group, op, request)
-                if isinstance(request, TryVolumes)
-                else request
-            )
+            message: FencedRequest | VerifyBackup = request
+            if isinstance(request, TryVolumes):
+                message = _verify_request(view, group, op, request)
             reply = await self._client.call(node_id, message, addrs)
         return reply
 

@@ -71,9 +71,8 @@ def _extents(descriptor: int) -> Iterator[tuple[int, int, int]]:
     while mapped == _BATCH:
         _MAP.pack_into(buffer, 0, start, (1 << 62) - start, 0, 0, _BATCH, 0)
         # The call may wait for the file's lock, and fcntl.ioctl holds the GIL with a large buffer.
-        if ioctl(
-            descriptor, ctypes.c_ulong(_FIEMAP), (ctypes.c_char * len(buffer)).from_buffer(buffer)
-        ):
+        argument = (ctypes.c_char * len(buffer)).from_buffer(buffer)
+        if ioctl(descriptor, ctypes.c_ulong(_FIEMAP), argument):
             raise OSError(ctypes.get_errno(), "the extents of a file cannot be read")
         mapped = _MAP.unpack_from(buffer)[3]
         records = buffer[_MAP.size : _MAP.size + mapped * _EXTENT.size]
@@ -116,9 +115,8 @@ class _EarlyClone:
         # The last block may be partial, and can be cloned only as the end of a file.
         whole = status.st_size - status.st_size % os.fstatvfs(source).f_frsize
         numbers = iter(self._numbers)
-        ranges = list(
-            differences(_extents(source), zip(numbers, numbers, numbers, strict=True), whole)
-        )
+        cloned = zip(numbers, numbers, numbers, strict=True)
+        ranges = list(differences(_extents(source), cloned, whole))
         self._numbers = array("Q")
         with _opened(self.path, os.O_WRONLY | os.O_CREAT) as target:
             os.ftruncate(target, whole)

@@ -175,10 +175,8 @@ class Repository:
         self, ident: str, names: Iterable[str], read: tuple[int, int] | None
     ) -> list[Backup]:
         """Mark a snapshot as a complete backup. Returns all backups, this one last."""
-        tags = [
-            *(f"volume:{name}" for name in names),
-            *([f"read:{read[0]}-{read[1]}"] if read else ()),
-        ]
+        tags = [f"volume:{name}" for name in names]
+        tags += [f"read:{read[0]}-{read[1]}"] if read else []
         with suppress(FailedPrecondition):
             await self._run("tag", f"--set={','.join(tags)}", ident)
         for is_last_try in (False, True):  # restic tag ends with 0 even if it changed nothing

@@ -154,9 +154,8 @@ class VolumeServer(NodePart):
             case rpc.ReceiveVolumes():
                 self._ledger.protected.add(rpc.SNAPSHOTS)
                 fences = _background_fences(request.names, "fetch")
-                await self._receiver.expect(
-                    request, [self._ledger.attempts.get(f, 0) for f in fences]
-                )
+                fetched = [self._ledger.attempts.get(fence, 0) for fence in fences]
+                await self._receiver.expect(request, fetched)
                 return VolumeReply()
             case rpc.SendVolumes() | rpc.BackUpVolumes() | rpc.ProtectVolumes():
                 return await self._on_primary(request)
@@ -192,9 +191,8 @@ class VolumeServer(NodePart):
         asides, stamp = list[str](), 0
         if isinstance(request, rpc.InstallVolumes):
             asides = await self._storage.install(request.names, request.snapshot, request.labels)
-            stamp = await self._storage.stamp(
-                request.names, max(request.attempt, request.stamp + 1)
-            )
+            at_least = max(request.attempt, request.stamp + 1)
+            stamp = await self._storage.stamp(request.names, at_least)
             self._ledger.protected.update(request.names)
         elif isinstance(request, rpc.CleanVolumes):
             now = clock.wall_clock()

@@ -114,9 +114,8 @@ class VolumeReceiver:
             if step.size + files.RESERVE > free:
                 await self._discard(name)
                 needed = format_bytes(step.size + files.RESERVE)
-                raise FailedPrecondition(
-                    f"its disk has {format_bytes(free)} free and needs {needed}"
-                )
+                message = f"its disk has {format_bytes(free)} free and needs {needed}"
+                raise FailedPrecondition(message)
         elif step.action == "flush":
             await files.flush(folder)
         elif step.action == "seal":

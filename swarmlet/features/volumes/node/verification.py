@@ -63,9 +63,8 @@ class VerificationRunner:
         task = await self._templates.expand(replace(request.task, task_id=name))
         files = self._files.with_payloads(request.payloads)
         try:
-            mounted = [
-                (m.source, m.target) for m in await files.prepare(task, self._templates.for_task)
-            ]
+            prepared = await files.prepare(task, self._templates.for_task)
+            mounted = [(mount.source, mount.target) for mount in prepared]
             container = isolated(task.spec.container, volumes)
             spec = replace(task.spec, container_spec=container, log_driver=None)
             body = convert.create_body(replace(task, spec=spec), files=mounted)
@@ -117,9 +116,8 @@ class VerificationRunner:
                 return
             _require_running(convert.parse_container(await self._engine.inspect(container_id)))
             if trio.current_time() >= deadline:
-                raise FailedPrecondition(
-                    f"{description} {f'ended with status {status}' if status else outcome}"
-                )
+                outcome = f"ended with status {status}" if status else outcome
+                raise FailedPrecondition(f"{description} {outcome}")
             await trio.sleep(_RETRY)
 
 

@@ -148,11 +148,8 @@ def _volume_role(
     if former := volume.labels.get(ASIDE_LABEL):
         return "set aside", f"to use it: swarmlet volume restore {former} --from {volume.name}"
     if group and group.primary:
-        node = node_name(view, node_id)
-        return (
-            "local",
-            f"to use it: swarmlet volume restore {volume.name} --from {volume.name} --node {node}",
-        )
+        name, node = volume.name, node_name(view, node_id)
+        return "local", f"to use it: swarmlet volume restore {name} --from {name} --node {node}"
     return "local", "verifies a backup" if VERIFY_LABEL in volume.labels else ""
 
 
@@ -208,11 +205,8 @@ async def list_protection(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volume-protection``: an entry for each group, without calling nodes."""
     view, now = await fresh_view(call), call.backend.now()
     entries = (
-        {
-            "Names": group.names,
-            "Node": node_name(view, group.primary),
-            **_protection(view, group, now),
-        }
+        {"Names": group.names, "Node": node_name(view, group.primary)}
+        | _protection(view, group, now)
         for group in view.volumes.ordered()
     )
     return ApiResponse(await run_steps(entries))
@@ -224,12 +218,11 @@ async def list_losses(call: ApiCall) -> ApiResponse:
     For a drained node, ``LastCopyFailed`` is the reason why that data has no copy.
     """
     view = await fresh_view(call)
-    return ApiResponse(
-        [
-            {"Message": text, "LastCopyFailed": protection.last_copy_failure(view, group)}
-            for group, text in protection.losses(view, find_node(view, call.params["id"]).id)
-        ]
-    )
+    losses = [
+        {"Message": text, "LastCopyFailed": protection.last_copy_failure(view, group)}
+        for group, text in protection.losses(view, find_node(view, call.params["id"]).id)
+    ]
+    return ApiResponse(losses)
 
 
 async def list_moving(call: ApiCall) -> ApiResponse:

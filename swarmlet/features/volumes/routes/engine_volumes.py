@@ -51,7 +51,7 @@ class _Volume(msgspec.Struct, rename="pascal"):
     usage_data: _Usage | None = None
 
 
-class _Disk(msgspec.Struct, rename="pascal"):
+class _Volumes(msgspec.Struct, rename="pascal"):
     volumes: list[_Volume] | None = None
 
 
@@ -101,10 +101,9 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
     if not include_named and newest >= _SPARES_NAMED:
         return None
     answer = await call.request_engine("GET", "/system/df")
-    disk = msgspec.json.decode(answer.body, type=_Disk)
     removed = [
         volume
-        for volume in disk.volumes or ()
+        for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ()
         if (include_named or _ANONYMOUS.fullmatch(volume.name))
         and volume.name not in protected
         and ASIDE_LABEL not in (volume.labels or {})
@@ -124,14 +123,6 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
 
 #: Timeout in seconds for an engine to list or remove volumes. Disks can be slow.
 _ENGINE_TIMEOUT: Final = Seconds(30.0)
-
-
-class _VolumeName(msgspec.Struct, rename="pascal"):
-    name: str
-
-
-class _Volumes(msgspec.Struct, rename="pascal"):
-    volumes: list[_VolumeName] | None = None
 
 
 class VolumeRemoval(msgspec.Struct, rename="pascal"):

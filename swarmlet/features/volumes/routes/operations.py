@@ -78,9 +78,8 @@ async def inspect_request(call: ApiCall) -> ApiResponse:
 
 
 def _open_request(group: VolumeGroup, ident: str) -> VolumeOperation | None:
-    return next(
-        (o for o in (*group.operations, group.requested) if o and o.request_id == ident), None
-    )
+    candidates = (*group.operations, group.requested)
+    return next((op for op in candidates if op and op.request_id == ident), None)
 
 
 async def _submit(
@@ -206,14 +205,13 @@ async def list_backups(call: ApiCall) -> ApiResponse:
     group = view.volumes.get(name) or VolumeGroup(names=(name,))
     backup = _backup_spec(view, group, body)
     backups = await _read_backups(call, _reader(call, group, body), name, backup, _LIST_TIMEOUT)
+    verified_at = rfc3339(group.verified_at) if group.verified_id else ""
     entries = [
         {
             "ID": listed.id,
             "CreatedAt": rfc3339(listed.data_at),
             "Volumes": listed.names,
-            "VerifiedAt": rfc3339(group.verified_at)
-            if listed.id and listed.id == group.verified_id
-            else "",
+            "VerifiedAt": verified_at if listed.id == group.verified_id else "",
         }
         for listed in backups
     ]
