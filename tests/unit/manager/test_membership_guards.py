@@ -12,6 +12,7 @@ from swarmlet.model.objects import NodeState, NodeStatus, StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.model.volumes import VolumeGroup
 from swarmlet.rpc import calls
+from swarmlet.rpc.core.messages import SessionRefused
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.state.commands import (
     FORMAT,
@@ -163,3 +164,14 @@ async def test_a_joining_machine_counts_as_reached_only_if_it_sends_its_nonce(
     token = rig.replica.view.cluster.tokens.worker
     request = calls.JoinCheckRequest(token=token, addr=addr, manager_addr=addr, nonce=nonce)
     assert (await rig.members.handle_join_call(request, STRANGER)).reached is is_reached
+
+
+async def test_a_clone_with_copied_memory_does_not_take_the_session_of_its_original(
+    rig, autojump_clock
+):
+    async with rig.running() as nursery:
+        original = await rig.agent(nursery, instance="a", resumed=True)
+        await original.welcomed()
+        clone = await rig.agent(nursery, host="10.0.0.2", instance="b", resumed=True)
+        await original.live()
+        assert isinstance(await clone.receive(), SessionRefused)

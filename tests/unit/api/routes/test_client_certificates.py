@@ -43,3 +43,9 @@ async def test_a_new_client_replaces_expired_clients_and_a_namesake_of_an_earlie
 async def test_revoking_a_mistyped_name_is_an_error(api):
     await create(api, "ci")
     assert (await ask(api, "DELETE", "/swarmlet/clients/cj")).status == 404
+
+
+async def test_a_new_client_leaves_the_other_clients_valid(api, backend):
+    for name in ("ci", "laptop"):
+        await create(api, name)
+    assert [client.name for client in backend.store.cluster.api_clients] == ["ci", "laptop"]

@@ -16,9 +16,10 @@ from swarmlet.features.images.upstream import UpstreamImage
 from swarmlet.model.images import MAX_BLOB_BYTES, MAX_BLOBS, ImageReference
 from swarmlet.model.manifests import digest_of
 from swarmlet.model.objects import StoredImage
+from swarmlet.state.commands import PutImage
 
 from tests.fakes.images import image_blobs
-from tests.fakes.world import a_service
+from tests.fakes.world import World, a_node, a_service
 from tests.unit.features.images.test_store import rig
 
 __all__ = ["rig"]
@@ -107,6 +108,20 @@ async def test_an_image_that_a_service_runs_is_not_removed_by_digest(rig):
     with pytest.raises(FailedPrecondition, match="services run this image"):
         await catalog.remove("app", image.digest)
     await catalog.remove("app", "2")
+    assert tags(rig) == [("1",)]
+
+
+async def test_an_image_that_is_pushed_again_during_its_removal_stays(rig, monkeypatch):
+    await rig.push(LAYER)
+    image, propose = rig.view.images.find("app", "1"), rig.propose
+
+    async def push_first(*commands):
+        await propose(PutImage(image=image))
+        await propose(*commands)
+
+    monkeypatch.setattr(rig, "propose", push_first)
+    with pytest.raises(FailedPrecondition, match="changed just now"):
+        await rig.nodes["m1"].catalog().remove("app", "1")
     assert tags(rig) == [("1",)]
 
 
@@ -236,3 +251,18 @@ async def test_a_blob_that_does_not_match_its_digest_is_not_cached(rig, blob):
         await cache(rig, {digest_of(blob): blob[::-1]})
     assert not rig.view.images
     assert digest_of(blob) not in rig.files("m1")
+
+
+async def test_a_node_cannot_have_the_image_of_a_task_on_another_node_cached(rig):
+    registry = rig.nodes["w3"].address  # any registry will do: the image is cached already
+    name, world = f"{registry}/{IMAGE.id}", World()
+    world.nodes(a_node("w1"))
+    world.service(a_service(replicas=1, image=name))
+    world.run()
+    (task,) = world.running()
+    rig.view.put_task(task)
+    rig.set(cache=f"http://{registry}")
+    rig.view.images.put(replace(IMAGE, id=name.replace(":", "__", 1), cached=True, holders=("m1",)))
+    request = messages.AwaitCached(task.id)
+    assert await rig.nodes["w1"].call_catalog(request) == messages.ImageProgress()
+    assert (await rig.nodes["w2"].call_catalog(request)).problem

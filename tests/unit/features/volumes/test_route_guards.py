@@ -13,6 +13,7 @@ from swarmlet.model.specs import Role
 from swarmlet.model.volume_requests import ASIDE_LABEL
 from swarmlet.model.volumes import VolumeGroup
 
+from tests.fakes.engine import VERSION
 from tests.fakes.nodes import NodeNetwork
 from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_secret
@@ -126,7 +127,7 @@ def reply_with(engine, path, body):
         await visit.read_body()
         await visit.answer(200, msgspec.json.encode(body))
 
-    engine.scripts[f"/v1.41{path}"] = reply
+    engine.scripts[path] = reply
 
 
 async def test_docker_volume_rm_is_refused_for_a_volume_of_the_cluster(api, backend, engine):
@@ -135,10 +136,13 @@ async def test_docker_volume_rm_is_refused_for_a_volume_of_the_cluster(api, back
     assert not any(visit.method == "DELETE" for visit in engine.visits)
 
 
-@pytest.mark.parametrize("version", ["1.41", "1.47"])
+@pytest.mark.parametrize(
+    ("version", "engine_version"), [("1.41", "1.41"), ("1.47", "1.41"), ("1.47", "1.47")]
+)
 async def test_a_prune_removes_only_plain_local_volumes_that_the_cluster_does_not_need(
-    api, backend, engine, version
+    api, backend, engine, version, engine_version
 ):
+    reply_with(engine, "/version", VERSION | {"ApiVersion": engine_version})
     backend.parts[VolumeServer] = SimpleNamespace(protected={"data"})
     volumes = [
         {"Name": "data"},
@@ -147,11 +151,19 @@ async def test_a_prune_removes_only_plain_local_volumes_that_the_cluster_does_no
         {"Name": "nfs", "Options": {"type": "nfs"}},
         {"Name": "unused"},
     ]
-    reply_with(engine, "/system/df", {"Volumes": [v | {"UsageData": {}} for v in volumes]})
+    listing = {"Volumes": [volume | {"UsageData": {}} for volume in volumes]}
+    reply_with(engine, f"/v{engine_version}/system/df", listing)
     for volume in volumes:
-        reply_with(engine, f"/volumes/{volume['Name']}", None)
+        reply_with(engine, f"/v{engine_version}/volumes/{volume['Name']}", None)
     reply = await ask(api, "POST", f'/v{version}/volumes/prune?filters={{"all":["1"]}}')
     assert reply.json["VolumesDeleted"] == ["unused"]
+
+
+async def test_removing_the_volumes_of_a_stack_spares_one_that_a_service_uses(cluster, engine):
+    reply_with(engine, "/volumes", {"Volumes": [{"Name": "data"}]})
+    outcomes = (await ask(cluster.api, "DELETE", "/swarmlet/stacks/shop/volumes")).json
+    assert "in use by service" in outcomes[0]["Error"]
+    assert not any(visit.method == "DELETE" for visit in engine.visits)
 
 
 # --- operations -----------------------------------------------------------------------------------
@@ -191,6 +203,12 @@ async def test_volume_operations_are_refused_until_all_managers_are_upgraded(
 )
 async def test_a_restore_with_a_malformed_field_is_refused(cluster, body, message):
     assert message in (await cluster.post("data/restore", Repository="/b.tar", **body)).message
+
+
+async def test_a_restore_under_another_name_never_replaces_the_volume_itself(cluster):
+    await cluster.create("old", "n3")
+    assert (await cluster.post("data/restore", Repository="old", Name="beside")).status == 400
+    assert cluster.world.group().requested is None
 
 
 async def test_a_restore_from_a_volume_needs_exactly_one_source(cluster):
