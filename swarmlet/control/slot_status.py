@@ -31,6 +31,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.placement import is_done, is_open, may_run
 from swarmlet.state.store import SlotKey, StoreView
+from swarmlet.state.volumes import must_stop_first
 
 
 class SlotRank(enum.IntEnum):
@@ -327,13 +328,18 @@ class SlotEvaluator:
                 and (is_running(old) or self._stands_in(old, new))
             ):
                 slot.task = old  # its turn in the update comes
-                slot.beside = new if self._update_policy.start_first or old.is_leaving else None
+                slot.beside = new if old.is_leaving or self._starts_beside(old) else None
         if self._global and slot.task is not None and not self._is_node_eligible(slot.task.node_id):
             slot.task = slot.beside = None
         if len(wanted_tasks) > 1 or slot.task is None:
             slot.stops = tuple(
                 shut_down(t.id) for t in wanted_tasks if t not in (slot.task, slot.beside)
             )
+
+    def _starts_beside(self, old: Task) -> bool:
+        """Whether the update may start a task's replacement while the task still runs."""
+        is_start_first = self._update_policy.start_first
+        return is_start_first and not must_stop_first(self._view, self._service, old)
 
     def _stands_in(self, old: Task, new: Task) -> bool:
         """Whether a task of the old version was added beside a new one that had not come up."""

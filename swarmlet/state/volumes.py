@@ -127,15 +127,22 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
         if view.effective_format >= formats.V0_3:  # all managers must store the same text
             command += f" {last.id} {node_name(view, first.primary)}"
         return VolumeAffinity(wait=f"{places}; bring them together with {command}")
-    if bound and any(_is_original(other, task) for other in view.tasks_in_slot(task.slot_key)):
+    if bound and any(
+        _still_writes(view, other, task) for other in view.tasks_in_slot(task.slot_key)
+    ):
         return VolumeAffinity(wait=f"another task of the slot still uses {groups[0].title}")
     return VolumeAffinity(next(iter(bound), ""))
 
 
-def _is_original(other: Task, task: Task) -> bool:
+def _still_writes(view: StoreView, other: Task, task: Task) -> bool:
     """Whether ``task`` was to replace ``other``, which still runs because its node is back."""
-    is_placed = other.is_active and other.status.state >= TaskState.ASSIGNED
-    return is_placed and other.id != task.id and other.spec_version == task.spec_version
+    if other.id == task.id or not other.is_active or other.status.state < TaskState.ASSIGNED:
+        return False
+    if other.spec_version == task.spec_version:
+        return True
+    service = view.service(task.service_id)  # it was updated while the node was down
+    is_checked = view.effective_format >= formats.V0_3
+    return is_checked and service is not None and must_stop_first(view, service, other)
 
 
 def unavailable_reason(view: StoreView, group: VolumeGroup) -> str:

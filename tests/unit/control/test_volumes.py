@@ -7,7 +7,7 @@ from swarmlet.control.volumes import grouping, node_requests, operations, user_r
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import service_labels, volume_labels
 from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.model.specs import Availability, Placement
+from swarmlet.model.specs import Availability, Placement, UpdateConfig
 from swarmlet.model.volume_requests import NodeVolume
 from swarmlet.model.volumes import BackupSpec
 from swarmlet.state.commands import ChangeTasks, DeleteNode, TaskChange
@@ -60,6 +60,29 @@ def test_a_task_waits_for_the_node_of_its_data_and_goes_on_there():
     assert places(world) == ["n1", "another task of the slot still uses volume data"]
     world.rest()
     assert world.wanted() == [first]
+
+
+@pytest.mark.parametrize("first", ["schedule", "orchestrate"])
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+def test_an_update_while_the_datas_node_is_down_never_gives_the_volume_two_writers(order, first):
+    def version(image):
+        service = with_volumes("web", "data", volumes_policy="stay")
+        template = service.spec.task_template
+        template = replace(template, container_spec=replace(template.container, image=image))
+        config = UpdateConfig(parallelism=1, order=order)
+        return replace(service.spec, task_template=template, update_config=config)
+
+    world = deployed(volumes_policy="stay")
+    world.node_state("n1", NodeState.DOWN)
+    world.rest()
+    world.update(replace(world.found(), spec=version("web:2")))
+    world.rest()
+    world.node_state("n1", NodeState.READY)
+    for step in (first, "schedule", "orchestrate", "schedule"):
+        world.do(*getattr(world, step)().commands)
+        assert places(world).count("n1") <= 1
+    world.rest()
+    assert [(t.node_id, t.spec.container.image) for t in world.wanted()] == [("n1", "web:2")]
 
 
 def test_the_state_machine_refuses_a_placement_away_from_the_data():
