@@ -10,7 +10,7 @@ from typing import Final
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
-from swarmlet.control.stacks.verdict import Progress, judge, written_failure
+from swarmlet.control.stacks.verdict import Readiness, judge, written_failure
 from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
@@ -155,19 +155,19 @@ class _OpenDeployment:
     def _watch_services(self) -> list[AnyCommand]:
         timers, now = self._timers, self._now
         progress, reason = judge(self._view, self._stack, self._deployment)
-        if progress is Progress.FAILED:
+        if progress is Readiness.FAILED:
             return self._set(DeploymentState.FAILED, reason)
         # Nobody has chosen the time limit of a rollback or an inferred deployment.
         may_be_slow = self._deployment.inferred or self._deployment.returns_to is not None
-        if progress is Progress.IN_RELEASE or (may_be_slow and progress is Progress.STARTING):
+        if progress is Readiness.IN_RELEASE or (may_be_slow and progress is Readiness.STARTING):
             timers.started = now
-        is_running, is_settled = progress is Progress.RUNNING, progress <= Progress.CRASH_LOOP
+        is_running, is_settled = progress is Readiness.RUNNING, progress <= Readiness.CRASH_LOOP
         timers.running_since = (timers.running_since or now) if is_running else None
         timers.settled_since = (timers.settled_since or now) if is_settled else None
         if timers.running_since is not None:
             return self._finish(is_monitored=now - timers.running_since >= self._monitor())
         settled_for = now - (timers.settled_since or now)
-        if progress is Progress.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
+        if progress is Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
             return self._set(DeploymentState.FAILED, f"{reason}; its tasks keep ending")
         return self._time_out(reason) or self._set(DeploymentState.CONVERGING)
 

@@ -17,7 +17,7 @@ CRASH_LOOP: Final = 3
 _RESTARTS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
 
 
-class Progress(enum.IntEnum):
+class Readiness(enum.IntEnum):
     """How far a deployed service is from running. The highest value decides for the deployment."""
 
     RUNNING = enum.auto()
@@ -33,13 +33,13 @@ class Progress(enum.IntEnum):
 class Verdict(NamedTuple):
     """The progress of a deployment, and the reason in a line that names the service."""
 
-    progress: Progress
+    progress: Readiness
     reason: str = ""
 
 
 def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     """The verdict on the service that is furthest from running."""
-    worst, names = Verdict(Progress.RUNNING), deployment.services
+    worst, names = Verdict(Readiness.RUNNING), deployment.services
     if deployment.inferred:
         names = tuple(sorted(service.spec.name for service in stack_services(view, stack)))
     for name in names:
@@ -59,7 +59,7 @@ def written_failure(view: StoreView, deployment: Deployment) -> str:
             service := view.service_by_name(name)
         ):
             verdict = _judge_service(view, service, change)
-            if verdict.progress is Progress.FAILED:
+            if verdict.progress is Readiness.FAILED:
                 return f"{name}: {verdict.reason}"
     return ""
 
@@ -69,27 +69,27 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
     if written is not None and not is_same_version(written, service.spec):
         revisions = view.history(service.id)
         reason = revisions[-1].reason if revisions else ""
-        return Verdict(Progress.FAILED, reason or "it was changed")
+        return Verdict(Readiness.FAILED, reason or "it was changed")
     health = _complete(evaluate_health(view, service))
     status = service.update_status
     if status is not None and updater.is_paused(service):
-        return Verdict(Progress.FAILED, status.message)
+        return Verdict(Readiness.FAILED, status.message)
     if status is not None and service.release and not service.release.waiting:
-        return Verdict(Progress.IN_RELEASE, status.message)
+        return Verdict(Readiness.IN_RELEASE, status.message)
     if health.converged or health.state is ServiceState.SCHEDULED or _lacks_room(health, change):
-        return Verdict(Progress.RUNNING)
+        return Verdict(Readiness.RUNNING)
     return Verdict(_progress(service, health), _reason(service, health))
 
 
-def _progress(service: Service, health: ServiceHealth) -> Progress:
+def _progress(service: Service, health: ServiceHealth) -> Readiness:
     """Classify a service that has not converged: failed, crash loop, hindered or starting."""
     if health.state is ServiceState.FAILED:
-        return Progress.FAILED
+        return Readiness.FAILED
     is_looping = any(r.cause in _RESTARTS and r.times >= CRASH_LOOP for r in health.reasons)
     is_busy = service.spec.is_job and health.counts.running  # this attempt may be the good one
     if is_looping and not is_busy:
-        return Progress.CRASH_LOOP
-    return Progress.HINDERED if health.main_reason else Progress.STARTING
+        return Readiness.CRASH_LOOP
+    return Readiness.HINDERED if health.main_reason else Readiness.STARTING
 
 
 def _lacks_room(health: ServiceHealth, change: ServiceChange | None) -> bool:

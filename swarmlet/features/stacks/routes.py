@@ -15,7 +15,7 @@ from swarmlet.control.images import check_copies
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.supervisor import begin_rollback
-from swarmlet.control.stacks.verdict import Progress, Verdict, judge, written_failure
+from swarmlet.control.stacks.verdict import Readiness, Verdict, judge, written_failure
 from swarmlet.errors import FailedPrecondition, NotFound, NotSupported
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.deployments import Deployment, DeploymentState, ServiceChange, decode_spec
@@ -163,8 +163,8 @@ async def inspect_deployment(call: ApiCall) -> ApiResponse:
     view, stack = await fresh_view(call), call.params["name"]
     deployment = _find(view, stack, call.params["id"])
     is_open = deployment.state.is_open
-    verdict = judge(view, stack, deployment) if is_open else Verdict(Progress.RUNNING)
-    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.progress is Progress.IN_RELEASE}
+    verdict = judge(view, stack, deployment) if is_open else Verdict(Readiness.RUNNING)
+    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.progress is Readiness.IN_RELEASE}
     return ApiResponse(_to_json(view, deployment) | progress)
 
 
