@@ -2,16 +2,16 @@
 
 from swarmlet.control.dirty import take_batch
 from swarmlet.model.deployments import Deployment
-from swarmlet.state import formats, snapshot
+from swarmlet.state import formats, fsm, snapshot
 from swarmlet.state.commands import Command
-from swarmlet.state.store import APPLY_FUNCTIONS, ChangeSet, Store, full_change_set
+from swarmlet.state.store import ChangeSet, Store, full_change_set
 
 HISTORY = (Deployment(id="a"),)
 
 
 def test_every_command_has_an_apply_function():
     """A module with apply functions registers them only if fsm.py imports it."""
-    assert APPLY_FUNCTIONS.keys() == set(Command.__subclasses__())
+    assert fsm.APPLY_FUNCTIONS.keys() == set(Command.__subclasses__())
 
 
 def test_tables_are_declared_in_the_order_of_their_formats():
