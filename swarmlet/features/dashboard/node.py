@@ -20,8 +20,9 @@ from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import USAGE
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.rpc.nodes import DIAL_BURST, DIAL_RATE
 from swarmlet.runtime.clock import Instant
-from swarmlet.runtime.pacing import run_steps
+from swarmlet.runtime.pacing import RateLimiter, run_steps
 from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
@@ -116,6 +117,7 @@ class UsageSubscription(UsageAggregator):
         self._nodes = nodes
         self._follow = follow
         self._followed_ids: set[str] = set()
+        self._dials = RateLimiter(rate=DIAL_RATE / 2, burst=DIAL_BURST)  # the rest is for others
         #: The initial nodes that have not reported yet; None until the nodes are listed.
         self._awaited: set[str] | None = None
         self._all_reported = trio.Event()
@@ -134,6 +136,7 @@ class UsageSubscription(UsageAggregator):
             self._awaited = {peer.id for peer in nodes}
         for peer in nodes:
             if peer.id not in self._followed_ids:
+                await self._dials.wait()
                 self._followed_ids.add(peer.id)
                 nursery.start_soon(self._follow_node, peer)
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec.structs import replace
 
 from swarmlet.api import streaming
 from swarmlet.api.core import json_stream
@@ -232,10 +233,9 @@ async def await_hand_over(call: ApiCall) -> ApiResponse:
 
 async def remove_node(call: ApiCall) -> ApiResponse:
     """``DELETE /nodes/{id}``: the core route, but a forced removal first copies images away."""
-    warnings: list[str] = []
-    if call.flag("force"):
-        warnings = await _hand_over(call, find_node(await fresh_view(call), call.params["id"]))
-    await nodes.remove_node(call)
+    node = find_node(await fresh_view(call), call.params["id"])
+    warnings = await _hand_over(call, node) if call.flag("force") else []
+    await nodes.remove_node(replace(call, params={"id": node.id}))  # its name may change meanwhile
     return ApiResponse({"Warnings": warnings} if warnings else None)
 
 
