@@ -69,6 +69,9 @@ class NodeMethod(Generic[Request, Reply]):
 
     Methods may share a ``name`` if their requests have different tags. ``limit`` is the largest
     request in bytes. Without ``sends_errors``, a failed call only closes its connection.
+
+    Without ``in_process``, a node connects even to itself. Then the request is validated by its
+    decoding, and a cancelled caller does not wait for the handler's cleanup.
     """
 
     name: str
@@ -77,6 +80,7 @@ class NodeMethod(Generic[Request, Reply]):
     callers: Callers = Callers.MANAGERS
     limit: int = MAX_FRAME
     sends_errors: bool = True
+    in_process: bool = True
 
     async def open(self, dial: Dialer, node: Peer, request: Request) -> Any:  # noqa: ANN401
         """Connect, send the request and return the stream. Raises ConnectionLost."""
@@ -169,9 +173,9 @@ class NodeCalls:
     ) -> Reply:
         """Call a node, without a timeout. Only a manager can name another node by its ID alone.
 
-        A call to this node needs no connection. Raises the node's refusal, or Unavailable.
+        The node may be this one. Raises the node's refusal, or Unavailable.
         """
-        if (node if isinstance(node, str) else node.id) != self.node_id:
+        if not method.in_process or (node if isinstance(node, str) else node.id) != self.node_id:
             return await method.call(self._dial, await self.locate(node), request)
         try:
             return cast("Reply", await self._function(method)(request, self.node_id))

@@ -46,9 +46,10 @@ class VolumeOutdated(FailedPrecondition):
 
 ManagerRequest = VolumeRequest | PrefetchImages | VerifyBackup
 
-#: A manager's request to a node. Errors are part of the reply, where 0.2.0 expects them.
+#: A manager's request to a node. Errors are part of the reply, where 0.2.0 expects them. Its
+#: names become paths, and its cleanup can take minutes, so it never runs in the caller's task.
 VOLUME: Final = NodeMethod[ManagerRequest | FencedRequest, VolumeReply](
-    "volume", ManagerRequest, VolumeReply, sends_errors=False
+    "volume", ManagerRequest, VolumeReply, sends_errors=False, in_process=False
 )
 
 #: A step of a transfer. The receiver checks that a manager has announced the sender.

@@ -12,10 +12,12 @@ from msgspec.structs import replace
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep
 from swarmlet.features.volumes.node import files, quiesce
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.volumes import BackupSpec
+from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 
 from tests.fakes.nodes import NodeNetwork
@@ -346,3 +348,31 @@ async def test_an_archive_of_another_volume_is_not_restored(node):
         tar.add(node.engine.folder(), "other/_data")
     with pytest.raises(NotFound, match="does not hold volume data"):
         await node.fetch()
+
+
+async def test_a_manager_refuses_its_own_request_with_a_name_that_is_a_path(tmp_path, nursery):
+    nodes = NodeNetwork(nursery, "m1").add("m1")
+    server_of(FolderEngine(tmp_path), nodes)
+    request = rpc.ProtectVolumes(names=("../data",), attempt=1)
+    with pytest.raises(ConnectionLost):
+        await VolumeClient(nodes).call("m1", request)
+    assert not VolumeLedger(tmp_path / "volumes.json").attempts
+
+
+async def test_a_former_leader_does_not_wait_for_the_cleanup_of_its_own_request(tmp_path, nursery):
+    nodes, engine = NodeNetwork(nursery, "m1").add("m1"), FolderEngine(tmp_path)
+    server_of(engine, nodes)
+    leadership, cleanup = trio.CancelScope(), trio.CancelScope(shield=True)
+
+    async def slow_listing():
+        leadership.cancel()
+        with cleanup:
+            await trio.sleep(2)
+        return []
+
+    engine.volumes = slow_listing
+    with leadership:
+        await VolumeClient(nodes).call("m1", rpc.ListVolumes())
+    cleanup.cancel()
+    await trio.testing.wait_all_tasks_blocked()
+    assert cleanup.cancelled_caught
