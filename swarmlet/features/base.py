@@ -18,7 +18,8 @@ from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.manager.manager import Manager
 from swarmlet.model.objects import Service
 from swarmlet.obs.metrics import MetricSample
-from swarmlet.rpc.nodes import NodeCalls
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.nodes import NodeCalls, NodeMethod, Reply, Request
 from swarmlet.runtime.clock import Rng, WallClock
 
 T = TypeVar("T")
@@ -98,6 +99,15 @@ class FeatureContext(NamedTuple):
         if manager is None or manager.leader is None:
             raise Unavailable("no manager leads")
         return next(task for task in manager.leader.tasks if isinstance(task, kind))
+
+    async def call_leader(self, method: NodeMethod[Request, Reply], request: Request) -> Reply:
+        """Call the leader from a manager, once. Raises the leader's refusal, or Unavailable."""
+        if (manager := self.manager()) is None:
+            raise Unavailable("this node is not a manager")
+        leader = manager.replica.view.node(manager.member.leadership.leader or "")
+        if leader is None:
+            raise manager.proposer.no_quorum_error()
+        return await self.nodes.call(Peer(leader.id, leader.manager_addr), method, request)
 
 
 class Feature(NamedTuple):

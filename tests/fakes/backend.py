@@ -40,6 +40,7 @@ from swarmlet.errors import (
     SwarmLocked,
     Unavailable,
 )
+from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.features.dashboard.node import UsageMonitor
 from swarmlet.features.diagnostics.node import NetworkChecker
 from swarmlet.host.core.facts import HostFacts
@@ -71,8 +72,8 @@ from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
 from swarmlet.node.lifecycle import refuse_manager
 from swarmlet.obs.metrics import MetricSample
-from swarmlet.rpc.calls import ConnectionsResponse, ScalingResponse
-from swarmlet.rpc.legacy import CONNECTIONS, SCALING
+from swarmlet.rpc.calls import ConnectionsResponse
+from swarmlet.rpc.legacy import CONNECTIONS
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import ca
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
@@ -153,9 +154,6 @@ class FakeNodeCalls:
         self.directory = NodeNetwork(None)
         self.replies = {
             CONNECTIONS: lambda request: ConnectionsResponse(tasks=dict.fromkeys(request.tasks, 3)),
-            SCALING: lambda request: ScalingResponse(
-                report=ScalingReport(notes=(f"{request.service_id}: {request.trial.labels}",))
-            ),
         }
 
     async def call(self, node, method, request):
@@ -163,8 +161,12 @@ class FakeNodeCalls:
             raise Unavailable(f"node {node_id} is down")
         return self.replies[method](request)
 
-    async def call_manager(self, method, request):
-        return self.replies[method](request)
+
+class FakeScalingReports:
+    """Answers a dry run with one note: the service and the labels that were tried."""
+
+    async def fetch(self, service_id, trial):
+        return ScalingReport(notes=(f"{service_id}: {trial.labels}",))
 
 
 @cache
@@ -205,6 +207,7 @@ class FakeBackend:
         self.checker = FakeChecker()
         #: The node parts of features, by their classes.
         self.parts = {UsageMonitor: self.usage, NetworkChecker: self.checker}
+        self.parts[ScalingReports] = FakeScalingReports()
         self.live_notes: list[tuple[str, str]] = []
         # The upstream name servers of attached containers, by ID.
         self.nameservers: dict[str, tuple[str, ...]] = {}

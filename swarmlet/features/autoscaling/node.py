@@ -5,11 +5,13 @@ from typing import Final
 
 import trio
 
-from swarmlet.errors import Unavailable
+from swarmlet.errors import SwarmletError
 from swarmlet.features.autoscaling.leader import Autoscaler
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.model.objects import Service
 from swarmlet.model.scaling import scaling_policy
+from swarmlet.model.scaling_report import ScalingReport
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.rpc.calls import ScalingRequest, ScalingResponse
 from swarmlet.rpc.legacy import SCALING
 
@@ -28,12 +30,14 @@ class ScalingReports(NodePart):
         autoscaler = self._context.leader_task(Autoscaler)
         return ScalingResponse(report=await autoscaler.report(request.service_id, request.trial))
 
+    async def fetch(self, service_id: str, trial: ServiceSpec | None = None) -> ScalingReport:
+        """The current load of a service, or a dry run of ``trial``. Raises SwarmletError."""
+        request = ScalingRequest(service_id=service_id, trial=trial)
+        return (await self._context.call_leader(SCALING, request)).report
+
     async def service_notes(self, service: Service) -> list[tuple[str, str]]:
         """The current load of an autoscaled service."""
-        manager = self._context.manager()
-        if manager and manager.member.leadership.leader and scaling_policy(service.spec):
-            with trio.move_on_after(REPORT_TIMEOUT), suppress(Unavailable):
-                request = ScalingRequest(service_id=service.id)
-                reply = await self._context.nodes.call_manager(SCALING, request)
-                return [("scaling", note) for note in reply.report.notes]
+        if scaling_policy(service.spec):
+            with trio.move_on_after(REPORT_TIMEOUT), suppress(SwarmletError):
+                return [("scaling", note) for note in (await self.fetch(service.id)).notes]
         return []

@@ -10,11 +10,10 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.services import spec_problems
 from swarmlet.api.routing import routes
 from swarmlet.errors import Unavailable
+from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.model import label_places, service_labels
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.specs import raise_problems
-from swarmlet.rpc.calls import ScalingRequest
-from swarmlet.rpc.legacy import SCALING
 from swarmlet.state.lookup import find_service
 
 #: Timeout in seconds for the leader's dry run.
@@ -28,9 +27,8 @@ async def dry_run(call: ApiCall) -> ApiResponse:
     raise_problems(await call.step(spec_problems, trial))
     ignored = (*service_labels.warnings(trial), *label_places.service_warnings(trial))
     warnings = [f"{name}: {reason}" for name, reason in ignored]
-    request = ScalingRequest(service_id=service.id, trial=trial)
     with trio.move_on_after(DRY_RUN_TIMEOUT):
-        report = (await call.backend.nodes().call_manager(SCALING, request)).report
+        report = await call.backend.part(ScalingReports).fetch(service.id, trial)
         return ApiResponse(msgspec.to_builtins(replace(report, notes=(*warnings, *report.notes))))
     raise Unavailable("the leader did not finish the dry run in time", advice="try again")
 

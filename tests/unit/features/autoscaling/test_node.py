@@ -1,0 +1,56 @@
+"""A manager fetches scaling reports from the leader, and from no other manager."""
+
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from swarmlet.errors import NoQuorum, Unavailable
+from swarmlet.features.autoscaling.leader import Autoscaler
+from swarmlet.features.autoscaling.node import ScalingReports
+from swarmlet.model.scaling_report import ScalingReport
+
+from tests.fakes.nodes import NodeNetwork, feature_context
+
+SERVICE = mock.Mock(id="web")
+
+
+def reports_on(network, node_id, leader="m2"):
+    """Start the feature on a manager that follows ``leader``."""
+    autoscaler = mock.Mock(Autoscaler)
+    autoscaler.report.return_value = ScalingReport(notes=("now: idle",))
+    manager = mock.Mock(leader=mock.Mock(tasks=[autoscaler]) if node_id == leader else None)
+    manager.member.leadership.leader = leader
+    manager.proposer.no_quorum_error.return_value = NoQuorum(reachable=1, needed=2)
+    nodes = {name: SimpleNamespace(id=name, manager_addr=name) for name in network.members}
+    manager.replica.view.node = nodes.get
+    return ScalingReports(feature_context(nodes=network.add(node_id), manager=lambda: manager))
+
+
+@pytest.fixture
+async def network(nursery, monkeypatch):
+    monkeypatch.setattr("swarmlet.features.autoscaling.node.scaling_policy", lambda _: True)
+    network = NodeNetwork(nursery, "m1", "m2", "m3")
+    reports_on(network, "m2")
+    reports_on(network, "m3")
+    return network
+
+
+@pytest.mark.parametrize("caller", ["m1", "m2"], ids=["follower", "leader"])
+async def test_service_why_shows_the_figures_of_the_leader(network, caller):
+    assert await reports_on(network, caller).service_notes(SERVICE) == [("scaling", "now: idle")]
+
+
+async def test_service_why_leaves_the_figures_out_if_the_leader_refuses(network):
+    network.manager_ids.remove("m1")  # the leader has not yet heard of its promotion
+    assert await reports_on(network, "m1").service_notes(SERVICE) == []
+
+
+async def test_the_error_is_about_the_leader_and_not_about_a_follower(network):
+    del network.nodes["m2"]
+    with pytest.raises(Unavailable, match="m2 is off"):
+        await reports_on(network, "m1").fetch("web")
+
+
+async def test_without_a_leader_the_error_is_the_missing_quorum(network):
+    with pytest.raises(NoQuorum):
+        await reports_on(network, "m1", leader=None).fetch("web")
