@@ -57,7 +57,7 @@ _EPSILON: Final = 1e-9
 def needed_replicas(
     target: ScalingTarget, reading: MetricReading, replicas: int, tolerance: float
 ) -> int:
-    """The replicas that one metric needs. Starting tasks cause no growth, and are not removed."""
+    """The replicas needed to meet one metric's target. Tasks that still start are kept."""
     if not reading.tasks:
         return replicas
     ratio = reading.total / reading.tasks / target.value
@@ -82,7 +82,7 @@ def format_figure(metric: str, value: float, base: float = 0) -> str:
 
 
 def _is_at_work(target: ScalingTarget, reading: MetricReading) -> bool:
-    """Whether the tasks are not idle by this metric, with or without clients."""
+    """Whether a metric is high enough for the tasks to count as busy, even without clients."""
     threshold = {"cpu": _AT_WORK * target.value, "memory": target.value}.get(target.metric, 0)
     return reading.total > threshold * reading.tasks
 
@@ -254,7 +254,7 @@ class ServiceScaler:
         return self.policy.sleeps and min(load.idle or 0, quiet) >= self.policy.idle
 
     def _stabilize(self, replicas: int, needed: int, now: float) -> tuple[int, str]:
-        """Limit ``needed`` by range, windows and rate limits; the text names the one that held."""
+        """Apply min, max, windows and rate limits to ``needed``; also returns why it was cut."""
         policy = self.policy
         needed = policy.clamp(needed)
         lowest, highest = -self._negated_lowest.add(-needed, now), self._highest.add(needed, now)
@@ -272,7 +272,7 @@ class ServiceScaler:
         return wanted, "" if wanted == needed else f"needs {needed}, but waits for the {rule}"
 
     def _allowance(self, limit: ScalingLimit, replicas: int, sign: int, now: float) -> int:
-        """How many tasks one limit allows to add (``sign`` 1) or to remove (-1) now."""
+        """How many tasks a rate limit allows to add (``sign`` 1) or to remove (-1) now."""
         since = now - limit.period
         if sign < 0 and self._started_at > since:  # the previous leader may have used it up
             return 0
@@ -282,7 +282,7 @@ class ServiceScaler:
         return max(0, step - abs(replicas - start))
 
     def _manual(self, status: ScalingStatus, now: float) -> int:
-        """The direction (1 or -1) of a manual scaling whose hold has not expired; otherwise 0."""
+        """1 or -1 if a user scaled up or down within the policy's hold time; otherwise 0."""
         if not status.manual:
             self._hold = None
             return 0
@@ -303,7 +303,7 @@ class ServiceScaler:
 
 
 def _reason_to_hold(service: Service, load: ServiceLoad) -> str:
-    """Why a service must not shrink now, or "". Shrinking would remove tasks that work."""
+    """Why the autoscaler must not scale a service down now (as during an update), or ""."""
     if load.serving and runs_once(service.spec):
         return "held, because its tasks are not started again"
     if updater.is_paused(service):
@@ -312,7 +312,7 @@ def _reason_to_hold(service: Service, load: ServiceLoad) -> str:
 
 
 def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> str:
-    """A message that names a service whose affinity keeps this one awake, or ""."""
+    """A message that names a service which needs this one beside it, and so keeps it awake."""
     dependents = policies.affinities(view, service_id).required_by - {service_id}
     for other in filter(None, map(view.service, sorted(dependents))):
         if other.spec.replicas or view.active_tasks(other.id):
@@ -349,7 +349,7 @@ def wake_command(
 
 
 def _scale_command(service: Service, result: Recommendation, timestamp: Instant) -> ScaleService:
-    """The command that carries out a recommendation, and records its reason."""
+    """The command that scales a service to the recommended replicas, and records the reason."""
     message = f"{service.spec.replicas} -> {result.replicas}: {result.reason}"
     status = replace(service.scaling or ScalingStatus(), at=timestamp, message=message)
     return ScaleService(

@@ -21,7 +21,7 @@ AT_ONCE: Final = Instant(0)
 class BaseReconciler:
     """Collects a service's tasks to stop, remove and create; ``wake_at`` is the next deadline.
 
-    Each kind of step concerns at most ``limit`` slots. The rest follows when these are applied.
+    Each kind of change covers at most ``limit`` slots; the others follow in the next decision.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class BaseReconciler:
         return len(self._changes) + sum(map(len, self._new.values()))
 
     def first_slots(self, condition: SlotCondition) -> list[SlotStatus]:
-        """The slots with a condition, up to the limit."""
+        """The first ``limit`` slots that are in the given condition, such as RUNNING or EMPTY."""
         return list(islice(self.index.slots(condition), self.limit))
 
     def stop(self, task: Task) -> None:
@@ -108,5 +108,5 @@ class BaseReconciler:
         self._new[self.service.spec_version].append(canary)
 
     def requeue_at(self, deadline: Instant | None) -> None:
-        """Decide again at this deadline at the latest; None adds no deadline."""
+        """Schedule the service's next reconciliation for this time at the latest, if given."""
         self.wake_at = earlier(self.wake_at, deadline)

@@ -1,7 +1,7 @@
-"""The canaries of a release: how many run, when they get their share, and when they have failed.
+"""The canary tasks of a release: how many run, their share of traffic, and their failures.
 
-A canary is an extra task in the slot of a stable one. Only this module raises the share or ends
-the steps, and it does neither if a canary has failed.
+A canary is an extra task in the slot of a stable task. Only this module raises the traffic share or
+ends the release's steps, and it does neither if a canary has failed.
 """
 
 from itertools import chain, islice
@@ -23,7 +23,7 @@ _MAX_CANDIDATES: Final = 20
 
 
 def check_failures(plan: BaseReconciler) -> AnyCommand | None:
-    """Roll back if a canary has ended by itself, or did not start in time."""
+    """Roll a canary release back if a canary task has exited, or did not start in time."""
     slot = next(plan.index.slots(SlotCondition.CANARY_FAILED), None)
     if slot is None:
         return None
@@ -35,7 +35,7 @@ def check_failures(plan: BaseReconciler) -> AnyCommand | None:
 
 
 def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> AnyCommand | None:
-    """Add the canaries of the present step to a plan. Returns the next status of the release."""
+    """Add or remove canary tasks for the release's step. Returns any status update command."""
     service, index = plan.service, plan.index
     state, step = service.release, release.current_step(service)
     if state is None or step is None:
@@ -60,7 +60,7 @@ def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> Any
 
 
 def _old_version_fails(plan: BaseReconciler) -> bool:
-    """Whether no task of the old version runs, because they end by themselves."""
+    """Whether the service's stable version is down because its tasks exit or fail."""
     index, stable = plan.index, plan.service.stable.spec_version
     if index.count(SlotCondition.RUNNING):
         return False
@@ -74,7 +74,7 @@ def _old_version_fails(plan: BaseReconciler) -> bool:
 
 
 def _make_room(plan: BaseReconciler) -> bool:
-    """Remove a canary whose room a pending stable task needs. Returns whether it removed one."""
+    """Remove a canary to free resources for a pending stable task. Returns whether it did."""
     view = plan.view
     pending = next((slot.task for slot in plan.index.slots(SlotCondition.STABLE_PENDING)), None)
     if pending is None or any(may_run(view, t) for t in view.stopping_tasks(plan.service.id)):

@@ -1,4 +1,4 @@
-"""Which nodes do not enforce the allowed clients of a service."""
+"""Warns of nodes that do not enforce a service's allow list of client addresses."""
 
 from collections.abc import Iterator
 

@@ -87,7 +87,7 @@ def _unanswered(ports: tuple[int, ...]) -> str:
 
 
 def require_encryptable(view: StoreView, wanted: Encryption) -> None:
-    """Refuse more encryption while it would cut a node off. Raises FailedPrecondition."""
+    """Raise FailedPrecondition if more overlay encryption would disconnect a node."""
     if wanted <= forwarding.cluster_encryption(view):
         return
     if view.format < formats.V0_3:

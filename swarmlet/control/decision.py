@@ -83,7 +83,7 @@ def earlier(instant: Instant | None, other: Instant | None) -> Instant | None:
 
 
 def is_far_ahead(deadline: int, period: int, now: Instant) -> bool:
-    """Whether the end of a period is so far away that the clock must have been set back.
+    """Whether a period ends so far in the future that the clock must have been set back.
 
     A small difference between the clocks of two leaders does not count.
     """

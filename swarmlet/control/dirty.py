@@ -7,7 +7,7 @@ from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 
 
 def take_batch(view: StoreView, backlog: ChangeSet, limit: int) -> ChangeSet:
-    """Remove and return a part of ``backlog`` with about ``limit`` tasks, or one larger object."""
+    """Pop objects from ``backlog`` that have about ``limit`` tasks together; at least one."""
     part = ChangeSet()
     part.cluster, backlog.cluster = backlog.cluster, False
     part.networks, backlog.networks = backlog.networks, set()
@@ -35,9 +35,9 @@ def touched_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
 
 
 def dirty_nodes(view: StoreView, change: ChangeSet) -> set[str]:
-    """Nodes for :mod:`.enforcer`: those that changed, and those that may not suit a new task.
+    """The nodes to check for evictions: changed ones, and those that may not suit a new task.
 
-    A node may have changed between a placement and its commit.
+    A node may have changed between a task's placement and the commit of that placement.
     """
     node_ids = {
         task.node_id
@@ -48,7 +48,7 @@ def dirty_nodes(view: StoreView, change: ChangeSet) -> set[str]:
 
 
 def _is_node_eligible(view: StoreView, task: Task) -> bool:
-    """Whether a task's node certainly suits it, without examining the node's other tasks."""
+    """Whether a task's node is known to meet its constraints, by a quick check of that task."""
     node, service = view.node(task.node_id), view.service(task.service_id)
     if node is None or not keeps_tasks(node) or not is_eligible(task.spec, node):
         return False
@@ -57,7 +57,7 @@ def _is_node_eligible(view: StoreView, task: Task) -> bool:
 
 
 def dirty_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
-    """The slots for :mod:`.reaper`; all of them if the cluster's history limit may have changed."""
+    """The slots whose old tasks the reaper must check; all if the history limit may be new."""
     keys = touched_slots(view, change)
     others = (service.id for service in view.services()) if change.cluster else ()
     for service_id in change.services.union(others):

@@ -75,7 +75,7 @@ def decide(
 
 
 def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
-    """A drain's eviction for a task; None if it has one. It takes over a rebalance's open move."""
+    """The eviction record for a task on a drained node; None if the task has it already."""
     old, reason = task.eviction, EvictionReason.DRAIN
     if old is None or not old.is_open:
         return Eviction(reason=reason, since=now)

@@ -11,13 +11,13 @@ from swarmlet.state.store import StoreView
 
 
 def record(task: Task, eviction: Eviction) -> TaskAnnotation:
-    """An annotation that replaces a task's eviction, unless another write changes it first."""
+    """The task annotation that stores an eviction record, unless that changes concurrently."""
     revision = task.eviction.revision if task.eviction else 0
     return TaskAnnotation(id=task.id, eviction=replace(eviction, revision=revision))
 
 
 def advance(task: Task, state: EvictionState, message: str = "") -> TaskAnnotation:
-    """An annotation that changes the state of a task's eviction. A message becomes an event."""
+    """The task annotation that sets an eviction's state; ``message`` is shown as an event."""
     return record(task, replace(eviction_of(task), state=state, message=message))
 
 
@@ -28,7 +28,7 @@ def eviction_of(task: Task) -> Eviction:
 
 
 def is_queued(task: Task, reason: EvictionReason) -> bool:
-    """Whether a task waits for its turn to move for this reason."""
+    """Whether a task is queued to be moved for the given reason, such as a drain."""
     eviction = task.eviction
     return eviction is not None and (eviction.reason, eviction.state) == (
         reason,

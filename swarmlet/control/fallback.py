@@ -1,8 +1,8 @@
 """A service's fallback: the version that worked before an update, and the slots that keep it.
 
-While an update is paused, or none of its tasks has come up, only the update itself may exchange the
-old version for the new one. A task that is added, moved or replaced for another reason gets the old
-version. A slot that the update has taken keeps the new one: to go back is the user's decision.
+While an update is paused, or none of its tasks has come up, a task that is added, moved or replaced
+for another reason than the update gets the old version. A slot that was already updated keeps the
+new version, until the user rolls back.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -53,7 +53,7 @@ def with_fallback(
 
 
 def _released_beside(service: Service, working: Fallback) -> Service:
-    """Make the fallback the stable version of a release that follows an unfinished update."""
+    """Use the last working version as the stable side of a canary release, if one starts."""
     status, previous = service.update_status, service.previous_spec
     if not (status and status.release and previous and has_same_endpoint(working.spec, previous)):
         return service
@@ -80,7 +80,7 @@ def with_working_predecessor(service: Service) -> Service:
 
 
 def _with_endpoint(fallback: Fallback, spec: ServiceSpec, version: int) -> Fallback:
-    """The fallback with the ports and networks of ``spec``, under a spec version of its own."""
+    """Copy the last working version with a new number and the ports and networks of ``spec``."""
     template = replace(fallback.spec.task_template, networks=spec.effective_networks)
     adapted = replace(
         fallback.spec, task_template=template, networks=(), endpoint_spec=spec.endpoint_spec
@@ -105,7 +105,7 @@ def _working_version(view: StoreView, service: Service, now: Instant) -> Fallbac
 
 
 def _keeps_failing(view: StoreView, tasks: Collection[Task], now: Instant) -> bool:
-    """Whether these tasks fail again and again, and none runs for longer than between crashes."""
+    """Whether these tasks are in a crash loop: repeated failures, and no task runs steadily."""
     if any(_is_steady(view, task, now) for task in tasks):
         return False
     return any(_has_failed_twice(view, task) for task in tasks)
@@ -123,7 +123,7 @@ def _has_failed_twice(view: StoreView, task: Task) -> bool:
 
 
 def available(view: StoreView, service: Service) -> Service | None:
-    """The service from before its unfinished update, if its secrets and configs still exist."""
+    """The service as it was before its unfinished update; None if a secret or config is gone."""
     fallback = service.fallback
     if fallback is None:
         return None
@@ -135,7 +135,7 @@ def available(view: StoreView, service: Service) -> Service | None:
 
 
 def last_old_task(fallback: Service, tasks: Iterable[Task]) -> Task | None:
-    """A slot's current task of the fallback version, or else its last one."""
+    """A slot's active task of the version from before the update, or else its last such task."""
     old = (
         t for t in tasks if t.spec_version <= fallback.spec_version and t.desired < TaskState.REMOVE
     )
@@ -149,7 +149,7 @@ def newest_old_task(fallback: Service, tasks: Iterable[Task]) -> Task | None:
 
 
 def is_taken(view: StoreView, fallback: Service, tasks: list[Task]) -> bool:
-    """Whether the update has stopped the old task of a slot, or may have changed its data."""
+    """Whether a slot stays on the new version: the update stopped its old task or used its data."""
     last = last_old_task(fallback, tasks)
     has_data = has_local_data(fallback.spec.task_template, fallback.spec.labels)
     new = [task for task in _started(tasks) if task.spec_version > fallback.spec_version]

@@ -104,7 +104,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         return None
 
     def failed_capacity_filter(self, load: NodeInfo) -> FilterReason | None:
-        """Like :meth:`failed_filter`, but only the filters that depend on the node's load."""
+        """The first load-dependent filter, such as free resources, that a node fails, if any."""
         if not load.has_capacity(self.reservations):
             return FilterReason.RESOURCES
         return self.failed_colocation_filter(load)
@@ -136,7 +136,7 @@ def explain(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINIT
 
 
 def explain_briefly(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINITIES) -> str:
-    """Like :func:`explain`, but the text stays the same while nodes join and leave.
+    """A "no suitable node" error whose text stays the same while nodes join and leave.
 
     It has no counts, and names unavailable nodes only if there are no others.
     """
@@ -163,7 +163,7 @@ def _explanation(reasons: list[tuple[FilterReason, str]], affinities: Affinities
 
 
 def matches_platform(platforms: tuple[Platform, ...], node: Node) -> bool:
-    """Whether a node is one of these platforms; an empty field matches any, no platform all."""
+    """Whether a node has one of these platforms. An empty field or empty list matches any."""
     if not platforms:
         return True
     if node.description is None:

@@ -208,7 +208,7 @@ def is_serving(task: Task) -> bool:
 
 
 def is_stopping(task: Task) -> bool:
-    """Whether a task is to stop and still answers connections."""
+    """Whether a task is marked for shutdown but still runs and answers connections."""
     runs = task.status.state is TaskState.RUNNING and not task.status.halted
     return runs and task.desired > TaskState.RUNNING
 

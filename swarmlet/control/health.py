@@ -191,7 +191,7 @@ def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[
 def _survey(
     template: TaskTemplate, steady: list[Task], slots: _Slots
 ) -> Steps[tuple[int, Instant, list[Task]]]:
-    """Among running tasks: the number of up-to-date slots, the latest start, and warnings."""
+    """Returns the count of up-to-date slots, the last start time, and tasks with warnings."""
     updated, since, warnings = 0, Instant(0), list[Task]()
     for batch in task_batches(steady):
         updated += template.count(batch)
@@ -236,7 +236,7 @@ def _unreachable_tasks(view: StoreView, service: Service) -> Steps[list[Task]]:
 
 
 def _slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]]:
-    """The tasks of steady slots, and the other slots without tasks that are marked for removal."""
+    """A service's tasks in two parts: those that simply run, and the other slots' task lists."""
     steady = list(view.steady_slots(service.id).values())
     keys = list(view.unsteady_slots(service.id))
     if down := set(view.down_nodes()):
@@ -271,7 +271,7 @@ def _slot_tasks(view: StoreView, key: SlotKey) -> list[Task]:
 def _counted_slots(
     view: StoreView, service: Service, slots: _Slots, replicas: int
 ) -> Steps[_Slots]:
-    """The slots that count as replicas: those with an active task, or one that ended by itself."""
+    """The slots that count as replicas: those with an active task, or whose last task exited."""
     live: list[bool] = []
     for tasks in slots:
         live.append(any(task.is_active for task in tasks))
@@ -498,7 +498,7 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
 
 
 def _unmet(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]:
-    """Constraints that no node meets; if each is met by some, how many meet each."""
+    """Describe the constraints that no node meets, or else how many nodes meet each one."""
     match_counts = {
         constraint: sum(node_matches((constraint,), load.node) for load in loads)
         for constraint in constraints

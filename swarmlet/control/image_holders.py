@@ -1,4 +1,4 @@
-"""Chooses the nodes that hold an image, so that no departing node takes the last copy with it.
+"""Chooses the nodes that store an image, so that its last copy is not lost with a node.
 
 A node departs if it is drained, or is among the ``leavers``, which are leaving the cluster.
 """
@@ -31,7 +31,7 @@ def has_staying_holder(view: StoreView, image: StoredImage, leavers: Collection[
 def surplus_holders(
     view: StoreView, image: StoredImage, leavers: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """The holders to drop from an image. A down node stays: it may return with the last copy."""
+    """The nodes that should delete their copy of an image; never a node that is down."""
     nodes = {ident: view.node(ident) for ident in image.holders}
     ready = [node for node in nodes.values() if node and node.status.state is NodeState.READY]
     ready.sort(key=lambda node: (node.id in leavers, _is_drained(node)))

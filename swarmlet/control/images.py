@@ -103,13 +103,13 @@ def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
 
 
 def index_parts(images: Iterable[StoredImage]) -> set[str]:
-    """The image IDs of the manifests that these multi-platform indexes list."""
+    """The image IDs of the per-platform manifests that these multi-platform images list."""
     indexes = (image for image in images if image.media_type in INDEX_TYPES)
     return {f"{i.repository}@{blob}" for i in indexes for blob in i.blobs if blob != i.digest}
 
 
 def with_parts(images: Collection[StoredImage], ids: Iterable[str]) -> set[str]:
-    """These image IDs, plus the manifests of indexes among them, plus the referrers of all."""
+    """These image IDs, plus their per-platform manifests and OCI referrers (attestations)."""
     kept = set(ids)
     kept |= index_parts(image for image in images if image.id in kept)
     return {i.id for i in images if i.id in kept or f"{i.repository}@{i.subject}" in kept}

@@ -135,7 +135,7 @@ class RunReconciler:
         return (task.spec, task.ports) != (service.spec.template, service.ports)
 
     def _next_start(self, attempts: Sequence[Task]) -> Instant | None:
-        """When a vacant slot gets a task; None if its retries are used up."""
+        """When a job's slot gets its next task, after the retry delay; None if no retry is left."""
         failed = list(filter(restart.ended_by_itself, attempts))
         if len(failed) > self._policy.retries:
             return None
@@ -145,7 +145,7 @@ class RunReconciler:
         return Instant(max(failures) + restart_policy(self._service.spec.task_template).delay)
 
     def _room(self, run: JobRun, live: int) -> int:
-        """How many tasks may start. None may until the tasks of a replaced run have stopped."""
+        """How many more tasks a run may start; 0 while too many earlier runs still have tasks."""
         view, service = self._view, self._service
         stopping = (task for task in view.stopping_tasks(service.id) if may_run(view, task))
         earlier_runs = {
@@ -160,7 +160,7 @@ class RunReconciler:
         return max(0, min(self._limit, self._policy.parallelism - live))
 
     def _end(self, run: JobRun, results: Sequence[Task]) -> JobRun:
-        """The ended run, described by its last task that failed, or else by its last task."""
+        """The final record of a run, from its last failed task, or else from its last task."""
         stopped = run.state is RunState.STOPPING
         run = replace(
             run, state=RunState.STOPPED if stopped and not run.timed_out else RunState.FAILED
@@ -199,5 +199,5 @@ def waiting_reason(view: StoreView, service: Service) -> str:
 
 
 def _result_rank(task: Task) -> tuple[bool, bool, int]:
-    """The sort key whose maximum is the attempt that gives a slot's result."""
+    """A sort key for a slot's tasks; the highest one decides whether the slot succeeded."""
     return task.status.state is TaskState.COMPLETE, restart.ended_by_itself(task), task.version

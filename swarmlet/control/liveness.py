@@ -295,7 +295,7 @@ class FailureDetector:
             self._majority_heard_at, self._recovers_until = now, float("-inf")
 
     def _defer_down(self, records: Iterable[_NodeLiveness], now: float) -> None:
-        """Restart the time until silent nodes go down. They stay suspect, and are still probed."""
+        """Postpone marking silent nodes as down. They stay suspect, and are still probed."""
         for record in records:
             if record.silent:
                 suspect_at, _ = self._deadlines(record, now)

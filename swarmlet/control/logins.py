@@ -16,10 +16,10 @@ class _Account(msgspec.Struct, frozen=True):
 
 
 def with_login(service: Service, auth: str) -> Service:
-    """The service with a new ``X-Registry-Auth``, which also renews those of its earlier versions.
+    """The service with a new registry login (``X-Registry-Auth``), for its earlier specs too.
 
-    Otherwise a rollback, or an old task during an update, would pull with an expired login. A
-    version with another repository and another account keeps its own login.
+    Otherwise a rollback, or an old task during an update, would pull with an expired login. A spec
+    with another repository and another account keeps its own login.
     """
     account = _account(auth)
 
@@ -40,7 +40,7 @@ def with_login(service: Service, auth: str) -> Service:
 
 
 def login_for(service: Service, spec: ServiceSpec, old: str) -> str:
-    """The registry login for an earlier spec: the current one if it applies, otherwise ``old``."""
+    """The registry login for an earlier spec: the service's if it fits that image, or ``old``."""
     is_same_repository = _image(spec).name == _image(service.spec).name
     is_same_account = bool(old) and _account(old) == _account(service.registry_auth)
     is_renewal = is_same_repository or (is_same_account and is_same_registry(spec, service.spec))

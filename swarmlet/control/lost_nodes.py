@@ -64,10 +64,10 @@ def _has_left(node: Node) -> bool:
 
 
 def wait_start(stamp: Instant, now: Instant, steady_since: Instant) -> Instant:
-    """The start of a wait that was recorded at ``stamp``, corrected for untrustworthy clocks.
+    """When a wait began: ``stamp``, or a corrected time if that came from another clock.
 
-    Since ``steady_since`` this manager leads and its clock has not jumped. An earlier stamp, or one
-    in the future, is from another clock.
+    This manager has been leader, without a clock jump, since ``steady_since``. A stamp before that,
+    or in the future, is from another clock.
     """
     return stamp if steady_since <= stamp <= now + 2 * JUMP else steady_since
 
@@ -82,7 +82,7 @@ def awaits_reconnect(node: Node, task: Task, now: Instant, steady_since: Instant
 def replacement_final_at(
     task: Task, successor: Task, now: Instant, steady_since: Instant
 ) -> Instant | None:
-    """When ``successor`` replaces a lost task for good; None while it does not run."""
+    """The time after which a task on a down node is given up; None until its successor runs."""
     if not _is_up(successor):
         return None
     if age_rank(successor) < age_rank(task):
@@ -91,7 +91,7 @@ def replacement_final_at(
 
 
 def survivor_rank(task: Task) -> tuple[bool, int, str]:
-    """The sort key whose maximum stays of two up-to-date tasks in a slot: running, then older."""
+    """A sort key for duplicate tasks of a slot. The highest is kept: running, then older."""
     created_at, ident = age_rank(task)
     return (_is_up(task), -created_at, ident)
 

@@ -43,10 +43,10 @@ _STEP: Final = 100
 
 
 class Migrator:
-    """One decision on the moves of one service.
+    """Computes the next commands that move one service's tasks to other nodes.
 
-    ``blocked`` are the moves that lack room at their target, with the reason, if nothing else of
-    this service is under way.
+    ``blocked`` lists the moves whose target node lacks room, each with the reason, if the service
+    has no other move in progress.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class Migrator:
         return True
 
     def _has_drained_for(self, task: Task, period: int) -> bool:
-        """Whether a task's drain has lasted ``period``; a new leader's clock may lag a little."""
+        """Whether a task's node has been draining for ``period``, allowing for clock skew."""
         eviction = eviction_of(task)
         return (
             eviction.reason is EvictionReason.DRAIN
@@ -205,7 +205,7 @@ class Migrator:
     # Moves that wait for their turn.
 
     def _skips_queue(self, task: Task) -> bool:
-        """Whether the drain of a task is overdue, or was called off."""
+        """Whether a queued eviction is handled at once, as its drain is overdue or cancelled."""
         return eviction_of(task).reason is EvictionReason.DRAIN and (
             not evictions.is_drained(self._view, task) or self._has_drained_for(task, DRAIN_PACING)
         )
@@ -233,7 +233,7 @@ class Migrator:
         return True
 
     def _adopt_successor(self, task: Task) -> str:
-        """The ID of a successor that an update has created, or "". Stops stuck successors."""
+        """The ID of a replacement that an update has already created, or "". Stops stuck ones."""
         for other in self._view.tasks_in_slot(task.slot_key):
             is_starting = other.is_active and not is_running(other)
             if other.id == task.id or not is_starting or self._service.is_canary(other):
@@ -287,7 +287,7 @@ class Migrator:
 
     @cached_property
     def _starting(self) -> list[Task]:
-        """Some replicas that have a node and are down for another reason than a move."""
+        """A limited list of the service's tasks that are starting on a node, apart from moves."""
         slots = map(self._view.tasks_in_slot, self._view.unsteady_slots(self._service.id))
         tasks = (t for slot in slots if not any(other.is_leaving for other in slot) for t in slot)
         return list(

@@ -1,7 +1,7 @@
-"""How full each node is: what the scheduler ranks by, kept up to date change by change.
+"""The load of each node, by which the scheduler ranks nodes, updated incrementally.
 
-A :class:`NodeSet` is a function of the store alone: built from a view or updated by changes, it
-is the same (tests/property). So it can be thrown away at any time, and a new leader builds its own.
+A :class:`NodeSet` depends only on the store: built from a view or updated by changes, it is the
+same (tests/property). So it can be thrown away at any time, and a new leader builds its own.
 """
 
 import copy

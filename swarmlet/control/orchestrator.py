@@ -123,7 +123,7 @@ class Orchestrator:
         return replace(build_decision(commands, wakeups), deferred=frozenset(deferred))
 
     def _drop_index(self, service_id: str) -> int:
-        """Free a part of a removed service's index. Returns the number of freed slots."""
+        """Free up to ``limit`` cached slots of a removed service. Returns how many it freed."""
         index = self._indexes.get(service_id)
         removed = index.shrink(self._limit) if index else 0
         if removed < self._limit:
@@ -195,7 +195,7 @@ class _ReplicatedReconciler(ServiceReconciler):
                 yield from _pick_from_busiest_nodes(running)
 
     def _fill_empty(self, missing: int) -> None:
-        """Add ``missing`` empty slots to the service, by rank and number."""
+        """Choose ``missing`` empty or new slots to reach the replica count, and create tasks."""
         index = self.index
         free = missing - index.count(SlotCondition.EMPTY, (SlotRank.FREE, 0, ""))
         if free < 0:
@@ -251,7 +251,7 @@ class _JobReconciler(BaseReconciler):
     """The base class of the reconcilers for jobs."""
 
     def slots(self) -> Iterable[SlotKey]:
-        """The slots that may get a task now, in the order in which they begin."""
+        """The job's slots that may get a task now, in the order in which to start them."""
         raise NotImplementedError
 
     def reconcile(self) -> None:

@@ -42,7 +42,7 @@ class Placer:
         self._stalled: set[str] = set()
 
     def retry(self) -> None:
-        """Repeat the last decision, because it was not committed."""
+        """Schedule the last placement decision again, because its commands were not committed."""
         self._queue.retry()
         self._auto.retry()
 
@@ -135,11 +135,11 @@ class _AutoRebalancer:
         return is_triggered
 
     def retry(self) -> None:
-        """Plan again if the refused decision was a plan."""
+        """After a failed commit, compute the rebalance plan again if one was proposed."""
         self._plans_all |= self._has_proposed
 
     def decide(self, view: StoreView, now: Instant) -> Decision:
-        """Wait for the delay, or compute some steps of the plan, or queue its finished moves."""
+        """Advance the automatic rebalance: wait for its delay, plan, then queue the moves."""
         if self._delay is None or not (self._plans_all or self._postponed):
             return Decision()
         latest = Instant(now + self._delay)

@@ -58,7 +58,7 @@ def _candidates(view: StoreView, spec: ServiceSpec) -> list[Node]:
 
 
 def _is_harmed(view: StoreView, service: Service, new: ServiceSpec) -> bool:
-    """Whether an update that no node can run would replace a spec or tasks that do work."""
+    """Whether the service works now, so that an update to an unrunnable image would break it."""
     old = service.spec.template
     platforms = old.effective_placement.platforms
     if any(matches_platform(platforms, node) for node in _candidates(view, service.spec)):

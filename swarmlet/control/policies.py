@@ -26,7 +26,7 @@ class Affinities(NamedTuple):
     preferred_by: frozenset[str] = frozenset()
 
     def cost(self, service_id: str, counts: Mapping[str, int]) -> tuple[int, int]:
-        """How one more task on a node changes others' unmet affinities, and unmet soft ones."""
+        """Rank a node for a task: the changes in unmet required, then preferred, affinities."""
         soft = sum(other not in counts for other in self.preferred) + _total(self.avoided, counts)
         if service_id in counts:
             return 0, soft
@@ -126,6 +126,6 @@ class PolicyIndex:
 
 
 def find_partner(view: StoreView, service: Service, name: str) -> Service | None:
-    """The service that a name in an affinity of ``service`` means."""
+    """Resolve a name in one of a service's affinity labels to the service that it refers to."""
     partners = map(view.service_by_name, placement.full_names(service.spec, name))
     return next(filter(None, partners), None)

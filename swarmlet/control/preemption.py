@@ -56,7 +56,7 @@ class Preemptor:
             self._gain.cache_clear()
 
     def candidates(self, loads: Iterable[NodeInfo]) -> list[NodeInfo]:
-        """The nodes that are worth a trial, by an estimate; the most promising first."""
+        """The nodes on which preemption may free enough resources, the most promising first."""
         ranked, reservations = [], self._needs.reservations
         for load in loads if self._trials else ():
             if not load.node.schedulable or self._needs.mismatch(load.node) is not None:
@@ -137,7 +137,7 @@ class Preemptor:
         return priority < own_priority
 
     def _gain_from(self, service_id: str) -> tuple[int, int, int] | None:
-        """The priority, processors and memory of a service's tasks, if they may be victims."""
+        """A service's priority, and CPU and memory reservation; None if not preemptible."""
         service, priority = self._view.service(service_id), self._priority(service_id)
         if (
             service is None
@@ -152,7 +152,7 @@ class Preemptor:
         return priority, reserved.nano_cpus, reserved.memory_bytes
 
     def _is_protected(self, service_id: str) -> bool:
-        """Whether a service of at least the pending task's priority must run beside this one."""
+        """Whether a service of equal or higher priority needs this one on its node (affinity)."""
         dependents = self._policies.affinities(self._view, service_id).required_by
         own_priority = self._priority(self._needs.service_id)
         return any(self._priority(other) >= own_priority for other in dependents)

@@ -170,7 +170,7 @@ class _ClusterModel:
                 )
 
     def last_rooms(self) -> dict[str, list[TaskRequirements]]:
-        """By node, the requirements of the sleeping services that fit on no other node."""
+        """By node, the requirements of services scaled to zero that could start only there."""
         rooms = defaultdict[str, list[TaskRequirements]](list)
         for needs, home in self._sleepers:
             fitting = (
@@ -218,7 +218,7 @@ class _ClusterModel:
 
 
 class _Position(NamedTuple):
-    """How good a node is for a task; the lower the better."""
+    """A sort key for how well a node suits a task; lower is better."""
 
     violates_affinity: bool
     zone_counts: tuple[int, ...]
@@ -298,13 +298,13 @@ class _ServiceSearch:
         return best
 
     def _blocks(self, load: NodeInfo, sleeping: list[TaskRequirements]) -> bool:
-        """Whether one more task on a node would keep one of these services from waking."""
+        """Whether one more task on a node would leave no room for a sleeping service to wake."""
         later = load.copy()
         later.add_task(self._probe)
         return any(needs.failed_filter(later) is not None for needs in sleeping)
 
     def _source(self, node_id: str) -> tuple[_Position, Task] | None:
-        """The first task to leave a node, and its position; None if tasks there depend on it."""
+        """A node's best task to move away, and its rank; None if affinities keep it there."""
         load, zone = self._cluster.loads[node_id], self._zone(node_id)
         task = self._first_to_leave.get(node_id)
         if task is None:
@@ -334,7 +334,7 @@ class _ServiceSearch:
         return tuple(node_attribute(key, self._cluster.loads[node_id].node) for key in self._levels)
 
     def _counts(self, zone: _Zone, origin: _Zone) -> tuple[int, ...]:
-        """The tasks in a zone at each level, after one has left ``origin``."""
+        """The task count of a zone at each spread level, if one task moves out of ``origin``."""
         depths = range(1, len(zone) + 1)
         return tuple(self._zone_counts[zone[:n]] - (zone[:n] == origin[:n]) for n in depths)
 
@@ -347,7 +347,7 @@ class _ServiceSearch:
         self._moved[task.id] = PlannedMove(task, target)
 
     def net_moves(self) -> Iterator[PlannedMove]:
-        """The moves without detours: no task leaves a node that gets one of the same size."""
+        """The planned moves, with chains shortened: A to B and B to C become one move, A to C."""
         by_size = defaultdict[tuple[int, int], list[PlannedMove]](list)
         for move in self._moved.values():
             by_size[_size(move.task)].append(move)

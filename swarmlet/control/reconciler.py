@@ -36,8 +36,8 @@ MIN_BATCHES: Final = 25
 class ServiceReconciler(BaseReconciler):
     """Scales, restarts and updates the tasks of one service that is not a job.
 
-    The service consists of the slots before ``cutoff``, and of ``new_slots`` more that never had a
-    task. :meth:`scale` sets both.
+    :meth:`scale` chooses the slots that count as replicas: those that sort before ``cutoff``, and
+    ``new_slots`` more that never had a task.
     """
 
     def __init__(
@@ -101,12 +101,12 @@ class ServiceReconciler(BaseReconciler):
 
     @cached_property
     def _is_undecided(self) -> bool:
-        """Whether the update is trying its version in some slot, and no task of it runs yet."""
+        """Whether an update has created tasks of the new version, and none of them runs yet."""
         return bool(self.index.count(SlotCondition.TRYING)) and not self._has_new_task_running
 
     @property
     def _wakes_for_update(self) -> bool:
-        """Whether a start-first update found the service asleep: the old version serves first."""
+        """Whether a service that may sleep needs an old task until its start-first update runs."""
         is_start_first = updater.active_policy(self.service).start_first
         return is_start_first and may_sleep(self.service.spec) and not self._has_new_task_running
 
@@ -162,7 +162,7 @@ class ServiceReconciler(BaseReconciler):
             self._update_command = step.report_waiting(slot.beside or slot.task if slot else None)
 
     def _restore_premature(self) -> None:
-        """Give the old version to slots that lost it, and whose new task does not run."""
+        """Recreate old-version tasks in slots that lost theirs before the new task was running."""
         for slot in self.first_slots(SlotCondition.PREMATURE):
             task, version = _task(slot), self._evaluator.fallback_for(slot.key)
             is_paused = updater.is_paused(self.service)
@@ -175,7 +175,7 @@ class ServiceReconciler(BaseReconciler):
 
     @property
     def _is_untried(self) -> bool:
-        """Whether the update has placed no task, so completing it would drop a working version."""
+        """Whether all slots were skipped as unschedulable, so that the new version never ran."""
         skipped = self._count(SlotCondition.SKIPPED)
         return (
             0 < skipped == self._count(SlotCondition.IN_SCOPE) and self.service.fallback is not None
@@ -193,7 +193,7 @@ class ServiceReconciler(BaseReconciler):
         return until <= self.now
 
     def _skip_feasible(self) -> None:
-        """Skip unschedulable slots if their version would fit in place of the next running task."""
+        """Let the update skip pending tasks that would fit on a node in place of a running task."""
         slots = self.index.slots
         running = next(chain(slots(SlotCondition.OUTDATED), slots(SlotCondition.RUNNING)), None)
         if running is None:
@@ -232,7 +232,7 @@ class ServiceReconciler(BaseReconciler):
                 self._replace(_task(slot))
 
     def _queued_slots(self, parallelism: int) -> Iterator[SlotStatus]:
-        """The slots yet to be updated, lowest first, each followed by a batch from its node."""
+        """The slots yet to be updated, lowest first, in small batches that share a node."""
         size = max(1, min(parallelism // MIN_BATCHES, MAX_NODE_BATCH))
         seen: set[SlotKey] = set()
         for lowest in self.index.slots(SlotCondition.QUEUED):
@@ -244,7 +244,7 @@ class ServiceReconciler(BaseReconciler):
                 yield slot
 
     def _stop_for_replacement(self) -> None:
-        """Stop old tasks whose replacements are blocked, on nodes above the replica limit.
+        """Stop old tasks whose replacements cannot be placed, on nodes above ``max_replicas``.
 
         On such a node, the replacement of another task has taken their place.
         """
@@ -269,6 +269,5 @@ class ServiceReconciler(BaseReconciler):
 
 
 def _task(slot: SlotStatus) -> Task:
-    """The task of a slot whose condition says that it is filled."""
     assert slot.task is not None
     return slot.task

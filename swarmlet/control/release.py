@@ -47,13 +47,13 @@ def step_name(service: Service) -> str:
 
 
 def awaits_promotion(service: Service) -> bool:
-    """Whether the release has reached the share of a manual step."""
+    """Whether a canary release has reached a manual step, and waits for a user to promote it."""
     release, step = service.release, current_step(service)
     return bool(release and step and step.duration is None and not release.waiting)
 
 
 def at_step(release: Release, step: int) -> Release:
-    """The release at the start of a step. It keeps its share until that step's canaries run."""
+    """The canary release reset to the start of a step, with its traffic share unchanged."""
     return replace(release, step=step, elapsed=0, waiting=STARTING, inconclusive="")
 
 
@@ -66,7 +66,7 @@ def status_command(service: Service, release: Release | None) -> SetUpdateStatus
 
 
 def pass_step(service: Service, release: Release, *, is_tested: bool) -> SetUpdateStatus:
-    """The command that advances a release by one step, and records an untested step."""
+    """The command that advances a canary release by one step, noting if the step was untested."""
     status = _status(service, at_step(release, release.step + 1))
     if not is_tested:
         status = replace(status, untested_steps=(*status.untested_steps, release.step + 1))

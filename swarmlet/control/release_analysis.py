@@ -1,7 +1,7 @@
-"""Judges the steps of a release by their time, failed connections and the service's query.
+"""Decides whether a canary step passes, by its time, failed connections and a metrics query.
 
-Times are seconds of a monotonic clock, so a jump of the wall clock shortens no step. The time of a
-step is recorded now and then; a new leader continues from there and measures all else anew.
+Times are seconds of a monotonic clock, so a jump of the wall clock shortens no step. A step's
+elapsed time is stored periodically; a new leader continues from there and measures all else anew.
 """
 
 from collections import deque
@@ -116,7 +116,7 @@ class ReleaseAnalysis:
         self._is_old_measured = False
 
     def due_query(self, view: StoreView, service: Service, now: float) -> str:
-        """The query whose result the next observation needs; "" for none."""
+        """The canary release's metrics query, with its tasks filled in, if it is due; or ""."""
         query = _query_of(service)
         if not query or now < self._queried_at + QUERY_INTERVAL:
             return ""
@@ -127,7 +127,7 @@ class ReleaseAnalysis:
     def observe(
         self, view: StoreView, service: Service, now: float, result: float | str | None
     ) -> AnyCommand | None:
-        """Measure, and return any resulting command. ``result``: the query's value or error."""
+        """Check a canary step; returns any command. ``result``: the query's value or error."""
         state, step = service.release, release.current_step(service)
         if state is None or step is None:
             return None
@@ -159,7 +159,7 @@ class ReleaseAnalysis:
         return self._new.used_at >= self._step_began_at
 
     def _missing_evidence(self, service: Service, step: ReleaseStep, now: float) -> str:
-        """Why a step whose time is over cannot pass, or ""."""
+        """Why a canary step cannot pass although its duration is over, or ""."""
         if _query_of(service) and isinstance(self._result, str) and self._result:
             return self._result
         if self._exceeds_max_errors(service):
@@ -186,7 +186,7 @@ class ReleaseAnalysis:
         self._observed_at = None if state.waiting else now
 
     def _count_connections(self, view: StoreView, service: Service, now: float) -> str:
-        """Sample both versions' connections. Returns why the canaries' are unknown, or ""."""
+        """Sample the connections of stable and canary tasks. Returns an error text, or ""."""
         serving = _serving_tasks(view, service)
         old, new = (
             {task.id: totals for task in tasks if (totals := self._traffic(task))}
@@ -243,7 +243,7 @@ def _max_errors(service: Service) -> float:
 
 
 def _query_of(service: Service) -> str:
-    """The release's query; "" while the canaries get no traffic, and so have nothing to compare."""
+    """The metrics query of a canary release; "" while the canaries get no traffic."""
     return QUERY.get(service.spec.labels, "") if service.release and service.release.share else ""
 
 

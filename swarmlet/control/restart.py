@@ -1,4 +1,4 @@
-"""When the next attempt at a slot may start: now, later, or never.
+"""Applies the restart policy: whether a slot's next task starts now, later, or never.
 
 The answer is derived from the attempts that the store still has, so a new leader gives the same.
 Only attempts at the service's current version count: a changed template starts afresh, as in
@@ -29,10 +29,10 @@ def ended_by_itself(task: Task) -> bool:
 
 
 def newest_attempt(attempts: Iterable[Task]) -> Task | None:
-    """The latest attempt at a slot.
+    """The latest of the tasks that a slot has had.
 
-    A successor that was stopped because a lost node came back is newer than the task that stayed.
-    Once that one has ended by itself, it is the latest.
+    A replacement that was stopped because a down node came back is newer than the task that stayed.
+    But once the task that stayed has exited, it counts as the latest.
     """
     tasks = list(attempts)
     newest = max(tasks, key=_age, default=None)

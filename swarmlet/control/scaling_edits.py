@@ -98,7 +98,7 @@ def replaced_settings(old: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
 
 
 def keep_range(old: ServiceSpec, new: ServiceSpec, stable: ServiceSpec) -> ServiceSpec:
-    """The stable spec of a release, with an edit's new minimum, maximum and pause labels."""
+    """Copy an edit of the autoscaler's min, max or pause label to a canary's stable spec."""
     names = [label.name for label in (MIN, MAX, PAUSED)]
     edited = [name for name in names if old.labels.get(name) != new.labels.get(name)]
     labels = {name: value for name, value in stable.labels.items() if name not in edited}

@@ -305,7 +305,7 @@ class _SchedulingPass:
     def _preempt(
         self, tasks: list[Task], needs: TaskRequirements, loads: Iterable[NodeInfo]
     ) -> int:
-        """Make room on these nodes for the first of these tasks; returns for how many."""
+        """Preempt other tasks so that these fit, in order. Returns how many were given room."""
         if not self._may_preempt(needs):
             return 0
         preemptor = self._preemptor or Preemptor(
@@ -449,7 +449,7 @@ class _LeafFactory:
         return _Leaf(heap, self)
 
     def policy_entry(self, load: NodeInfo) -> tuple[bool, NodeRank, int, str, NodeInfo]:
-        """Like :meth:`rank`, for a service with placement labels; followed by the node."""
+        """A node's heap entry for a service with placement labels: its sort key, then the node."""
         failing, _, _, tie, node_id = self.rank(load)
         rank = rank_node(load, self._task, self._policy, self.needs.affinities)
         return failing, rank, tie, node_id, load

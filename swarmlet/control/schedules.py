@@ -153,7 +153,7 @@ class SchedulePlan:
         return reconciler.wake_at
 
     def follow_clock(self) -> Instant | None:
-        """Handle the due times up to now. Returns the next one."""
+        """Start or skip the runs that are due by now. Returns the next due time."""
         self._align_cursor()
         if not self._cursor.schedule:
             return None
@@ -184,7 +184,7 @@ class SchedulePlan:
         )
 
     def _align_cursor(self) -> None:
-        """Move the cursor to now if the schedule is new, changed or resumed."""
+        """If the cron schedule is new, changed or resumed, skip its due times before now."""
         cursor, policy = self._cursor, self._policy
         suspended = cursor.suspended or policy.suspended
         schedule = "" if suspended else f"{policy.expression} {policy.times.zone}"

@@ -17,13 +17,13 @@ def may_sleep(spec: ServiceSpec) -> bool:
 
 
 def wakes_beside_last_task(spec: ServiceSpec) -> bool:
-    """Whether a task may start while the one that fell asleep is still stopping."""
+    """Whether a service that wakes from zero may start a task while its last one still stops."""
     has_data = has_local_data(spec.task_template, spec.labels)
     return update_policy(spec.update_config).start_first and not has_data and may_sleep(spec)
 
 
 def is_waking(view: StoreView, service_id: str) -> bool:
-    """Whether the clients of a service that may sleep wait for its first task to get a node."""
+    """Whether a service is waking from zero replicas, and its first task has no node yet."""
     service = view.service(service_id)
     if service is None or service.scaling is None or not may_sleep(service.spec):
         return False
@@ -61,7 +61,7 @@ def _has_unmanaged_data(spec: ServiceSpec) -> bool:
 
 
 def data_nodes(view: StoreView, service: Service) -> tuple[str, ...] | None:
-    """The node of each slot's local data, to remember during sleep; None if not needed."""
+    """The nodes with each slot's local volumes, stored while the service is scaled to zero."""
     if view.format < formats.V0_3 or not _has_unmanaged_data(service.spec):
         return None
     nodes = dict(enumerate(service.scaling.data_nodes if service.scaling else (), start=1))

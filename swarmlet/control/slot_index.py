@@ -53,7 +53,7 @@ class SlotIndex:
         limit: int,
         steady_since: Instant = ALWAYS_STEADY,
     ) -> int:
-        """Evaluate up to ``limit`` stale slots, and count them. Valid once none is stale."""
+        """Recompute the status of up to ``limit`` stale slots. Returns how many it recomputed."""
         if service is not self._service:
             self._follow(view, service)
         if now < self._refreshed_at - SECOND:  # the clock was set back
@@ -74,35 +74,35 @@ class SlotIndex:
         return count
 
     def assume(self, key: SlotKey, slot: SlotStatus | None) -> None:
-        """Give a slot another status, or none, until the next refresh."""
+        """Override a slot's cached status, or delete it with None, until the next refresh."""
         self._put(key, slot)
         self.stale.add(key)
 
     def shrink(self, limit: int) -> int:
-        """Drop up to ``limit`` slots, and count them. A large index takes long to free."""
+        """Drop up to ``limit`` slots, to free a large index in steps. Returns how many."""
         keys = list(islice(reversed(self._slots), limit))
         for key in keys:
             self._put(key, None)
         return len(keys)
 
     def at(self, position: SlotPosition) -> SlotStatus:
-        """The slot at a position."""
+        """The status of the slot with this sort key."""
         return self._slots[self._service.id, position[1], position[2]]
 
     def positions(self, condition: SlotCondition) -> list[SlotPosition]:
-        """The sorted positions of the slots with a condition. The list must not be changed."""
+        """The sort keys of all slots in a condition such as RUNNING, in order. Do not modify."""
         return self._by_condition[condition]
 
     def count(self, condition: SlotCondition, before: SlotPosition = _END) -> int:
-        """How many slots have a condition."""
+        """How many slots that sort before ``before`` are in a condition such as RUNNING."""
         return bisect_left(self._by_condition[condition], before)
 
     def slots(self, condition: SlotCondition, before: SlotPosition = _END) -> Iterator[SlotStatus]:
-        """The slots that have a condition, in order."""
+        """The slots that sort before ``before`` and are in a condition such as RUNNING."""
         return map(self.at, takewhile(before.__gt__, self._by_condition[condition]))
 
     def running_from(self, slot: SlotStatus) -> Iterator[SlotStatus]:
-        """A slot that runs, and the higher ones that run on the same node."""
+        """The running slots on the same node as ``slot``, in order, starting with ``slot``."""
         positions = self.running[slot.runs_on]
         start = bisect_left(positions, (slot.rank, slot.key[1], slot.key[2]))
         return map(self.at, positions[start:])
@@ -114,7 +114,7 @@ class SlotIndex:
         return nth + 1 + bisect_right(range(len(numbers)), nth, key=lambda i: numbers[i] - 1 - i)
 
     def last_decided_at(self, before: SlotPosition) -> Instant:
-        """When the last of an update's deciding attempts came up or failed."""
+        """The latest time at which a slot's first updated task came up or failed; 0 if none."""
         times = (
             decided_at
             for decided_at, position in reversed(self._decision_times)
@@ -124,11 +124,11 @@ class SlotIndex:
 
     @property
     def expires_at(self) -> Instant | None:
-        """When the next status changes by time alone."""
+        """The earliest time at which a cached slot status expires, as when a delay ends."""
         return self._expiries[0][0] if self._expiries else None
 
     def _follow(self, view: StoreView, service: Service) -> None:
-        """Mark the slots as stale that a change of the service affects."""
+        """Take in a changed service, and mark the slots that the change affects as stale."""
         old, self._service = self._service, service
         if _inputs(old) != _inputs(service):
             self.stale.update(self._slots)
@@ -154,7 +154,7 @@ class SlotIndex:
     def _entries(
         self, slot: SlotStatus | None, *, unless: SlotStatus | None
     ) -> Iterator[tuple[list[Any], Any]]:
-        """The entries of a status with their lists, unless another status has the same ones."""
+        """The (sorted list, item) pairs that index a slot, except those shared with ``unless``."""
         if slot is None:
             return
         other = unless if unless is not None and unless.rank is slot.rank else _NO_STATUS

@@ -35,7 +35,7 @@ from swarmlet.state.volumes import must_stop_first
 
 
 class SlotRank(enum.IntEnum):
-    """The order in which slots count towards the replicas of their service."""
+    """The order in which a service's slots are kept when it has more slots than replicas."""
 
     #: The slot has an active task. In a job: it cannot get one now.
     FILLED = enum.auto()
@@ -50,7 +50,7 @@ class SlotRank(enum.IntEnum):
 
 
 class SlotCondition(enum.IntEnum):
-    """The conditions by which a service's slots are indexed. A slot can have several."""
+    """The states, such as RUNNING or EMPTY, by which slots are indexed. A slot can have several."""
 
     #: Its task runs; it has a task that does not; it has no task.
     RUNNING = enum.auto()
@@ -145,7 +145,7 @@ class SlotEvaluator:
         self._fallback = fallback.available(view, service)
 
     def evaluate(self, key: SlotKey, *, feasible: bool = False) -> SlotStatus | None:
-        """The status of a slot; None if it has no tasks and is no node that needs one.
+        """Compute a slot's status; None if the slot has no tasks and needs none.
 
         ``feasible``: the version of its task is known to fit on some node.
         """
@@ -177,7 +177,7 @@ class SlotEvaluator:
         )
 
     def fallback_for(self, key: SlotKey) -> Service | None:
-        """The version from before the update, if a slot keeps it."""
+        """The service as it was before the update, if a slot's next task must use that version."""
         version = self._fallback
         if version is None:
             return None
@@ -190,7 +190,7 @@ class SlotEvaluator:
         return None if fallback.is_taken(self._view, version, tasks) else version
 
     def is_occupied(self, key: SlotKey, *retained: Task | None) -> bool:
-        """Whether another task than these may still run in a slot. A dead node does not block."""
+        """Whether a slot has a task besides ``retained`` that may still run on a live node."""
         others = (
             t for t in self._stable_tasks(key) if t not in retained and may_run(self._view, t)
         )
@@ -262,7 +262,7 @@ class SlotEvaluator:
         return node is not None and keeps_tasks(node) and is_eligible(template, node)
 
     def _job_conditions(self, slot: SlotStatus, tasks: list[Task]) -> Iterator[SlotCondition]:
-        """The conditions of a job's slot. Stops earlier executions and needless retries."""
+        """Classify a job's slot, and stop its tasks of earlier executions and needless retries."""
         done = any(is_done(self._service, task) for task in tasks)
         for task in tasks:
             if task.is_active and task.spec_version != self._service.spec_version:
@@ -342,7 +342,7 @@ class SlotEvaluator:
         return is_start_first and not must_stop_first(self._view, self._service, old)
 
     def _stands_in(self, old: Task, new: Task) -> bool:
-        """Whether a task of the old version was added beside a new one that had not come up."""
+        """Whether ``old`` was created to serve until ``new`` runs, in a start-first update."""
         is_later = self._is_fallback(old) and old.created_at >= new.created_at
         may_start = not (old.is_leaving or is_unschedulable(old))
         return is_later and may_start and self._updating and self._update_policy.start_first
@@ -435,7 +435,7 @@ class SlotEvaluator:
             yield from self._update_conditions(slot, task)
 
     def _is_premature(self, task: Task) -> bool:
-        """Whether a new task that does not run should give way to the old version.
+        """Whether a new-version task that does not run should be replaced by an old-version task.
 
         In a running update this needs start-first, and happens once for each loss of the old task.
         """
@@ -490,7 +490,7 @@ class SlotEvaluator:
     def _progress(
         self, slot: SlotStatus, attempts: list[Task], *, required: bool, down: bool, skipped: bool
     ) -> Iterator[SlotCondition]:
-        """The conditions that give a slot's progress in the update, which may be ``required``.
+        """Classify a slot's progress in a rolling update: in scope, unfinished, failed or busy.
 
         A failed slot does not count as busy, or it would hold up the others for ever.
         """

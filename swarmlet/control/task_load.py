@@ -79,7 +79,7 @@ class LoadCounter:
         return {metric: self._reading(metric) for metric in self._targets}
 
     def _reading(self, metric: str) -> MetricReading:
-        """One metric's reading, without a version that has no clients or a canary's excess use."""
+        """One metric for stable and canary tasks together, by the canaries' traffic share."""
         old, new = self._readings[metric, False], self._readings[metric, True]
         share = self._service.release.share if self._service.release else 0
         total = new.total
@@ -98,7 +98,7 @@ class LoadCounter:
 
 
 def failing_slots(view: StoreView, service: Service) -> int:
-    """How many replicas serve nobody, because a paused update has left them its failing version."""
+    """How many replicas are down because a paused update has left them on a failing version."""
     old = service.fallback if updater.is_paused(service) else None
     if old is None:
         return 0

@@ -154,7 +154,7 @@ class TaskQueue:
         self._retry, self._pass_nodes, self._changed_nodes = False, self._changed_nodes, set()
 
     def _screen(self, view: StoreView, limit: int) -> None:
-        """Add some blocked groups to the retry pass, if they may fit on the changed nodes."""
+        """Queue some groups of unschedulable tasks for a retry, if changed nodes may fit them."""
         if not self._unscreened:
             return
         policies = self.nodes.policies
@@ -175,7 +175,7 @@ class TaskQueue:
                 self._admit(key)
 
     def _admit(self, key: _GroupKey) -> None:
-        """Add a group to the retry pass; all of its tasks if they wait for different reasons."""
+        """Queue a group of pending tasks for a retry; every task if their errors differ."""
         self._pass.add(key)
         group = self._groups[key]
         if len(group.by_error) > 1 and not group.lacks_node:
@@ -184,7 +184,7 @@ class TaskQueue:
     def _take(
         self, view: StoreView, keys: Iterable[_GroupKey], limit: int
     ) -> tuple[list[str], int]:
-        """The tasks of the first groups for one decision, and its cost in tasks."""
+        """The IDs of the next tasks to schedule, and an estimate of the work to place them."""
         tasks: list[str] = []
         cost = 0
         for key in keys:
@@ -203,7 +203,7 @@ class TaskQueue:
         return -self.nodes.policies.policy(key[0]).priority, self._groups[key].order[0]
 
     def _next_of(self, group: _Group, limit: int) -> list[str]:
-        """A group's next batch: its first tasks, plus unread ones or ones with other errors."""
+        """The IDs of a group's pending tasks to try next: the first ones, plus some to recheck."""
         first, _ = self._tasks[group.order[0][-1]]
         if first.node_id:  # a global service: each task has a node and a reason of its own
             group.unread.clear()

@@ -46,7 +46,7 @@ class TrafficTable:
         return next(iter(self._clients.get(service_id, {}).values()), "")
 
     def sleep_problem(self, view: StoreView) -> str:
-        """Which node keeps all services awake, and why; or ""."""
+        """A message that names a node which cannot wake services, so that none may sleep; or ""."""
         node = view.node(min(self.sleep_blockers, default=""))
         if node is None:
             return ""
@@ -54,7 +54,7 @@ class TrafficTable:
         return f"stays awake, because node {node.hostname or node.id} cannot wake it ({reason})"
 
     def idle_for(self, view: StoreView, service_id: str, now: float) -> float | None:
-        """Seconds without traffic; None if that is unknown, or if a node could not wake it."""
+        """A service's seconds without traffic; None if unknown, or if a node could not wake it."""
         tasks = [t for t in view.active_tasks(service_id) if t.node_id not in view.down_nodes()]
         figures = [traffic for task in tasks if (traffic := self.of_task(task)) is not None]
         if self.waiting_client(service_id) or any(traffic.open for traffic in figures):

@@ -418,8 +418,8 @@ def scheduling_priority(view: StoreView, task: Task) -> tuple[bool, int]:
 def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
     """Whether a task is unschedulable for another reason than the current update.
 
-    After an earlier update others may have taken the room. Then the answer is None: it depends on
-    whether this version fits at all (:func:`fits_instead`).
+    Returns None if other tasks may have taken its room after an earlier update. The answer then
+    depends on whether this version fits at all (:func:`fits_instead`).
     """
     if not is_unschedulable(task):
         return False

@@ -185,9 +185,9 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
 def _with_adjustments(
     spec: ServiceSpec, deployed: ServiceSpec | None, service: Service
 ) -> ServiceSpec:
-    """The earlier spec with what was set by hand since the last deployment.
+    """The spec to roll back to, keeping manual changes made since the last deployment.
 
-    A setting goes back only if the undone deployments changed it.
+    A setting is reverted only if the undone deployments changed it.
     """
     present = service.spec
     template = replace(spec.task_template, force_update=present.task_template.force_update)

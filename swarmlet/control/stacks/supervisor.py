@@ -119,7 +119,7 @@ class DeploymentSupervisor:
 
 
 class _OpenDeployment:
-    """One decision on a deployment whose outcome is not known yet."""
+    """Computes the next commands for a stack deployment that has not ended yet."""
 
     def __init__(
         self, view: StoreView, stack: str, timers: _Timers, now: Instant, new_id: Callable[[], str]
@@ -197,7 +197,7 @@ class _OpenDeployment:
         return self._set(DeploymentState.FAILED, f"{reason}, after {format_duration(limit)}")
 
     def _roll_back(self) -> list[AnyCommand]:
-        """Write the next service. One at a time keeps log entries small and frees ports in turn."""
+        """Roll back the next service; one at a time, for small log entries and to free ports."""
         view, steps = self._view, self._steps()
         writes = [step for step in steps if step.action in _WRITES]
         if not writes:

@@ -53,7 +53,7 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
 
 
 def written_failure(view: StoreView, deployment: Deployment) -> str:
-    """Why a service that the deployment has written so far has failed; "" if none has."""
+    """The failure message of a service that the deployment has already changed; "" if none."""
     for name, change in deployment.changes.items():
         if (deployment.inferred or name in deployment.services) and (
             service := view.service_by_name(name)

@@ -24,7 +24,7 @@ _MAX_AHEAD: Final = 900 * SECOND
 
 
 def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
-    """The groups that a change concerns, and the volumes that need a group."""
+    """The volume groups that a state change affects, and the volumes that have no group yet."""
     names = set(change.volumes)
     for ident in change.nodes | change.services if view.volumes else ():
         names.update(view.volumes.related(ident))
@@ -47,7 +47,7 @@ def needs_group(view: StoreView, name: str) -> bool:
 def locate(
     view: StoreView, name: str, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
-    """A new group for a volume, from all live nodes' listings. Data in use takes precedence."""
+    """Create a volume's group from the live nodes' volume lists, preferring a volume in use."""
     by_node = {node: v for node, listed in listings.items() for v in listed if v.name == name}
     tasks = [task for task in volumes.tasks_of(view, name) if view.node(task.node_id)]
     if any(volume.storage for volume in by_node.values()):
@@ -66,7 +66,7 @@ def locate(
 
 
 def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
-    """The group with its present owners, its schedule, and the state of its tasks and primary."""
+    """Update a volume group's record from the current services, tasks and primary node."""
     tasks, group_labels = volumes.tasks_of(view, *group.names), volumes.group_labels(view, group)
     scheduled_at = group.scheduled_at
     if labels.SCHEDULE.read(group_labels) is None:
@@ -99,7 +99,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
 
 
 def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
-    """Make other nodes candidates for the primary if tasks wrote there under policy ``none``."""
+    """Unset the primary node if tasks also wrote elsewhere while the volumes were unmanaged."""
     known = {group.primary, *(stale.node_id for stale in group.stale if stale.volumes)}
     others = {task.node_id for task in tasks if task.is_active and is_placed(task)} - known
     if not others or not group.primary or group.operation:
@@ -111,7 +111,7 @@ def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
 
 
 def _with_first_use(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
-    """Clear ``empty`` once a container has used a group; free an unused group from its node."""
+    """Clear ``empty`` once a container used the volumes; until then, unset an idle primary."""
     if any(task.container_id or task.running_at for task in tasks):
         return replace(group, empty=False)
     if not group.primary or any(may_run(view, task) for task in tasks):
@@ -151,7 +151,7 @@ def _present_tasks(view: StoreView, group: VolumeGroup) -> list[Task]:
 
 
 def neighbours(view: StoreView, group: VolumeGroup) -> Iterator[VolumeGroup]:
-    """Other groups with data on the same node that a task mounts beside this one."""
+    """The other volume groups on the same node that a task mounts together with this one."""
     for task in _present_tasks(view, group) if group.primary and not group.empty else ():
         for other in volumes.groups_of(view, task):
             if other.id != group.id and other.primary == group.primary and not other.empty:
@@ -159,7 +159,7 @@ def neighbours(view: StoreView, group: VolumeGroup) -> Iterator[VolumeGroup]:
 
 
 def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
-    """Merge a group with one that a task mounts beside it, if neither has an operation."""
+    """The command that merges two volume groups which one task mounts together, or None."""
     others = (g for g in neighbours(view, group) if not (g.requested and group.requested))
     other = next((g for g in others if g.operation is None), None)
     if other is None:
@@ -208,7 +208,7 @@ def split(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
 
 
 def part_of(group: VolumeGroup, wanted: Collection[str]) -> VolumeGroup:
-    """The group with only some of its volumes, and without work that is under way."""
+    """A copy of a volume group with only the ``wanted`` volumes, and without its operations."""
 
     def kept(names: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(name for name in names if name in wanted)

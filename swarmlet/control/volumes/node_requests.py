@@ -116,7 +116,7 @@ def _backup_request(
 
 
 def _volume_labels(view: StoreView, group: VolumeGroup, name: str) -> dict[str, str]:
-    """The labels for a volume whose snapshot brings none: a backup holds only files."""
+    """A volume's labels from its services' mounts, for a restore: backups hold only files."""
     for service in services_of(view, group):
         for mount in service.spec.task_template.container.mounts:
             if mount.source == name and mount.volume_options:

@@ -82,14 +82,14 @@ def service_risks(view: StoreView, service: Service, now: Instant) -> Iterator[s
 
 
 def risk_lines(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[str]:
-    """How old the copies and backups of a group are."""
+    """How old the copies and backups of a volume group are."""
     if group.primary:
         yield protection.writes_at_risk(group, now)
     yield from map(str, protection.overdue(view, group, now))
 
 
 def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
-    """The state of a group, how its last operations ended, and its problems."""
+    """The state of a volume group, how its last operations ended, and its problems."""
     if group.shared:
         yield "has a driver or mount options, so it is not moved, copied or backed up"
     elif not (group.candidates or group.incomplete):  # these are problems
@@ -121,7 +121,7 @@ def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> 
 
 
 def progress(view: StoreView, group: VolumeGroup) -> list[str]:
-    """Lines about a group's current operations, those that users requested first."""
+    """Lines about a volume group's current operations, those that users requested first."""
     silent = {OperationKind.PROTECT, OperationKind.CLEANUP}
     shown = [op for op in group.operations if op.kind not in silent]
     if group.requested and all(op.request_id != group.requested.request_id for op in shown):
@@ -138,7 +138,7 @@ def progress(view: StoreView, group: VolumeGroup) -> list[str]:
 
 
 def drain_lines(view: StoreView, node_id: str) -> Iterator[str]:
-    """The groups that have yet to leave a drained node, or to get their last copy."""
+    """The volume groups that have yet to leave a drained node, or to get their last copy."""
     for group in volumes.related_groups(view, node_id):
         if group.primary != node_id:
             continue

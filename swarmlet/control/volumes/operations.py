@@ -35,7 +35,7 @@ VERIFY_TRIES: Final = 3
 
 
 def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> ReplaceVolumeGroups:
-    """The command that stores a changed group."""
+    """The command that stores a changed volume group."""
     return ReplaceVolumeGroups(
         expect={group.id: group.version} if group.version else {},
         groups=(group,),
@@ -57,17 +57,17 @@ def failover_to(copy: VolumeCopy, phase: Phase = Phase.INSTALL) -> VolumeOperati
 
 
 def with_operation(group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
-    """Store an operation, in place of the one that ran in the foreground or background."""
+    """The volume group with ``op`` as its current foreground or background operation."""
     return replace(group, background=op) if op.is_background else replace(group, operation=op)
 
 
 def without_operation(group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
-    """The group without a running operation. A user's request for it stays queued."""
+    """The volume group without a running operation. A user's request for it stays queued."""
     return replace(group, background=None) if op.is_background else replace(group, operation=None)
 
 
 def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
-    """Begin a phase, and record first what it may leave on the target in case it never ends."""
+    """Begin an operation's phase, and mark the target node for cleanup in case it never ends."""
     target = operation.target
     group = with_operation(group, replace(operation, attempt=0))
     if operation.phase is not Phase.INSTALL:
@@ -79,17 +79,17 @@ def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
 
 
 def claim(view: StoreView, op: VolumeOperation, now: Instant) -> VolumeOperation:
-    """Give an operation a new attempt number. No request is sent before this is committed."""
+    """Give a volume operation a new attempt number, to be committed before a node is called."""
     return replace(op, attempt=view.index, data_at=op.data_at if op.snapshot else now)
 
 
 def is_repeatable(op: VolumeOperation) -> bool:
-    """Whether a new leader may claim a phase again. A trial has used up its snapshot."""
+    """Whether a new leader may retry an operation's phase: all but a started backup test."""
     return not (op.phase is Phase.TRIAL and op.attempt)
 
 
 def with_stale(group: VolumeGroup, stale: StaleData) -> VolumeGroup:
-    """Record that a node has stale data of the group, which needs a cleanup."""
+    """Record that a node has stale data of the volume group, which needs a cleanup."""
     old = next((s for s in group.stale if s.node_id == stale.node_id), None)
     if old and not stale.volumes:
         return group
@@ -104,7 +104,7 @@ def without_stale(group: VolumeGroup, node_id: str) -> VolumeGroup:
 
 
 def without_copy(group: VolumeGroup, node_id: str) -> VolumeGroup:
-    """The group without the record of a node's copy."""
+    """The volume group without the record of a node's copy."""
     return replace(group, copies=tuple(c for c in group.copies if c.node_id != node_id))
 
 
@@ -171,7 +171,7 @@ def _backup_title(op: VolumeOperation) -> str:
 def _use_backup(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
-    """Go on to test or install a backup that has been fetched. This frees the repository."""
+    """The command that advances an operation from fetching a backup to its test or install."""
     fetched = replace(
         op, names=tuple(sorted(reply.names)), snapshot=op.attempt, data_at=reply.data_at
     )
@@ -289,7 +289,7 @@ def _promote(
 
 
 def is_vacant(group: VolumeGroup) -> bool:
-    """Whether a group is only a name: it has no data, and none is on its way."""
+    """Whether a volume group is a single volume name with no data and no pending operation."""
     has_data = group.primary or group.candidates or group.shared
     return len(group.names) == 1 and not (has_data or group.requested or group.operations)
 
@@ -297,7 +297,7 @@ def is_vacant(group: VolumeGroup) -> bool:
 def fail(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reason: str, now: Instant
 ) -> ReplaceVolumeGroups:
-    """Record that an operation failed. An install stays: its snapshot may be the only data left."""
+    """Record a volume operation's failure. One in the install phase is kept for a retry."""
     last = group.result(op.kind)
     where = "to" if op.kind in {Kind.MOVE, Kind.COPY, Kind.FAILOVER} else "on"
     node = f" {where} node {node_name(view, op.target)}" if op.target else ""
@@ -316,7 +316,7 @@ def skip_verification(group: VolumeGroup, op: VolumeOperation, now: Instant) -> 
 def _record(
     group: VolumeGroup, op: VolumeOperation, message: str, now: Instant, failures: int = 0
 ) -> VolumeGroup:
-    """End an operation. A move that a user asked for stays requested until it succeeds."""
+    """Store an operation's result and end it. A user's failed move stays queued for a retry."""
     result = OperationResult(
         kind=op.kind,
         target=op.target,

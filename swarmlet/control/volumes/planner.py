@@ -59,7 +59,7 @@ class PlannerInput(NamedTuple):
 
 
 class VolumePlan(NamedTuple):
-    """Commands to commit first, or else the operations to run; and the delay to the next plan."""
+    """The commands to commit or the volume operations to run, and the delay until replanning."""
 
     commands: tuple[AnyCommand, ...] = ()
     runnable: tuple[VolumeOperation, ...] = ()
@@ -130,16 +130,16 @@ class _Planner:
         return is_ready(self._view, self._group.primary) and not self._group.incomplete
 
     def _has_stamps(self, node_id: str) -> bool:
-        """Whether the managers and a node support stamps and background operations."""
+        """Whether the managers and a node support data version stamps and background operations."""
         return min(self._view.format, self._inputs.format_of(node_id)) >= formats.V0_3
 
     def _is_in_use(self, node_id: str) -> bool:
         return any(is_placed(task) and task.node_id == node_id for task in self._tasks)
 
     def _awaits_start(self) -> bool:
-        """Whether operations wait for a starting task, which may have no volume yet.
+        """Whether volume operations must wait for a starting task, which may have no volume yet.
 
-        A pause would also use up the task's start period. Overdue copies wait no longer.
+        Pausing its container would also use up its start period. Overdue copies do not wait.
         """
         is_starting = any(
             task.desired is TaskState.RUNNING
@@ -163,7 +163,7 @@ class _Planner:
         return grouping.split(view, group) or grouping.merge(view, group) or self._prune()
 
     def _is_old_failure(self, result: OperationResult) -> bool:
-        """Whether a failure is old enough to drop. That of a verification usually stays."""
+        """Whether a failure's record has expired. A failed backup verification is usually kept."""
         is_lasting = result.kind is Kind.VERIFY and (
             bool(labels.VERIFY.read(self._labels)) or self._group.backed_up_at <= result.at
         )
@@ -259,7 +259,7 @@ class _Planner:
         return not gives_way and (bool(op.attempt) or not self._awaits_start())
 
     def _holds_up_user(self, op: VolumeOperation) -> bool:
-        """Whether background work blocks a user's request, for this group or its repository."""
+        """Whether a background operation blocks a volume operation that a user requested."""
         requested = self._group.requested
         if requested is not None and requested.kind is not Kind.MOVE:
             return True
@@ -278,7 +278,7 @@ class _Planner:
         )
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
-        """Fail an install whose node is down. Cancel it only for other data or a removed node."""
+        """Fail a snapshot's install if its node is down; cancel it if it is no longer needed."""
         view, group = self._view, self._group
         if is_lost(view, op.target) and not op.failed:
             return operations.fail(view, group, op, "the node is down", self._now)
@@ -382,7 +382,7 @@ class _Planner:
         return self._group.requested is not None and self._group.requested.kind is kind
 
     def _is_complete(self) -> bool:
-        """Whether all volumes that the tasks mount are known, so that none would stay behind."""
+        """Whether every volume that the active tasks mount already belongs to a volume group."""
         return not any(t.is_active and volumes.unlocated(self._view, t) for t in self._tasks)
 
     def _requested(self) -> VolumeOperation | None:
@@ -424,7 +424,7 @@ class _Planner:
         return operations.failover_to(copy, phase)
 
     def _useful_copies(self, copies: list[VolumeCopy]) -> Iterator[VolumeCopy]:
-        """The copies on which tasks could start. A failover loses writes, so it waits for one."""
+        """The volume copies that are worth a failover, because the tasks could start afterwards."""
         view, group = self._view, self._group
         if settings.can_start_on(view, group, copies[0].node_id) or self._to_best_node(Kind.MOVE):
             yield copies[0]
@@ -440,7 +440,7 @@ class _Planner:
         return self._operation(kind, target) if target else None
 
     def _must_move(self) -> bool:
-        """Whether the primary is drained, or has taken over and does not suit the tasks."""
+        """Whether volumes must move: their node is drained, or unsuitable after a failover."""
         view, group = self._view, self._group
         if self._is_requested(Kind.MOVE):
             return False

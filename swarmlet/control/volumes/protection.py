@@ -1,4 +1,4 @@
-"""Which writes to a volume group are at risk, and what keeps it from being protected."""
+"""Reports which volume data could be lost, and why copies or backups are missing."""
 
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
@@ -41,12 +41,12 @@ def complete_copies(group: VolumeGroup) -> list[VolumeCopy]:
 
 
 def has_all_writes(group: VolumeGroup, copy: VolumeCopy) -> bool:
-    """Whether a copy was made after the last task had ended."""
+    """Whether a volume copy is up to date: it was made after the last task had ended."""
     return copy.names == group.names and 0 < group.idle_since < copy.snapshot
 
 
 def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
-    """For how long tasks may have written since a copy. Negative if a clock was wrong."""
+    """The time span of writes that a volume copy may lack. Negative if a clock was wrong."""
     return 0 if has_all_writes(group, copy) else (group.lost_at or now) - copy.data_at
 
 
@@ -102,7 +102,7 @@ def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
 
 
 def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
-    """A line with the ages of a group's newest copy, backup and verification."""
+    """A line with the ages of a volume group's newest copy, backup and verification."""
     newest = next(iter(complete_copies(group)), None)
     if newest is None:
         copy = "no copy"
@@ -120,7 +120,7 @@ def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
 
 
 def all_problems(view: StoreView, group: VolumeGroup, now: Instant) -> list[Problem]:
-    """All problems that keep a group from being protected as its settings ask."""
+    """All problems that keep a volume group from being protected as its settings ask."""
     return [*problems(view, group), *overdue(view, group, now)]
 
 
@@ -158,7 +158,7 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
 
 
 def unavailable_note(view: StoreView, group: VolumeGroup) -> str:
-    """Why no task can start on a group, for a line that names the group already."""
+    """Why no task can use a volume group now, without the group's name at the start."""
     return volumes.unavailable_reason(view, group).removeprefix(f"{group.title} ")
 
 
@@ -214,7 +214,7 @@ def _cannot_take_over(view: StoreView, copy: VolumeCopy, reason: str) -> Problem
 
 
 def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
-    """Why no task would start on a copy, or why it may not take over while the primary is lost."""
+    """Why a failover to this volume copy would not work or not be automatic; "" if it would."""
     node = view.node(copy.node_id)
     if node is None:
         return "its node was removed"
@@ -283,7 +283,7 @@ def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
 
 
 def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
-    """The groups that would lose data if a node left the cluster, each with a message."""
+    """The volume groups that would lose data if a node left the cluster, each with a message."""
     node = node_name(view, node_id)
     for group in volumes.related_groups(view, node_id):
         others = [c for c in complete_copies(group) if c.node_id != node_id]

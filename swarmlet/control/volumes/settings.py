@@ -41,14 +41,14 @@ def is_placed(task: Task) -> bool:
 
 
 def drained_since(view: StoreView, group: VolumeGroup) -> int:
-    """The log index of a user's last edit of a group's primary node if it is drained; else 0."""
+    """If the volumes' primary node is drained, the Raft index of its last edit; otherwise 0."""
     node = view.node(group.primary)
     is_drained = node is not None and node.spec.availability is Availability.DRAIN
     return max(view.last_edit_index(group.primary), 1) if is_drained else 0
 
 
 def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int], ...]:
-    """The services, each with a slot, that manage a group. A service without tasks stays one."""
+    """The (service ID, slot) pairs that manage a volume group, even those without tasks now."""
     slots = [*group.owners, *((t.service_id, t.number) for t in tasks_of(view, *group.names))]
     owners: dict[str, int] = {}
     for service_id, number in slots:
@@ -61,13 +61,13 @@ def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int]
 
 
 def services_of(view: StoreView, group: VolumeGroup) -> list[Service]:
-    """The owners, and other services whose tasks mount the volumes now."""
+    """The services that manage a volume group, or whose tasks mount its volumes now."""
     users = {task.service_id for task in tasks_of(view, *group.names) if task.is_active}
     return list(filter(None, map(view.service, sorted(users.union(dict(group.owners))))))
 
 
 def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:
-    """Why the tasks of a group could not run on a node, however empty it is; else ""."""
+    """Why the tasks of a volume group could not run on a node, however empty it is; else ""."""
     if not node.schedulable:
         return "is not ready and active"
     for service in services_of(view, group):
@@ -83,13 +83,13 @@ def can_receive(view: StoreView, group: VolumeGroup, node: Node) -> bool:
 
 
 def is_usable(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
-    """Whether the tasks of a group could run on a node, if it were empty."""
+    """Whether the tasks of a volume group could run on a node, if it were empty."""
     node = view.node(node_id)
     return node is not None and not unsuitable_reason(view, group, node)
 
 
 def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
-    """Whether the reservations of a group's tasks fit on a node, also when they wake."""
+    """Whether the reservations of a volume group's tasks fit on a node, also when they wake."""
     moving = [t for t in tasks_of(view, *group.names) if t.is_active and t.node_id != node.id]
     reserved = [
         *{task.slot_key: task.spec.reservations for task in moving}.values(),
@@ -137,7 +137,7 @@ def colocation_conflict(view: StoreView, needs: list[TaskRequirements], node: No
 
 
 def can_start_on(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
-    """Whether the tasks of a group fit on a node, beside the node's own tasks."""
+    """Whether the tasks of a volume group fit on a node, beside the node's own tasks."""
     node = view.node(node_id)
     return (
         node is not None
@@ -147,13 +147,13 @@ def can_start_on(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
 
 
 def has_partners(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
-    """Whether a node runs all services that a group's services have an affinity with."""
+    """Whether a node runs all services that a volume group's services have an affinity with."""
     present = {task.service_id for task in view.tasks_on_node(node_id) if task.is_active}
     return all(present.issuperset(n.affinities.required) for n in colocation_needs(view, group))
 
 
 def is_pending_since_failover(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether a copy has taken over, and tasks still wait for their first start on it."""
+    """Whether the volumes have failed over, and no task has been placed on the new node yet."""
     failover = group.result(OperationKind.FAILOVER)
     if failover is None or failover.failures:
         return False

@@ -29,7 +29,7 @@ from swarmlet.state.volumes import tasks_of, unavailable_reason
 
 
 def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> VolumeGroup:
-    """Record a request to move a group to a node. Raises FailedPrecondition."""
+    """Record a request to move a volume group to a node. Raises FailedPrecondition."""
     _require_idle(group, replaces=Kind.MOVE)
     if target.id == group.primary:
         return replace(group, requested=None)
@@ -89,7 +89,7 @@ def move_from(
 
 
 def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
-    """Reset a group's record for newly chosen data, so that it is stamped and copied at once."""
+    """Reset a volume group's record after a user chose other data, so that it is copied anew."""
     group = operations.without_backoff(group, Kind.BACKUP)
     return replace(
         group,
@@ -107,7 +107,7 @@ def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
 
 
 def _accept_primary(view: StoreView, group: VolumeGroup, choice: DataChoice) -> VolumeGroup:
-    """Accept the primary's volumes as the group's data, even if their stamp is outdated."""
+    """Accept the data on the primary node as current, even if it is older than recorded."""
     own = [v for v in choice.listed if v.name in group.names and not v.is_snapshot]
     if missing := set(group.names).difference(volume.name for volume in own):
         raise FailedPrecondition(
@@ -130,7 +130,7 @@ def _has_own_volumes(group: VolumeGroup, choice: DataChoice) -> bool:
 
 
 def _copy_on(group: VolumeGroup, choice: DataChoice) -> VolumeCopy | None:
-    """The best copy on a node. It may be one of a cluster from before a restore or a new join."""
+    """The best copy of the volumes on the chosen node, even one unknown to the cluster."""
     if known := [copy for copy in group.copies if copy.node_id == choice.node_id]:
         return max(known, key=lambda copy: (len(copy.names), copy.snapshot))
     is_stale = any(stale.node_id == choice.node_id and stale.volumes for stale in group.stale)
@@ -171,7 +171,7 @@ def _fail_over(
 def back_up(
     view: StoreView, group: VolumeGroup, backup: BackupSpec, request_id: str
 ) -> VolumeGroup:
-    """Record a request to back up a group. Raises FailedPrecondition."""
+    """Record a request to back up a volume group. Raises FailedPrecondition."""
     _require_idle(group)
     _require_data(view, group)
     op = VolumeOperation(kind=Kind.BACKUP, target=group.primary, names=group.names, backup=backup)
@@ -186,7 +186,7 @@ def verify(group: VolumeGroup, backup: BackupSpec, node_id: str, request_id: str
 
 
 def restorable_with(view: StoreView, saved: Iterable[str]) -> list[str]:
-    """The volumes of a backup that can be restored along with another without replacing data."""
+    """The volumes in a backup that are safe to restore too: without data, and not in use."""
     return [
         name
         for name in sorted(saved)
@@ -256,7 +256,7 @@ def _require_stoppable(view: StoreView, names: set[str], node: Node) -> None:
 
 
 def cancel(group: VolumeGroup, now: Instant) -> VolumeGroup:
-    """Withdraw a user's request, or skip what is scheduled. Raises FailedPrecondition."""
+    """Cancel a requested volume operation, or a scheduled one. Raises FailedPrecondition."""
     op = group.operation
     if op and op.phase is OperationPhase.INSTALL:
         last = group.result(op.kind) if op.failed else None
