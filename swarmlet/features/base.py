@@ -39,7 +39,7 @@ class NodePart:
         return ()
 
     async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:
-        """Topics and lines for ``service why`` that do not follow from the replicated state."""
+        """Extra (topic, text) lines for ``service why``, such as the service's current load."""
         return ()
 
     async def before_leave(self, *, force: bool) -> None:

@@ -85,7 +85,7 @@ class Autoscaler(LeaderTask):
         self._queries = RateLimiter(rate=QUERY_RATE, burst=QUERY_BURST)
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Mark changed services as dirty."""
+        """Queue the services that a state change affects, so that the loop checks them."""
         if change.services:
             self._mark_dirty(change.services)
 
@@ -218,7 +218,7 @@ class Autoscaler(LeaderTask):
     def _read_tasks(
         self, service_id: str, usage: Mapping[str, TaskUsage], counter: LoadCounter
     ) -> Iterator[None]:
-        """Add each task's load to the counter, yielding after each task."""
+        """Add the CPU, memory and traffic of a service's tasks to ``counter``, a task per step."""
         for task in list(self._replica.view.active_tasks(service_id)):
             figures: dict[str, float] = {}
             if task_usage := usage.get(task.id):
@@ -242,7 +242,7 @@ class Autoscaler(LeaderTask):
     # --- reports --------------------------------------------------------------------------------
 
     async def report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
-        """The current load of a service, or a dry run with the labels of ``trial``."""
+        """A service's current load; with ``trial``, how that spec would have scaled it."""
         if trial is not None:
             return await self._dry_run(service_id, trial)
         scaler = self._scalers.get(service_id)

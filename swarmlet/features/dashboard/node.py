@@ -98,7 +98,7 @@ def _empty_sample(timestamp: Instant) -> UsageSample:
 
 
 def _add(total: UsageSample, sample: UsageSample) -> None:
-    """Add a sample to a total. Only services need summing, since they can span nodes."""
+    """Add one node's usage sample to the cluster's total, summing the usage of each service."""
     total.nodes.update(sample.nodes)
     total.tasks.update(sample.tasks)
     for ident, usage in sample.services.items():

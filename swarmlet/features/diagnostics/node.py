@@ -77,7 +77,7 @@ class NetworkChecker(NodePart):
     async def check_local(
         self, peers: Sequence[Peer], *, fix: bool, quick: bool = False
     ) -> NodeCheck:
-        """Check this node's networks, then its paths to peers. Empty addresses are not probed."""
+        """Check this node's networks, then probe its connectivity to ``peers``."""
         started_at = self._now()
         check = await self._networking.check(fix=fix)
         tables = self._networking.tables
@@ -142,7 +142,7 @@ class NetworkChecker(NodePart):
 def _overlay_addresses(
     tables: ForwardingTables, peers: Sequence[Peer]
 ) -> dict[str, dict[str, str]]:
-    """The overlay addresses of the peers that this node has a path to, by device and node ID."""
+    """The overlay IP address to ping for each routed peer, by network device and node ID."""
     known = {record.number: record for peer in peers if (record := tables.peers.get(peer.id))}
     return {
         device: {known[number].id: node_address(number) for number in numbers}
@@ -169,7 +169,7 @@ def _encrypted_addresses(tables: ForwardingTables, peers: Sequence[Peer]) -> dic
 
 
 def known_peers(tables: ForwardingTables, managers: Sequence[Peer]) -> list[Peer]:
-    """The peers that a worker checks: all but lost ones. Only managers have a control address."""
+    """The nodes that a worker probes: all but lost ones. Only managers' ``addr`` is set."""
     addrs = {peer.id: peer.addr for peer in managers}
     return [
         Peer(peer.id, addrs.get(peer.id, ""))

@@ -45,7 +45,7 @@ class DigestMismatch(InvalidInput):
 
 @dataclass
 class _Lease:
-    """The files that pushes and copies of one repository rely on."""
+    """Blobs that running pushes or copies of a repository need, protected from deletion."""
 
     names: set[str] = field(default_factory=set[str])
     users: int = 0
@@ -86,7 +86,7 @@ class BlobStore:
             return os.fstat(file.fileno()).st_size
 
     def require_space(self, more: int, present: int = 0) -> None:
-        """Raise NoSpace if a blob of ``present`` bytes cannot grow by ``more``."""
+        """Raise NoSpace if ``more`` bytes exceed the free space, or the size limit of a blob."""
         if present + more > MAX_BLOB_BYTES:
             raise NoSpace(f"a layer has at most {MAX_BLOB_BYTES >> 30} GiB")
         disk = shutil.disk_usage(self.ingest)
@@ -197,7 +197,7 @@ class BlobStore:
 
     @contextmanager
     def lease(self, repository: str, *names: str) -> Iterator[None]:
-        """Protect uncommitted files from sweeps, until the repository has been idle for a while."""
+        """Keep the blobs of an unfinished push or copy from being garbage-collected for a while."""
         with self._lock:
             lease = self._leases.setdefault(repository, _Lease())
             lease.names.update(names)
@@ -210,14 +210,14 @@ class BlobStore:
                 lease.ended_at = self.clock()
 
     def release(self, repository: str, digests: Collection[str]) -> None:
-        """End the lease of blobs that a committed image now protects."""
+        """Stop protecting blobs as part of an unfinished push, once their image is committed."""
         with self._lock:
             self._used_at.update(dict.fromkeys(digests, self.clock()))
             if (lease := self._leases.get(repository)) and not lease.users:
                 lease.names.difference_update(digests)
 
     def evict(self, digest: str) -> None:
-        """Remove a blob that was only forwarded, unless a push or a copy relies on it."""
+        """Remove a blob that was fetched only to serve a pull, unless a push or copy needs it."""
         with self._lock:
             if digest in self._verified and not self._is_in_use(digest):
                 self._verified.remove(digest)
@@ -227,7 +227,7 @@ class BlobStore:
         return name in self._writing or any(name in lease.names for lease in self._leases.values())
 
     def sweep(self, held: Collection[str], *, used_before: float, leased_before: float) -> None:
-        """Remove idle files that are not ``held``. That list must be newer than ``used_before``."""
+        """Delete the files not in ``held`` (a list made after ``used_before``) that are idle."""
         with self._lock:
             self._leases = {
                 repository: lease

@@ -148,7 +148,7 @@ class ImageCatalog:
                 )
 
     async def prune(self, *, tagged: bool) -> list[str]:
-        """Delete unused images, tagged ones only with ``tagged``. Returns their IDs."""
+        """Delete unused untagged images; with ``tagged``, all unused ones. Returns their IDs."""
         index, used = await self.used()
         ids = decisions.prunable(self.view.images.ordered(), dict(used), tagged=tagged)
         return await self.delete(ids, index, sweep=False)
@@ -156,7 +156,7 @@ class ImageCatalog:
     async def delete(
         self, ids: Collection[str], decided_at: int, *, sweep: bool = True
     ) -> list[str]:
-        """Delete images and return their IDs. With ``sweep``, holders free the space now."""
+        """Delete images and return their IDs. With ``sweep``, nodes delete the blobs at once."""
         images = [image for image in map(self.view.images.get, ids) if image]
         if not images:
             return []

@@ -190,7 +190,7 @@ class ImageLeader:
     # --- copies ---------------------------------------------------------------------------------
 
     def _recheck_holders(self, image_id: str, *, besides: str) -> None:
-        """Have an image's holders confirm their copies, which also restores any lost files."""
+        """Schedule a check of an image's copies on its nodes, which fetch any lost files again."""
         image = self._catalog.view.images.get(image_id)
         if image and (others := set(image.holders) - {besides}):
             self._unconfirmed.setdefault(image_id, set()).update(others)
@@ -221,7 +221,7 @@ class ImageLeader:
                     await self._due.wait()
 
     def _start_work(self, nursery: trio.Nursery) -> Iterator[ImageChange | None]:
-        """Start due transfers, the latest push first. Yields the removals of surplus holders."""
+        """Start copying images that need copies. Yields the changes that drop surplus copies."""
         view = self._catalog.view
         while self._mirror_queue:
             nursery.start_soon(self._cache, *self._mirror_queue.pop())
@@ -263,7 +263,7 @@ class ImageLeader:
         await self._finish(image_id, node_id, problem)
 
     async def _finish_recheck(self, image_id: str, node_id: str, *, has_failed: bool) -> None:
-        """Remove a holder that failed to confirm its copy, unless it is down or the last one."""
+        """Unlist a node's copy of an image if its check failed, unless it is the last live one."""
         view, unconfirmed = self._catalog.view, self._unconfirmed[image_id]
         image = view.images.get(image_id)
         live = decisions.live_holders(view, image) if image else []

@@ -25,7 +25,7 @@ class LocateImage(ImageMessage, frozen=True, tag="LocateImage"):
 
 
 class ImageLocation(ImageMessage, frozen=True, tag="ImageLocation"):
-    """An image and the nodes that hold it. ``others``, the leader and recent readers, come last."""
+    """An image, the nodes that store it, and ``others`` that may have its blobs cached."""
 
     image: StoredImage
     holders: tuple[Peer, ...]
@@ -94,9 +94,9 @@ class AwaitCached(ImageMessage, frozen=True, tag="AwaitCached"):
 
 
 class AwaitHandOver(ImageMessage, frozen=True, tag="AwaitHandOver"):
-    """Wait until other nodes hold a node's images, or cannot copy them.
+    """Wait until a node's images are copied to other nodes, or copying has failed.
 
-    With ``leaves``, the node is then removed as a holder; with ``force`` even of last copies.
+    ``leaves`` then drops the node's copies from the catalog; ``force`` drops even last copies.
     """
 
     node_id: str
@@ -140,7 +140,7 @@ class VerifyBlob(ImageMessage, frozen=True, tag="VerifyBlob"):
 
 
 class CopyImage(ImageMessage, frozen=True, tag="CopyImage"):
-    """A manager's request that a node copy an image and become its holder."""
+    """A manager's request that a node download an image and keep a copy of it."""
 
     image_id: str
 

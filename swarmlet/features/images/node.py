@@ -54,7 +54,7 @@ class NodeImages(NodePart):
         context.nodes.handle_stream(messages.BLOB, self._send_blob)
 
     async def run(self) -> None:
-        """Host the store's tasks until cancelled. Starts the store if this node used it before."""
+        """Run the image store's background tasks. Starts the store if this node used it before."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery

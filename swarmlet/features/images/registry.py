@@ -62,7 +62,7 @@ _NOT_FOUND_CODES: Final = {
 
 
 class _RegistryError(Exception):
-    """An HTTP error with a code of the OCI specification, and no matching swarmlet error."""
+    """An error response of the registry API: HTTP status, OCI error code and message."""
 
     def __init__(self, status: int, code: str, message: str) -> None:
         self.status, self.code, self.message = status, code, message
@@ -187,7 +187,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             self._blobs.evict(digest)
 
     def _lease_blob(self, digest: str) -> int:
-        """Fetch and lease a blob, because a client skips the upload of a blob that exists."""
+        """Fetch a blob and protect it from deletion: a client told that it exists won't push it."""
         with self._blobs.lease(self._repository, digest):
             try:
                 return self._store.fetch(digest, whole=False, sync=True)

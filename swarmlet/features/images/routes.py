@@ -53,8 +53,8 @@ def _running_store(call: ApiCall) -> "ImageService | None":
 async def inspect_distribution(call: ApiCall) -> ApiResponse | None:
     """``GET /distribution/{name}/json``, which clients use to resolve a tag to a digest.
 
-    A pushed image takes precedence over a registry. The cache answers for a tag only if its
-    registry fails and the client passes ``cached``: other clients could not tell the two apart.
+    An image pushed to the cluster takes precedence over a registry. A tag in the pull-through
+    cache may be stale, so it is used only if its registry fails and the client passes ``cached``.
     """
     name = call.params["name"]
     try:
@@ -152,7 +152,7 @@ async def sweep(call: ApiCall) -> ApiResponse:
 
 
 async def list_images(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/images``: all images, except manifests that are only part of an index."""
+    """``GET /swarmlet/images``: all images; a multi-platform image is listed once."""
     view = await fresh_view(call)
     users: dict[str, set[str]] = {}
     for image_id, service in await run_steps(decisions.image_users(view)):
@@ -213,9 +213,9 @@ async def prune_images(call: ApiCall) -> ApiResponse:
 
 
 async def await_hand_over(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/image-copies``: wait briefly for a drained node's hand-over.
+    """``GET /swarmlet/nodes/{id}/image-copies``: wait for a drained node's images to be copied.
 
-    ``Pending``: call again. ``Problem``: why last copies remain. ``Failed``: despite active nodes.
+    ``Pending``: call again. ``Problem``: why copying failed. ``Failed``: though a node is active.
     """
     view = await fresh_view(call)
     node = find_node(view, call.params["id"])
@@ -240,7 +240,7 @@ async def remove_node(call: ApiCall) -> ApiResponse:
 
 
 async def _hand_over(call: ApiCall, node: Node) -> list[str]:
-    """Copy the images that a worker still serves to other nodes. Returns warnings."""
+    """Copy the images of a worker that is being removed to other nodes. Returns warnings."""
     view = call.backend.view()
     if node.role is Role.MANAGER or not any(node.id in i.holders for i in view.images.ordered()):
         return []

@@ -78,8 +78,8 @@ class ImageStore:
     def fetch(self, digest: str, *, whole: bool = True, sync: bool = False) -> int:
         """Download a blob if it is missing, and return its size.
 
-        Without ``whole``, returns at the first bytes. Raises NotFound, NoSpace, Unavailable or
-        DigestMismatch.
+        With ``whole=False``, return as soon as the first bytes have arrived. Raises NotFound,
+        NoSpace, Unavailable or DigestMismatch.
         """
         if (size := self.blobs.size(digest)) is not None:
             return size
@@ -220,7 +220,7 @@ def describe_image(
 
 
 def _is_wanted(entry: Descriptor, index: Manifest, wanted: Callable[[ImagePlatform], bool]) -> bool:
-    """Whether to store an index entry. An attestation follows its image: engines pull both."""
+    """Whether a manifest of a multi-platform image is for a wanted platform, or attests to one."""
     if entry.is_attestation:
         entry = next((e for e in index.manifests or () if e.digest == entry.attested), entry)
     return entry.platform is None or entry.is_attestation or wanted(entry.platform)

@@ -230,7 +230,7 @@ class BlobTransfers:
 
     @contextmanager
     def _slot(self, digest: str, receiver: Peer, *, force: bool) -> Iterator[tuple[Peer, ...]]:
-        """Take a sending slot for a blob. If all are taken, yields their receivers instead."""
+        """Count an upload of a blob. At the limit, yield the current receivers, for a redirect."""
         with self._lock:
             others = [p for d, p in self._receivers if d == digest and p.id != receiver.id]
             busy = () if force or len(others) < FANOUT else tuple(others[-FANOUT:])

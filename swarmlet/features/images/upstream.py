@@ -55,7 +55,7 @@ class UpstreamImage:
         self._token = ""
 
     def mirror(self, architectures: Collection[str]) -> None:
-        """Make this node a holder of the image, for these architectures. Raises SwarmletError."""
+        """Download the image for these architectures into the store. Raises SwarmletError."""
         reference = self._reference
         read = cache(self._read)
         try:
@@ -77,7 +77,7 @@ class UpstreamImage:
         self._store.hold(image, CommitImage(image))
 
     def _confirmed_tags(self) -> tuple[str, ...]:
-        """The reference's tag, if the registry confirms it: a spec may pair any tag and digest."""
+        """The image reference's tag, if the registry resolves it to the reference's digest."""
         if tag := self._reference.tag:
             with (
                 suppress(*_TRANSFER_ERRORS),

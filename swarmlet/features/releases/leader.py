@@ -43,7 +43,7 @@ class ReleaseMonitor(LeaderTask):
         self._send, self._receive = trio.open_memory_channel[_ReleaseKey](math.inf)
 
     def metrics(self) -> Iterator[MetricSample]:
-        """Each release's share of connections, and the releases that were rolled back."""
+        """The canary's share of connections in each release, and the rolled-back releases."""
         for service in list(self._replica.view.services()):
             if service.release:
                 yield MetricSample(RELEASE_SHARE, service.release.share / 100, (service.spec.name,))

@@ -143,7 +143,7 @@ async def delete_deployments(call: ApiCall) -> ApiResponse:
 
 
 async def begin_deployment(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/stacks/{name}/deployments``: service writes then pass its ID along."""
+    """``POST /swarmlet/stacks/{name}/deployments``: start a deployment, and return its ID."""
     _require_supported(await fresh_view(call))
     body = await call.body(DeploymentBody)
     deployment = Deployment(

@@ -129,7 +129,7 @@ class VolumeController(LeaderTask):
         return False
 
     async def _locate(self) -> None:
-        """Find new volumes on the nodes and create their groups, with one listing for all."""
+        """Find the nodes that have newly managed volumes, and record them in the cluster state."""
         while self._unlocated:
             names = list(self._unlocated)
             survey = await self._client.survey(names[0] if len(names) == 1 else "")
@@ -146,7 +146,7 @@ class VolumeController(LeaderTask):
                         self._unlocated.remove(name)
 
     def _plan(self, ident: str, attempts: list[_Attempt]) -> planner.VolumePlan:
-        """Plan a group's next step. ``runnable`` has only the operation that is being claimed."""
+        """Plan the next state changes of a group of volumes, and at most one operation to start."""
         view, group, now = self._replica.view, self._group(ident), self._now()
         for attempt in list(attempts):
             if group is None or attempt.operation not in group.operations:
@@ -223,7 +223,7 @@ class VolumeController(LeaderTask):
         return reply
 
     def _start_copy_checks(self, nursery: trio.Nursery, ident: str) -> None:
-        """Check each copy after a new snapshot, an image change or its node's return."""
+        """Check the standby copies of a volume whose snapshot, images or node status changed."""
         view, group = self._replica.view, self._group(ident)
         if group is None or not group.copies or view.format < formats.V0_3:
             return
@@ -240,7 +240,7 @@ class VolumeController(LeaderTask):
                 nursery.start_soon(self._check_copy, ident, copy, request)
 
     async def _check_copy(self, ident: str, copy: VolumeCopy, request: PrefetchImages) -> None:
-        """Record whether tasks could start on a copy. An unreachable node is checked next time."""
+        """Record whether a standby copy exists, and whether its node can pull the tasks' images."""
         with suppress(SwarmletError):
             is_there, error = await self._probe_copy(copy, request)
             while group := self._group(ident):
@@ -269,7 +269,7 @@ class VolumeController(LeaderTask):
 
 
 def _prefetch_request(view: StoreView, group: VolumeGroup, *, in_use: bool) -> PrefetchImages:
-    """A request to pull the images of a group's active tasks; with ``in_use``, of running ones."""
+    """A request to pull the images of the tasks that mount these volumes (``in_use``: running)."""
     active = [task for task in tasks_of(view, *group.names) if task.is_active]
     if in_use:
         active = [task for task in active if task.running_at]

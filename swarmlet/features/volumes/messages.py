@@ -41,7 +41,7 @@ class TransferStep(msgspec.Struct, frozen=True):
 
 
 class VolumeOutdated(FailedPrecondition):
-    """A primary volume is missing, or its stamp is lower than the one stored in the cluster."""
+    """A volume is missing on its node, or older than the cluster recorded (a restored disk)."""
 
 
 ManagerRequest = VolumeRequest | PrefetchImages | VerifyBackup

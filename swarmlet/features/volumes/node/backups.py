@@ -36,7 +36,7 @@ _LIVE_PASSES: Final = 3
 
 
 class _Saved(NamedTuple):
-    """A complete restic snapshot. It can be a parent only with ``read``, its period of reading."""
+    """A restic snapshot's ID, and the start and end times of reading its files, if known."""
 
     id: str
     read: tuple[int, int] | None = None
@@ -58,7 +58,7 @@ class VolumeBackups:
         self._quiescer = quiescer
 
     async def back_up(self, request: BackUpVolumes) -> VolumeReply:
-        """Run the backup command, if a task is running, and make a backup."""
+        """Back up volumes, first running the service's pre-backup command if a task is running."""
         spec = request.backup
         if request.is_scheduled and spec.pause:
             await self._quiescer.refuse_futile_pause(request.names, request.max_pause, "backup")
@@ -196,10 +196,10 @@ class VolumeBackups:
         return _Saved(ident, (began_at, files.file_clock()))
 
     async def _trusted_parent(self, folders: Sequence[Path], earlier: Sequence[Backup]) -> str:
-        """Return the parent backup, whose files restic skips if their ctimes are unchanged.
+        """The ID of the backup to pass as restic's ``--parent``, or "" to read all files again.
 
-        A write to a mapped page that is already dirty sets no ctime. So the files that changed
-        while the parent was read get a new ctime here.
+        restic skips files with an unchanged ctime, but an mmap write to a dirty page sets none. So
+        the files that changed during the parent backup get a new ctime here.
         """
         parent = earlier[-1] if earlier else None
         if parent is None or parent.read is None:

@@ -65,7 +65,7 @@ def _opened(path: Path, flags: int) -> Generator[int]:
 
 
 def _extents(descriptor: int) -> Iterator[tuple[int, int, int]]:
-    """Start, end and address of each plain extent of a file, in order."""
+    """Start, end and disk address of a file's extents, except special ones such as inline data."""
     ioctl = ctypes.CDLL(None, use_errno=True).ioctl
     buffer, start, mapped = bytearray(_MAP.size + _BATCH * _EXTENT.size), 0, _BATCH
     while mapped == _BATCH:
@@ -109,7 +109,7 @@ class _EarlyClone:
         self._numbers = array("Q")
 
     def catch_up(self, source: int, *, is_last: bool) -> None:
-        """Clone the ranges that differ from the source. Exact if nothing writes. Raises OSError."""
+        """Update the clone with the ranges that changed in the source file. Raises OSError."""
         os.fdatasync(source)  # else a write may have no block of its own yet
         status = os.fstat(source)
         # The last block may be partial, and can be cloned only as the end of a file.

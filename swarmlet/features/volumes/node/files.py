@@ -165,7 +165,7 @@ class _Watchdog:
         self._process: trio.Process | None = None
 
     def started(self, value: trio.Process | None = None) -> None:
-        """Called by :func:`trio.run_process`."""
+        """Receive the started process from :func:`trio.run_process`, as its ``task_status``."""
         self._process = value
 
     async def run(self) -> None:
@@ -266,7 +266,7 @@ async def keeping_reserve(folder: Path) -> AsyncGenerator[None]:
 
 
 async def flush(path: Path) -> None:
-    """Write a file system's cache to disk. The next write through a mapping sets a new ctime."""
+    """Sync a file system, so that the next mmap write to a file updates its ctime."""
     await run("sync", "--file-system", path)
 
 

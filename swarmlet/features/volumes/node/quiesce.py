@@ -31,10 +31,10 @@ PAUSE_ADVICE: Final = f"raise {MAX_PAUSE.name}, or keep the engine's volumes on 
 
 
 class QuiescedFiles(NamedTuple):
-    """For each quiesced volume: a folder that does not change, and its scan at that instant.
+    """A point-in-time view of volumes: for each, a folder that does not change, and its file scan.
 
-    Programs that rely on the pause join ``process_group``. A caller that changes file times during
-    the pause must update ``scans``.
+    Programs that need the containers to stay paused run in ``process_group``. A caller that changes
+    file times during the pause must update ``scans``.
     """
 
     folders: dict[str, Path]
@@ -43,7 +43,7 @@ class QuiescedFiles(NamedTuple):
 
 
 class _Overruns(NamedTuple):
-    """Consecutive pauses that timed out with the same limit, and the time of the last one."""
+    """How many container pauses in a row exceeded the same time limit, and when the last did."""
 
     limit: float
     number: int
@@ -80,7 +80,7 @@ class VolumeQuiescer:
         return count <= max(FEW_FILES, size // LARGE_FILE)
 
     async def refuse_futile_pause(self, names: Sequence[str], seconds: float, purpose: str) -> None:
-        """Raise FailedPrecondition if tasks run whose last pauses for this purpose timed out."""
+        """Raise FailedPrecondition during the cooldown that follows repeated pause timeouts."""
         overruns = self._overruns.get((names[0], purpose))
         if not overruns or overruns.limit != seconds or overruns.cooldown <= 0:
             return
@@ -100,7 +100,7 @@ class VolumeQuiescer:
         clone: bool,
         signatures: Mapping[str, Sequence[int]] | None = None,
     ) -> AsyncGenerator[QuiescedFiles]:
-        """Yield folders that do not change during the block, with scans against ``signatures``.
+        """Yield a point-in-time view of volumes, and the files changed since ``signatures``.
 
         Tasks are paused for up to ``seconds``. Pass 0 if no task runs.
         """

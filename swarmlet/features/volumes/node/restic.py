@@ -78,7 +78,7 @@ class _File(msgspec.Struct):
 
 
 class Backup(NamedTuple):
-    """A complete restic snapshot. ``read`` is the period of reading, by the node's own clock."""
+    """A complete restic snapshot. ``read`` is when reading its files began and ended."""
 
     id: str
     data_at: Instant
@@ -225,7 +225,7 @@ class Repository:
         return [f"sparse file {file.path} {left_out}" for file in too_large]
 
     async def _too_large(self, backup: Backup, names: Collection[str], folder: Path) -> list[_File]:
-        """The largest files, which must be left out for a restore to fit. They may be sparse."""
+        """The largest files of a backup that must be excluded for the rest to fit on the disk."""
         room = await files.free_space(folder) - 2 * files.RESERVE
         output = await self._run("stats", "--json", "--no-lock", backup.id)
         if msgspec.json.decode(output, type=_Statistics).total_size <= room:

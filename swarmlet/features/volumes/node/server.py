@@ -108,7 +108,7 @@ class VolumeServer(NodePart):
 
     @asynccontextmanager
     async def _fenced(self, names: Sequence[str], attempt: int) -> AsyncGenerator[None]:
-        """Lock these volumes for an attempt. A later attempt cancels the block."""
+        """Lock volumes. A request with a higher ``attempt`` (fencing token) cancels this one."""
         attempts = self._ledger.attempts
         if any(attempts.get(name, 0) > attempt for name in names):
             raise FailedPrecondition(_SUPERSEDED)
@@ -165,7 +165,7 @@ class VolumeServer(NodePart):
     async def _on_primary(
         self, request: rpc.SendVolumes | rpc.BackUpVolumes | rpc.ProtectVolumes
     ) -> VolumeReply:
-        """Send, back up or protect primary volumes, after checking and raising their stamps."""
+        """Send, back up or protect volumes, after checking and raising their version stamps."""
         await self._storage.require_stamp(request.names, request.stamp)
         stamp = await self._storage.stamp(request.names, request.attempt)
         reply = VolumeReply()
@@ -217,7 +217,7 @@ class VolumeServer(NodePart):
         self._ledger.protected.discard(name)
 
     async def _release(self, name: str, moved_as: int, now: Instant) -> str:
-        """Remove a volume whose primary is another node. Data that did not move is set aside."""
+        """Remove a volume that now lives on another node. Unsent data is kept under a new name."""
         aside = ""
         if folder := await self._storage.find(name):
             await self._storage.remove_containers(name)
@@ -234,7 +234,7 @@ def _background_fences(names: Sequence[str], work: str) -> list[str]:
 
 
 def _fences(request: rpc.FencedRequest) -> Sequence[str]:
-    """The fencing keys of a request. Background work has its own, so it cancels no other work."""
+    """The lock names for a request: its volumes, or separate names for background work."""
     work = {rpc.BackUpVolumes: "backup", rpc.FetchVolumes: "fetch"}.get(type(request), "trial")
     return _background_fences(request.names, work) if request.is_background else request.names
 

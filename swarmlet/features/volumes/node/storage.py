@@ -1,7 +1,7 @@
-"""The engine's volumes, and the snapshots beside them.
+"""A node's volume folders, and the snapshots of volumes that it has received or restored.
 
-``swarmlet-snapshots/NAME/incoming/data`` is being written. A rename to ``NAME/ATTEMPT`` completes
-it, and a rename of ``data`` installs it. Each method can be repeated after a crash at any point.
+A snapshot is written to ``swarmlet-snapshots/NAME/incoming/data``. One rename, to ``NAME/ATTEMPT``,
+completes it, and another makes ``data`` the volume. Each method can be repeated after a crash.
 """
 
 import datetime as dt
@@ -74,7 +74,7 @@ class VolumeStorage:
         return folder
 
     async def require_stamp(self, names: Collection[str], stamp: int) -> None:
-        """Raise VolumeOutdated if a volume is missing, or its stamp is lower than ``stamp``."""
+        """Raise VolumeOutdated if a volume is missing, or its version stamp is below ``stamp``."""
         for name in names:
             try:
                 actual = await read_stamp(await self.folder(name))
@@ -84,9 +84,9 @@ class VolumeStorage:
                 raise VolumeOutdated(wrong_volume(name, actual))
 
     async def stamp(self, names: Collection[str], at_least: int) -> int:
-        """Increase the volumes' stamps, ignoring disk errors. Returns the lowest resulting stamp.
+        """Raise the version counter stored with each volume. Returns the lowest resulting value.
 
-        Stamps from an earlier cluster may be ahead of the log index.
+        Disk errors are ignored. A counter from an earlier cluster may already exceed ``at_least``.
         """
         folders = [await self.folder(name) for name in names]
         async with self._stamp_lock:
@@ -187,7 +187,7 @@ class VolumeStorage:
     async def prune(
         self, name: str, keep: Collection[int | str] = (), *, before: float = math.inf
     ) -> None:
-        """Remove a volume's snapshots, except ``keep`` and those of attempts from ``before`` on."""
+        """Remove a volume's snapshots, except ``keep`` and those numbered ``before`` or higher."""
         folder, kept = await self.root() / name, set(map(str, keep))
         paths = (path for path in await _entries(folder) if path.name not in kept)
         await files.remove(*(p for p in paths if not p.name.isdecimal() or int(p.name) < before))
@@ -195,9 +195,9 @@ class VolumeStorage:
             await trio.Path(folder).rmdir()
 
     async def begin(self, name: str, basis: Collection[int] = ()) -> str:
-        """Create the incoming snapshot from hard links into the newest snapshot of ``basis``.
+        """Create the folder that receives a snapshot, hard-linking the newest one of ``basis``.
 
-        Returns the origin of its files: a snapshot, INCOMING if it already existed, or "".
+        Returns that snapshot's number, INCOMING if the folder existed, or "" if it is empty.
         """
         incoming = await self.data(name)
         if await trio.Path(incoming).exists():
@@ -236,7 +236,7 @@ class VolumeStorage:
     async def install(
         self, names: Collection[str], snapshot: int, labels: Mapping[str, dict[str, str]]
     ) -> list[str]:
-        """Turn a snapshot into the volumes; returns the names of what was set aside."""
+        """Replace volumes by a snapshot. Returns the new volumes that keep their old data."""
         await self.require_unused(names)
         sources = {name: await self.data(name, snapshot) for name in names}
         for name, source in sources.items():
@@ -260,7 +260,7 @@ class VolumeStorage:
     # --- temporary folders and volumes ----------------------------------------------------------
 
     async def sweep(self) -> None:
-        """Remove, once, the work folders and verifications that an earlier daemon has left."""
+        """Remove the work folders and temporary volumes left by an earlier daemon. Runs once."""
         async with self._sweep_lock:
             if not self._is_swept:
                 volumes = map(parse_volume, await self._engine.volumes())

@@ -61,7 +61,7 @@ gid = 0
 
 
 class _Lineage(NamedTuple):
-    """The origin of a snapshot's files. ``token`` lasts while only ``source`` has written them."""
+    """The node that sent a snapshot. ``token`` changes if anything else may have written to it."""
 
     source: str
     snapshot: str
@@ -69,7 +69,7 @@ class _Lineage(NamedTuple):
 
 
 class VolumeReceiver:
-    """Receives volume transfers. Its tokens stay in memory, as a power cut may undo writes."""
+    """Receives volumes from other nodes. After a restart, senders must send all files again."""
 
     def __init__(self, storage: VolumeStorage) -> None:
         self._storage = storage
@@ -77,9 +77,9 @@ class VolumeReceiver:
         self._lineages: dict[str, _Lineage] = {}
 
     async def expect(self, request: ReceiveVolumes, fetched: Collection[int]) -> None:
-        """Prepare the incoming snapshots, and let the source write them.
+        """Prepare to receive snapshots of volumes, and authorize the source node to send them.
 
-        ``fetched`` are the snapshots that a restore may be about to install.
+        The ``fetched`` snapshots are kept, because a restore may be about to install them.
         """
         files.require_program("rsync")
         if request.installs:  # check now, before tasks are stopped in vain
@@ -94,7 +94,7 @@ class VolumeReceiver:
             self._grants[name] = (request.source, request.attempt)
 
     def forget_incoming(self, names: Sequence[str]) -> None:
-        """Revoke the transfers into these incoming snapshots, which are about to change."""
+        """Revoke the sender's permission to write to the unfinished snapshots of these volumes."""
         for name in names:
             self._grants.pop(name, None)
             if name in self._lineages and self._lineages[name].snapshot == INCOMING:
@@ -106,7 +106,7 @@ class VolumeReceiver:
             raise NotAllowed(f"the target does not expect volume {step.name}")
 
     async def handle(self, step: TransferStep) -> VolumeReply:
-        """Carry out a transfer step. For an rsync step, only check the free space."""
+        """Serve a sender's request: check the free space, sync, or complete the snapshot."""
         name, lineage = step.name, self._lineages[step.name]
         folder = await self._storage.data(name)
         if step.action == "rsync":
@@ -167,7 +167,7 @@ class VolumeSender:
         await (self._send_final if request.final else self._send_live)(request)
 
     async def has_moved(self, name: str, snapshot: int) -> bool:
-        """Whether a volume is known to hold nothing but what moved away in a snapshot."""
+        """Whether a volume is unchanged since it was moved to another node as ``snapshot``."""
         self._sent.pop(name, None)
         moved_as, fingerprint = self._moved.get(name, (None, 0))
         if moved_as != snapshot:

@@ -46,7 +46,7 @@ def no_such_volume(name: str) -> NotFound:
 
 
 async def _survey(call: ApiCall, name: str = "", *, sizes: bool) -> tuple[VolumeSurvey, StoreView]:
-    """List the volumes of all nodes. A stamp raised meanwhile does not make one look outdated."""
+    """List the volumes of all nodes. One backed up or copied meanwhile is not shown as outdated."""
     groups = (await fresh_view(call)).volumes.ordered()
     before = {(name, g.primary): g.stamp for g in groups for name in g.names}
     survey = await VolumeClient(call.backend.nodes()).survey(name, sizes=sizes)
@@ -202,7 +202,7 @@ def _protection(view: StoreView, group: VolumeGroup, now: Instant) -> Json:
 
 
 async def list_protection(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volume-protection``: an entry for each group, without calling nodes."""
+    """``GET /swarmlet/volume-protection``: the recorded copies and backups of managed volumes."""
     view, now = await fresh_view(call), call.backend.now()
     entries = (
         {"Names": group.names, "Node": node_name(view, group.primary)}

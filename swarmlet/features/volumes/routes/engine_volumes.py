@@ -91,7 +91,7 @@ async def remove_volume(call: ApiCall) -> ApiResponse | None:
 
 
 async def prune_volumes(call: ApiCall) -> ApiResponse | None:
-    """``POST /volumes/prune``: passed to the engine, unless it would remove too much."""
+    """``POST /volumes/prune``: done here if the engine would remove volumes that must stay."""
     newest = (await call.engine.versions()).newest
     protected, is_old_client = _protected(call), call.version < _SPARES_NAMED
     if not protected and (is_old_client or newest >= _SPARES_NAMED):
@@ -126,7 +126,7 @@ _ENGINE_TIMEOUT: Final = Seconds(30.0)
 
 
 class VolumeRemoval(msgspec.Struct, rename="pascal"):
-    """The outcome of removing a volume on a node. Without ``name``, the whole node failed."""
+    """The result of removing a volume on a node. An empty ``name`` means an error of the node."""
 
     node: str
     name: str

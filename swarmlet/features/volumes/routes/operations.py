@@ -89,7 +89,7 @@ async def _submit(
     *,
     creates: bool = False,
 ) -> ApiResponse:
-    """Change a volume's group, creating it if needed. ``ID`` is "" if there is nothing to do."""
+    """Commit a request such as a move or a backup. The reply's ``ID`` is "" if it is a no-op."""
     ident, backend = call.backend.new_id(), call.backend
 
     async def write() -> VolumeGroup:
@@ -219,7 +219,7 @@ async def list_backups(call: ApiCall) -> ApiResponse:
 
 
 def _reader(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
-    """The node that reads a repository: the requested one, the primary, or else this one."""
+    """The node that reads the backups: the requested one, the volume's node, or else this one."""
     view = call.backend.view()
     if body.node:
         return find_node(view, body.node).id
@@ -322,7 +322,7 @@ async def _restore_as(
 async def _restore_from_volume(
     call: ApiCall, stored: VolumeGroup, source: str, node_id: str
 ) -> ApiResponse:
-    """Restore from another volume, and from those that were set aside or restored with it."""
+    """Restore from another volume, and from the volumes that were created along with it."""
     name, survey = volume_name(call), await VolumeClient(call.backend.nodes()).survey()
     view = call.backend.view()
     _require_upgraded(view, "a restore from a volume")

@@ -158,13 +158,13 @@ async def test_an_affinity_and_a_backup_keep_an_idle_service_awake(autojump_cloc
         assert "idle for 5s" in await reason_after(end)
 
 
-async def test_an_old_worker_keeps_a_service_awake(autojump_clock):
+async def test_a_worker_of_an_older_version_prevents_scaling_to_zero(autojump_clock):
     async with leading(0, reads=5, min=0, max=1) as scene:
         await trio.sleep(10)
         assert scene.service.spec.replicas == 1
 
 
-async def test_a_node_that_cannot_log_keeps_a_service_awake_and_is_named(autojump_clock):
+async def test_a_service_is_not_scaled_to_zero_while_a_node_could_not_wake_it(autojump_clock):
     async with leading(0, min=0, max=1) as scene:
         await scene.worker.send(TrafficReport(cannot_wake=True))
         await trio.sleep(40)
@@ -210,7 +210,7 @@ async def test_a_dry_run_uses_the_past_hour_of_a_service_without_scaling_labels(
         assert scene.service.spec.replicas == 1
 
 
-async def test_a_paused_service_collects_connections_for_a_dry_run(autojump_clock):
+async def test_a_dry_run_uses_the_connections_counted_while_autoscaling_is_paused(autojump_clock):
     async with leading(1, connections=1, paused="true") as scene:
         trial = autoscaled(connections=4).spec
         assert "--scale-paused" in (await scene.autoscaler.report("s1", trial)).notes[0]

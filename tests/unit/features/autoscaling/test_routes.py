@@ -109,7 +109,7 @@ async def test_enabling_autoscaling_does_not_shrink_a_service(grown, api, backen
     assert service(backend).spec.replicas == 7
 
 
-async def test_the_defaults_that_a_client_sends_back_do_not_wake_a_service(api, backend):
+async def test_resubmitting_an_inspected_spec_leaves_a_service_scaled_to_zero(api, backend):
     await create(api, from_file(0, min=0) | {"EndpointSpec": {"Ports": [{"TargetPort": 80}]}})
     assert (await update(api, "web", await read(api))).status == 200
     assert service(backend).spec.replicas == 0

@@ -177,7 +177,9 @@ async def test_later_lines_of_the_board_have_only_changed_rows(backend, dashboar
     assert gone.rows.tasks == ()
 
 
-async def test_tasks_of_a_former_version_are_not_current(backend, dashboard, autojump_clock):
+async def test_the_dashboard_marks_tasks_as_outdated_when_their_service_changes(
+    backend, dashboard, autojump_clock
+):
     """The tasks themselves are unchanged: only their service's spec has changed."""
     web = service(backend)
     await dashboard.until(lambda line: line.rows.tasks)

@@ -166,7 +166,7 @@ async def test_a_manager_gets_the_connections_of_a_nodes_tasks(nursery):
     assert reply.tasks == {"t1": 7}
 
 
-async def test_a_remote_check_repairs_and_compares_the_clocks(nursery):
+async def test_checking_another_node_repairs_its_networks_and_measures_its_clock_offset(nursery):
     """The check takes 1 s and the call 0.5 s each way. The clocks are 1.5 s apart."""
     network, networks = NodeNetwork(nursery, "m1", "w1"), Networks()
     a_checker(12, 13, nodes=network.add("w1"), networks=networks)

@@ -66,7 +66,7 @@ async def test_only_an_existing_upload_can_be_continued_or_cancelled(rig):
     assert rig.files("m1") == {DIGEST}
 
 
-async def test_the_upload_of_one_digest_cannot_end_as_another(rig):
+async def test_an_upload_cannot_be_finished_with_another_digest_than_it_began_with(rig):
     path = f"app/blobs/uploads/{DIGEST}?digest={digest_of(b'other')}"
     assert (await rig.http("m1", "PUT", path, b"other")).status == 400
     assert not rig.files("m1")
@@ -149,7 +149,7 @@ async def test_a_sweep_spares_held_blobs_and_removes_only_deleted_images_from_th
     assert [call.args for call in node.engine.remove_image.await_args_list] == [(deleted,)]
 
 
-async def test_the_last_holder_stays_a_holder_if_it_cannot_confirm_its_copy(rig):
+async def test_the_last_copy_of_an_image_stays_listed_even_if_its_check_fails(rig):
     await rig.push(LAYER)
     (rig.store("m1") / "blobs" / DIGEST).unlink()
     image = rig.view.images.find("app", "1")
@@ -158,7 +158,7 @@ async def test_the_last_holder_stays_a_holder_if_it_cannot_confirm_its_copy(rig)
     assert "m1" in rig.view.images.get(image.id).holders
 
 
-async def test_a_node_that_is_only_drained_stays_a_holder(rig):
+async def test_a_drained_node_keeps_its_images(rig):
     await rig.push(LAYER)
     rig.stop("w1", "w2", "w3")
     rig.view.images.put(replace(rig.view.images.find("app", "1"), cached=True))
@@ -253,7 +253,7 @@ async def test_a_blob_that_does_not_match_its_digest_is_not_cached(rig, blob):
     assert digest_of(blob) not in rig.files("m1")
 
 
-async def test_a_node_cannot_have_the_image_of_a_task_on_another_node_cached(rig):
+async def test_a_node_can_request_image_caching_only_for_its_own_tasks(rig):
     registry = rig.nodes["w3"].address  # any registry will do: the image is cached already
     name, world = f"{registry}/{IMAGE.id}", World()
     world.nodes(a_node("w1"))

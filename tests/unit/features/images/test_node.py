@@ -11,7 +11,9 @@ from swarmlet.features.images.node import NodeImages
 from tests.fakes.nodes import NodeNetwork, feature_context
 
 
-async def test_a_removed_node_is_refused_and_an_unused_store_stays_off(tmp_path, nursery):
+async def test_a_request_from_a_non_member_is_refused_without_starting_the_image_store(
+    tmp_path, nursery
+):
     network = NodeNetwork(nursery, "w1")
     images = NodeImages(feature_context(nodes=network.add("w1"), directory=tmp_path))
     nursery.start_soon(images.run)

@@ -193,7 +193,7 @@ async def test_a_download_continues_after_the_bytes_on_disk(rig):
     assert (await rig.http("w2", "GET", BLOB, Range="bytes=5-9")).body == LAYER[5:10]
 
 
-async def test_a_large_layer_is_evicted_unless_the_node_holds_or_leased_it(rig, monkeypatch):
+async def test_a_large_layer_is_deleted_after_a_pull_unless_the_node_must_keep_it(rig, monkeypatch):
     monkeypatch.setattr(registry, "EVICT_FROM", len(LAYER))
     await rig.push(LAYER)
     await rig.http("w1", "HEAD", BLOB)
@@ -214,7 +214,9 @@ async def test_an_interrupted_transfer_resumes_at_its_offset(rig, monkeypatch):
     assert rig.nodes["w1"].transfers.received == len(LAYER)
 
 
-async def test_a_busy_holder_redirects_to_nodes_that_still_receive(rig, monkeypatch):
+async def test_a_busy_node_redirects_blob_requests_to_nodes_that_are_still_downloading(
+    rig, monkeypatch
+):
     await rig.push(LAYER)
     send, go_on, receivers = rig.nodes["m1"].transfers.send, threading.Event(), []
 
@@ -255,7 +257,7 @@ async def test_a_holder_repairs_a_damaged_layer_without_waiting_for_its_sweep(ri
         await eventually(file.exists)
 
 
-async def test_a_new_push_refills_a_holder_that_lost_its_files(rig):
+async def test_pushing_an_image_again_restores_the_files_that_a_node_lost(rig):
     rig.set(copies="2")
     await rig.push(LAYER)
     file = rig.store(holders(rig)[1]) / "blobs" / DIGEST
@@ -272,7 +274,7 @@ def has_layer(rig, name):
     return name in holders(rig) and (rig.store(name) / "blobs" / DIGEST).exists()
 
 
-async def test_holders_that_leave_one_after_the_other_pass_the_image_on(rig):
+async def test_an_image_survives_when_its_nodes_leave_one_after_the_other(rig):
     await rig.push(LAYER)
     for _ in NODES[1:]:
         (name,) = holders(rig)
@@ -284,7 +286,7 @@ async def test_holders_that_leave_one_after_the_other_pass_the_image_on(rig):
     assert has_layer(rig, last)
 
 
-async def test_holders_that_leave_together_do_not_rely_on_each_other(rig):
+async def test_an_image_survives_when_its_nodes_leave_at_the_same_time(rig):
     rig.set(copies="2")
     await rig.push(LAYER)
     leavers = holders(rig)
@@ -295,7 +297,7 @@ async def test_holders_that_leave_together_do_not_rely_on_each_other(rig):
 
 
 @pytest.mark.parametrize("fault", ["lost its files", "does not answer"])
-async def test_a_holder_that_leaves_checks_the_other_copy(rig, fault):
+async def test_a_leaving_node_has_the_remaining_copy_of_its_image_verified(rig, fault):
     rig.set(copies="2")
     await rig.push(LAYER)
     other = holders(rig)[1]
@@ -325,7 +327,7 @@ async def test_the_tag_of_an_image_in_use_is_removed_unless_a_service_has_no_dig
 
 
 @pytest.mark.parametrize(("architecture", "count"), [("amd64", 7), ("arm64", 1)])
-def test_the_cache_takes_the_attestations_of_its_platforms(architecture, count):
+def test_the_image_cache_stores_attestations_only_for_the_cached_platforms(architecture, count):
     image = image_blobs(LAYER)
     blobs = {digest_of(blob): blob for blob in (*image, *attested(image[-1]))}
     root = Descriptor([*blobs][-1], 1)
@@ -432,7 +434,7 @@ async def test_connections_without_a_login_do_not_block_other_clients(rig, monke
         assert await silent.receive_some() == b""
 
 
-async def test_a_taken_port_makes_the_store_take_another(rig, monkeypatch):
+async def test_the_image_store_picks_another_port_if_its_port_is_in_use(rig, monkeypatch):
     taken = int(rig.nodes["w1"].address.partition(":")[2])
     monkeypatch.setattr(service, "STORE_PORTS", (taken,))
     await rig.start("w2")
@@ -462,7 +464,7 @@ class TokenRegistry(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
-async def test_the_cache_takes_public_images_once_for_the_platforms_of_the_nodes(rig):
+async def test_a_public_image_is_downloaded_once_and_only_for_the_platforms_of_the_nodes(rig):
     amd, arm = image_blobs(LAYER), image_blobs(b"arm", architecture="arm64")
     index = index_of(amd64=amd[-1], arm64=arm[-1])
 

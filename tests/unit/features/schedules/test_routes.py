@@ -31,7 +31,7 @@ async def complete(backend: FakeBackend) -> None:
             await backend.propose(ReportTasks(node_id=task.node_id, reports=(report,)))
 
 
-async def test_a_job_shows_its_execution_and_its_slots_from_0(api, backend):
+async def test_a_job_reports_its_status_and_numbers_its_task_slots_from_0(api, backend):
     await create(api, spec(Mode=JOB))
     shown = await get(api, "/services/web")
     assert shown["JobStatus"]["JobIteration"] == {}

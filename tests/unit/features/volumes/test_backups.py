@@ -148,7 +148,7 @@ async def test_a_repository_that_vanished_or_was_replaced_is_an_error(node):
 
 
 @needs_restic
-async def test_the_backups_of_an_earlier_volume_and_the_verified_one_do_not_expire(node):
+async def test_retention_spares_the_verified_backup_and_those_of_an_earlier_volume(node):
     earlier = (await node.back_up(pause=False)).record.backup_id
     node.last = None
     reply = await node.back_up(pause=False, keep=1)
@@ -198,7 +198,7 @@ async def test_a_backup_to_a_store_that_never_answers_times_out(node, monkeypatc
 
 
 @pytest.mark.parametrize("fate", ["made anew", "older disk", "removed"])
-async def test_only_the_volume_that_the_cluster_has_stamped_is_backed_up(node, fate, tmp_path):
+async def test_a_removed_recreated_or_outdated_volume_is_not_backed_up(node, fate, tmp_path):
     first = (await node.back_up(repository=f"{tmp_path}/1.tar")).stamp
     shutil.copytree(node.file.parents[1], tmp_path / "older")
     stamp = (await node.back_up(repository=f"{tmp_path}/2.tar", stamp=first)).stamp
@@ -211,7 +211,7 @@ async def test_only_the_volume_that_the_cluster_has_stamped_is_backed_up(node, f
         await node.back_up(repository=f"{tmp_path}/3.tar", stamp=stamp)
 
 
-async def test_a_stamp_from_an_earlier_cluster_with_a_longer_log_still_grows(node, tmp_path):
+async def test_a_backup_raises_a_volume_stamp_even_if_it_is_ahead_of_the_raft_index(node, tmp_path):
     await stamps.write_stamp(node.file.parent, 9000)
     assert (await node.back_up(repository=f"{tmp_path}/1.tar")).stamp == 9001
 
@@ -247,7 +247,7 @@ async def test_a_verification_uses_temporary_volumes_and_removes_them(node, has_
     assert (list(node.engine.labels), node.file.read_text()) == (["data"], "two")
 
 
-async def test_a_new_daemon_removes_what_a_verification_and_a_clone_have_left(node, tmp_path):
+async def test_a_daemon_start_removes_leftover_verification_volumes_and_clones(node, tmp_path):
     await node.back_up(repository=f"{tmp_path}/1.tar")
     await node.engine.create_volume("swarmlet-verify-3-data", {rpc.VERIFY_LABEL: "data"})
     (clone := node.engine.root / rpc.SNAPSHOTS / ".work/0/data").mkdir(parents=True)

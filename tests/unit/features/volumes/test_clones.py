@@ -35,7 +35,7 @@ def disk(request, tmp_path):
     subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-async def test_with_reflinks_tasks_write_again_before_the_backup_is_read(disk):
+async def test_with_reflinks_tasks_resume_before_the_backup_reads_the_files(disk):
     node, run = Node(disk), files.run
     await node.engine.create_volume("data", {})
     put(node.file, "one")
@@ -68,7 +68,9 @@ def scribble(path, rng, count):
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_clone_is_exact_despite_writes_after_its_early_pass(disk, seed, monkeypatch):
+async def test_a_clone_includes_the_writes_made_between_its_first_pass_and_the_pause(
+    disk, seed, monkeypatch
+):
     monkeypatch.setattr(clones, "MANY_EXTENTS", 4)
     monkeypatch.setattr(clones, "_BATCH", 16)
     engine, rng = FolderEngine(disk), Random(seed)

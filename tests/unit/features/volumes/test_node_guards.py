@@ -141,7 +141,7 @@ async def test_a_move_is_refused_while_a_container_uses_a_same_named_volume_on_t
 
 @needs_rsync
 @pytest.mark.parametrize(("final", "is_task"), [(False, False), (True, True)])
-async def test_a_move_is_refused_while_a_container_would_go_on_writing(
+async def test_a_volume_move_is_refused_while_a_running_container_uses_the_source(
     node, tmp_path, nursery, final, is_task
 ):
     network = NodeNetwork(nursery, "a", "b")
@@ -173,7 +173,7 @@ async def test_nothing_is_installed_if_the_snapshot_lacks_one_volume(node):
     assert node.file.read_text() == "precious"
 
 
-async def test_a_cleanup_keeps_the_copy_and_the_snapshots_of_later_attempts(node):
+async def test_a_cleanup_keeps_the_listed_snapshot_and_those_newer_than_the_request(node):
     node.add_snapshots(4, 5, 99)
     await node.clean(volumes=(), keep=(5,))
     assert (node.snapshot_names(), node.file.read_text()) == ({"5", "99"}, "precious")
@@ -219,7 +219,7 @@ async def test_a_snapshot_that_is_still_being_written_is_not_listed_as_complete(
 
 
 @needs_root
-async def test_a_volume_that_was_only_copied_is_set_aside_instead_of_deleted(pair):
+async def test_a_cleanup_keeps_the_data_of_a_volume_that_was_copied_but_not_moved(pair):
     await pair.send(1, final=True)
     clean = rpc.CleanVolumes(names=NAMES, attempt=2, volumes=NAMES, moved_as=0, keep=())
     await pair.sender.handle(clean)

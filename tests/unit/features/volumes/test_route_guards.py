@@ -87,7 +87,9 @@ async def test_a_volume_with_a_copy_on_a_down_node_is_removed_only_by_force(clus
 @pytest.mark.parametrize(
     ("node_id", "message"), [("n1", "would be removed too"), ("n2", "holds a copy")]
 )
-async def test_a_removal_on_one_node_does_not_take_a_copy(cluster, node_id, message):
+async def test_volume_rm_with_a_node_removes_neither_a_managed_volume_nor_its_copy(
+    cluster, node_id, message
+):
     cluster.stop_service()
     await cluster.create("data", "n2")
     assert message in (await cluster.remove(f"data?force=1&node={node_id}")).message
@@ -174,7 +176,7 @@ async def test_a_move_of_an_unknown_volume_creates_no_group(cluster):
     assert cluster.world.group("typo") is None
 
 
-async def test_an_unmanaged_volume_is_not_located_while_a_node_does_not_answer(cluster):
+async def test_moving_an_unmanaged_volume_is_refused_while_a_node_cannot_list_its_volumes(cluster):
     await cluster.create("logs", "n2")
     (cluster.engines["n3"].root / "swarmlet-snapshots").symlink_to("swarmlet-snapshots")
     assert "did not list its volumes" in (await cluster.post("logs/move", Node="n1")).message

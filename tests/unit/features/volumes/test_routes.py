@@ -40,7 +40,7 @@ async def remove(world, call_node):
     )
 
 
-async def test_a_removal_outlasts_an_operation_that_begins_meanwhile(world):
+async def test_a_volume_is_removed_even_if_a_scheduled_copy_starts_meanwhile(world):
     holders = {"n1", world.group().copies[0].node_id}
 
     async def call_node(node, _method, request):

@@ -192,7 +192,9 @@ async def test_the_source_of_a_move_is_deleted_only_if_unchanged_since(pair, wri
     assert ("set aside as volume data-aside-" in reply.message) is written_since
 
 
-async def test_a_full_disk_another_sender_and_an_old_attempt_are_refused(pair, monkeypatch):
+async def test_a_transfer_is_refused_for_a_full_disk_a_wrong_sender_or_an_old_attempt(
+    pair, monkeypatch
+):
     monkeypatch.setattr(files, "RESERVE", 1 << 60)
     with pytest.raises(FailedPrecondition, match="free and needs"):
         await pair.send(1, final=False)
@@ -287,7 +289,7 @@ def cgroup(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("cgroup", FREEZERS, indirect=True)
-async def test_the_next_daemon_thaws_a_paused_container_and_keeps_the_pause_times(cgroup):
+async def test_a_restarted_daemon_unpauses_a_container_and_knows_when_it_was_paused(cgroup):
     before = wall_clock()
     async with cgroup.pauser.paused(NAMES, 60):
         assert cgroup.is_frozen()
@@ -299,7 +301,7 @@ async def test_the_next_daemon_thaws_a_paused_container_and_keeps_the_pause_time
 
 
 @pytest.mark.parametrize("frozen", [0, 1])
-async def test_a_pause_ends_at_its_limit(cgroup, frozen):
+async def test_paused_containers_are_resumed_at_the_time_limit(cgroup, frozen):
     put(cgroup.folder / "cgroup.events", f"frozen {frozen}")
 
     async def copy():
@@ -312,14 +314,14 @@ async def test_a_pause_ends_at_its_limit(cgroup, frozen):
     assert not cgroup.is_frozen()
 
 
-async def test_a_pause_fails_and_ends_if_its_guard_is_killed(cgroup):
+async def test_containers_are_unpaused_with_an_error_if_the_watchdog_process_is_killed(cgroup):
     with pytest.raises(FailedPrecondition, match="guard process was stopped"):
         async with cgroup.pauser.paused(NAMES, 60) as guard:
             os.kill(guard, signal.SIGKILL)
     assert not cgroup.is_frozen()
 
 
-async def test_a_task_that_stops_is_not_paused(cgroup):
+async def test_pausing_fails_for_a_task_that_is_being_stopped(cgroup):
     async def stop():
         with cgroup.pauser.stopping("abc"):
             await trio.sleep_forever()
