@@ -83,7 +83,7 @@ def own_addresses() -> frozenset[str]:
 
 
 def addresses_in_vtep_range() -> tuple[str, ...]:
-    """This machine's addresses in the overlay's range for nodes; empty while it is a node."""
+    """Host addresses in 100.64.0.0/18, which the overlay needs; empty once the overlay is up."""
     if _NODE_DEVICE.exists():
         return ()
     try:
@@ -98,7 +98,7 @@ def parse_local_addresses(trie: str) -> set[ipaddress.IPv4Address]:
 
 
 def parse_vtep_addresses(trie: str) -> tuple[str, ...]:
-    """The local addresses in ``/proc/net/fib_trie`` that lie in the overlay's range for nodes."""
+    """Parse ``/proc/net/fib_trie`` for local addresses in 100.64.0.0/18, the overlay's range."""
     nodes = ipaddress.IPv4Network(NODE_ADDRESSES)
     return tuple(
         str(address) for address in sorted(parse_local_addresses(trie)) if address in nodes

@@ -1,4 +1,4 @@
-"""Stores the last leader's position, so that this node obeys no older leader after a restart."""
+"""Saves how far the leader's state had advanced, so that this node rejects outdated leaders."""
 
 from pathlib import Path
 from typing import Final, NoReturn
@@ -19,7 +19,7 @@ SAVE_EVERY: Final = 1.0
 
 
 class LastLeader:
-    """The position last received from a leader. Without a ``path`` it is only kept in memory."""
+    """The last epoch (term ID) and state index from a leader, saved to ``path`` if given."""
 
     def __init__(self, path: Path | None = None) -> None:
         self.path = path
@@ -29,28 +29,29 @@ class LastLeader:
 
     @property
     def has_epoch(self) -> bool:
-        """Whether all managers run a version that compares positions. Once true, it stays true."""
+        """Whether a leader has sent an epoch (an ID of its term), as only newer versions do."""
         return self.position is not None and bool(self.position.epoch)
 
     @property
     def generation(self) -> int:
-        """How often the cluster was forced to continue without a quorum, by the last position."""
+        """The number of ``init --force-new-cluster`` runs, as last reported by a leader."""
         return self.position.generation if self.position else 0
 
     def may_obey(self, *, compared: bool) -> bool:
-        """Whether to obey a manager's response. ``compared``: it checked this node's position.
+        """Whether to accept a manager's response, which may come from an outdated state.
 
-        Once there is an epoch, a manager that does not check runs an old version from an old disk.
+        ``compared``: the manager checked that its state is as new as the last that this node saw.
+        Older versions do not check, and are accepted only until a leader has sent an epoch.
         """
         return compared or not self.has_epoch
 
     def require_compared(self, *, compared: bool) -> None:
-        """Raise OlderLeader unless :meth:`may_obey`."""
+        """Raise OlderLeader if a manager skipped the required check that its state is current."""
         if not self.may_obey(compared=compared):
             raise OlderLeader
 
     def record(self, position: LeaderPosition | None, *, urgent: bool = False) -> None:
-        """Store a position. An ``urgent`` one, which came with assignments, is written at once."""
+        """Store a leader's epoch and state index; ``urgent`` writes them to disk at once."""
         if position is not None and position != self.position:
             self.position = position
             self._changed.set()

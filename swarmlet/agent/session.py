@@ -132,7 +132,7 @@ class StatusReporter:
             self._wake.set()
 
     def acknowledge(self, seq: int) -> None:
-        """Drop a report that the leader has committed."""
+        """Drop a batch of task statuses that the leader has committed."""
         self._sent.pop(seq, None)
         self._has_capacity.notify()
 
@@ -280,7 +280,7 @@ class AgentSession:
         self._managers = list(managers) or self._managers
 
     def record_manager_address(self, manager: Peer) -> tuple[Peer, ...]:
-        """Store a manager's announced address; return all announced since the last session."""
+        """Store a manager's new address; return all addresses announced since the last session."""
         if self._channel is None and self._announced_addrs.get(manager.id) != manager.addr:
             log.info("manager-found", node=manager.id, address=manager.addr)
             self._announced_addrs[manager.id] = self._hint = manager.addr
@@ -301,7 +301,7 @@ class AgentSession:
         self._reporter.put(task_id, status)
 
     def report_traffic(self, report: TrafficReport, *, changed: bool) -> None:
-        """Keep a report for the next session, and send it now if it has ``changed``."""
+        """Store the latest traffic report for new sessions; send it now if it has ``changed``."""
         self._traffic = report
         if changed:
             self._traffic_changed.set()
@@ -371,10 +371,10 @@ class AgentSession:
         return self._session_count != count_before
 
     async def _resume(self, addr: str) -> None:
-        """In a large cluster, reconnect to the same leader while it leads, then back off.
+        """In a large cluster, retry the last leader after a random delay until it fails; back off.
 
-        If only the connection broke, the node must return before the leader declares it down.
-        Otherwise all agents look for the next leader at once. Raises NodeRemoved.
+        If only the connection broke, the node must return before the leader declares it down. The
+        backoff keeps all agents from dialling the next leader at once. Raises NodeRemoved.
         """
         while True:
             await self._sleep_until(trio.current_time() + self._spread() * self._rng.random() / 2)
@@ -576,9 +576,9 @@ class AgentSession:
                 await trio.sleep_forever()
 
     async def _wait_beat_needed(self) -> bool:
-        """Wait while forwarding acks count as heartbeats; return False if the next beat is due.
+        """Delay a heartbeat while acks of forwarding updates replace it; False if it is skipped.
 
-        The next beat keeps its time, or all nodes would synchronize with the last broadcast.
+        The following heartbeat keeps its time, or all nodes would send theirs at the same moment.
         """
         with self._beat_timer as timer:
             confirmed_at = trio.current_time() - _seconds(self._period)

@@ -150,9 +150,9 @@ class KernelCounters:
         )
 
     def _sum(self, kind: str, devices: Mapping[str, tuple[int, int]]) -> tuple[int, int]:
-        """Sum the I/O of physical devices; bridges, tunnels and volumes would count it twice.
+        """Sum the I/O of physical devices only; virtual devices would count the same bytes again.
 
-        A host that is itself a container has no physical device, so its network cards go by name.
+        A host that is itself a container has no physical device, so its NICs are selected by name.
         """
         real = [name for name in devices if _is_physical(f"{self._sys}/{kind}/{name}")]
         cards = real or [name for name in devices if name.startswith(_CARDS)]

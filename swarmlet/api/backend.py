@@ -43,7 +43,7 @@ class LocalState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ManagerHealth(msgspec.Struct, frozen=True, kw_only=True):
-    """A manager's Raft status: it ``answers`` messages, and is ``reachable`` if also dialable."""
+    """A manager's Raft status. ``answers``: it responds. ``reachable``: it can be dialled too."""
 
     leader: bool
     reachable: bool
@@ -136,7 +136,7 @@ class Backend(Protocol):
         ...
 
     def part(self, kind: type[Part]) -> Part:
-        """This node's instance of a feature's class. Raises Unavailable outside a cluster."""
+        """Return the running feature object of this class. Raises Unavailable outside a cluster."""
         ...
 
     def nodes(self) -> NodeCalls:
@@ -182,18 +182,18 @@ class Backend(Protocol):
         ...
 
     def changes(self) -> AbstractContextManager[Callable[[], Awaitable[tuple[ChangeSet, bool]]]]:
-        """Provide a function that waits for the next change of the state. Raises NotASwarmManager.
+        """Subscribe to changes of the cluster state. Raises NotASwarmManager.
 
-        It returns the changes and whether everything may have changed, as on its first call.
+        Yields a function that waits, and returns the changes and whether to reread the whole state.
         """
         ...
 
     async def service_notes(self, service: Service) -> Sequence[tuple[str, str]]:
-        """Topics and lines that features add to ``service why`` beyond the replicated state."""
+        """Extra (topic, text) lines for ``service why``, from the live data of features."""
         ...
 
     def raft_status(self) -> RaftStatus:
-        """Consensus as this manager sees it. Raises NotASwarmManager."""
+        """This manager's Raft status. Raises NotASwarmManager."""
         ...
 
     def event_log(self) -> EventLog | None:
@@ -262,7 +262,7 @@ class Backend(Protocol):
         ...
 
     def publishing_services(self) -> Sequence[ServiceRecord]:
-        """The services whose published ports lead from this host's addresses to their tasks."""
+        """The services that publish ports on this host's addresses."""
         ...
 
     async def listeners(self) -> Mapping[str, Collection[Listener]]:

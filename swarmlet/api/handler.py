@@ -133,7 +133,7 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
         return self._parsed[0]
 
     async def step(self, work: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Call a function that processes the body, in a time slice if the body is large."""
+        """Call ``work``; for a large request body, first yield to the event loop if it is busy."""
         if len(await self.raw_body()) > LARGE_BODY_BYTES:
             return await run_step(lambda: work(*args))
         return work(*args)
@@ -187,7 +187,7 @@ def require_cluster(backend: Backend) -> Cluster:
 
 
 async def fresh_view(call: ApiCall) -> StoreView:
-    """The up-to-date state; for a GET, a possibly stale one with its reason recorded in the call.
+    """Wait for up-to-date cluster state. A GET may get stale state, and is then marked as stale.
 
     Raises NotASwarmManager; for writes also NoQuorum, LeaderTimeout, and ReplicaBehind.
     """
@@ -202,7 +202,7 @@ async def fresh_view(call: ApiCall) -> StoreView:
 
 
 async def check_staleness(backend: Backend) -> str:
-    """Why the replica may be stale, checked with a short barrier; "" if it is current."""
+    """Why this manager's state may be stale, after a short wait to catch up; "" if current."""
     return stale_reason(backend) or next(iter(await _stale_reasons(backend)), "")
 
 

@@ -36,7 +36,7 @@ class Route(msgspec.Struct, frozen=True):
 
     @property
     def from_replica(self) -> bool:
-        """Whether the answer is only as current as this manager's replica."""
+        """Whether the route reads this manager's copy of the cluster state, which may be stale."""
         return self.method == "GET" and self.resource in _REPLICATED
 
 
@@ -54,7 +54,7 @@ class Router:
             self._by_first_segment[route.pattern[:1]].append(route)
 
     def find(self, method: str, segments: tuple[str, ...]) -> tuple[Route, dict[str, str]] | None:
-        """The route of a request and the values of its ``{x}``. HEAD matches routes for GET."""
+        """Find a request's route and its path parameters. HEAD matches routes for GET."""
         if segments[:1] == ("distribution",) or segments[:1] + segments[-1:] == ("images", "push"):
             segments = (segments[0], "/".join(segments[1:-1]), segments[-1])  # names have slashes
         for route in self._by_first_segment.get(segments[:1], ()):

@@ -52,7 +52,7 @@ _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]+")
 
 
 class Api:
-    """Answers the requests of an HTTP server. The ``routes`` of features go before the core's."""
+    """The API's HTTP request handler. The given ``routes`` take precedence over built-in routes."""
 
     def __init__(
         self,
@@ -203,7 +203,7 @@ class Api:
     def _with_status_headers(
         self, route: Route, call: ApiCall, response: ApiResponse
     ) -> ApiResponse:
-        """Add headers about a stale replica and this node's error to a replica's response."""
+        """Add the node's error and any staleness warning as headers to a read of cluster state."""
         if not route.from_replica:
             return response
         if error := self._backend.local_state().error:

@@ -136,7 +136,7 @@ class Engine:
         return names
 
     async def remove_image(self, name: str) -> None:
-        """Remove an image name; the image goes with its last. Raises EngineError if in use."""
+        """Untag an image, and delete it if that was its last name. Raises EngineError if in use."""
         path = f"/images/{_name(name)}"
         await self.http.call(EngineRequest("DELETE", path, read_timeout=CHANGE_TIMEOUT))
 

@@ -240,8 +240,8 @@ class EngineHttpClient:
     async def _begin(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
         """Send a request, and return the connection and the head of the response.
 
-        An engine that was replaced may refuse its predecessor's API version. It has done nothing
-        then, so the request is sent again.
+        If the engine was up- or downgraded and answers 400, the request is sent again with a newly
+        negotiated API version.
         """
         connection, head = await self._send_once(request)
         if head.status_code == 400 and request.version is not None and not self._versions_current:

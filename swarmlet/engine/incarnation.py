@@ -60,7 +60,7 @@ def _boot_offset_to_instant(since_boot: float) -> Instant:
 
 
 def _command(pid: int) -> bytes:
-    """A process's name: bytes, since any process may call itself anything (prctl(2))."""
+    """A process's name, as bytes because it need not be valid UTF-8; b"" if it is unreadable."""
     try:
         return (_PROC / str(pid) / "comm").read_bytes().strip()
     except OSError:

@@ -1,6 +1,6 @@
-"""Compares the cluster's attached containers with those of the engine. Pure.
+"""Compares the managers' records of plain containers in overlays with the engine's list. Pure.
 
-The engine decides which containers exist, and the cluster decides which has which address.
+The engine decides which containers exist, and the managers decide each container's address.
 """
 
 from collections.abc import Container, Iterable, Mapping
@@ -46,11 +46,11 @@ def diff_attachments(
     busy: Container[str],
     lists_idle_addresses: bool = True,
 ) -> AttachmentDiff:
-    """Compare this node's ``attached`` containers with the ``containers`` on its engine.
+    """Compare the managers' records (``attached``) with this node's actual ``containers``.
 
     ``networks`` maps the names of local networks to their IDs in the cluster. Containers in
-    ``busy`` are being attached, and are skipped. Unless the engine ``lists_idle_addresses``, a
-    container without an address is stopped, and its address is checked once it runs.
+    ``busy`` are being attached, and are skipped. Without ``lists_idle_addresses`` the engine shows
+    no address for a stopped container, so the address is checked once the container runs.
     """
     removed = {ident for ident in attached if ident not in busy}
     detached: list[tuple[str, str]] = []

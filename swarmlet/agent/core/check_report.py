@@ -106,7 +106,7 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
 def next_report(
     report: CheckReport, container: Container, describe: Callable[[HealthCheckResult], str]
 ) -> CheckReport:
-    """Update the report from a container's last health check, using that check's times."""
+    """Update a task's health check report from the container's latest check result."""
     result = container.last_check
     if container.health == "unhealthy":
         # Checks go on while it is stopped, and then fail only because of that.
@@ -137,7 +137,7 @@ _MARGIN: Final = SECOND // 2
 
 
 def seconds_to_next_result(container: Container, now: Instant) -> Seconds:
-    """Seconds until the next health check result is due. While it is overdue, the waits double."""
+    """Seconds to wait for the next health check result; the wait grows once a result is late."""
     check, last = container.check, container.last_check
     assert check is not None
     interval = check.interval

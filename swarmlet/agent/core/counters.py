@@ -143,7 +143,7 @@ def _parse_field(text: str, name: str) -> int:
 
 
 def parse_block_io(text: str, *, unified: bool) -> tuple[int, int]:
-    """Bytes read and written on all disks, of io.stat or blkio.throttle.io_service_bytes."""
+    """Parse a cgroup's bytes read and written from io.stat or blkio.throttle.io_service_bytes."""
     sums = {"read": 0, "written": 0}
     for line in text.splitlines():
         _, *words = line.split()

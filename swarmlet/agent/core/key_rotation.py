@@ -1,9 +1,9 @@
 """Decides when a node rotates the key of its WireGuard tunnels. Pure.
 
-Two lanes take turns. A new key is created for the idle lane and announced. Once all active peers
-have it, the node switches to that lane in both directions, and it deletes the old key when no peer
-uses it any more. A handshake with the new key proves that a peer has it, so no packet is lost and
-no acknowledgements are needed.
+A node has two WireGuard devices ("lanes") and sends on one. A new key is created for the idle lane
+and announced. Once all active peers have the key, the node switches to that lane in both
+directions, and later deletes the unused old key. A handshake with the new key proves that a peer
+has it, so no packet is lost and no acknowledgements are needed.
 """
 
 import enum
@@ -20,12 +20,11 @@ SESSION: Final = Nanos(180 * SECOND)
 
 
 class RotationSchedule(msgspec.Struct, frozen=True, kw_only=True):
-    """The timing of the rotation of tunnel keys.
+    """The timing of the rotation of WireGuard keys.
 
-    A key is used for ``period``. A new key is announced at least ``least`` before its use, and
-    longer while a peer has no handshake with it. After ``most``, only ready nodes are waited for: a
-    node without managers receives no keys, and must not block the rotation. The old key is kept for
-    ``keep``, or longer while it is in use.
+    A key is used for ``period``. A new key is used ``least`` after its announcement, or later while
+    a peer has no handshake with it. After ``most``, peers that are not ready no longer delay the
+    switch: they receive no keys. The old key is kept for ``keep``, or longer while it is in use.
     """
 
     period: Nanos = Nanos(12 * 3600 * SECOND)
@@ -35,10 +34,10 @@ class RotationSchedule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TunnelKeyring(msgspec.Struct, frozen=True, kw_only=True):
-    """The private keys of both lanes ("" for none), and the lane on which the node sends.
+    """The private keys of a node's two WireGuard devices (``lanes``; "" for no key).
 
-    ``coming``: the idle lane's key is the new one, not the old one. ``since`` is when the node
-    switched to its lane, ``made`` when the new key was created.
+    The node sends on ``lane``, since the time ``since``. ``coming`` is true if the other device has
+    the next key, created at ``made``, and false if it has the previous key.
     """
 
     lanes: tuple[str, str]
@@ -49,7 +48,7 @@ class TunnelKeyring(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def idle_lane(self) -> int:
-        """The lane on which the node does not send."""
+        """The index (0 or 1) of the WireGuard device on which the node does not send."""
         return 1 - self.lane
 
 
@@ -77,8 +76,8 @@ def next_rotation_step(
 ) -> RotationStep:
     """Decide the next step of a key rotation. A clock that was set back counts as elapsed time.
 
-    ``ready`` are the nodes that receive new keys. If one of them has no handshake, its path to the
-    new lane is blocked, and a switch would cut it off.
+    ``ready`` are the nodes that receive new keys. If one of them has no handshake with the new key,
+    the rotation is blocked: switching to that key would cut the node off.
     """
     if not ring.lanes[ring.idle_lane]:
         return (
@@ -103,19 +102,19 @@ def next_rotation_step(
 
 
 def with_new_key(ring: TunnelKeyring, key: str, now: Instant) -> TunnelKeyring:
-    """The keyring with a new key on its idle lane."""
+    """The keyring with a new key on the WireGuard device that is not used for sending."""
     return TunnelKeyring(
         lanes=_lanes(ring, key), lane=ring.lane, coming=True, since=ring.since, made=now
     )
 
 
 def with_lane_switched(ring: TunnelKeyring, now: Instant) -> TunnelKeyring:
-    """The keyring after the switch to the lane with the new key."""
+    """The keyring after the node has switched to the WireGuard device with the new key."""
     return TunnelKeyring(lanes=ring.lanes, lane=ring.idle_lane, since=now)
 
 
 def without_old_key(ring: TunnelKeyring) -> TunnelKeyring:
-    """The keyring without the old key on its idle lane."""
+    """The keyring after the key from before the last rotation is deleted."""
     return TunnelKeyring(lanes=_lanes(ring, ""), lane=ring.lane, since=ring.since)
 
 
@@ -139,5 +138,5 @@ def peers_without_key(ring: TunnelKeyring, handshakes: HandshakeTimes, now: Inst
 
 
 def _active_peers(lane: Mapping[int, int], now: Instant) -> set[int]:
-    """The nodes that still use a lane."""
+    """The peers with a recent handshake on one WireGuard device."""
     return {n for n, handshake_at in lane.items() if now - handshake_at * SECOND < SESSION}

@@ -63,7 +63,7 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     failed_check: str = ""
 
     def state(self, task: Assignment) -> TaskState:
-        """The later of the task's state on this node and its state in the assignment."""
+        """The task's state on this node or in the manager's assignment, whichever is further."""
         return max(self.status.state, task.state) if self.status else task.state
 
 
@@ -210,7 +210,7 @@ def _report(
     *,
     err: str = "",
 ) -> LifecycleStep:
-    """A step with ``action``, and with a status if the state advanced or the container changed."""
+    """Build a step that runs ``action``, with a new task status if there is a change to report."""
     last_status = observed.status
     container_status = observed.container.status if observed.container is not None else None
     if last_status is not None and last_status.state > state:
@@ -234,7 +234,7 @@ def _report(
 
 
 def _report_check(observed: ObservedTask, action: TaskAction) -> LifecycleStep:
-    """A step with ``action`` that repeats the last status if the health check report changed."""
+    """Build a step that runs ``action``, and resends the status if ``failed_check`` changed."""
     status = observed.status
     if status is None or status.failed_check == observed.failed_check:
         return LifecycleStep(action)
@@ -270,7 +270,7 @@ FOUND_DEAD: Final = 255
 
 
 class ContainerExit(msgspec.Struct, frozen=True):
-    """An exited container. ``seen_in`` is the engine incarnation under which it last ran.
+    """An exited container. ``seen_in`` identifies the engine process under which it last ran.
 
     ``finished_at`` is 0 if the time is unknown.
     """
@@ -282,7 +282,7 @@ class ContainerExit(msgspec.Struct, frozen=True):
 
 
 def ended_by_host(exits: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
-    """The IDs of the tasks that went down with their host or engine. ``engine`` is the new one."""
+    """The IDs of the tasks whose containers were ended by a reboot or by an engine restart."""
     unknown = frozenset(ended.task_id for ended in exits if not ended.finished_at)
     return unknown | _killed_by_restart([ended for ended in exits if ended.finished_at], engine)
 
@@ -299,7 +299,7 @@ def _killed_by_restart(exits: Sequence[ContainerExit], engine: Incarnation) -> f
 
 
 def _was_discovered_dead(ended: ContainerExit, engine: Incarnation) -> bool:
-    """Whether a container's exit was recorded by the current engine, which never ran it."""
+    """Whether the restarted engine found the container already dead, judging by its exit time."""
     if ended.exit_code == FOUND_DEAD:
         return ended.finished_at >= engine.started_at - CLOCK_SLACK
     return bool(engine.started_at) and ended.finished_at >= engine.started_at

@@ -1,4 +1,4 @@
-"""Turns samples of the kernel's counters into the figures of one task."""
+"""Computes a task's connection counts, rate and idle time from the kernel's packet counters."""
 
 from collections import deque
 from typing import Final
@@ -20,7 +20,7 @@ class TaskMeter:
         self._history = deque([(now, counts.opened)])
 
     def update(self, counts: PacketCounts, established: int, now: float) -> bool:
-        """Add a sample, and return whether the figures must be reported to the leader."""
+        """Add a sample of packet counters; return whether the leader needs a new report."""
         new = PacketCounts(*(a - b for a, b in zip(counts, self.counts, strict=True)))
         if min(new) < 0:  # the rules were loaded again
             new = counts

@@ -108,7 +108,7 @@ class AttachmentManager:
     # --- triggers -------------------------------------------------------------------------------
 
     def on_tables(self) -> None:
-        """Handle a complete update of the forwarding records: compare again if needed."""
+        """Schedule a comparison with the engine if the records of attached containers changed."""
         records = self._attached_records()
         if not self._has_records or records != self._last_records:
             self._has_records, self._last_records = True, records
@@ -238,7 +238,7 @@ class AttachmentManager:
         return frozenset(a.network_id for a in record.attachments) if record else frozenset()
 
     async def _attach(self, container: AttachedContainer) -> AttachedContainer:
-        """Request a container's addresses. Retry once: a removed container may hold them."""
+        """Request a container's addresses; if refused, report removed containers and retry once."""
         request = AttachRequest(container=container)
         try:
             response = await self._request(request, ContainersResponse)
@@ -250,7 +250,7 @@ class AttachmentManager:
         return response.containers[0]
 
     async def _settle(self) -> None:
-        """Trigger a comparison with the engine, and wait until its result is reported."""
+        """Compare the engine's containers with the managers' records now, and wait for the end."""
         self._dirty.set()
         with trio.move_on_after(SETTLE_WITHIN):
             while self._dirty.is_set() or self._reconciling:
@@ -301,7 +301,7 @@ class AttachmentManager:
     # --- comparing ------------------------------------------------------------------------------
 
     async def _compare(self) -> None:
-        """Compare the engine's containers with the records, and resolve the differences."""
+        """Reconcile the managers' records of attached containers with the engine's containers."""
         self._recently_busy = set(self._busy)
         dialect = await self._engine.dialect()
         networks = await self._engine.list_local_networks()

@@ -28,7 +28,7 @@ RULES_GONE: Final = (
 
 
 def _with_local_mtu(record: NetworkRecord, network: Json) -> NetworkRecord:
-    """The record with the MTU of its local copy, so that a new bridge matches existing ports."""
+    """Fill in a network record's missing MTU from the engine's network, to match its ports."""
     mtu = networks.network_mtu(network)
     return replace(record, mtu=int(mtu)) if mtu.isdecimal() and not record.mtu else record
 
@@ -113,7 +113,7 @@ class BridgeManager:
             self._unconfigured.add(record.id)
 
     async def _remove(self, network: Json) -> None:
-        """Remove a local network from the engine, and its bridge if the engine leaves that."""
+        """Remove a network from the engine, and its bridge too if swarmlet created the bridge."""
         await self._engine.remove_network(str(network["Id"]))
         if not (await self._engine.dialect()).makes_bridges:
             await self._remove_bridge(network["Labels"][NETWORK_LABEL])
@@ -156,7 +156,6 @@ class BridgeManager:
         return in_use
 
     def _drop_removed(self, retained_ids: Collection[str]) -> None:
-        """Drop the state of removed networks, except for locks that are held."""
         for ident in [i for i, lock in self._creation_locks.items() if not lock.locked()]:
             if ident not in retained_ids:
                 del self._creation_locks[ident]

@@ -242,7 +242,7 @@ class NetworkManager:
     # --- diagnostics ----------------------------------------------------------------------------
 
     async def desired_plan(self) -> tuple[ForwardingPlan, str]:
-        """The planned state of the kernel, and the error that keeps it from applying, or ""."""
+        """The forwarding state that the kernel should have, and the error in applying it, or ""."""
         return await self._forwarder.desired_plan(), self._forwarder.failure
 
     async def check(self, *, fix: bool = False) -> NodeCheck:

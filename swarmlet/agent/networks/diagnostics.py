@@ -69,7 +69,7 @@ async def check_networking(
 
 
 def _unneeded(tables: ForwardingTables) -> set[TrafficKind]:
-    """The kinds of traffic that a firewall may block, because this node uses tunnels instead."""
+    """The kinds of traffic that need no open port, because this node uses tunnels instead."""
     own_peer = tables.own_peer
     if own_peer and own_peer.behind_nat:
         return {TrafficKind.VXLAN, TrafficKind.CONTROL, TrafficKind.WIREGUARD}

@@ -67,7 +67,7 @@ def poll_delay(elapsed: Seconds) -> Seconds:
 
 
 def falls_asleep(tables: ForwardingTables, task: Assignment) -> bool:
-    """Whether a task stops because its service scales to zero; any connection is then new."""
+    """Whether a task is being stopped because its idle service scales to zero."""
     service = tables.services.get(task.service_id)
     if service is None or not service.on_demand or task.desired is not TaskState.REMOVE:
         return False

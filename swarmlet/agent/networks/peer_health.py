@@ -48,7 +48,7 @@ ProbeReplies = Mapping[int, bool | None]
 
 
 def tunnel_of(number: int) -> int:
-    """The key in probe results for a node's tunnel for encrypted networks: its number, negated."""
+    """The key for a node's WireGuard tunnel in probe results: the negated node number."""
     return -number
 
 
@@ -77,7 +77,7 @@ class PeerProbeHistory:
         self._peers: dict[int, _PeerState] = {}
 
     def record_round(self, replies: ProbeReplies, *, is_partial: bool = False) -> frozenset[int]:
-        """Record a round of probes, and return the silent peers. A full round drops absent ones."""
+        """Record probe results; return unresponsive peers. A full round drops unlisted peers."""
         if not is_partial:
             self._peers = {n: state for n, state in self._peers.items() if n in replies}
         for number, answered in replies.items():
@@ -86,7 +86,7 @@ class PeerProbeHistory:
         return frozenset(number for number, state in self._peers.items() if state.is_silent)
 
     def doubted(self) -> frozenset[int]:
-        """The peers that are silent, or have missed their last round."""
+        """The peers that count as unresponsive, or did not answer the latest probe."""
         return frozenset(n for n, state in self._peers.items() if state.is_silent or state.misses)
 
 
@@ -150,10 +150,10 @@ def _is_attached(task: TaskRecord, networks: Collection[str]) -> bool:
 
 
 def separate_tunnels(tables: ForwardingTables) -> set[int]:
-    """The nodes that have a plain path, but whose tasks this node reaches through a tunnel.
+    """The nodes whose WireGuard tunnel must be probed in addition to their unencrypted path.
 
-    Their tasks share an encrypted network with this node, or are published. Other nodes may have
-    built no tunnel.
+    These nodes run a task in an encrypted network that this node uses too, or whose service
+    publishes a port. Other nodes may have no tunnel to this node.
     """
     encrypted = _encrypted_networks(tables)
     own = tables.own_peer if encrypted else None
@@ -212,10 +212,10 @@ async def probe_peers(
 
 
 def avoid_silent(tables: ForwardingTables, silent: AbstractSet[int]) -> ForwardingTables:
-    """The tables without new connections to silent nodes, for services that have other backends.
+    """Return forwarding tables that send no new connections to nodes that fail their probes.
 
-    The probes themselves may be at fault, so they never take a service's last backends. A silent
-    tunnel concerns only tasks in encrypted networks.
+    A service's last backends are kept, because the probes themselves may be at fault. A failed
+    probe of a tunnel affects only tasks in encrypted networks.
     """
     if not silent:
         return tables

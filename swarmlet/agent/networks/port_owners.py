@@ -107,7 +107,7 @@ class PortOwnerResolver:
         return frozenset(port.number for port in unowned_ports(self._forwarder.ports).values())
 
     async def _identify(self, started: set[str], *, search: bool) -> None:
-        """Identify the containers that started and, with ``search``, all unidentified ones."""
+        """Match the ``started`` containers to bridge ports; with ``search``, all unmatched ones."""
         containers = started | await self._unidentified_containers() if search else started
         with ExitStack() as files:
             namespaces: list[Sandbox] = []
@@ -147,7 +147,7 @@ class PortOwnerResolver:
     async def _open_namespace(
         self, container: str, files: ExitStack, namespaces: list[Sandbox]
     ) -> None:
-        """Open a container's network namespace, and add it to ``namespaces`` if its PID held."""
+        """Add a container's network namespace to ``namespaces``, unless its PID has changed."""
         async with self._calls:
             with suppress(SwarmletError):  # retried later
                 details = await self._engine.inspect(container)

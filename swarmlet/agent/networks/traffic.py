@@ -1,6 +1,6 @@
-"""Reports the traffic of this node's metered tasks, and the clients of sleeping services.
+"""Reports tasks' connection counts, and clients that wait for a service that scaled to zero.
 
-It samples only while such a task runs here. The kernel announces waiting clients.
+Counters are sampled only while a task that needs them runs here. The kernel reports the clients.
 """
 
 from collections.abc import Mapping
@@ -51,7 +51,7 @@ class TrafficMonitor:
         self._cannot_wake = False
 
     def set_plan(self, plan: ServicePlan, node_count: int) -> None:
-        """Update the metered tasks and sleeping services from the plan that the kernel now has."""
+        """Read from a forwarding plan which tasks to measure and which services scale to zero."""
         before, self._plan = self._plan, plan
         self._interval = max(SAMPLE_INTERVAL, INTERVAL_PER_NODE * node_count)
         if plan.metered is not before.metered:
@@ -86,7 +86,7 @@ class TrafficMonitor:
         self._session.report_traffic(report, changed=changed)
 
     async def _try_sample(self) -> bool:
-        """Sample, and return whether figures changed. A failure drops all, so nothing sleeps."""
+        """Sample traffic; True if it changed. An error clears the data, so no task seems idle."""
         metered_before = set(self._meters)
         try:
             changed, self._failure = await self._sample(self._tasks), ""
@@ -116,7 +116,7 @@ class TrafficMonitor:
         return changed
 
     def _is_quiet(self, task_id: str, counts: PacketCounts) -> bool:
-        """Whether a task cannot have an open connection, not even after a slow handshake."""
+        """Whether a task has had no packets for so long that it cannot have an open connection."""
         meter = self._meters.get(task_id)
         return meter is not None and meter.counts == counts and meter.figures.idle > CLIENT_TIMEOUT
 
@@ -152,7 +152,7 @@ class TrafficMonitor:
             self._has_work.set()
 
     def _expire_clients(self) -> bool:
-        """Drop waiting clients that are served or timed out. Returns whether there were any."""
+        """Drop waiting clients that timed out or whose service woke up; True if there were any."""
         expired = [
             service
             for service, (_, deadline) in self._waiting.items()

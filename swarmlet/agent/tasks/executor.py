@@ -113,7 +113,7 @@ class TaskExecutor:
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
     def awaits_payloads(self, handle: TaskHandle) -> bool:
-        """Whether a task needs secrets or configs that no manager has sent since the start."""
+        """Whether a task needs secrets or configs not received since the daemon started."""
         return self._payloads.awaits_payloads(handle.task)
 
     async def execute(self, handle: TaskHandle, action: TaskAction) -> None:
@@ -201,10 +201,9 @@ class TaskExecutor:
         return "; ".join(filter(None, remarks))
 
     def _record_incarnation(self, handle: TaskHandle) -> None:
-        """Record the engine incarnation under which a task's container is about to run.
+        """Record under which run of the engine a task's container is about to start.
 
-        This identifies containers that die with their engine
-        (:mod:`swarmlet.agent.core.lifecycle`).
+        After an engine restart, this shows which containers died with the engine.
         """
         if handle.seen_in != self._watcher.incarnation:
             handle.seen_in = self._watcher.incarnation
@@ -442,7 +441,7 @@ async def volume_mismatch_warning(engine: Engine, mounts: Iterable[Mount]) -> st
 
 
 def _has_volume_options(mount: Mount) -> bool:
-    """Whether a mount of a named volume determines the volume's driver options."""
+    """Whether a named volume's mount specifies driver options, or is defined by a stack."""
     options = mount.volume_options
     is_named = mount.type == "volume" and mount.source
     return bool(is_named and options and (options.driver_config or STACK_LABEL in options.labels))

@@ -155,7 +155,7 @@ class EngineWatcher:
     # --- its process ----------------------------------------------------------------------------
 
     def mark_starting(self, handle: TaskHandle) -> bool:
-        """Clear a task's halted flag before its container starts. Returns whether it was set."""
+        """Clear a task's "has no process" flag before a start. Returns whether the flag was set."""
         return self._set_halted(handle, halted=False)
 
     def _track_process(self, handle: TaskHandle, container: Container | None) -> None:

@@ -71,7 +71,7 @@ class HealthChecker:
         )
 
     async def run(self, containers: Iterable[Container]) -> None:
-        """Check exactly these containers, until they end or restart."""
+        """Run the health checks of these containers, and no others, until they exit or restart."""
         before = self._probes
         self._probes = {}
         for container in containers:

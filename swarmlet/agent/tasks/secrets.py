@@ -67,7 +67,7 @@ class PayloadStore:
             self._data.pop(ident, None)
 
     def with_payloads(self, payloads: Payloads) -> "PayloadStore":
-        """A store in the same directory with only this data, for a container that is no task."""
+        """A copy of this store with only these secrets and configs, for a non-task container."""
         store = PayloadStore(self._directory)
         store.update(payloads)
         return store

@@ -207,7 +207,7 @@ class TaskHandles:
         self.orphans[task_id] = TaskHandle(task, ObservedTask())
 
     def slot_busy(self, handle: TaskHandle) -> bool:
-        """Whether a task with the same slot, generic resources or volumes must stop first.
+        """Whether this task must wait for another to stop and free its slot, resources or volumes.
 
         Managers reassign a resource that is in use only after they lost contact with the node.
         """

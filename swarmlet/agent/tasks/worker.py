@@ -352,7 +352,7 @@ class TaskSupervisor:
         self._released = False  # a manager has sent assignments, or the wait timed out
 
     def release(self) -> None:
-        """End the hold after the daemon's start: allow containers to be created and started."""
+        """Allow containers to be created and started, which is blocked when the daemon starts."""
         self._released = True
         for handle in self._handles:
             handle.observe(hold=False)
@@ -388,7 +388,7 @@ class TaskSupervisor:
                 await retry.wait()
 
     def _warn_once(self, exc: EngineUnavailable) -> None:
-        """Log missing firewall rules once per engine incarnation; an operator must fix them."""
+        """Log that the engine's firewall rules are missing, once per run of the engine."""
         incarnation = self._watcher.incarnation
         if isinstance(exc, EngineRulesGone) and self._warned_incarnation != incarnation:
             self._warned_incarnation = incarnation

@@ -31,7 +31,7 @@ _STOPPING: Final = "a task on the volume is stopping, so it cannot be paused"
 
 
 class PauseExpired(FailedPrecondition):
-    """The work done while containers were paused exceeded the time limit of the pause."""
+    """An operation that needs paused containers took longer than they may stay paused."""
 
 
 class ContainerPauser:
@@ -113,7 +113,7 @@ class ContainerPauser:
 
     @asynccontextmanager
     async def _recorded(self, freezers: dict[str, str]) -> AsyncGenerator[None]:
-        """Record the pauses in the ledger. Stopping one of the containers cancels the block."""
+        """Record the paused containers on disk; thaw them on exit. Aborts if one is stopped."""
         if not self._stopping.isdisjoint(freezers):
             raise FailedPrecondition(_STOPPING)
         for container, freezer in freezers.items():

@@ -28,7 +28,7 @@ async def write_stamp(folder: Path, stamp: int) -> None:
 
 
 def wrong_volume(name: str, stamp: int) -> str:
-    """The error message for a volume whose stamp is lower than the cluster expects."""
+    """The error message for a volume that was recreated or reverted outside of swarmlet."""
     if stamp:
         return f"volume {name} has gone back to older data, as with a disk from a snapshot"
     return f"volume {name} was removed and made anew, but not by swarmlet"

@@ -1,7 +1,7 @@
-"""The rows and events of a dashboard, and which of them it has not received yet.
+"""Builds the dashboard's table rows and events, and tracks which rows a client already has.
 
-Cost grows with the change: rows are built only for objects that changed or depend on such ones.
-Rows are produced in steps (see :mod:`swarmlet.api.streaming`), and only a hash of each is kept.
+Rows are built only for changed objects and their dependents, in time slices (see
+:mod:`swarmlet.api.streaming`). Only a hash of each sent row is kept.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -47,9 +47,9 @@ RowStream = Iterator[msgspec.Raw | None]
 
 
 class BoardDelta(msgspec.Struct, frozen=True):
-    """A dashboard's changed rows by table. The other fields fill up as ``rows`` are consumed.
+    """An update for a dashboard: changed ``rows`` and the IDs of rows that are ``gone``, by table.
 
-    ``troubled`` are tasks that failed, or have begun to wait with an error.
+    ``troubled`` are newly failed or stuck tasks. It and ``gone`` are filled as ``rows`` is read.
     """
 
     rows: dict[str, RowStream] = {}
@@ -72,7 +72,7 @@ class BoardTables:
     def apply_change(
         self, view: StoreView, change: ChangeSet, health: Mapping[str, ManagerHealth]
     ) -> BoardDelta:
-        """The rows to send for a change. ``health`` of all managers is not part of any change."""
+        """The dashboard rows to send after a state change, given the managers' ``health``."""
         delta = BoardDelta()
         tables = {
             "nodes": _nodes(view, change, health),
@@ -121,7 +121,7 @@ class BoardTables:
             yield row
 
     def _affected_tasks(self, view: StoreView, change: ChangeSet) -> Iterator[Iterable[Task]]:
-        """Tasks of nodes that are down or back, and of services with another template."""
+        """Yield the tasks of changed nodes, and of services that were removed or got a new spec."""
         yield from map(view.tasks_on_node, change.nodes)
         for ident in change.services:
             service = view.service(ident)
@@ -143,7 +143,7 @@ def _nodes(
 
 
 def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | None]:
-    """The rows of changed services, and of services whose tasks changed: rows count tasks."""
+    """Yield the dashboard rows of the services affected by a change; an ID for a removed one."""
     dirty = change.services | {task.service_id for task in change.tasks.values()}
     for group in filter(None, map(view.volumes.get, change.volumes)):
         dirty.update(service_id for service_id, _ in group.owners)
@@ -251,7 +251,7 @@ def _port(port: PortConfig) -> str:
 
 
 def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:
-    """The dashboard row of a task. ``template`` is its service's, or None if that was removed."""
+    """The dashboard row of a task. ``template`` is None if the task's service was removed."""
     limits = task.spec.limits
     return TaskRow(
         id=task.id,
@@ -272,7 +272,7 @@ def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:
 
 
 def _since(task: Task) -> Instant:
-    """When a task reached its state; by the managers' clock if it runs or has ended."""
+    """When a task reached its current state; the managers' timestamp is preferred to the node's."""
     state = task.status.state
     timestamp = task.running_at if state is TaskState.RUNNING else task.ended_at
     return timestamp or task.status.at

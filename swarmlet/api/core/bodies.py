@@ -92,7 +92,7 @@ def _type_of(kind: type) -> inspect.Type:
 
 
 def _normalize(raw: Json, kind: inspect.Type, depth: int) -> Json:
-    """``raw`` with its keys spelled as ``kind`` spells them, and without what Go ignores."""
+    """Normalize JSON for the type ``kind`` as Go would: fix the case of keys, drop ignored keys."""
     if depth > _DEPTH:
         raise InvalidInput(f"invalid JSON: more than {_DEPTH} levels deep")
     if isinstance(raw, dict):
@@ -181,7 +181,7 @@ def _normalize_literal(text: str, kind: inspect.Type) -> str:
 
 
 def _are_texts(values: Iterable[Json]) -> bool:
-    """Whether all are strings that :func:`_text` accepts. Many times quicker than one by one."""
+    """Whether all values are strings of valid Unicode; much faster than checking each one."""
     try:
         "".join(values).encode()
     except (TypeError, UnicodeEncodeError):

@@ -68,7 +68,7 @@ def _matches_prefix(criteria: Filters, key: str, *actual: str) -> bool:
 
 
 def _matches_labels(criteria: Filters, key: str, labels: Mapping[str, str]) -> bool:
-    """Whether all of ``k`` and ``k=`` (present) and ``k=v`` (equal) hold, as in swarmkit."""
+    """Whether labels match all label filters: ``k=v`` needs that value, ``k`` and ``k=`` any."""
     terms = (term.partition("=") for term in criteria.get(key, ()))
     return all(name in labels and value in {"", labels[name]} for name, _, value in terms)
 
@@ -171,7 +171,7 @@ def _candidates(view: StoreView, criteria: Filters) -> Iterable[Task]:
 
 
 def template_of(view: StoreView, service_id: str) -> TaskTemplate | None:
-    """The template that a service's tasks are compared with; None if the service was removed."""
+    """A service's current task template, for finding outdated tasks; None if it was removed."""
     service = view.service(service_id)
     return TaskTemplate(view, service) if service else None
 
@@ -199,7 +199,7 @@ def _fits_service(
 
 
 def _last_labels(view: StoreView, task: Task) -> Mapping[str, str]:
-    """The saved labels of a task's removed service, or else its own, which name the stack too."""
+    """The labels of a task's removed service if they were saved, else the container's labels."""
     saved_labels = view.removed_labels(task.service_id)
     return task.spec.container.labels if saved_labels is None else saved_labels
 
@@ -292,7 +292,7 @@ def parse_flag(criteria: Filters, name: str) -> bool | None:
 
 
 def excluded_by_labels(labels: Mapping[str, str], criteria: Filters) -> bool:
-    """Whether the label filters of a prune leave this object alone."""
+    """Whether the ``label`` and ``label!`` filters exclude an object from a prune."""
     return not _matches_engine_labels(criteria, labels) or any(
         _has_label(labels, term) for term in criteria.get("label!", ())
     )

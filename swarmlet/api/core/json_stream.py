@@ -48,7 +48,7 @@ def json_object(fields: Mapping[str, Json | Fragments]) -> Fragments:
 def sort_incrementally(
     objects: Iterable[T], key: Callable[[T], Any] = attrgetter("id")
 ) -> Iterator[T | None]:
-    """Yield objects in sorted order, after yielding None for each short step of the sort."""
+    """Yield objects in sorted order. Yields None while it sorts, so that the caller can pause."""
     unsorted, runs = list(objects), list[list[T]]()
     while unsorted:
         runs.append(sorted(unsorted[-SORT_RUN:], key=key))

@@ -1,7 +1,7 @@
-"""The health of a service whose manager (version 0.1) does not report it. Pure.
+"""Computes a service's health in the client, for managers of version 0.1, which lack it. Pure.
 
-The command line reads that manager's objects back into the model, so that
-:mod:`swarmlet.control.health` answers for it too. Only the fields that health depends on are read.
+The API's JSON is converted back to model objects and passed to :mod:`swarmlet.control.health`. Only
+the fields that health depends on are converted.
 """
 
 import datetime as dt
@@ -39,7 +39,7 @@ _CURRENT: Final = 1
 def health_of(
     service: Json, nodes: Iterable[Json], up_to_date: Iterable[Json], others: Iterable[Json] = ()
 ) -> Json:
-    """The ``Health`` of a service. A task that is in both lists is up to date."""
+    """Compute a service's ``Health`` from the JSON of nodes and of up-to-date and other tasks."""
     store, owner = Store(), _service(service)
     for node in nodes:
         store.put_node(_node(node))

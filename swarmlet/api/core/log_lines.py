@@ -87,10 +87,9 @@ def format_line(
     timestamps: bool,
     has_details: bool = True,
 ) -> LogLine:
-    """Format a log line as the client requested, with its task's :func:`format_details`.
+    """Format a log line for a client, with or without ``timestamps`` and ``details``.
 
-    The line starts with the engine's timestamp. With ``details`` and ``has_details``, the engine's
-    own details follow.
+    ``task_details`` are merged with the details in the engine's line, if it ``has_details``.
     """
     time, _, text = line.text.partition(b" ")
     parts = [time] if timestamps else []

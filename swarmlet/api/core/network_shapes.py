@@ -41,9 +41,9 @@ def network_to_json(network: Network) -> Json:
 
 
 def node_local_to_json(name: str) -> Json:
-    """A predefined network, such as ``host``, as clients look it up for a service's spec.
+    """The JSON of a predefined network, such as ``host``, with the scope ``swarm``.
 
-    It appears in no list in this form. A real Swarm stores an object of its own for it.
+    Clients inspect such a network before they put it in a service's spec. It is never listed.
     """
     return {
         "Name": name,
@@ -75,13 +75,13 @@ def cluster_network_id(shape: Json) -> str:
 
 
 def local_overlay_to_json(shape: Json) -> Json:
-    """An engine's local bridge shown as its overlay network, which is all that a worker has."""
+    """Present an engine's bridge network as the overlay network it implements, for workers."""
     labels = {k: v for k, v in (shape.get("Labels") or {}).items() if k != COPY_LABEL}
     return {**shape, "Id": cluster_network_id(shape), **_OVERLAY, "Options": {}, "Labels": labels}
 
 
 def node_endpoint_to_json(network: str) -> str:
-    """The name of the node's own endpoint among the containers of a network."""
+    """The name of the node's load balancer endpoint, as listed among a network's containers."""
     return f"{network}-endpoint"
 
 
@@ -124,9 +124,9 @@ def is_used(network: Network, view: StoreView) -> bool:
 
 
 def peers_to_json(network: Network, view: StoreView) -> Iterator[Json | None]:
-    """The nodes that take part in a network, in steps: those with a task or a container in it.
+    """Yield a network's ``Peers``: nodes with a task or container in it; None for other nodes.
 
-    Published ports are on every node.
+    The peers of the ingress network are all nodes that are not down.
     """
     for node in sorted(view.nodes(), key=lambda n: n.id):
         up = node.status.state is not NodeState.DOWN
@@ -136,9 +136,9 @@ def peers_to_json(network: Network, view: StoreView) -> Iterator[Json | None]:
 
 
 def network_services_to_json(network: Network, view: StoreView) -> Fragments:
-    """What ``verbose`` adds: the services of a network, with their addresses and tasks.
+    """The ``Services`` of ``network inspect --verbose``, with their addresses and tasks.
 
-    Plain containers are those of a service without a name, as in Docker.
+    Plain containers are listed under the service name "", as in Docker.
     """
     members = sorted(view.services_in(network.id), key=lambda s: s.spec.name)
     entries: Json = {s.spec.name: _service(network, s, view) for s in members}

@@ -72,7 +72,7 @@ def health_to_json(
 def _remarks(
     service: Service, status: health.ServiceHealth, view: StoreView, *, detailed: bool
 ) -> Iterator[Remark]:
-    """The warnings that a command prints when its wait ends. ``detailed`` has some as notes."""
+    """Yield the warnings about a service that the CLI prints after waiting for it to converge."""
     for task in status.remarks:
         yield Remark(_host(task, view), task.status.err)
     if not detailed and (warning := evidence_warning(service.update_status)):
@@ -85,7 +85,7 @@ def _remarks(
 def _reasons(
     reasons: Iterable[SlotProblem], view: StoreView, *, detailed: bool
 ) -> Iterator[SlotReport | None]:
-    """Report slot problems. Unmet requirements are computed once for each version and node."""
+    """Yield a report for each replica with a problem; ``detailed`` adds why no node fits."""
     shortages: dict[tuple[int, str], tuple[str, ...]] = {}
     for reason in reasons:
         key = reason.task.spec_version, reason.task.node_id

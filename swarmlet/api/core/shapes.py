@@ -1,4 +1,4 @@
-"""Model objects as the Engine API's JSON. What Go's encoder leaves out when empty is left out."""
+"""Converts model objects to the Engine API's JSON, omitting the empty fields that Docker omits."""
 
 import base64
 import datetime as dt
@@ -389,7 +389,7 @@ class TaskSerializer:
 
 
 def _swarm_network(network: Network) -> Json:
-    """A network as tasks show it: swarmkit's object, not the Engine API's."""
+    """The JSON of a network inside a task, which has swarmkit's field names."""
     spec = network.spec
     # The field names differ from the Engine API's, and there are fewer.
     config = {
@@ -552,9 +552,10 @@ def strip_client_defaults(spec: ServiceSpec) -> ServiceSpec:
 
 
 def keep_unchanged_parts(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
-    """A spec with the stored form of each part that clients see as unchanged.
+    """Keep the stored endpoint spec and task template if the new ones have the same JSON.
 
-    Clients send back the empty parts that they were shown. As a change, those would rerun a job.
+    Clients send back the empty objects that the API adds. Stored as a change, they would rerun
+    jobs.
     """
     new, old = service_spec_to_json(spec), service_spec_to_json(stored)
     if new["EndpointSpec"] == old["EndpointSpec"]:

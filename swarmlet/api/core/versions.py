@@ -1,4 +1,4 @@
-"""API versions: which are offered and used, and what clients of older ones cannot express."""
+"""Negotiates the API version, and preserves spec fields that older clients cannot send."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -70,7 +70,7 @@ def check_version(requested: ApiVersion | None) -> ApiVersion:
 async def require_supported(
     engine: EngineHttpClient, client: ApiVersion, features: Iterable[versions.ApiFeature]
 ) -> None:
-    """Raise InvalidInput for features of the client's version that the engine would ignore."""
+    """Raise InvalidInput if a request uses API features that the engine is too old to support."""
     if unsupported := versions.unsupported_features(
         features, client, (await engine.versions()).newest
     ):
@@ -115,9 +115,9 @@ _fields: Final = cache(structs.fields)
 
 
 def with_newer_fields(requested: _S, stored: _S, body: Json, version: ApiVersion) -> _S:
-    """A requested spec with the stored values of the fields that the client's version lacks.
+    """Copy into an updated spec the stored fields that the client's API version does not have.
 
-    ``body`` is the raw request. A part that only one of the specs has stays as requested.
+    ``body`` is the raw request. Nested objects are merged only if both specs have them.
     """
     if not isinstance(body, dict) or version >= _ALL_FIELDS:
         return requested

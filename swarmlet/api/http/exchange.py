@@ -163,7 +163,7 @@ def response_head(status: int, headers: RawHeaders) -> h11.Response:
 
 
 def final_response_head(status: int, headers: RawHeaders, length: int) -> bytes:
-    """Serialise the head of a connection's last response; b"" if that must be left to h11."""
+    """Serialise a ``Connection: close`` response head without h11; b"" if the head is unusual."""
     is_plain = all(_PLAIN_NAME.fullmatch(k) and _PLAIN_VALUE.fullmatch(v) for k, v in headers)
     if status in _BODILESS or not is_plain:
         return b""

@@ -146,10 +146,10 @@ class HttpServer:
         connection: Callable[[trio.SocketStream], Awaitable[None]],
         connections: trio.Nursery,
     ) -> NoReturn:
-        """Start a task for each connection.
+        """Accept connections, and start a task for each.
 
-        :func:`trio.serve_listeners` does so too, but closes each one again by force, which costs a
-        tenth of what a small request does.
+        :func:`trio.serve_listeners` is not used: its extra close of each connection makes a small
+        request 10 % slower.
         """
         warned = False
         while True:

@@ -111,10 +111,10 @@ class _Relay:
                 relay_scope.cancel()
 
     async def _on_client_eof(self, relay_scope: trio.CancelScope) -> None:
-        """Handle the client's EOF: abort a GET or HEAD, else pass the half-close on.
+        """Handle the client's EOF: abort a GET or HEAD, else pass the half-close to the engine.
 
-        The client may still be reading. The engine then behaves as for its own clients: it ends a
-        wait for a container, for example, but not a stop.
+        The client may still be reading, so the engine decides: it aborts ``docker wait``, for
+        example, but completes ``docker stop``.
         """
         if self._exchange.request.method not in {"GET", "HEAD"}:
             await self._connection.send_eof()

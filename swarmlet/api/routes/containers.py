@@ -283,7 +283,7 @@ async def disconnect_container(call: ApiCall) -> ApiResponse | None:
 
 
 def _is_leaving(call: ApiCall, labels: Mapping[str, str]) -> bool:
-    """Whether a task's service was removed, so that it leaves its networks as soon as it stops."""
+    """Whether the service of the task container with these labels was removed."""
     try:
         return call.backend.view().service(labels.get(SERVICE_LABEL, "")) is None
     except (NotASwarmManager, Unavailable):

@@ -57,7 +57,7 @@ def with_changed_networks(
 
 
 def _resolve_targets(view: StoreView, attachments: NetworkAttachments) -> NetworkAttachments:
-    """Attachments with the names of cluster networks replaced by their IDs."""
+    """Replace the names of cluster networks by their IDs in a service's network attachments."""
     pairs = ((attachment, find_network(view, attachment.target)) for attachment in attachments)
     return tuple(
         replace(attachment, target=network.id) if network else attachment

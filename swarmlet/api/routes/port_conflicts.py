@@ -40,7 +40,7 @@ async def check_rollback(backend: Backend, spec: ServiceSpec, old: Service | Non
 
 
 def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
-    """The ports that ``spec`` publishes at an address where the ``old`` service does not."""
+    """The ports that an update newly publishes, or publishes on additional host addresses."""
     ports = set(ingress_ports(spec.ports))
     if old is None:
         return ports

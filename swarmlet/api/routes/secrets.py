@@ -119,9 +119,9 @@ class FileObjectRoutes(Generic[_F]):
 
 
 def _require_no_kept_task(view: StoreView, stored: Secret | Config) -> None:
-    """Refuse to remove a file that running tasks use although their service names another.
+    """Refuse to remove a secret or config that tasks still mount, though their service does not.
 
-    A deployment keeps a task whose file was replaced by an identical one under another name.
+    This happens when a deployment renames a secret without changing its data: the tasks are kept.
     """
     for service in view.services():
         container, status = service.spec.task_template.container, service.update_status

@@ -58,7 +58,7 @@ async def check_image(
 async def _pin_without_registry(
     call: ApiCall, spec: ServiceSpec, before: str, cached_digest: str
 ) -> tuple[ServiceSpec, list[str]]:
-    """Pin a tag to its current or cached digest if the registry fails: the cache needs a digest."""
+    """If the registry fails, pin an image tag to the service's current digest or a cached one."""
     image = spec.template.container.image
     reference, current = ImageReference.parse(image), ImageReference.parse(before)
     keeps_digest = bool(current.digest) and current._replace(digest="") == reference

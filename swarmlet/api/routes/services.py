@@ -85,7 +85,7 @@ def _list_entries(
 
 
 def _list_entry(service: Service, view: StoreView) -> bytes:
-    """A service's encoded list entry, cached per service: networks never change their subnets."""
+    """A service's encoded JSON for ``GET /services``, cached until the service changes."""
     encoded = _LIST_CACHE.get(service)
     if encoded is None:
         encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.service_to_json(service, view))
@@ -110,7 +110,7 @@ async def inspect_service(call: ApiCall) -> ApiResponse:
 
 
 async def _live_notes(call: ApiCall, service: Service) -> tuple[tuple[str, str], ...]:
-    """The notes for ``service why`` that need more than the replicated state."""
+    """The lines of ``service why`` about volume risks, and those from optional features."""
     risks = list(service_risks(call.backend.view(), service, call.backend.now()))
     return (*(("volume", line) for line in risks), *await call.backend.service_notes(service))
 
@@ -223,7 +223,7 @@ async def _write(
 
 
 def _rollback_target(view: StoreView, service: Service, to: str) -> tuple[str, ServiceSpec | None]:
-    """The reason to record for a rollback, and its spec; None stands for the previous spec."""
+    """The history message and the target spec of a rollback; None means the previous spec."""
     if to == _PREVIOUS:
         return MANUAL_ROLLBACK, None
     spec = service_history.spec_at_version(view, service, int(to))
@@ -231,7 +231,7 @@ def _rollback_target(view: StoreView, service: Service, to: str) -> tuple[str, S
 
 
 def _changed_volumes(service: Service, new: ServiceSpec) -> list[str]:
-    """Warnings about changed volumes, also against the previous spec if tasks still run it."""
+    """Warnings about volumes that differ between the new spec and the specs that tasks run."""
     in_use = [service.spec]
     if service.previous_spec and (in_progress(service) or is_paused(service)):
         in_use.append(service.previous_spec)

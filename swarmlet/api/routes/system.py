@@ -125,7 +125,7 @@ _MAX_LABEL_WARNINGS: Final = 20
 
 
 def _ignored_labels(view: StoreView) -> Iterator[str]:
-    """Warnings about ineffective labels on objects whose write routes cannot return warnings."""
+    """Warnings for ``/info`` about ineffective labels of the cluster, nodes, networks etc."""
     owners = chain(
         [("the cluster", view.cluster.spec.labels, Place.CLUSTER)] if view.cluster else [],
         ((f"node {node.hostname}", node.spec.labels, Place.NODE) for node in view.nodes()),
@@ -139,7 +139,7 @@ def _ignored_labels(view: StoreView) -> Iterator[str]:
 
 
 def manager_view(call: ApiCall) -> StoreView | None:
-    """The replica, None on a node that is no manager."""
+    """This manager's copy of the cluster state; None on a node that is no manager."""
     try:
         return call.backend.view()
     except Unavailable:

@@ -1,4 +1,4 @@
-"""The routes of the core. Features bring their own, and all other requests go to the engine."""
+"""The table of built-in API routes. Features add routes; unmatched requests go to the engine."""
 
 from typing import Final
 

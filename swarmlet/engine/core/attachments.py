@@ -157,7 +157,7 @@ def requested_dns(body: Mapping[str, Json]) -> tuple[str, ...]:
 
 
 def required_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> str:
-    """Why a container-create body must be refused: the engine would ignore essential options.
+    """An error message if the engine is too old for essential options of a container create.
 
     Returns "" if there are none. ``api`` is the engine's API version, ``client`` the client's.
     """
@@ -196,7 +196,7 @@ def ignored_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersi
 
 
 def connect_features(config: Json) -> list[ApiFeature]:
-    """The newer API features in a request to connect a network, whose response cannot warn.
+    """The features in a ``network connect`` request that need a newer API version.
 
     A MAC address is not included: clients have sent one since API 1.25, and engines accept it.
     """
@@ -236,9 +236,9 @@ def create_body(
 ) -> tuple[Json, dict[str, Json]]:
     """Rewrite a container-create body so that the container joins the cluster's networks.
 
-    Returns the body, and by name the ``EndpointConfig`` of each network to connect afterwards:
-    engines before API 1.44 accept only one in a create. ``names`` maps each network reference in
-    the body to the engine's name; ``endpoints`` has those of the cluster, by the engine's name.
+    Returns the body, and the ``EndpointConfig`` of each further network to connect afterwards:
+    engines before API 1.44 accept only one in a create. ``names`` maps the body's network
+    references to the engine's network names, and ``endpoints`` maps those to overlay addresses.
     """
     requested = _endpoints(body)
     configs = {
@@ -265,7 +265,7 @@ def create_body(
 
 
 def before_1_44(body: Mapping[str, Json]) -> tuple[Json, dict[str, Json]]:
-    """Split a create body for an engine before API 1.44, like :func:`create_body` does.
+    """Keep one network in a create body, as API < 1.44 needs; return the others separately.
 
     This is for local networks only. The first network's MAC address moves to the container.
     """

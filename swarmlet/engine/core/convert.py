@@ -210,7 +210,7 @@ def _network_mode(spec: TaskSpec) -> str | None:
 def _present(body: Json) -> Json:
     """Drop the zero values from a request body, except for ``Cmd`` and ``StopTimeout``.
 
-    An empty Cmd keeps the image's Cmd from following a new entry point; a timeout of 0 is valid.
+    An empty Cmd overrides the image's arguments, and a timeout of 0 is valid.
     """
     keep_if_empty = ("Cmd", "StopTimeout")
     return {k: v for k, v in body.items() if v not in (0, "", None, [], {}) or k in keep_if_empty}
@@ -545,7 +545,7 @@ def _offset(text: str) -> int:
 
 
 def task_id_of(summary: Mapping[str, Any]) -> str:
-    """The task of one entry of ``GET /containers/json``, "" when it is not swarmlet's."""
+    """The task ID of an entry of ``GET /containers/json``; "" if the container is not a task."""
     return str((summary.get("Labels") or {}).get(TASK_LABEL, ""))
 
 

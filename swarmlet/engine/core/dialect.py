@@ -195,7 +195,7 @@ class PodmanDialect(EngineDialect):
         return _libpod_request("POST", "/networks/create", body=libpod_body)
 
     def normalize_network(self, details: Json) -> Json:
-        """Convert a libpod network to Docker's form. A managed one, not ours, gets no bridge."""
+        """Convert a libpod network to Docker's form, with a bridge name only if it is unmanaged."""
         options = details.get("options") or {}
         unmanaged = options.get("mode") == "unmanaged"
         return {

@@ -1,4 +1,4 @@
-"""An overlay network as the engine sees it: a bridge whose packets our rules forward."""
+"""Builds and parses the engine's bridge networks that implement overlay networks on a node."""
 
 from typing import Any, Final, NamedTuple
 

@@ -81,7 +81,7 @@ class ApiFeature(NamedTuple):
 
 
 class _QueryOption(NamedTuple):
-    """A query parameter that needs a newer API; an empty ``word`` means the whole request."""
+    """A query parameter (``word``) that needs a newer API; "" if the endpoint itself is newer."""
 
     request: re.Pattern[str]
     word: str
