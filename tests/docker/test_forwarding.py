@@ -135,7 +135,7 @@ def records() -> ForwardingTables:
     )
 
 
-def test_real_containers_are_balanced_published_and_isolated(node):
+def test_forwarding_rules_balance_publish_and_isolate_real_containers(node):
     """Clearing the forwarder afterwards restores the host's network state."""
     assert "-P FORWARD DROP" in node.run("iptables", "-S", "FORWARD")
     before = node.state()

@@ -69,7 +69,7 @@ def restart(cluster: Cluster, host: str) -> None:
     assert swarm(cluster, host)["LocalNodeState"] == "locked"
 
 
-def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster):
+def test_a_locked_manager_does_not_manage_the_cluster_until_it_is_unlocked(cluster):
     """Its containers keep running and get replacements meanwhile. A wrong key is refused."""
     cluster.docker("m1", "swarm", "update", "--cert-expiry=2h")
     unlock_key = lock(cluster, on=True)
@@ -105,7 +105,7 @@ def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster):
     cluster.remove("web")
 
 
-def test_a_manager_that_was_off_while_the_key_was_rotated_still_has_the_old_one(cluster):
+def test_a_manager_that_missed_an_unlock_key_rotation_is_unlocked_with_the_old_key(cluster):
     old = lock(cluster, on=True)
     cluster.playground.kill("m3")
     cluster.wait_leader(other_than="m3")

@@ -86,7 +86,7 @@ def test_a_blue_green_rollback_returns_to_the_same_container(web):
     assert (visit(web), web.started("web")) == ({"1": 20}, before)
 
 
-def test_a_step_waits_while_the_only_client_keeps_its_connection_to_the_old_version(web):
+def test_a_canary_step_waits_until_a_client_has_connected_to_the_new_version(web):
     with socket.create_connection((web.address("m1"), 8080)):
         release(web, "50%:1s,100%", "--detach")
         eventually(

@@ -96,7 +96,7 @@ class Mishaps:
 
 
 @pytest.mark.timeout(900 * ROUNDS)
-def test_no_acknowledged_row_is_lost_without_a_message(hosts, tmp_path, monkeypatch):
+def test_a_database_loses_committed_rows_only_if_the_loss_is_reported(hosts, tmp_path, monkeypatch):
     db, rng = database.deploy(hosts, tmp_path, monkeypatch), Random(SEED)
     settings = ("--volume-copy-every=4s", "--volume-failover-after=1s", "--backup-verify=false")
     db.cli("service", "update", "--constraint-add=node.role==worker", *settings, "app_db")

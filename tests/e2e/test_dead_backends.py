@@ -55,7 +55,7 @@ def all_answered(cluster: Cluster, entry: str) -> bool:
     return all(answer_of(*place) for _ in range(ROW))
 
 
-def test_tasks_whose_engine_stops_get_no_clients(cluster):
+def test_no_connections_are_routed_to_tasks_whose_engine_has_stopped(cluster):
     """The tasks are not replaced, since the engine may be back soon."""
     pid = cluster.playground.host("w2").engine_pid
     assert pid
@@ -73,7 +73,7 @@ def test_tasks_whose_engine_stops_get_no_clients(cluster):
     assert not [failure for failure in visitor.failures if "timed out" in failure]
 
 
-def test_without_managers_dead_hosts_get_no_clients(cluster):
+def test_no_connections_are_routed_to_dead_hosts_even_without_a_manager(cluster):
     """No manager can report the failure, so the forwarding node detects it itself."""
     cluster.playground.kill("m1", "w2")
     eventually(lambda: all_answered(cluster, "w1"), "w1 sends nobody to m1 and w2")

@@ -75,7 +75,7 @@ def test_a_worker_reports_only_its_engines_events(cluster):
     assert not [event for event in events if event.startswith(("service", "network create"))]
 
 
-def test_prunes_leave_what_the_cluster_uses(cluster):
+def test_docker_prune_keeps_the_networks_volumes_and_tasks_of_services(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "net")
     here = "--constraint=node.hostname==m1"
     cluster.create("web", "--network=net", "--mount=source=data,target=/data", here)

@@ -128,7 +128,7 @@ def alive_manager(cluster: Cluster) -> str:
     return next(h.name for h in cluster.playground.status() if h.state == "running")
 
 
-def test_a_worker_that_loses_power_is_replaced_and_comes_back_empty(cluster):
+def test_tasks_of_a_worker_that_loses_power_move_and_do_not_restart_when_it_boots(cluster):
     cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     cluster.playground.kill("w1")
@@ -430,7 +430,7 @@ def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster):
     one_in_each_slot(cluster, "web", 5)
 
 
-def test_the_dashboard_outlives_leader_quorum_and_daemon(cluster):
+def test_the_dashboard_recovers_from_a_lost_leader_a_lost_quorum_and_a_daemon_restart(cluster):
     """The dashboard shows the last known state with a warning, and recovers by itself."""
     leader = cluster.wait_leader()
     watched, other = cluster.other_managers(leader)

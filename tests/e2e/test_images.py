@@ -111,7 +111,9 @@ def test_a_multi_platform_image_gives_each_engine_its_platform(cluster, tmp_path
     assert run_on(cluster, "w2", "unpinned", "team/multi:2", "--no-resolve-image") == "native"
 
 
-def test_the_cache_outlives_a_registry_and_takes_no_private_image(cluster, tmp_path, monkeypatch):
+def test_the_image_cache_works_while_the_registry_is_down_and_skips_private_images(
+    cluster, tmp_path, monkeypatch
+):
     gateway = cluster.playground.record.gateway
     with (
         registry.running(gateway, tmp_path) as public,

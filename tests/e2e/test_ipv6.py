@@ -69,7 +69,7 @@ def wait_served(address):
     return [eventually(partial(ask, address, kind), f"{address} answers") for kind in KINDS]
 
 
-def test_clients_are_served_at_every_address_and_without_the_daemon(cluster):
+def test_published_ports_work_on_every_ipv6_address_even_while_the_daemon_is_down(cluster):
     assert not cluster.processes("m1", RELAY)
     create(cluster, "--constraint=node.hostname==w1")
     first, second = ipv6_address(cluster.address("m1")), ipv6_address(cluster.address("m1")) + "77"
@@ -123,7 +123,7 @@ def test_ipv6_clients_are_sticky_by_address_and_publish_limits_apply(cluster):
     wait_served(cluster.address("m1"))
 
 
-def test_the_relay_cannot_reach_a_program_of_the_host(cluster):
+def test_the_ipv6_relay_cannot_connect_to_a_program_that_listens_on_the_host(cluster):
     """The relay may try to connect for a moment after a port was removed."""
     probe = f"""
 import socket

@@ -153,7 +153,7 @@ def use(hosts: Cluster, count: int) -> None:
 
 
 @pytest.mark.parametrize("bridge_nf", ["0", "1"])
-def test_a_worker_and_the_last_manager_leave_nothing(hosts, defer, bridge_nf):
+def test_leaving_the_cluster_restores_the_hosts_of_workers_and_managers(hosts, defer, bridge_nf):
     """The nodes have tasks and networks up to the moment at which they leave."""
     for host in hosts.hosts:
         key = f"net.bridge.bridge-nf-call-iptables={bridge_nf}"

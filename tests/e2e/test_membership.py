@@ -270,7 +270,7 @@ def test_a_demoted_leader_hands_over(cluster):
     eventually(lambda: len(cluster.nodes(leader)) == 5, "it answers")
 
 
-def test_all_managers_may_get_other_addresses_at_once(cluster):
+def test_the_cluster_recovers_when_all_managers_change_their_ip_addresses_at_once(cluster):
     """Only the workers keep their addresses, so the managers find each other through them."""
     for host in cluster.managers:
         cluster.playground.renumber(host)
@@ -374,7 +374,9 @@ def test_a_manager_removed_while_off_detects_its_removal_when_it_boots(cluster):
     cluster.remove("web")
 
 
-def test_a_manager_on_an_old_copy_of_its_disk_stops_until_demoted_and_promoted(cluster, tmp_path):
+def test_a_manager_restored_from_an_old_disk_stops_until_it_is_demoted_and_promoted(
+    cluster, tmp_path
+):
     """The other managers rely on entries that it acknowledged after the copy was made."""
     leader = cluster.wait_leader()
     old = next(host for host in ("m3", "m2") if host != leader)

@@ -213,7 +213,9 @@ def test_stock_stack_deploy_makes_networks_and_changes_nothing_the_second_time(c
     assert len(tasks) == 2
 
 
-def test_our_stack_deploy_agrees_with_the_stock_one(cluster, compose):
+def test_swarmlet_stack_deploy_keeps_the_networks_that_docker_stack_deploy_created(
+    cluster, compose
+):
     """A stack that docker deployed is unchanged for swarmlet, whose rm removes its networks."""
     cluster.docker("m1", "stack", "deploy", "--resolve-image=never", "-c", compose, "shop")
     before = {n["Name"]: n["Id"] for n in overlays(cluster)}

@@ -20,7 +20,7 @@ def container_ids(cluster: Cluster, host: str, service: str) -> set[str]:
     return {container["Id"] for container in cluster.containers_on(host, service)}
 
 
-def test_the_only_manager_stops_on_an_old_copy_of_its_disk_until_it_is_forced(hosts, tmp_path):
+def test_a_sole_manager_restored_from_an_old_disk_stops_until_force_new_cluster(hosts, tmp_path):
     """The worker has seen a later state, so its containers stay until an operator decides."""
     cluster, on_worker = hosts, "--constraint=node.role==worker"
     directory = cluster.playground.layout.host("m1").state_dir
@@ -53,7 +53,7 @@ def test_the_only_manager_stops_on_an_old_copy_of_its_disk_until_it_is_forced(ho
     cluster.remove("early")
 
 
-def test_a_raft_log_set_aside_at_demotion_restores_a_cluster_with_its_secret(hosts):
+def test_a_cluster_and_its_secret_can_be_restored_from_a_demoted_managers_raft_log(hosts):
     """The only other manager is lost after the demotion. This test leaves the cluster broken."""
     cluster = hosts
     directory = cluster.playground.layout.host("w1").state_dir

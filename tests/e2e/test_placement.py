@@ -50,7 +50,7 @@ def test_rebalance_settings_survive_docker_swarm_update_and_move_tasks(cluster, 
     eventually(lambda: cluster.places("web") == {"w1": 2}, "both tasks run on the fast node")
 
 
-def test_a_task_preempts_another_with_an_event(cluster):
+def test_a_high_priority_task_preempts_a_low_priority_one_and_emits_an_event(cluster):
     cpus = cluster.nodes()["w1"]["Description"]["Resources"]["NanoCPUs"] // 10**9
     whole_node = (f"--reserve-cpu={cpus}", "--constraint=node.hostname==w1")
     cluster.create("batch", *whole_node)

@@ -440,7 +440,9 @@ def test_concurrent_playgrounds_are_independent_and_leave_nothing(capable, defer
     assert traces(sites[1]) == {}
 
 
-def test_down_needs_no_state_file_and_may_be_repeated(make_playground):
+def test_destroying_a_playground_works_with_a_damaged_state_file_and_can_be_repeated(
+    make_playground,
+):
     playground = make_playground(managers=1, workers=0, options=ENGINES_ONLY)
     site = playground.layout
     site.state_file.write_text("not json")

@@ -54,7 +54,7 @@ def test_a_worker_behind_nat_serves_and_is_reached_by_managers(site):
     assert "through its tunnel" in site.swarmlet("w2", "doctor", "--only", "advertised").stdout
 
 
-def test_a_blocked_vxlan_port_is_reported_and_avoided_and_encryption_bypasses_it(site):
+def test_a_node_with_a_blocked_vxlan_port_is_avoided_until_encryption_is_turned_on(site):
     iptables(site, "w1", "-I INPUT -i eth0 -p udp --dport 4789 -j DROP")
     eventually(lambda: "cannot reach w1" in site.swarmlet("m1", "node", "ls").stdout, "it is named")
     eventually(partial(is_served_by, site, "m1", {"m1", "w2"}), "w1 is avoided")

@@ -69,7 +69,7 @@ def test_a_run_that_hangs_blocks_the_next_until_it_is_stopped(cluster):
     assert cluster.containers("hang") == []
 
 
-def test_a_stack_for_swarm_cronjob_runs_each_due_time_once_over_a_lost_leader(cluster):
+def test_a_job_with_swarm_cronjob_labels_never_runs_twice_across_a_leader_change(cluster):
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", "-", "old")
     cluster.docker("m1", *deploy, stdin=CRONJOB_STACK)
     leader = cluster.wait_leader()
@@ -94,7 +94,7 @@ def test_a_stack_for_swarm_cronjob_runs_each_due_time_once_over_a_lost_leader(cl
         assert bool(job["NextRun"]) == has_next_run
 
 
-def test_a_new_cluster_supports_schedules_without_raising_its_format(cluster):
+def test_a_new_cluster_needs_no_upgrade_of_its_state_format(cluster):
     assert not any("format-raised" in cluster.log(host) for host in cluster.managers)
 
 

@@ -103,7 +103,9 @@ def spec_versions(cluster: Cluster) -> dict[str, int]:
         ("   x: [\n", ""),
     ],
 )
-def test_a_bad_file_deploys_nothing_and_says_where(cluster, file, wrong, expected):
+def test_an_invalid_stack_file_deploys_nothing_and_the_error_names_the_line(
+    cluster, file, wrong, expected
+):
     file.write_text(f"services:\n  good:\n    image: busybox:lab\n  bad:\n    image: b\n{wrong}")
     status, output = deploy(cluster, file, check=False)
     assert status == 8, output
@@ -186,7 +188,7 @@ def test_the_observability_example_finds_the_agents_of_all_nodes(examples):
     assert sorted(line.split()[0] for line in shown) == sorted(examples.hosts)
 
 
-def test_examples_deployed_again_replace_no_task_and_run_their_jobs(examples):
+def test_redeploying_the_example_stacks_reruns_their_jobs_and_replaces_no_other_task(examples):
     def tasks() -> set[str]:
         listed = examples.client("m1").get("/tasks")
         return {task["ID"] for task in listed if "JobIteration" not in task}

@@ -159,7 +159,7 @@ def test_a_manual_rollback_restores_the_previous_spec(cluster, words):
     assert environment(cluster) == [True] * 2
 
 
-def test_force_replaces_every_task(cluster):
+def test_service_update_with_force_replaces_every_task(cluster):
     before = deployed(cluster, 3, "--update-monitor=1s")
     cluster.docker("m1", "service", "update", "-d", "--label-add=a=b", "web")
     assert status(cluster) == {}
@@ -184,7 +184,7 @@ def test_an_update_whose_task_fits_no_node_reports_the_reason(cluster):
     cluster.wait_running("web", 2)
 
 
-def test_an_update_survives_its_leader(cluster):
+def test_a_rolling_update_continues_after_the_leader_is_killed(cluster):
     """The leader is killed twice during the update, which still stops one task at a time."""
     before = deployed(cluster, 6, "--update-monitor=1s", "--constraint=node.role==worker")
     cluster.docker("m1", "service", "update", "-d", "--env-add=COLOUR=blue", "web")

@@ -58,7 +58,9 @@ async def file(tmp_path):
     return path
 
 
-async def test_an_agent_sends_its_last_leaders_position_after_a_restart(file, autojump_clock):
+async def test_a_restarted_agent_sends_the_last_leader_epoch_and_index_in_its_hello(
+    file, autojump_clock
+):
     async with agent(file) as (session, manager, hello):
         assert hello.position == POSITION
         await answer(manager, welcome(LATER))
@@ -73,7 +75,7 @@ async def test_an_agent_sends_its_last_leaders_position_after_a_restart(file, au
         pytest.param(SessionRefused(code=OlderLeader.code, message="", compared=True), id="older"),
     ],
 )
-async def test_a_manager_that_does_not_confirm_the_position_is_not_obeyed(
+async def test_an_agent_rejects_a_manager_that_may_have_an_outdated_state(
     file, message, autojump_clock
 ):
     async with agent(file) as (session, manager, _):
@@ -83,7 +85,7 @@ async def test_a_manager_that_does_not_confirm_the_position_is_not_obeyed(
     assert LastLeader(file).position == POSITION
 
 
-async def test_a_node_accepts_its_removal_if_the_manager_compared_the_position(
+async def test_a_node_accepts_its_removal_from_a_manager_whose_state_is_current(
     file, autojump_clock
 ):
     with pytest.RaisesGroup(NodeRemoved, flatten_subgroups=True):
@@ -93,7 +95,7 @@ async def test_a_node_accepts_its_removal_if_the_manager_compared_the_position(
             )
 
 
-async def test_a_manager_of_an_older_version_is_obeyed_until_there_is_an_epoch(
+async def test_a_manager_of_an_older_version_is_accepted_until_a_leader_has_sent_an_epoch(
     tmp_path, autojump_clock
 ):
     async with agent(tmp_path / "leader.json") as (_, manager, _):
@@ -103,7 +105,9 @@ async def test_a_manager_of_an_older_version_is_obeyed_until_there_is_an_epoch(
         assert session.manager == MANAGER.addr
 
 
-async def test_only_a_position_that_comes_with_assignments_is_saved_at_once(file, autojump_clock):
+async def test_the_leaders_state_index_is_saved_at_once_only_if_it_comes_with_assignments(
+    file, autojump_clock
+):
     async with agent(file) as (_, manager, _):
         await answer(manager, welcome(LATER))
         await answer(manager, PositionUpdate(position=LeaderPosition(epoch="e2", index=13)))
@@ -113,7 +117,7 @@ async def test_only_a_position_that_comes_with_assignments_is_saved_at_once(file
         assert LastLeader(file).position == ordered
 
 
-async def test_a_position_is_written_when_a_full_disk_has_room_again(
+async def test_the_leaders_state_index_is_saved_once_a_full_disk_has_room_again(
     file, monkeypatch, nursery, autojump_clock
 ):
     def full(*_: object) -> None:

@@ -194,7 +194,9 @@ async def test_totals_are_of_the_newest_task_of_a_slot(bench):
     assert {name: counted.cpu for name, counted in totals.items()} == {"web.1": SECOND}
 
 
-async def test_the_leader_gets_fresh_figures_of_tasks_that_ran_a_whole_step(bench, mock_clock):
+async def test_usage_sent_to_the_leader_omits_just_started_tasks_and_outdated_samples(
+    bench, mock_clock
+):
     bench.tasks = [running("t1", "s1", 1), running("t2", "s2", 2)]
     for cpu, new in ((0, []), (5, [running("t3", "s1", 3)])):
         bench.tasks += new

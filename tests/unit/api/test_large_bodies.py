@@ -18,7 +18,7 @@ ENV = [f"K{number}=value" for number in range(MANY)]
 
 
 @pytest.mark.parametrize(("env", "is_paced"), [(ENV, True), (ENV[:10], False)])
-async def test_only_a_large_body_waits_for_time_slices(api, env, is_paced):
+async def test_only_a_large_request_body_is_parsed_in_time_slices(api, env, is_paced):
     with (
         patch.object(handler, "run_step", wraps=pacing.run_step) as call,
         patch.object(bodies, "parse", wraps=bodies.parse) as parse,
@@ -39,7 +39,7 @@ async def test_the_history_of_a_large_spec_has_each_difference(api):
     assert (env_change["Before"], env_change["After"]) == (["A=1"], ENV[1:])
 
 
-def test_null_among_strings_is_an_empty_one():
+def test_null_in_a_string_list_or_map_becomes_an_empty_string():
     container = bodies.convert({"Args": ["a", None], "Labels": {"a": None}}, ContainerSpec)
     assert (container.args, container.labels) == (("a", ""), {"a": ""})
 
@@ -52,7 +52,7 @@ def test_an_unpaired_surrogate_in_a_string_is_refused(body):
         bodies.convert(body, ContainerSpec)
 
 
-def test_only_some_of_many_unknown_labels_get_a_suggestion():
+def test_spelling_suggestions_for_unknown_labels_are_limited_in_number():
     labels = {f"swarmlet.schedule{number}": "" for number in range(100)}
     reasons = [reason for _, reason in label_places.service_warnings(ServiceSpec(labels=labels))]
     assert len(reasons) == len(labels)

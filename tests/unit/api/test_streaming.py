@@ -62,7 +62,9 @@ async def begin_list(api: Api, nursery: trio.Nursery) -> Client:
     return client
 
 
-async def test_a_list_shows_the_tasks_of_one_moment(api, backend, monkeypatch):
+async def test_a_streamed_task_list_is_not_affected_by_deletions_during_the_response(
+    api, backend, monkeypatch
+):
     monkeypatch.setattr(streaming, "CHUNK_BYTES", 100)
     store, body = backend.store, b""
     before = [

@@ -37,7 +37,9 @@ def monkey_after(kind, host, *, ago=0.0, spared=()):
         ("[error    ] handler-failed", "fill-disk", "m1", 0, 1),
     ],
 )
-def test_only_the_matching_fault_excuses_an_error_in_a_log(line, kind, host, ago, count):
+def test_the_audit_accepts_a_logged_error_only_after_a_fault_that_explains_it(
+    line, kind, host, ago, count
+):
     log = f"{dt.datetime.now(dt.UTC):%Y-%m-%dT%H:%M:%S.%f}Z {line}"
     assert len(audit.fatal({"m1": log}, monkey_after(kind, host, ago=ago))) == count
 
@@ -46,7 +48,9 @@ def test_only_the_matching_fault_excuses_an_error_in_a_log(line, kind, host, ago
     ("version", "event", "count"),
     [(__version__, "handler-failed", 1), ("0.2.0", "handler-failed", 0), ("0.2.0", "fatal", 1)],
 )
-def test_only_an_earlier_release_may_fail_a_request(version, event, count):
+def test_the_audit_tolerates_a_crashed_request_only_in_an_older_swarmlet_version(
+    version, event, count
+):
     now = f"{dt.datetime.now(dt.UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
     log = (
         f"{now} [info     ] starting   version=0.1.0\n"
@@ -65,7 +69,9 @@ def task(ident, state, version):
 
 
 @pytest.mark.parametrize(("stays", "stops", "count"), [("old", "new", 0), ("new", "old", 1)])
-def test_the_audit_lets_only_the_replacement_task_stop_after_a_freeze(stays, stops, count):
+def test_after_a_node_freeze_the_audit_allows_stopping_the_new_task_but_not_the_old(
+    stays, stops, count
+):
     monkey, history = monkey_after("freeze", "w1", ago=30, spared=["old", "new"]), {}
     note_tasks(history, [task("old", "running", 1)], time.monotonic() - 60)
     note_tasks(history, [task("new", "running", 2)], time.monotonic() - 30)

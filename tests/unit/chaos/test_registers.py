@@ -92,7 +92,7 @@ def test_a_stale_read_is_a_violation_unless_it_is_marked_stale(clients, store, h
     assert len(violations(clients.history)) == count
 
 
-def test_a_register_that_vanished_is_a_violation(clients, store):
+def test_the_linearizability_check_fails_if_a_stored_key_disappears(clients, store):
     store.objects.clear()
     clients.read(store.client, KEY)
     assert violations(clients.history)
@@ -124,7 +124,7 @@ def test_reading_a_refused_write_is_a_violation(clients, store, code, message, c
     assert len(violations(clients.history)) == count
 
 
-def test_the_violation_report_ends_at_the_first_wrong_read_despite_unanswered_writes():
+def test_a_linearizability_report_ends_at_the_first_wrong_read():
     unanswered = [Op(KEY, "write", 100 + number, 1.5) for number in range(200)]
     wrong = Op(KEY, "read", 0, 4, 5, result=0)
     history = [

@@ -57,7 +57,7 @@ def test_memory_and_descriptors_of_a_process_are_measured():
     assert after[MEMORY] - before[MEMORY] > 32
 
 
-def test_disk_use_counts_all_files_except_the_filler(tmp_path):
+def test_disk_use_excludes_the_file_that_simulates_a_full_disk(tmp_path):
     (tmp_path / "raft").mkdir()
     for name in ("raft/wal", "node.json", FILLER):
         with (tmp_path / name).open("wb") as file:

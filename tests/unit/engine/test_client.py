@@ -200,7 +200,7 @@ async def test_network_and_container_calls_work_on_podman_as_on_docker(socket_pa
         assert podman.count("GET /version") == 0  # that takes seconds
 
 
-async def test_podmans_incarnation_is_the_boot_of_the_host(engine, fake):
+async def test_a_run_of_podman_is_identified_by_the_hosts_boot_and_not_by_its_process(engine, fake):
     """Docker's incarnation also names its process. One fake plays both engines."""
     of_docker = await engine.incarnation()
     fake.server = FakePodman.server

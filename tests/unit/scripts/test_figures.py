@@ -3,13 +3,13 @@
 from scripts.benchmarks.figures import Figure, at_least, at_most, number, table
 
 
-def test_a_target_bounds_the_median_not_each_value():
+def test_a_benchmark_target_applies_to_the_median_not_to_each_value():
     """One slow trial of three does not miss a target of the median."""
     assert Figure("f", "s", (1.0, 1.4, 9.0), at_most(1.5)).verdict == "met"
     assert Figure("f", "s", (1.0, 1.6, 1.7), at_most(1.5)).verdict == "MISSED"
 
 
-def test_a_worst_bound_holds_for_every_value():
+def test_a_benchmarks_worst_case_limit_applies_to_every_value():
     """A single trial above the worst misses the target."""
     assert Figure("f", "s", (1.0, 1.4, 2.9), at_most(1.5, worst=3.0)).verdict == "met"
     assert Figure("f", "s", (1.0, 1.4, 3.1), at_most(1.5, worst=3.0)).verdict == "MISSED"

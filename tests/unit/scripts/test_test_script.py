@@ -64,7 +64,7 @@ def run_script(checkout: Path, *options: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_last_line_counts_tests_with_missing_requirements_over_all_runs(tmp_path):
+def test_the_test_script_ends_with_a_count_of_tests_skipped_for_missing_requirements(tmp_path):
     lines = run_script(tmp_path, "-n1")
     assert lines[0] == "install --test"
     assert lines[-1] == (
@@ -78,6 +78,6 @@ def test_a_quick_run_installs_only_python_packages(tmp_path):
     assert lines[-1] == "1 test was skipped for want of: traefik (1)"
 
 
-def test_tests_skipped_for_other_reasons_get_no_last_line(tmp_path):
+def test_the_test_script_prints_no_missing_requirements_for_other_skips(tmp_path):
     lines = run_script(tmp_path, "--quick", "-n0", "-k", "apply")
     assert " 1 skipped" in lines[-1]

@@ -82,7 +82,7 @@ def test_the_first_failure_and_the_recovery_are_reported_at_once():
     assert reported(*checked(*results)) == ["down", "", "again", ""]
 
 
-def test_an_output_that_always_changes_is_reported_rarely():
+def test_constantly_changing_health_check_output_is_reported_at_growing_intervals():
     results = (result(1, f"at {second}", second) for second in range(1, 1200))
     assert reported(*checked(*results)) == ["at 1", "at 11", "at 71", "at 371"]
 
@@ -128,7 +128,7 @@ def test_checks_of_an_earlier_process_do_not_count():
     ("health", "now", "seconds"),
     [("healthy", 11, 29.5), ("healthy", 41, 1), ("healthy", 9999, 30.5), ("starting", 11, 4.5)],
 )
-def test_a_container_is_inspected_when_its_next_check_should_have_ended(health, now, seconds):
+def test_a_container_is_inspected_when_its_next_health_check_result_is_due(health, now, seconds):
     container = replace(RUNNING, health=health, last_check=result(0, "", 10))
     assert check_report.seconds_to_next_result(container, Instant(now * SECOND)) == seconds
 

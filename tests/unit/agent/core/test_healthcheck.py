@@ -64,7 +64,7 @@ def test_containers_that_outlived_an_old_engine_are_found_unchecked(container):
         replace(CONTAINER, state="exited"),
     ],
 )
-def test_checked_new_or_stopped_containers_are_not_found_unchecked(container):
+def test_the_agent_takes_over_no_health_check_of_a_checked_new_or_stopped_container(container):
     assert unchecked_containers([container], ENGINE, OLD) == []
 
 
@@ -183,7 +183,7 @@ async def test_a_container_becomes_unhealthy_after_its_retries_and_recovers(auto
     assert engine.commands[0] == ("c1", ("true",))
 
 
-async def test_checks_in_a_pause_do_not_count(autojump_clock):
+async def test_health_checks_that_fail_while_a_container_is_paused_are_ignored(autojump_clock):
     assert await health_changes(FakeExecEngine(1, 1, 1), was_paused=lambda *_: True) == []
 
 
@@ -224,7 +224,9 @@ def frame(text: bytes) -> bytes:
         (EngineError("no curl", status=400), [], (-1, "no curl")),
     ],
 )
-async def test_the_result_of_a_check_is_kept(autojump_clock, code, output, expected):
+async def test_the_exit_code_and_output_of_the_last_health_check_are_stored(
+    autojump_clock, code, output, expected
+):
     engine = FakeExecEngine(code)
     engine.output = output
     checker = HealthChecker(engine, lambda _: None, clock=lambda: AFTER)

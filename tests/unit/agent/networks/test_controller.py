@@ -337,7 +337,7 @@ async def test_a_network_recreated_under_the_same_name_gets_a_new_bridge(node):
     assert node.engine_networks() == {"front": "net9"}
 
 
-async def test_a_network_may_have_the_addresses_of_one_that_was_removed(node):
+async def test_a_new_network_can_reuse_the_subnet_of_a_removed_network(node):
     node.send_records(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     other = replace(FRONT, id="net9", name="other")
@@ -453,7 +453,7 @@ async def test_no_container_starts_before_the_kernel_has_its_forwarding_rules(no
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
 
 
-async def test_halted_tasks_are_passed_to_the_forwarder(node):
+async def test_the_forwarder_is_told_which_tasks_have_no_process(node):
     """They survive updates from managers, and are not saved for the next boot."""
     node.send_records(FRONT)
     node.networking.set_halted(frozenset({"t1"}))

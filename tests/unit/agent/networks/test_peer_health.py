@@ -37,19 +37,19 @@ def silent_after(history: PeerProbeHistory, replies: str) -> str:
     return "".join("S" if history.record_round({2: reply == "+"}) else "." for reply in replies)
 
 
-def test_two_missed_rounds_make_a_peer_silent_and_two_answers_end_that():
+def test_a_peer_is_unreachable_after_two_missed_probes_and_recovers_after_two_replies():
     assert silent_after(PeerProbeHistory(), "+-+--+++") == "....SS.."
     assert silent_after(PeerProbeHistory(), "--") == ".S", "also one that never answered"
 
 
-def test_a_peer_that_relapses_must_answer_for_longer():
+def test_a_flapping_peer_needs_more_successful_probes_to_recover():
     history = PeerProbeHistory()
     assert silent_after(history, "--++--+++-++++") == ".SS..SSSSSSSS."
     silent_after(history, "+" * MAX_ANSWERS)
     assert silent_after(history, "--++") == ".SS."
 
 
-def test_a_peer_of_an_older_version_can_be_silent_only_if_it_has_answered_before():
+def test_a_peer_of_an_older_version_counts_as_unreachable_only_if_it_once_answered_probes():
     history = PeerProbeHistory()
     history.record_round({2: True, 3: None})
     history.record_round({2: None, 3: None})
@@ -128,7 +128,7 @@ def test_only_tunnels_that_both_ends_have_built_are_probed(tasks, probed):
     assert separate_tunnels(with_tasks(**tasks)) == probed
 
 
-def test_a_silent_tunnel_does_not_affect_plain_networks_or_last_backends():
+def test_a_dead_tunnel_disables_only_encrypted_backends_and_never_the_last_one():
     tables = with_tasks(web2="open", web3="open", api2="hidden", api3="hidden", db2="hidden")
     result = avoid_silent(tables, {tunnel_of(2)})
     assert [task.id for task in result.tasks.values() if not task.serving] == ["api2"]
@@ -182,7 +182,7 @@ async def test_a_silent_peer_is_avoided_until_it_answers(nursery, autojump_clock
         assert is_alone or silent or node.probes - probes <= 100 / IDLE_ROUND + 1
 
 
-async def test_the_rate_of_idle_probes_does_not_grow_with_the_cluster(autojump_clock):
+async def test_the_total_probe_rate_does_not_grow_with_the_number_of_healthy_peers(autojump_clock):
     async def count_probes(peers: int) -> int:
         rounds = []
 

@@ -59,14 +59,18 @@ async def node(nursery):
     return node
 
 
-async def test_nothing_is_sampled_without_a_metered_task(node, autojump_clock):
+async def test_traffic_counters_are_not_read_while_no_task_needs_traffic_metrics(
+    node, autojump_clock
+):
     await node.follow(ServicePlan(), 100)
     assert node.notify is None
     await node.follow(ASLEEP, 100)
     assert (node.reads, node.latest) == (0, None)
 
 
-async def test_an_idle_task_is_reported_when_it_comes_and_goes(node, autojump_clock):
+async def test_an_idle_tasks_traffic_is_reported_only_when_the_task_starts_and_stops(
+    node, autojump_clock
+):
     await node.follow(AWAKE, 101)
     walks = node.walks
     await trio.sleep(100)
@@ -75,7 +79,9 @@ async def test_an_idle_task_is_reported_when_it_comes_and_goes(node, autojump_cl
     assert node.sent == [TrafficReport(tasks={"task": TaskTraffic()}), TrafficReport()]
 
 
-async def test_totals_add_up_over_addresses_and_reloaded_rules(node, autojump_clock):
+async def test_connection_totals_sum_all_addresses_and_survive_a_counter_reset(
+    node, autojump_clock
+):
     await node.follow(AWAKE, 21)
     node.counts = {"a": PacketCounts(20, 2), "b": PacketCounts(10, 1)}
     await trio.sleep(2)
@@ -105,7 +111,7 @@ async def test_traffic_figures_are_withdrawn_if_the_counters_cannot_be_read(node
 
 
 @pytest.mark.parametrize(("plan", "seconds"), [(AWAKE, 0), (ASLEEP, 80)])
-async def test_a_client_counts_as_waiting_until_a_task_serves_or_it_times_out(
+async def test_a_client_of_a_service_scaled_to_zero_is_reported_until_it_is_served_or_times_out(
     node, autojump_clock, plan, seconds
 ):
     await node.follow(ASLEEP, 1)

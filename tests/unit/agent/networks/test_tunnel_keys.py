@@ -83,7 +83,7 @@ def test_a_new_key_is_used_when_all_active_peers_have_it():
     )
 
 
-def test_a_handshake_by_an_earlier_key_of_the_lane_does_not_count():
+def test_a_handshake_from_before_a_new_key_was_created_does_not_confirm_that_key():
     assert (
         next_rotation_step(ring_with_new_key(), ({2: at(35)}, {2: at(-5)}), after(40), SCHEDULE)
         is RotationStep.WAIT
@@ -129,7 +129,7 @@ def test_a_clock_that_was_set_back_does_not_block_key_rotation(ring):
         st.tuples(st.integers(0, 20_000), st.sets(st.integers(0, 5)), st.sets(st.integers(0, 5)))
     )
 )
-def test_key_rotation_never_changes_a_lane_that_is_in_use_too_early(moments):
+def test_key_rotation_never_replaces_a_key_that_is_still_in_use(moments):
     """The sending lane's key always stays, and the idle lane's key stays while it is used."""
     ring, now = RING, START
     for number, (pause, first, second) in enumerate(moments):
@@ -227,7 +227,9 @@ async def test_tunnel_keys_survive_a_restart_and_a_damaged_file_gives_new_ones(r
     assert anew.public != again.public
 
 
-async def test_a_key_rotation_announces_switches_and_deletes_in_turn(rig, nursery, autojump_clock):
+async def test_a_key_rotation_announces_the_new_key_then_uses_it_then_deletes_the_old_key(
+    rig, nursery, autojump_clock
+):
     key_manager = rig.key_manager()
     await nursery.start(key_manager.run)
     rig.now = Instant(START + 12 * HOUR)
@@ -292,7 +294,7 @@ def test_adding_or_deleting_a_key_keeps_the_time_of_the_last_switch():
 
 
 @pytest.mark.parametrize("is_opened", [True, False])
-async def test_a_closed_port_of_the_new_lane_blocks_the_rotation_and_is_reported(
+async def test_a_blocked_wireguard_port_stalls_the_key_rotation_and_is_reported(
     rig, nursery, is_opened
 ):
     """The rotation continues when the port is opened, or the peer is no longer ready."""

@@ -97,7 +97,7 @@ async def test_secret_and_config_files_have_the_requested_owner_mode_and_path(fi
     assert await prepare(files, assignment) == [*await prepare(files, assignment)]  # idempotent
 
 
-async def test_a_hundred_tasks_share_one_file(files, files_dir):
+async def test_tasks_with_the_same_secret_share_one_file_through_hard_links(files, files_dir):
     tasks = [task(secrets=(secret("s1", f"as-{n}"),)) for n in range(100)]
     inodes = {
         inode_of(mounted.source)
@@ -167,7 +167,7 @@ async def test_a_full_file_system_fails_the_preparation_with_its_reason(files, m
         await prepare(files, task(secrets=(secret("s1", "a"),)))
 
 
-async def test_a_directory_on_a_disk_gets_a_tmpfs(tmp_path):
+async def test_a_tmpfs_is_mounted_on_the_secrets_directory_if_it_is_on_a_disk(tmp_path):
     files_dir = tmp_path / "files"
     await secrets.ensure_tmpfs(files_dir)
     (files_dir / "a").write_bytes(b"x")

@@ -197,7 +197,7 @@ async def test_a_task_that_dies_with_its_engine_is_reported_as_halted(rig, fake)
     assert not (await rig.until(other, TaskState.RUNNING)).halted
 
 
-async def test_an_inspection_from_before_the_exit_does_not_clear_the_halted_flag(rig, fake):
+async def test_a_stale_inspection_does_not_mark_an_exited_container_as_running(rig, fake):
     """The container ended between the inspection and its response."""
     assignment = task(healthcheck=HealthConfig(test=("CMD", "true")))
     rig.assign(assignment)
@@ -528,7 +528,7 @@ async def test_a_disk_that_hangs_keeps_no_task_from_running(rig, disk, monkeypat
         await rig.until(assignment, TaskState.RUNNING)
 
 
-async def test_assignments_that_arrive_before_the_saved_tasks_are_loaded_win(fake, directory):
+async def test_fresh_assignments_override_the_tasks_loaded_from_disk_at_startup(fake, directory):
     kept, dropped = task(), task()
     async with running(fake.socket_path, directory / "state") as rig:
         rig.assign(kept, dropped)

@@ -245,7 +245,7 @@ def test_the_fast_path_for_a_last_response_writes_the_same_head_as_h11(status, h
         assert head == http.send(response_head(status, sized))
 
 
-def test_a_typical_last_response_takes_the_fast_path():
+def test_a_typical_connection_close_response_is_serialised_without_h11():
     headers = [(b"Content-Type", b"application/json"), (b"Server", b"swarmlet/1 (linux)")]
     assert final_response_head(200, headers, 2).endswith(
         b"\r\ncontent-length: 2\r\nConnection: close\r\n\r\n"

@@ -229,7 +229,7 @@ async def test_a_client_that_leaves_ends_the_engines_stream(api, engine):
     assert api.http.statistics().clients_gone == 1
 
 
-async def test_the_half_close_of_a_posts_client_reaches_the_engine(api, engine):
+async def test_a_clients_half_close_after_a_post_is_passed_to_the_engine(api, engine):
     """``docker wait`` that was killed must not hold connections until its container ends."""
 
     async def wait(visit: Visit) -> None:

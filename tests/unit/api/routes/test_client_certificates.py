@@ -30,7 +30,9 @@ async def test_a_new_client_does_not_replace_a_valid_one_of_its_name(api, backen
     assert backend.store.cluster.api_clients == before
 
 
-async def test_a_new_client_replaces_expired_clients_and_a_namesake_of_an_earlier_ca(api, backend):
+async def test_creating_a_client_drops_expired_certificates_and_its_own_from_an_earlier_ca(
+    api, backend
+):
     await create(api, "ci")
     cluster = backend.store.cluster
     (client,) = cluster.api_clients

@@ -435,7 +435,7 @@ async def test_a_network_lists_its_containers_and_cannot_be_removed_while_it_has
     assert "front" not in [n["Name"] for n in await get(api, f"/networks?filters={unused_filter}")]
 
 
-async def test_a_network_is_removed_when_a_busy_node_reports_late(
+async def test_network_removal_waits_for_a_late_report_that_its_container_is_gone(
     api, backend, front, nursery, autojump_clock
 ):
     await create(api)

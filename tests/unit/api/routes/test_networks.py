@@ -597,7 +597,7 @@ async def test_of_two_network_lists_the_one_that_the_client_changed_wins(
         assert joined() == targets
 
 
-async def test_if_both_network_lists_differ_the_templates_wins_with_a_warning(api, backend):
+async def test_task_template_networks_override_top_level_networks_with_a_warning(api, backend):
     one, two = (backend.add_network(name).id for name in ("one", "two"))
     body = spec(
         TaskTemplate={**template(), "Networks": [{"Target": "two"}]}, Networks=[{"Target": "one"}]
@@ -671,7 +671,7 @@ async def test_connection_counts_of_a_service_are_collected_from_its_nodes(api, 
     assert (await ask(api, "GET", "/swarmlet/services/nope/connections")).status == 404
 
 
-async def test_a_published_port_without_a_network_of_its_own_uses_ingress(api):
+async def test_a_service_with_a_published_port_and_no_network_gets_an_ingress_virtual_ip(api):
     await create_service(api, spec(EndpointSpec={"Ports": [{"TargetPort": 80}]}))
     shown = await get(api, "/services/web")
     ingress = await get(api, "/networks/ingress")

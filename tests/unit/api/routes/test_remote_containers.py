@@ -138,7 +138,9 @@ async def test_the_error_for_a_container_on_a_down_node_names_the_node(api, back
     assert (reply.status, reply.message) == (503, f"node {task.node_id} is down")
 
 
-async def test_node_paths_are_routed_to_that_node(api, engine, backend, task):
+async def test_a_request_below_swarmlet_nodes_id_is_forwarded_to_that_node(
+    api, engine, backend, task
+):
     """The node is named by host name or ID; requests for this node are answered locally."""
     engine.scripts["/v1.44/system/df"] = engine.scripts["/v1.41/system/df"] = shown
     query = "verbose=1"
@@ -157,7 +159,7 @@ async def test_node_paths_are_routed_to_that_node(api, engine, backend, task):
     assert engine.visits[-1].target == "/v1.41/system/df"  # what this engine speaks
 
 
-async def test_other_node_paths_are_not_found(api, task):
+async def test_an_unsupported_request_below_swarmlet_nodes_id_gets_404(api, task):
     for method, path in (("GET", "info"), ("POST", "system/df"), ("POST", "swarm/leave")):
         reply = await ask(api, method, f"/swarmlet/nodes/{task.node_id}/{path}")
         assert (reply.status, reply.message) == (404, "page not found")

@@ -26,7 +26,7 @@ def spec(container: Json, template: Json, **fields: Json) -> Json:
     ],
     ids=["stack deploy", "service create"],
 )
-async def test_a_spec_has_the_empty_parts_that_the_stock_client_sends(
+async def test_a_service_spec_is_shown_the_same_with_or_without_the_docker_clis_empty_objects(
     api, labels, empty_parts, resources
 ):
     stock = spec({"Labels": labels, **empty_parts}, {"Resources": resources}, EndpointSpec={})
@@ -40,7 +40,7 @@ async def test_a_spec_has_the_empty_parts_that_the_stock_client_sends(
     assert shown[0][0]["EndpointSpec"] == {"Mode": "vip"}
 
 
-async def test_the_empty_parts_are_no_change_when_a_client_sends_them_back(api):
+async def test_sending_back_an_inspected_spec_with_its_empty_objects_does_not_rerun_a_job(api):
     labels = {"swarmlet.job.rerun": "on-change"}
     await create(api, spec({}, {}, Labels=labels, Mode={"ReplicatedJob": {}}))
     before = await get(api, "/services/git")

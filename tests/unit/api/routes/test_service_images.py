@@ -70,7 +70,7 @@ async def test_the_platform_check_counts_only_nodes_that_would_get_the_tasks(api
         ("?requirePlatform=1", {"Global": {}}, False),
     ],
 )
-async def test_a_new_service_for_a_missing_platform_is_refused_only_on_request(
+async def test_creating_a_service_whose_image_fits_no_nodes_platform_is_refused_only_on_request(
     api, backend, query, mode, is_refused
 ):
     await add_node(backend, "n1", "x86_64")
@@ -120,7 +120,7 @@ async def test_a_cached_digest_is_returned_only_on_request_and_marked_as_cached(
     assert answer.json == {"Descriptor": {"digest": NEW}}
 
 
-async def test_a_tag_that_a_client_could_not_resolve_is_pinned_with_a_warning(
+async def test_an_image_tag_is_pinned_to_a_known_digest_with_a_warning_if_the_registry_fails(
     api, backend, registry
 ):
     await store(backend, cached=True)
@@ -162,7 +162,9 @@ async def test_a_new_login_does_not_rerun_a_job(api, backend):
     assert (after.job_status, after.spec_version) == (before.job_status, before.spec_version)
 
 
-async def test_a_new_login_leaves_an_update_paused_and_serves_its_rollback(api, backend):
+async def test_a_renewed_registry_login_keeps_an_update_paused_and_is_used_by_the_rollback(
+    api, backend
+):
     await create(api, running(), X_Registry_Auth=login("1"))
     await update(api, "web", running("reg.example/app:2"))
     stored, backend.works = service(backend), False
@@ -188,7 +190,7 @@ async def test_a_new_login_leaves_an_update_paused_and_serves_its_rollback(api, 
         ("other.example/app:2", login("2", server="other.example"), False),
     ],
 )
-async def test_a_new_login_is_also_stored_for_the_previous_spec_if_it_applies(
+async def test_a_new_registry_login_also_replaces_the_previous_specs_login_if_it_applies(
     api, backend, image, auth, is_renewed
 ):
     await create(api, running(), X_Registry_Auth=login("1"))
@@ -206,7 +208,7 @@ async def test_a_rollback_accepts_a_login_only_for_its_images_registry(
     assert service(backend).registry_auth == ("new" if is_taken else "old")
 
 
-async def test_a_service_does_not_change_to_an_image_without_a_copy(api, backend):
+async def test_an_update_to_a_stored_image_that_no_node_holds_any_more_is_refused(api, backend):
     await backend.propose(PutImage(image=StoredImage(id=f"app@{OLD}", blobs={}, holders=("gone",))))
     await create(api, running("other:1"))
     refused = await update(api, "web", running(f"app:1@{OLD}"))

@@ -238,7 +238,7 @@ async def test_the_longest_heartbeat_is_shown_as_it_was_given(api):
     assert (await get(api, "/swarm"))["Spec"]["Dispatcher"] == longest
 
 
-async def test_tokens_are_rotated_beside_other_changes(api, backend):
+async def test_rotating_a_join_token_succeeds_despite_concurrent_cluster_writes(api, backend):
     """A concurrent write of the cluster object does not fail the request."""
     before, backend.conflicts = await get(api, "/swarm"), 4
     path = f"/swarm/update?version={before['Version']['Index']}&rotateWorkerToken=true"
@@ -410,7 +410,7 @@ async def test_a_status_change_of_a_node_does_not_conflict_with_its_update(
     assert (await ask(api, "DELETE", "/nodes/worker1?force=1")).status == 200
 
 
-async def test_an_internal_write_of_the_cluster_does_not_conflict_with_its_update(
+async def test_a_swarm_update_succeeds_despite_a_concurrent_internal_write(
     api, backend, monkeypatch
 ):
     """Here an API client is added while the settings are changed."""
@@ -445,7 +445,7 @@ async def test_a_role_change_is_committed_with_the_rest_of_the_node_spec(api, ba
     assert after["ManagerStatus"]["Reachability"] == "reachable"
 
 
-async def test_an_incomplete_change_of_role_is_an_error_also_when_it_is_repeated(
+async def test_an_unfinished_promotion_gives_503_also_when_the_request_is_repeated(
     api, backend, monkeypatch
 ):
     async def incomplete(_node_id: str, role: Role) -> None:
@@ -562,7 +562,7 @@ async def test_field_names_match_without_case_and_null_is_absent(api, backend):
     assert container.healthcheck.test == ("CMD", "true")
 
 
-async def test_null_in_a_list_of_texts_is_an_empty_one(api, backend):
+async def test_null_in_a_list_of_strings_becomes_an_empty_string(api, backend):
     """As Go reads it."""
     await create(api, spec(TaskTemplate=template(Args=["echo", None])))
     assert service(backend).spec.task_template.container.args == ("echo", "")
@@ -737,7 +737,7 @@ async def test_a_task_is_up_to_date_if_its_spec_equals_the_current_one(api, back
     assert len(await get(api, "/tasks", **current)) == 2
 
 
-async def test_a_restart_policy_shows_its_attempts_and_keeps_tasks_when_sent_back(api, backend):
+async def test_the_max_attempts_default_is_shown_and_sending_it_back_replaces_no_task(api, backend):
     """``docker stack deploy`` sends MaxAttempts only if the file has it; Swarm always shows it."""
     await create(api, spec(TaskTemplate=template() | {"RestartPolicy": {"Condition": "any"}}))
     tasks = {t.id for t in backend.store.tasks()}
@@ -1146,7 +1146,9 @@ async def test_unknown_fields_and_values_of_a_spec_are_warned_of(api):
     ]
 
 
-async def test_encryption_needs_nodes_with_tunnels_and_outlives_a_spec_without_labels(api, backend):
+async def test_cluster_encryption_needs_wireguard_on_nodes_and_survives_an_update_without_labels(
+    api, backend
+):
     async def update(labels):
         path = f"/swarm/update?version={(await get(api, '/swarm'))['Version']['Index']}"
         return await ask(api, "POST", path, {"Labels": labels})

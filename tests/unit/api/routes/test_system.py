@@ -17,7 +17,7 @@ from tests.unit.api.http_client import ask
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_ping_carries_what_clients_negotiate_with(api, backend, method):
+async def test_ping_returns_the_headers_for_api_version_negotiation(api, backend, method):
     reply = await ask(api, method, "/_ping")
     assert reply.status == 200
     assert reply.body == (b"OK" if method == "GET" else b"")

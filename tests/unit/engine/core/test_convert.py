@@ -204,7 +204,7 @@ def test_user_labels_cannot_override_the_task_label():
 
 
 @pytest.mark.parametrize(("slot", "place"), [(3, "3"), (0, "nodeid")])
-def test_an_orphans_slot_is_read_from_its_labels(slot, place):
+def test_a_containers_task_service_and_slot_are_read_from_its_labels(slot, place):
     listed = {"Labels": convert.container_labels(assignment(slot=slot))}
     assert convert.task_id_of(listed) == "taskid"
     assert convert.orphan_slot(listed) == ("serviceid", "web.blue", place)
