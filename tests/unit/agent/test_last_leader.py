@@ -17,7 +17,7 @@ from swarmlet.rpc.channel import Channel
 from swarmlet.rpc.core.messages import AgentMessage, Hello, PositionUpdate, SessionRefused, Welcome
 from swarmlet.runtime import durable
 
-from tests.unit.agent.test_session import MANAGER, Side
+from tests.unit.agent.test_session import MANAGER, FakeNode
 
 POSITION = LeaderPosition(epoch="e1", index=9, voters=("m",), signature=b"\xffsigned")
 LATER = LeaderPosition(epoch="e2", index=12)
@@ -32,12 +32,12 @@ def welcome(position: LeaderPosition | None) -> Welcome:
 @asynccontextmanager
 async def agent(file: Path) -> AsyncIterator[tuple[AgentSession, Channel[AgentMessage], Hello]]:
     """Start an agent on a file; yields its session, the manager's end of it, and its hello."""
-    side, last_leader = Side(), LastLeader(file)
-    session = AgentSession(side, managers=[MANAGER], last_leader=last_leader, rng=random.Random(1))
+    node, last_leader = FakeNode(), LastLeader(file)
+    session = AgentSession(node, managers=[MANAGER], last_leader=last_leader, rng=random.Random(1))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(last_leader.run)
         nursery.start_soon(session.run)
-        manager = await side.calls.receive()
+        manager = await node.calls.receive()
         hello = await manager.receive()
         assert isinstance(hello, Hello)
         yield session, manager, hello
