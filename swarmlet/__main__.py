@@ -47,7 +47,7 @@ def _load_and_run() -> None:
 
 
 def _leave(_signal: int, _frame: FrameType | None) -> None:
-    """Nothing was begun yet that would have to be ended."""
+    """Exit at once on Ctrl-C during the imports, when there is nothing to clean up."""
     os._exit(INTERRUPTED)
 
 

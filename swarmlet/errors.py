@@ -132,7 +132,7 @@ class NotASwarmManager(Unavailable):
 
 
 class SwarmLocked(NotASwarmManager):
-    """This manager's keys are sealed, so it cannot work until an operator unlocks it."""
+    """Autolock has encrypted this manager's keys; it cannot work until an operator unlocks it."""
 
     code = "locked"
 
@@ -199,7 +199,7 @@ class LeaderTimeout(Unavailable):
 
 
 class OlderLeader(Unavailable):
-    """A manager's state is older than assignments that this node has already carried out."""
+    """A manager sent task assignments that are older than those this node has already applied."""
 
     code = "older-leader"
 
@@ -212,7 +212,7 @@ class OlderLeader(Unavailable):
 
 
 class ReplicaBehind(Unavailable):
-    """This manager has not caught up with what is committed."""
+    """This manager has not yet applied all committed Raft entries."""
 
     code = "replica-behind"
 
@@ -283,7 +283,7 @@ class Damaged(SwarmletError):
 
 
 class RolledBack(Damaged):
-    """This manager's log conflicts with the cluster's: the manager stops, its daemon continues."""
+    """This manager's Raft log conflicts with the cluster's, as after restoring an old disk."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, advice=AFTER_ROLLBACK)

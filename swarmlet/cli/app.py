@@ -173,7 +173,7 @@ class App:
         return console.is_terminal(err=err)
 
     def width(self) -> int | None:
-        """Columns of the terminal on stdout; None on a pipe: nothing is cut there."""
+        """The terminal's width in columns; None if stdout is a pipe."""
         return shutil.get_terminal_size().columns if self.is_terminal() else None
 
     def confirm(self, question: str, *, assume_yes: bool) -> None:

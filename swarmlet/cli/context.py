@@ -76,7 +76,7 @@ def use(app: App, name: str) -> None:
 
 
 def _overridden(app: App) -> contexts.ContextSelection | None:
-    """Return the selection by an environment variable, if one overrides ``context use``."""
+    """Return the context or host that an environment variable selects; None if none does."""
     choice = contexts.select_context(
         app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
     )

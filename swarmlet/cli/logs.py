@@ -167,7 +167,7 @@ class LogPrinter:
         self._incomplete_notice = ""
 
     def show(self, lines: Sequence[TaskLogLine]) -> None:
-        """Print a batch of log lines, and keep any notice that the log is incomplete."""
+        """Print a batch of log lines. An error about missing logs is saved for :meth:`end`."""
         for stream, group in groupby(lines, attrgetter("stream")):
             if stream == SYSTEM_ERROR:
                 self._incomplete_notice = b" ".join(line.text for line in group).decode(

@@ -83,7 +83,7 @@ class LazyGroup(click.Group):
         self._loaded: dict[str, click.Command] = {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names of the commands in the order of the tree."""
+        """Return the names of the subcommands, in the order in which they are declared."""
         del ctx
         return list(self.tree)
 
@@ -136,7 +136,7 @@ class LazyGroup(click.Group):
         return [*completions, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands from the tree, without loading them."""
+        """Write the "Commands" section of the help, without importing the commands."""
         del ctx
         rows = [(name, entry.help) for name, entry in self.tree.items() if not entry.hidden]
         with formatter.section("Commands"):

@@ -230,7 +230,7 @@ class _SshConnection(http.client.HTTPConnection):
         return next(filter(None, reversed(reasons or lines)), "")
 
     def end(self) -> None:
-        """End the process. ``close`` cannot: ``http.client`` calls it before an answer is read."""
+        """Stop the ssh process. Not in ``close``, which ``http.client`` calls too early."""
         if self._ssh is not None:
             self._ssh.terminate()
             self._ssh.wait()
@@ -264,7 +264,7 @@ def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
 def dial_duplex(
     address: DaemonAddress, timeout: float
 ) -> tuple[http.client.HTTPConnection, DuplexStream]:
-    """Connect like :func:`dial`, for an HTTP upgrade. The DuplexStream then does the TLS."""
+    """Connect to a daemon for an HTTP upgrade; return the connection and its two-way stream."""
     if not isinstance(address, TlsAddress):
         connection = dial(address, timeout)
         duplex = DuplexStream(connection.sock)

@@ -55,7 +55,7 @@ class DuplexStream:
         return data
 
     def receive(self) -> None:
-        """Wait for bytes from the socket. With TLS, they may not yield any data yet."""
+        """Block for one read from the socket, and buffer it. A partial TLS record adds no data."""
         if self._tls is not None:
             self._feed_tls()
             self._decrypt(self._tls)

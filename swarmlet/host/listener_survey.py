@@ -40,7 +40,7 @@ class ListenerSurvey:
         nodes.handle(LISTENERS, _list_own)
 
     async def listeners(self) -> ListenersByNode:
-        """The listeners of each node that answers in time; in a large cluster they are cached."""
+        """Fetch the listening ports of all nodes that answer in time; cached in large clusters."""
         answers: ListenersByNode = {}
         with trio.move_on_after(LISTENERS_WITHIN):
             nodes = await self._nodes.directory.live_nodes()
@@ -53,7 +53,7 @@ class ListenerSurvey:
         return dict(answers)
 
     def _due(self, nodes: Sequence[Peer]) -> list[Peer]:
-        """The nodes to query, oldest answer first. Drops the answers of removed nodes."""
+        """The nodes whose cached ports have expired, oldest first. Also evicts removed nodes."""
         self._asked_at = {node.id: self._asked_at.get(node.id, -math.inf) for node in nodes}
         for node_id in self._answers.keys() - self._asked_at.keys():
             del self._answers[node_id]

@@ -126,7 +126,7 @@ def _open_files(pid: str) -> set[str]:
 
 
 def _program_name(process: Path) -> str:
-    """The name of a process; swarmlet's own would all be called python."""
+    """The program name of a process; for swarmlet's processes their own name, not python."""
     words = (process / "cmdline").read_bytes().split(b"\0")[:4]
     if _RELAY.encode() in words:
         return _RELAY

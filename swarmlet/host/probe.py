@@ -97,7 +97,7 @@ async def gather_facts(
 
 
 async def services_past_firewall(tables: ForwardingTables) -> tuple[str, ...]:
-    """The services that are open to all IPv6 clients here, if DOCKER-USER refuses anything."""
+    """The services that IPv6 clients can reach although DOCKER-USER has IPv4 blocking rules."""
     ports = unlimited_ports(tables)
     if ports and has_clients_address(ports) and await operator_refuses(CommandRunner()):
         return tuple(sorted(set(ports.values())))
@@ -268,7 +268,7 @@ def _program(inode: str) -> str:
 
 
 def _disks(paths: Iterable[str]) -> Iterator[DiskFacts]:
-    """The file system of each path, once each; for a missing path, that of its nearest parent."""
+    """Yield the free space of each file system that holds, or would hold, one of the paths."""
     seen = set[int]()
     for path in map(Path, paths):
         with suppress(OSError):  # a remote engine's directory may not exist here

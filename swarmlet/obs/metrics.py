@@ -1,4 +1,4 @@
-"""Metrics for Prometheus: the core's names, and the only use of the library. Features add names.
+"""Defines the core Prometheus metrics, and renders all metrics with prometheus_client.
 
 Each component keeps its own counters, which are read at each scrape. Label values are names of
 services, nodes and the like, so their cardinality is bounded.
@@ -129,7 +129,7 @@ class _SampleCollector(Collector):
             self._family.add_metric(labels, value)
 
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
-        """See :class:`prometheus_client.registry.Collector`."""
+        """Yield the metric with its samples, when prometheus_client collects it."""
         yield self._family
 
 

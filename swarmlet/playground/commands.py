@@ -76,9 +76,8 @@ def nsenter_command(
 def engine_command(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
     """Return the command line of a host's Docker Engine.
 
-    The empty configuration file keeps the machine's own /etc/docker/daemon.json out: an option
-    given both there and here would stop the engine. cgroupfs, because below our own cgroups
-    systemd manages nothing.
+    An empty configuration file replaces /etc/docker/daemon.json, because dockerd refuses an option
+    that is set twice. The cgroup driver is cgroupfs, since systemd does not manage these cgroups.
     """
     return [
         record.engine_of(paths.name),
@@ -97,7 +96,7 @@ def engine_command(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
 def daemon_command(program: Sequence[str], paths: HostLayout, address: str | None) -> list[str]:
     """Return the command line of a host's swarmletd.
 
-    It names a configuration file of the host, which need not exist, to avoid the machine's.
+    ``--config`` names a file that need not exist, so that the real machine's file is not read.
     """
     return [
         *program,

@@ -86,7 +86,7 @@ class HostLayout(msgspec.Struct, frozen=True):
 
     @property
     def processes_cgroup(self) -> str:
-        """The cgroup of engine, shims, daemon and shells: a leaf, as cgroup v2 requires."""
+        """The cgroup for the host's processes outside containers, such as engine and daemon."""
         return f"{self.cgroup}/system"
 
     @property
@@ -103,7 +103,7 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
 
     @property
     def tag(self) -> str:
-        """A six-character hash of the playground's name, for interface names (15 at most)."""
+        """A six-character hash of the playground's name, short enough for interface names."""
         return hashlib.sha256(self.name.encode()).hexdigest()[:6]
 
     @property
@@ -118,7 +118,7 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
 
     @property
     def filter_table(self) -> str:
-        """The nftables table (family bridge) that holds a partition."""
+        """The name of the nftables bridge table whose rules simulate a network partition."""
         return f"swarmlet_playground_{self.tag}"
 
     @property
@@ -172,10 +172,10 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
 
 
 def mac_address(link: str) -> str:
-    """Return the MAC address that belongs to a link's name: local, and the same at every boot.
+    """Derive a stable, locally administered MAC address from an interface's name.
 
-    Left to the kernel, a host would get a random one at each boot, and the bridge the lowest of
-    its ports. Neighbours would send to the old one until their ARP entries expire.
+    Otherwise a host would get a random address at each boot, and the bridge that of its lowest
+    port. Neighbours would send to the old address until their ARP entries expire.
     """
     return "02:" + hashlib.sha256(link.encode()).digest()[:5].hex(":")
 

@@ -121,7 +121,7 @@ def mounts_below(folder: Path) -> list[Path]:
 
 
 def pid_in(pidfile: Path, alive: set[int]) -> int | None:
-    """Return the process a pid file names, if it is among those alive."""
+    """Read the PID in a pid file; None if it is unreadable or not in ``alive``."""
     try:
         pid = int(pidfile.read_text())
     except (OSError, ValueError):
@@ -147,7 +147,7 @@ def tail(log: Path, *, lines: int = 12) -> list[str]:
 
 @contextmanager
 def locked(roots: PlaygroundRoots) -> Iterator[None]:
-    """Hold the lock of all playgrounds: names and networks are taken one at a time."""
+    """Hold the machine-wide lock that keeps two playgrounds from taking one name or subnet."""
     descriptor = _lock_folder(roots.run)
     try:
         yield

@@ -181,7 +181,7 @@ class Playground:
             playground.down()
 
     def build(self, *, init: bool) -> None:
-        """Make the hosts that the record names, and start them."""
+        """Create and start the playground's hosts; with ``init``, form a cluster of them."""
         names = [host.name for host in self.record.hosts]
         with self.progress.step(
             f"made network {', '.join(self.record.networks)} for {pluralize(len(names), 'host')}"
@@ -377,9 +377,9 @@ class Playground:
         machine.run(["nft", "-f", "-"], stdin=script)
 
     def renumber(self, name: str, address: str = "") -> str:
-        """Give a host another address (a free one, if none is named), and return it.
+        """Give a host a new IP address, by default any free one, and return it.
 
-        A host that is off has it from its next start on.
+        A host that is off gets the address at its next boot.
         """
         with machine.locked(self.layout.roots):
             self.record = state.load_record(self.layout)

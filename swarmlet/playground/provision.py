@@ -62,7 +62,7 @@ class StartupFailed(FailedPrecondition):
 
 
 def connect_host(layout: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
-    """Make a host's network namespace, and its cable to the bridge."""
+    """Create a host's network namespace, and connect it to the bridge by a veth pair."""
     for command in wiring.connect_commands(layout, record, host.name, host.address):
         machine.run(command)
 
@@ -118,8 +118,8 @@ def _path(engine: str) -> str:
 def _surviving_namespaces(paths: HostLayout) -> Iterator[dict[str, int] | None]:
     """Open the namespaces of a containerd or conmon that an earlier engine left running.
 
-    The containers' namespaces are mounted only there, and the next engine needs them to clean up.
-    Descriptors are used, not a PID, because a containerd dies shortly after its engine.
+    The next engine must run in them to clean up the containers' mounts. They are held by file
+    descriptors, not by a PID, because a containerd dies shortly after its engine.
     """
     for pid in sorted(cgroups.list_pids(paths.processes_cgroup)):
         with ExitStack() as stack:

@@ -75,7 +75,7 @@ class PlaygroundRecord(msgspec.Struct, frozen=True):
         return None if self.subnet_of(host.name).nat_address else host.address
 
     def engine_of(self, host: str) -> str:
-        """The dockerd of a host."""
+        """The ``dockerd`` program that a host runs."""
         return self.engines.get(host, self.engine)
 
 

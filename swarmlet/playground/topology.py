@@ -24,7 +24,7 @@ MAX_SUBNETS: Final = 32
 
 
 class Subnet(msgspec.Struct, frozen=True):
-    """An additional subnet of a playground. Subnet 0 has all hosts that no other one names."""
+    """An extra subnet of a playground, with its hosts. All other hosts are in subnet 0."""
 
     number: int
     network: str

@@ -91,7 +91,7 @@ def _router(
 def connect_commands(
     layout: PlaygroundLayout, record: PlaygroundRecord, host: str, address: str
 ) -> Commands:
-    """Return the commands that make a host's namespace and its cable."""
+    """Return the commands that create a host's network namespace and its veth to the bridge."""
     paths = layout.host(host)
     inner = ["ip", "-n", paths.netns]
     return [

@@ -29,7 +29,7 @@ class WallClock(Protocol):
 
 
 class Rng(Protocol):
-    """The part of :class:`random.Random` that is used."""
+    """A random number generator: the methods of :class:`random.Random` that swarmlet uses."""
 
     def random(self) -> float:
         """Return a float in [0, 1)."""
@@ -50,9 +50,9 @@ def wall_clock() -> Instant:
 
 
 class SteadyClock:
-    """A wall clock that detects its jumps. ``steady_since`` is its time after the last one.
+    """A wall clock that detects jumps, such as by NTP. ``steady_since`` is when it last jumped.
 
-    Times from then on can be subtracted from each other, and give the time that has really passed.
+    The difference of two times after ``steady_since`` is the time that has really passed.
     """
 
     def __init__(self, now: WallClock, monotonic: Callable[[], float]) -> None:
@@ -62,7 +62,7 @@ class SteadyClock:
         self._steady_from = monotonic()
 
     def __call__(self) -> Instant:
-        """Return the current time, and move ``steady_since`` there if the clock has jumped."""
+        """Return the current time, and store it in ``steady_since`` if the clock has jumped."""
         now, seconds = self._now(), self._monotonic()
         expected = self.steady_since + int((seconds - self._steady_from) * SECOND)
         if abs(now - expected) > JUMP:

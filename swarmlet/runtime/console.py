@@ -51,7 +51,7 @@ def echo_document(text: str) -> None:
 
 
 def write_lines(lines: Iterable[bytes], *, err: bool = False) -> None:
-    """Print the lines of a log or a file: only text and colours on a terminal, all on a pipe."""
+    """Print a log's or file's lines: sanitized on a terminal, unchanged on a pipe."""
     write_raw(b"".join(map(sanitize_line, lines) if is_terminal(err=err) else lines), err=err)
 
 

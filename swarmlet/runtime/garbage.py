@@ -49,7 +49,7 @@ def configure() -> None:
 
 
 class _YoungCollector(trio.abc.Instrument):
-    """Keeps the young generations small by collecting them between rounds of the event loop."""
+    """Runs the garbage collector on its young generations between event loop iterations."""
 
     def __init__(self) -> None:
         self._due = time.process_time() + YOUNG_INTERVAL
@@ -61,7 +61,7 @@ class _YoungCollector(trio.abc.Instrument):
 
 
 async def run() -> None:
-    """Collect young cycles as the daemon works, and old ones whenever the heap has grown."""
+    """Run the garbage collector: young generations often, a full pass after the heap has grown."""
     baseline, young = sys.getallocatedblocks(), _YoungCollector()
     trio.lowlevel.add_instrument(young)
     try:

@@ -56,7 +56,7 @@ def _budget() -> _Budget:
 
 
 async def run_step(step: Callable[[], T]) -> T:
-    """Run one short step: at once, or in a later round if the time slice is used up."""
+    """Call a short function, first yielding to the event loop if the time slice is used up."""
     budget = _budget()
     if budget.remaining <= 0:
         await budget.renew()
@@ -119,17 +119,17 @@ def run_paced(function: Callable[[], T]) -> T:
 
 
 class RoundGate:
-    """Spreads a burst of short steps by many woken tasks over several rounds of the loop.
+    """Keeps a burst of woken tasks from making one event loop iteration too long.
 
-    Tasks pass without a checkpoint until the round is long. Then they queue, and ``width`` of them
-    go on in each further round.
+    Tasks pass without yielding until the iteration has taken too long. Then they queue, and
+    ``width`` of them continue in each further iteration.
     """
 
     def __init__(self, width: int) -> None:
         self._queue = trio.Semaphore(width)
 
     async def wait(self) -> None:
-        """Return at once if this round of the loop is short; otherwise queue for a later one."""
+        """Return at once, unless this event loop iteration is already long: then wait in line."""
         timer = _round_timer.get(None)
         if timer is None:
             _round_timer.set(timer := _RoundTimer())
@@ -152,7 +152,7 @@ _round_timer: Final = trio.lowlevel.RunVar[_RoundTimer | None]("round_timer")
 
 
 class StepAlarm(trio.abc.Instrument):
-    """A timer that does not wait for the end of a round: it fires after the step of any task.
+    """A timer that is checked after every step of any trio task, so a busy loop cannot delay it.
 
     It does not wake an idle loop. ``fire`` gets the time and returns the next deadline.
     """
@@ -179,7 +179,7 @@ class StepAlarm(trio.abc.Instrument):
 
 
 class RateLimiter:
-    """A token bucket, for work whose time is spent in later steps, such as a TLS handshake."""
+    """A token bucket that limits how often costly work, such as a TLS handshake, may start."""
 
     def __init__(self, *, rate: float, burst: int) -> None:
         self._spacing = 1 / rate

@@ -15,7 +15,7 @@ _COARSE_FROM: Final = 5.0
 
 
 def coarse_deadline(delay: float) -> float:
-    """The deadline after a delay. A long one is rounded down to a second, to share a wake-up."""
+    """The deadline ``delay`` from now; long delays end on whole seconds, to batch timers."""
     deadline = trio.current_time() + delay
     return deadline // 1 if delay >= _COARSE_FROM else deadline
 
@@ -23,8 +23,8 @@ def coarse_deadline(delay: float) -> float:
 async def poll_until(condition: Callable[[], object], *, period: float) -> None:
     """Check a condition at each multiple of ``period`` after now, until it is true.
 
-    One task checks all conditions, so each must be quick and change nothing. Its errors are raised
-    here.
+    One task checks all conditions, so each must be quick and change nothing. An error in a
+    condition is raised to its caller.
     """
     poller = _poller.get(None)
     if poller is None:

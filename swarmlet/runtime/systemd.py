@@ -1,7 +1,7 @@
-"""The systemd unit of swarmletd: where it is, and advice that is right with and without it.
+"""Detects swarmletd's systemd unit, and words advice on starting the daemon accordingly.
 
-``sudo swarmlet install`` writes it. A daemon also runs without one: in a terminal, in a container,
-on a playground.
+``sudo swarmlet install`` writes the unit. A daemon can also run without one: in a terminal, in a
+container, on a playground.
 """
 
 from pathlib import Path

@@ -39,7 +39,7 @@ _UNKNOWN_PART: Final = re.compile(r"\$\{[^}]*\}|\$\w+")
 
 @dataclass(frozen=True)
 class ImageBuild:
-    """Arguments of ``docker build``, the context last; ``stdin`` is a Dockerfile, or "".
+    """The ``docker build`` command for one image: its arguments, and a Dockerfile on ``stdin``.
 
     ``tags`` are further names of the image; ``secrets`` are variables for the builder. The other
     fields repeat parts of the arguments. ``dockerfile`` is "" unless it is a file on this machine.
@@ -55,7 +55,7 @@ class ImageBuild:
     contexts: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
 
     def base_images(self, dockerfile: str | None) -> list[str]:
-        """The base images of this build. Without the Dockerfile, each build argument counts."""
+        """The images that this build uses. Without a Dockerfile, any build argument may be one."""
         named = {familiar_image_name(name) for name in self.contexts}
         used = (
             filter(None, self.args.values())
@@ -68,7 +68,7 @@ class ImageBuild:
 
 
 def builders_of(base: str, builds: Mapping[str, ImageBuild]) -> list[str]:
-    """The builds that produce image ``base``. An unexpanded variable in it matches anything."""
+    """Find the stack's builds that produce the image ``base``; ``$VAR`` in it is a wildcard."""
     pattern = "" if "@" in base else familiar_image_name(_UNKNOWN_PART.sub("*", base))
     return [
         image
@@ -248,9 +248,9 @@ def _secret_name(item: YamlNode) -> str:
 
 
 def _secret_option(item: YamlNode, project: Project, variables: dict[str, str]) -> str | None:
-    """The value of ``--secret``; data that is in no file is added to ``variables``.
+    """Convert a build secret to a ``--secret`` value. Raises ValueError.
 
-    Raises ValueError.
+    If the secret's data is not in a file, it is added to the environment ``variables``.
     """
     for key in standard_fields(item).keys() - _SECRET_KEYS:
         raise ValueError(f"{key} is no key of a secret{did_you_mean(key, _SECRET_KEYS)}")

@@ -36,9 +36,9 @@ _FIRST_WORDS: Final = ("NONE", "CMD", "CMD-SHELL")
 
 
 class ContainerConverter:
-    """Reads the keys of a service that are about its containers.
+    """Converts the container settings of a stack file's service to a ``ContainerSpec``.
 
-    Unordered lists are sorted as Docker's client sorts them, so that its stacks keep their tasks.
+    Lists are sorted as by Docker's client, so redeploying a stack made with it restarts no task.
     """
 
     def __init__(
@@ -216,7 +216,7 @@ def _source(node: YamlNode) -> YamlNode:
 
 
 def convert_gpus(service: FieldReader) -> list[str]:
-    """How many GPUs a container gets, by ``gpus:`` and by what ``deploy`` reserves."""
+    """The number of GPUs that a service requests, as ``["2"]`` or ``["all"]``; [] for none."""
     reserved = service.child("deploy").child("resources").child("reservations")
     counts = service.parse_items("gpus", lambda node: _number(node, service, gpu_implied=True))
     counts += reserved.parse_items(

@@ -87,7 +87,7 @@ def _parse_depends_on(
 
 
 def to_complete(after: Mapping[str, Sequence[Dependency]]) -> frozenset[str]:
-    """The services that others wait for until they complete."""
+    """The services that others depend on with ``condition: service_completed_successfully``."""
     all_dependencies = (dependency for waits in after.values() for dependency in waits)
     return frozenset(
         dependency.service

@@ -45,7 +45,7 @@ def used_images(dockerfile: str, args: Mapping[str, str], target: str = "") -> l
 
 
 def _stages(dockerfile: str, args: Mapping[str, str]) -> list[tuple[str, list[str]]]:
-    """The name of each stage, with its base and then its other sources."""
+    """List a Dockerfile's stages as (name, [``FROM`` image, then ``--from`` sources])."""
     stages: list[tuple[str, list[str]]] = []
     variables: dict[str, str] = {}
     for instruction, *words in _instructions(dockerfile):

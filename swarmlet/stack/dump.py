@@ -40,7 +40,7 @@ def dump_stack(root: YamlNode) -> str:
 
 
 def _portable(root: YamlNode) -> YamlNode:
-    """The tree without the keys that swarmlet ignores and other tools refuse."""
+    """Remove the keys from a stack file that swarmlet ignores and Docker's tools would reject."""
     fields = {
         key: child
         for key, child in root.fields.items()

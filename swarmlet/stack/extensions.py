@@ -84,7 +84,7 @@ def _similar_key(name: str, findings: Diagnostics) -> str:
 
 
 def label_locations(service: FieldReader) -> dict[str, tuple[SourceLocation, str]]:
-    """The place and the path at which a file sets each label of a service or its containers."""
+    """Map each label of a service or its containers to its location and key path in the file."""
     deploy, locations = service.child("deploy"), {}
     for owner in (service, deploy):
         labels = pairs_to_mapping(owner.fields["labels"]).fields if "labels" in owner else {}
@@ -134,7 +134,7 @@ def resembles_extension(key: str) -> bool:
 
 
 def advise_on_extension(key: str, node: YamlNode, path: KeyPath) -> str:
-    """The right spelling and place for a key like ``x-swarmlet`` in the mapping at ``path``."""
+    """Return advice for a misspelt or misplaced ``x-swarmlet`` key."""
     of_stack = node.fields.keys() == {ATOMIC}
     place = _AT_THE_TOP if of_stack else _BELOW_DEPLOY
     if key == EXTENSION_KEY:

@@ -85,7 +85,7 @@ class _Substitution(NamedTuple):
     def _piece(
         self, text: str, start: int, closings: Mapping[int, int], depth: int
     ) -> tuple[str, int]:
-        """Expand the variable whose ``$`` precedes ``start``. Returns the value and its end."""
+        """Expand the variable at ``start``, after its ``$``; return its value and end index."""
         if text.startswith("$", start):
             return "$", start + 1
         if text.startswith("{", start):
@@ -204,7 +204,7 @@ class _Interpolator:
         return YamlNode(old.mark, new, new, interpolated=True)
 
     def _warn_of_unused_default(self, node: YamlNode, text: str, filled: str, path: str) -> None:
-        """Warn if a volume had another name in 0.1.0, which left the project name unset."""
+        """Warn if COMPOSE_PROJECT_NAME, unset in swarmlet 0.1.0, now changes a volume's name."""
         others = {name: value for name, value in self._variables.items() if name != PROJECT_NAME}
         unset: list[str] = []
         try:

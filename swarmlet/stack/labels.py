@@ -21,7 +21,7 @@ _SECTIONS: Final = {
 
 
 def read_labels(owner: FieldReader) -> dict[str, str]:
-    """Read ``labels``, without those of swarmlet's labels that a variable left empty."""
+    """Read ``labels``, dropping ``swarmlet.*`` labels that are empty after variable expansion."""
     written = _labels_node(owner).fields
     return {
         name: text
@@ -45,7 +45,7 @@ def warn_of_ignored_labels(top: FieldReader) -> None:
 
 
 def warn_of_overridden_labels(owner: FieldReader, in_effect: Mapping[str, str]) -> None:
-    """Warn of the ``labels`` of one object that another key overrides."""
+    """Warn of each entry in ``labels`` that another key, such as ``x-swarmlet``, overrides."""
     for name, node in _labels_node(owner).fields.items():
         if not node.blank and in_effect.get(name, node.text) != node.text:
             message = f"has no effect: another key of the service makes it {in_effect[name]}"
@@ -55,7 +55,7 @@ def warn_of_overridden_labels(owner: FieldReader, in_effect: Mapping[str, str]) 
 def check_labels(
     owner: FieldReader, place: Place, *, checked: Collection[str] = ()
 ) -> Collection[str]:
-    """Warn of an object's labels without effect, except ``checked`` ones. Returns all names."""
+    """Warn of ``swarmlet.*`` labels without effect, except ``checked``; return all label names."""
     marks = _labels_node(owner).keys
     for name, mark in marks.items():
         if name not in checked and label_places.is_ignored(name, place):

@@ -106,7 +106,7 @@ class YamlNode:
 
     @property
     def blank(self) -> bool:
-        """Whether the value is null or an empty string, such as an unset variable leaves."""
+        """Whether the value is null or an empty string."""
         return self.value is None or self.value == ""
 
     def with_value(self, value: "list[YamlNode] | dict[str, YamlNode]") -> "YamlNode":
@@ -343,7 +343,7 @@ class _Composer:
 
 
 def _template(outer: ParserEvent, inner: ParserEvent) -> bool:
-    """Whether ``{{`` begins a mapping whose key is a mapping."""
+    """Whether two YAML events come from an unquoted ``{{``, as in ``{{.Node.ID}}``."""
     flows = isinstance(inner, MappingStartEvent) and inner.flow_style and outer.flow_style
     return bool(flows) and inner.start_mark.column == outer.start_mark.column + 1
 
@@ -465,7 +465,7 @@ def _diagnose_unclosed(
 
 
 def _diagnose_at_mark(parser_message: str, mark: SourceLocation) -> tuple[SourceLocation, str]:
-    """Explain an error where the parser stopped, or a missing space in the line before."""
+    """Reword a YAML parser error for the user; return its location and the message."""
     if "cannot start any token" in parser_message:
         sign = _line(mark)[mark.col : mark.col + 1]
         return mark, f"a value that begins with {sign} needs quotes"
@@ -478,7 +478,7 @@ def _diagnose_at_mark(parser_message: str, mark: SourceLocation) -> tuple[Source
 
 
 def _close_colon(mark: SourceLocation) -> SourceLocation | None:
-    """The colon of ``image:nginx`` on the last line before this one."""
+    """Locate a colon that lacks its space (``image:nginx``) on the previous non-empty line."""
     lines = mark.source.lines
     before = next(
         (line_number for line_number in range(mark.line - 1, -1, -1) if lines[line_number].strip()),

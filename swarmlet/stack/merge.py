@@ -45,12 +45,12 @@ def merge_trees(roots: Iterable[YamlNode], key: str = "") -> YamlNode:
 
 
 def merge_documents(documents: Sequence[YamlNode]) -> YamlNode:
-    """Merge the documents of one file. The result may still reset keys of other files."""
+    """Merge the YAML documents of one file, keeping ``!reset`` tags for the merge of files."""
     return reduce(partial(_merge, ""), documents)
 
 
 def _without_resets(node: YamlNode) -> YamlNode:
-    """Remove the ``!reset`` keys from a tree that is merged over nothing."""
+    """Remove all keys tagged ``!reset`` from a YAML tree."""
     if not isinstance(node.value, dict):
         return node
     fields = {
@@ -174,7 +174,7 @@ def pairs_to_mapping(node: YamlNode) -> YamlNode:
 
 
 def names_to_mapping(node: YamlNode, key: str = "") -> YamlNode:
-    """Convert a list of names to a mapping. With ``key``, the entries get printable defaults."""
+    """Convert a YAML list of names to a mapping, with the default values for ``key``."""
     if not isinstance(node.value, list):
         return node
     marks = {entry.text: entry.mark for entry in node.value if not entry.bad and entry.value != ""}
@@ -184,7 +184,6 @@ def names_to_mapping(node: YamlNode, key: str = "") -> YamlNode:
 
 
 def _default_entry(mark: SourceLocation, key: str) -> YamlNode:
-    """The default value for a name when a list is converted to a mapping."""
     if key != "depends_on":
         return YamlNode(mark, None)
     started = YamlNode(mark, "service_started", "service_started")

@@ -41,12 +41,12 @@ _KINDS: Final = (SECRET, CONFIG)
 
 
 class Stack(NamedTuple):
-    """Specs of services, in the order of their file, and the networks and files that they use.
+    """A converted stack: its service specs in file order, networks, secrets and configs.
 
     ``after`` maps a service's name to its dependencies. ``warnings`` are about settings with no
     effect or an unexpected one. ``atomic``: one failed service rolls back the whole deployment.
-    ``labels_before_ipv6`` replace the labels of the services of these names on a cluster that
-    cannot publish ports at an IPv6 address.
+    ``labels_before_ipv6`` has, by service name, the labels to use instead if the cluster is too old
+    to publish ports at an IPv6 address.
     """
 
     services: list[Json]
@@ -129,7 +129,7 @@ def validate_stack(
 
 
 def _limit_ports(root: YamlNode, findings: Diagnostics) -> None:
-    """Raises StackError if the ranges of all services make more ports than a stack has values."""
+    """Raise StackError if the port ranges of all services expand to too many ports."""
     services, count = FieldReader(root, "", findings).child("services"), 0
     for name in services.fields:
         for node, path in services.child(name).items("ports"):

@@ -8,21 +8,21 @@ from swarmlet.stack.spec_parts import Json, PortBinding
 
 
 def _identity(index: int, binding: PortBinding) -> Hashable:
-    """A port's key for removing duplicates, from overlapping ranges or from two addresses."""
+    """A key that is equal for duplicates of a published port, whatever their addresses."""
     return frozenset(binding.spec.items()) if binding.spec.get("PublishedPort") else index
 
 
 def unique_ports(bindings: Sequence[PortBinding]) -> list[Json]:
-    """The ports without duplicates, in Docker's order, so that its stacks stay unchanged."""
+    """Remove duplicate ports, and sort the rest by published port, as Docker's client does."""
     unique = {_identity(index, binding): binding.spec for index, binding in enumerate(bindings)}
     return sorted(unique.values(), key=lambda spec: spec.get("PublishedPort") or 0)
 
 
 def address_labels(bindings: Sequence[PortBinding]) -> tuple[dict[str, str], str]:
-    """The labels that limit a service's ports to their addresses; or a warning if none can.
+    """Convert the host addresses in ``ports:`` to service labels; also return a warning or "".
 
-    All ports of a service share one address of each family. Otherwise each port is published
-    everywhere, as in Docker, and serves IPv6 clients only if some port requests that.
+    The labels can hold one IPv4 and one IPv6 address for all ports. If that is not enough, each
+    port is published on all addresses, as in Docker; on IPv6 only if some port requests that.
     """
     by_port = defaultdict[Hashable, set[str]](set)
     for index, binding in enumerate(bindings):

@@ -113,7 +113,7 @@ class Diagnostics:
     comparisons: int = 0
 
     def can_compare(self, count: int) -> bool:
-        """Whether the budget for spelling hints has room left; charges ``count`` comparisons."""
+        """Count ``count`` comparisons for "did you mean" hints; False once over the limit."""
         has_room = self.comparisons < _MAX_COMPARISONS
         self.comparisons += count
         return has_room
@@ -142,7 +142,7 @@ class Diagnostics:
         ]
 
     def adopt(self, error: "StackError", mark: SourceLocation, path: str) -> None:
-        """Record the errors of a referenced file; at ``mark`` if that file cannot be read."""
+        """Record the errors of an included file; at the reference ``mark`` if it is unreadable."""
         for problem in error.problems:
             if problem.mark.source.lines:
                 self.problems.append(problem)

@@ -314,7 +314,7 @@ class ExtendsResolver:
         return extended
 
     def _find_base(self, key: ServiceKey, chain: Collection[ServiceKey]) -> ServiceKey | None:
-        """The service that ``key`` extends; None if there is none, or after reporting an error."""
+        """Find the service that a service ``extends``; None if there is none or it is invalid."""
         file, name = key
         extends = self._files[file].fields[name].fields.get("extends")
         if extends is None or extends.value == "":
@@ -376,7 +376,6 @@ def resolve_paths(root: YamlNode, findings: Diagnostics) -> YamlNode:
 
 
 def _with(node: YamlNode, fields: dict[str, YamlNode]) -> YamlNode:
-    """Replace a mapping's fields. Other nodes stay unchanged, for the schema to report."""
     return node.with_value(fields) if isinstance(node.value, dict) else node
 
 
@@ -421,7 +420,7 @@ def _mount(mount: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
 def _resolve_host_path(
     node: YamlNode, written: str, path: str, findings: Diagnostics, rest: str = ""
 ) -> YamlNode:
-    """Make a host path absolute and append ``rest``; warn that nothing is copied to the nodes."""
+    """Make a bind mount's host path absolute, and warn that it is not copied to the nodes."""
     full_path = _absolute_path(written, node.mark.source.folder)
     message = f"each node has its own {full_path}: nothing is copied there from here"
     findings.warn(node.mark, path, message)

@@ -59,7 +59,7 @@ class FieldReader:
         return frozenset(node.fields if node is not None else ())
 
     def mark(self, key: str) -> SourceLocation:
-        """A field's location for messages: that of a scalar value, or else that of the key."""
+        """The position in the file at which to report an error about the field ``key``."""
         node = self.fields[key]
         larger = node.empty or isinstance(node.value, list | dict)
         return self._keys.get(key, node.mark) if larger else node.mark
@@ -104,7 +104,7 @@ class FieldReader:
         return self.attempt(node.mark, self.path_of(key), lambda: parse(node.text))
 
     def attempt(self, mark: SourceLocation, path: str, read: Callable[[], T]) -> T | None:
-        """Call ``read``. If it raises ValueError, report that at ``mark`` and return None."""
+        """Return ``read()``; on ValueError, record an error at location ``mark``, return None."""
         try:
             return read()
         except ValueError as exc:

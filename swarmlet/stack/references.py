@@ -70,9 +70,9 @@ def build_reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
 
 
 def _mode(text: str) -> int:
-    """Permission bits as Docker reads numbers: ``0440`` is octal, ``288`` the same in decimal.
+    """Parse a file mode as Docker does: ``0440`` is octal, and ``288`` is decimal.
 
-    Schema validation has already given the strings of a stack file a leading 0.
+    A quoted mode such as ``"440"`` has already got its leading 0 in schema validation.
     """
     match = _OCTAL.fullmatch(text)
     if match:

@@ -206,7 +206,7 @@ DATA_SOURCES: Final = ("file", "environment", "content")
 
 
 class DataSource(NamedTuple):
-    """The source of a secret's or config's data: a key of DATA_SOURCES, its value and location."""
+    """Where a stack file gets a secret's or config's data: a file, a variable or inline text."""
 
     source: str
     text: str

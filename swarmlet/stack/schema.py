@@ -225,7 +225,7 @@ def _find(root: YamlNode, path: Sequence[str | int]) -> YamlNode:
 
 
 def _key_mark(root: YamlNode, path: Sequence[str | int]) -> SourceLocation:
-    """The place of the key that leads to a node, or of the item itself."""
+    """The position in the file of the key or list item at ``path``."""
     if path:
         parent = _find(root, path[:-1])
         if str(path[-1]) in parent.keys:
@@ -345,7 +345,7 @@ def _paths_by_key() -> dict[str, list[tuple[str, ...]]]:
 
 
 def _suggest_path(key: str, path: Sequence[str | int]) -> str:
-    """Advice on where a key belongs that is at the wrong depth of a service; "" if nowhere."""
+    """Advise where a wrongly nested key of a service belongs; "" if no place is known."""
     if not path:
         return "belongs to a service, below services: and its name" if key in _ONLY_SERVICES else ""
     if path[0] != "services" or len(path) < 2:

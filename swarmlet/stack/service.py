@@ -121,7 +121,7 @@ class ServiceConverter:
     def _setting(
         self, section: FieldReader, key: str, legacy_key: str, parse: Callable[[str], int | None]
     ) -> int | None:
-        """Read a number from ``deploy``, or else from the service's older key for it."""
+        """Read a number from ``deploy``, falling back to a legacy key such as ``mem_limit``."""
         value = section.read(key, parse)
         if not section.text(key):
             return self._reader.read(legacy_key, parse)
@@ -168,9 +168,9 @@ class ServiceConverter:
             )
 
     def _has_only_compose_restart(self) -> bool:
-        """Whether only ``restart:`` would keep an awaited service from completing; warns if so.
+        """Whether only ``restart: always`` or the like keeps this service from being a job.
 
-        Such a key often comes from a fragment that all services share.
+        If so, warns that the key is ignored: it often comes from a YAML anchor for all services.
         """
         policy = self._reader.text("restart")
         if policy not in ("always", "unless-stopped") or {"mode", "restart_policy"} & {
@@ -226,7 +226,7 @@ class ServiceConverter:
     # -- ports -------------------------------------------------------------------------------------
 
     def _ports(self) -> tuple[list[Json], dict[str, str]]:
-        """The ports, and the labels for the addresses that they name."""
+        """Convert ``ports:`` to port specs, and to the labels that hold their host addresses."""
         for node, path in self._reader.items("ports"):
             if warning := unknown_port_mode(node):
                 message = (

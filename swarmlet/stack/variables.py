@@ -199,7 +199,7 @@ _FILES: Final = (("env_file", "environment"), ("label_file", "labels"))
 def load_environment(
     folder: str, files: Sequence[str], outer: Environment, findings: Diagnostics
 ) -> dict[str, str]:
-    """The variables for the stack files of a folder; those of ``outer`` win. Raises StackError."""
+    """Load ``files`` or ``.env``; the process environment ``outer`` wins. Raises StackError."""
     default = Path(folder, DOTENV)
     values: dict[str, str] = {}
     for file in files or ([str(default)] if default.is_file() else []):
@@ -278,7 +278,7 @@ class _EnvFileInliner:
         return mapping.with_value(mapping.fields | inherited) if inherited else values
 
     def _files(self, file_list: YamlNode, path: str, defaults: dict[str, str]) -> list[YamlNode]:
-        """The variables of each file, which may use the ``defaults`` of earlier ones."""
+        """Load each file of an ``env_file`` or ``label_file`` list; report those that fail."""
         is_list = isinstance(file_list.value, list)
         loaded = []
         for i, entry in enumerate(file_list.items if is_list else [file_list]):

@@ -143,7 +143,7 @@ _UNSAFE_IN_NAME: Final = re.compile(r"[^\w.-]+")
 
 
 def initial_state(board: Board, view: str, *, readonly: bool) -> DashboardState:
-    """The dashboard's state at its start, built from the first board."""
+    """Build the dashboard's initial state from the first snapshot of the cluster."""
     zone = dt.datetime.now().astimezone().tzinfo or dt.UTC
     return init(apply_board(ClusterModel(zone=zone), board), view, readonly=readonly)
 
@@ -165,7 +165,7 @@ def run_dashboard(
 
 
 class Dashboard:
-    """The dashboard's event loop. Updates wait up to ``refresh`` seconds; keys draw at once."""
+    """The dashboard's event loop. It redraws after each key, else every ``refresh`` seconds."""
 
     _nursery: trio.Nursery
 

@@ -1,4 +1,4 @@
-"""Streams of the API, read in threads: the board, from any manager, and logs."""
+"""Reads the dashboard's API streams in threads: cluster updates (``Board``) and logs."""
 
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -41,7 +41,7 @@ SocketCallback = Callable[[socket.socket], object]
 
 
 class BadBoardStream(Unavailable):
-    """The daemon's board stream cannot be decoded, probably because of another version."""
+    """The daemon's cluster updates cannot be decoded, probably because its version differs."""
 
     code = "board-unreadable"
 
@@ -53,7 +53,7 @@ class BadBoardStream(Unavailable):
 
 
 def decode_boards(chunks: Iterable[bytes]) -> Iterator[Board]:
-    """Decode the board stream's updates from chunks of bytes. Raises BadBoardStream."""
+    """Decode cluster updates, one per JSON line, from chunks of bytes. Raises BadBoardStream."""
     rest = b""
     for chunk in chunks:
         *complete, rest = (rest + chunk).split(b"\n")
@@ -64,7 +64,7 @@ def decode_boards(chunks: Iterable[bytes]) -> Iterator[Board]:
 
 
 def fetch_board(client: Client) -> Board:
-    """Fetch the current state of the cluster as one full board. Raises SwarmletError."""
+    """Fetch one complete snapshot of the cluster for the dashboard. Raises SwarmletError."""
     first_line = next(decode_boards(client.stream(BOARD_PATH)), None)
     if first_line is None:
         raise DaemonUnreachable(client.path, "it closed the connection without an answer")
@@ -92,7 +92,7 @@ async def consume_stream(
 
 
 class BoardSubscription:
-    """Streams the board from a manager, and switches to another if that one fails."""
+    """Streams cluster updates from a manager, and switches to another if that one fails."""
 
     def __init__(
         self, addresses: Sequence[DaemonAddress], send: trio.abc.SendChannel[DashboardMessage]
@@ -110,7 +110,7 @@ class BoardSubscription:
         self._pause.cancel()
 
     async def run(self) -> None:
-        """Stream the board until cancelled, reconnecting after each failure."""
+        """Stream cluster updates until cancelled, reconnecting after each failure."""
         failures = 0
         while True:
             reason, received = await self._follow()
@@ -124,7 +124,7 @@ class BoardSubscription:
             self.address = candidates[failures % len(candidates)]
 
     async def _follow(self) -> tuple[str, bool]:
-        """Stream from one manager. Returns why that ended, and whether any update arrived."""
+        """Stream from one manager until it fails; return the reason, and whether data arrived."""
         client, before = Client(self.address, timeout=READ_TIMEOUT), self._lines_received
         reason = f"{self.address} has not answered for {READ_TIMEOUT:g} s"
         try:
@@ -167,7 +167,7 @@ TaskNamer = Callable[[str, str], str]
 async def follow_log(
     client: Client, effect: FollowLog, name: TaskNamer, send: trio.abc.SendChannel[DashboardMessage]
 ) -> None:
-    """Send the lines of a service's or task's log to the dashboard, then why it ended."""
+    """Stream a service's or task's log to the dashboard; the last message says why it ended."""
 
     def use(source: log_lines.LogSource, chunks: Iterator[bytes]) -> None:
         for lines in log_lines.read_log_lines(source, chunks):

@@ -104,7 +104,7 @@ def _ca_config(
 
 
 def _wait(app: App, limit: float | None) -> bool:
-    """Wait until all nodes use and trust only the new CA; return whether any was pending."""
+    """Wait until a CA rotation has finished on all nodes; False if none was in progress."""
     retry, started, before = RetryingPoller(app, app.note), app.monotonic(), ""
     while True:
         line = retry.poll(lambda: _rotation_status(app))

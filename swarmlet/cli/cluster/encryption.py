@@ -1,4 +1,4 @@
-"""``update --encrypt``: takes a cluster through the stages of encryption, one by one."""
+"""``update --encrypt``: turns the encryption of traffic between nodes on or off, in stages."""
 
 from collections.abc import Sequence
 from typing import Final

@@ -34,7 +34,7 @@ class HistoryView(NamedTuple):
     hint: str
 
     def show(self, app: App, name: str | None, diff: str | None, style: str) -> tuple[str, int]:
-        """Print a table, JSON or changed fields; return the name and the number of entries."""
+        """Print the history of a service or stack; return its name and the number of entries."""
         command = f"swarmlet {self.noun} history"
         if name is None and diff not in (None, _ALL):
             name, diff = diff, _ALL  # in "--diff web", click takes the name for a version
@@ -59,7 +59,7 @@ class HistoryView(NamedTuple):
 
 
 def author_cells(author: Json) -> dict[str, str]:
-    """Return the cells Who, From and With of a change: ``root (ann)`` is ann, through sudo."""
+    """Return a history table's cells for the author of a change: user, machine and program."""
     if author is None:
         return {"Who": "the cluster", "From": "", "With": ""}
     name, login = author["Client"] or author["User"], author["Login"]

@@ -1,4 +1,4 @@
-"""Warns of ignored labels for objects whose API responses cannot carry warnings."""
+"""Warns of ``swarmlet.*`` labels that have no effect on a node, secret or config."""
 
 from collections.abc import Collection
 

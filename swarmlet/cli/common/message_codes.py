@@ -11,7 +11,7 @@ from swarmlet.errors import OutOfSequence
 
 
 class NodeCondition(enum.Enum):
-    """What the status message of a node adds to its state."""
+    """A detail that only a node's status message reveals, such as that it was shut down."""
 
     NONE = enum.auto()
     SHUT_DOWN = enum.auto()
@@ -49,7 +49,7 @@ def is_out_of_sequence(error: RemoteError) -> bool:
 
 
 def is_aborted_release(update_message: str) -> bool:
-    """Whether a rollback ended a canary release, for a manager of swarmlet 0.2."""
+    """Whether an update's status message, as 0.2 words it, reports an aborted canary release."""
     return update_message.startswith("update rolled back in ")
 
 
@@ -75,11 +75,11 @@ def without_subject(warning: str) -> str:
 
 
 def missing_log_reasons(notice: str) -> str:
-    """Extract the reasons from Docker's notice that a log is incomplete."""
+    """Extract the reasons from Docker's error text "some logs could not be retrieved …"."""
     return notice.rpartition("reasons: ")[2].strip()
 
 
 def split_advice(registry_error: str) -> tuple[str, str]:
-    """Split an error of the image store, whose protocol has one text, into message and advice."""
+    """Split an image registry's error text ``message; advice`` into its two parts."""
     message, _, advice = registry_error.partition("; ")
     return message, advice

@@ -24,9 +24,9 @@ def wait_until_gone(
     late: Callable[[int], DidNotConverge],
     limit: float | None,
 ) -> None:
-    """Poll ``count`` until it returns 0, and print ``describe(count)`` after each change.
+    """Poll until ``count()``, the number of remaining objects, is 0; print each new count.
 
-    Raises ``late(count)`` after ``limit`` seconds.
+    ``describe`` formats the count. After ``limit`` seconds, raises the error that ``late`` builds.
     """
     start, before = app.monotonic(), -1
     while (remaining := count()) > 0:
@@ -39,7 +39,7 @@ def wait_until_gone(
 
 
 def format_task_count(count: int) -> str:
-    """``1 task`` or ``2 tasks``."""
+    """Format a number of tasks: ``1 task`` or ``2 tasks``."""
     return count_of(count, "task")
 
 

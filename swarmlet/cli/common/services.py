@@ -121,7 +121,7 @@ def format_ports(service: Json) -> str:
 
 
 def port_ranges(service: Json) -> Iterator[tuple[str, bool]]:
-    """Yield each range of published ports as ``ADDRESS:8080->80/tcp``, and if it has host mode."""
+    """Yield a service's port ranges as (``ADDRESS:8080->80/tcp``, whether in host mode)."""
     publish_address = "|".join(limited_addresses(service)) or "*"
     endpoint = (service.get("Endpoint") or {}).get("Ports")
     if endpoint is None:

@@ -41,7 +41,7 @@ COLOURS: Final = {
 
 
 class Column(NamedTuple):
-    """A table column. On a narrow terminal, the one with the highest ``shrinks`` is cut first."""
+    """A table column. On a narrow terminal, columns with a higher ``shrinks`` are cut first."""
 
     title: str
     field: str
@@ -92,7 +92,7 @@ def render_table(
 
 
 def _shrink(columns: Sequence[Column], widths: list[int], width: int) -> None:
-    """Narrow columns, those with the highest ``shrinks`` first, until the line fits."""
+    """Reduce the column ``widths`` in place until a table row fits into ``width``."""
     order = sorted(range(len(columns)), key=lambda i: -columns[i].shrinks)
     for i in order:
         excess = sum(widths) + GAP * (len(widths) - 1) - width

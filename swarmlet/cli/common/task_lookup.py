@@ -13,7 +13,7 @@ RUNNING: Final = ("starting", "running")
 
 
 def find_running_task(app: App, reference: str) -> Json | None:
-    """Resolve a reference to a task; None if there is none, so that it may be a container.
+    """Find a running task by name or ID; None if none matches (it may name a container).
 
     A service name selects one of its running tasks. Raises NoSuchObject if none runs.
     """

@@ -75,9 +75,10 @@ def fetch_tasks(app: App, query: Mapping[str, str]) -> list[Json]:
 
 
 def sort_tasks(tasks: Sequence[Json], names: NameCache) -> list[Json]:
-    """Sort tasks by name; within a slot, the one that should run comes first, then the newest.
+    """Sort tasks by name, then those that are desired to run first, then the newest first.
 
-    The two can differ: a task whose node was frozen is older than its stopped successor.
+    The newest task is not always the running one: a replacement is stopped if a frozen node
+    returns.
     """
     newest = sorted(tasks, key=lambda t: str(t.get("CreatedAt", "")), reverse=True)
     return sorted(newest, key=lambda t: (_natural(names.task(t)), t.get("DesiredState") in ENDED))

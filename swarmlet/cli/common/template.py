@@ -42,7 +42,7 @@ class FormatTemplate:
             self._pieces = _FormatParser(text).parse()
 
     def render(self, data: Json) -> str:
-        """Return the text for one object, with control characters only from the template itself."""
+        """Fill in the template for one object. Control characters in its values are escaped."""
         with self._errors():
             return console.TrustedText("".join(t for piece in self._pieces for t in piece(data)))
 

@@ -134,7 +134,7 @@ def generic_kind(item: Json) -> str:
 
 
 def generic_rm(text: str) -> str:
-    """Return the key for ``--generic-resource-rm``: ``gpu`` for ``gpu=2``, else the text itself."""
+    """Parse ``--generic-resource-rm``: ``gpu=2`` gives ``gpu``; other values are unchanged."""
     kind, _, value = text.partition("=")
     return kind if value.isdigit() else text
 

@@ -1,4 +1,4 @@
-"""``-w`` of lists: drawn again in place on a terminal, one line for each change on a pipe."""
+"""``--watch`` for list commands: redraws the table on a terminal, prints changes on a pipe."""
 
 import json
 import shutil
@@ -49,7 +49,7 @@ class LiveRegion:
         self._height = 0
 
     def render(self, lines: Sequence[str], columns: int, rows: int) -> str:
-        """Return the output that redraws the block. Lines are cut, and surplus ones counted."""
+        """Return the terminal output that replaces the last drawn lines, cut to fit the screen."""
         if (lines, (columns, rows)) == (self._lines, self._size):
             return ""
         up = f"\x1b[{self._height}F" if self._height else ""
@@ -93,7 +93,7 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
 
 
 def diff_rows(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[Json]:
-    """Return the added, changed and removed rows, each with that word in ``Change``."""
+    """Compare two tables; return the rows with ``Change`` set to added, changed or removed."""
     changed_rows = [
         {**row, "Change": "removed"} for key, row in before.items() if key not in current
     ]

@@ -40,8 +40,8 @@ class _ImageConfig(msgspec.Struct):
 class ImageArchive:
     """One image in a tar file. Raises InvalidSpec for any other content.
 
-    ``blobs`` has byte ranges of the file by digest. ``manifests`` lists the parts before their
-    index. ``platforms`` has the form of a service spec.
+    ``blobs`` maps digests to byte ranges of the file. ``manifests`` has each manifest before the
+    index that lists it. ``platforms`` are in the format of a service's ``Placement.Platforms``.
     """
 
     def __init__(self, file: IO[bytes], name: str) -> None:
@@ -85,7 +85,7 @@ class ImageArchive:
         self._add_saved(images[0])
 
     def _index_entries(self) -> list[Descriptor]:
-        """Return the images in index.json, without their parts and signatures."""
+        """Return the top-level images in index.json, without their sub-manifests and signatures."""
         listed = manifests.parse_manifest(self._document("index.json")).manifests or ()
         entries = list({entry.digest: entry for entry in listed}.values())
         if len(entries) < 2:
@@ -112,7 +112,7 @@ class ImageArchive:
         return manifests.parse_manifest(self._document(path)) if path in self._members else None
 
     def _add_manifest(self, entry: Descriptor) -> Descriptor | None:
-        """Add a manifest and its blobs; None if some are missing (a platform never pulled)."""
+        """Record a manifest and its blobs for upload; None if the archive lacks any of them."""
         manifest = self._manifest(entry)
         if manifest is None or any(_path(blob) not in self._members for blob in manifest.blobs):
             return None
@@ -130,7 +130,7 @@ class ImageArchive:
         return replace(entry, digest=manifests.digest_of(data), size=len(data))
 
     def _add_parts(self, parts: Sequence[Descriptor]) -> tuple[Descriptor, ...]:
-        """Add the entries of an index that the file has, except attestations of missing images."""
+        """Record a multi-platform image's manifests for upload; return those in the archive."""
         added = {part.digest: self._add_manifest(part) for part in parts if not part.is_attestation}
         if not any(added.values()):
             return ()
@@ -164,7 +164,7 @@ class ImageArchive:
         manifests.parse_manifest(self.manifests[-1])
 
     def _add_layer(self, path: str, digest: str) -> Descriptor:
-        """Add a layer. ``digest`` is of the uncompressed data; a compressed layer is hashed."""
+        """Record a layer for upload. If it is compressed, its own hash replaces ``digest``."""
         span = self._span(path)
         if compression := _COMPRESSIONS.get(b"".join(self.pieces(span[:2])), ""):
             checksum = hashlib.sha256()

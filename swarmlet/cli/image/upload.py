@@ -110,7 +110,7 @@ class ImageUpload:
     def run(self, archive: ImageArchive, *, is_rebuild: bool = False) -> str:
         """Push the image, wait until it is replicated, and return its name with its digest.
 
-        ``is_rebuild``: the tag keeps its digest if only the attestations are new.
+        With ``is_rebuild``, an image that differs only in build attestations keeps the old digest.
         """
         digest = ""
         for pause in (*RETRY_PAUSES, None):
@@ -160,7 +160,7 @@ class ImageUpload:
         return manifests.digest_of(data)
 
     def _same_but_attestations(self, stream: DuplexStream, index: bytes) -> bytes | None:
-        """Return the tag's stored index if it differs from ``index`` only in attestations."""
+        """Fetch the tag's image index; None unless only attestations differ from ``index``."""
 
         def outline(data: bytes) -> list[str]:
             entries = manifests.parse_manifest(data).manifests or ()

@@ -126,12 +126,11 @@ def _node(node: Json) -> CheckTarget:
 
 
 def _peer(peer: Json) -> CheckTarget:
-    """Build the target for a node that is known only from a worker's report."""
     return CheckTarget(str(peer["NodeID"]), str(peer["Hostname"] or peer["NodeID"]), asked=False)
 
 
 def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
-    """Have a node check its networks and its connections to others; "" is the daemon's node."""
+    """Run the network checks on one node, by default the daemon's own; return its report."""
     client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT)
     query = {"node": node} if node else None
     return client.post(_CHECK, query=query) if fix else client.get(_CHECK, query)
@@ -187,7 +186,7 @@ def print_findings(
     limit: int,
     draw: Callable[[list[TableRow]], None],
 ) -> None:
-    """Print check results in ``--format``, or with ``draw``, omitting passes above ``limit``."""
+    """Print check results. A table of more than ``limit`` rows omits the passed checks."""
     rows: list[TableRow] = [{c.field: x for c, x in zip(COLUMNS, f, strict=True)} for f in findings]
     if (style or app.style) not in {"", "table"}:
         print_table(app, COLUMNS, rows, style=style)

@@ -160,7 +160,7 @@ def _require_last_copies(app: App, name: str) -> None:
 
 
 def _wait_for_image_copies(app: App, name: str, limit: float | None) -> None:
-    """Wait until active nodes have copies of the node's images. Older managers do not wait."""
+    """Wait until the images stored on a drained node have been copied to active nodes."""
     path = f"/swarmlet/nodes/{quote_segment(resolve_node(app, name)['ID'])}/image-copies"
     start = app.monotonic()
     with app.note_if_slow(f"{name}: copying its images to other nodes"):
@@ -185,7 +185,7 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
     poller, left, last_up = polling.RetryingPoller(app, app.note), 1, app.monotonic()
 
     def require_up() -> None:
-        """Fail if the node stays down: it would never report the end of its tasks."""
+        """Raise DidNotConverge if the node stays down, since its drain could never finish."""
         nonlocal last_up
         if resolve_node(app, node_id)["Status"]["State"] != "down":
             last_up = app.monotonic()

@@ -104,7 +104,7 @@ update: Final = click.Command(
 
 
 def _renew_login(app: App, name: str) -> None:
-    """Send a new registry login without an update: no job reruns, a paused update stays paused."""
+    """Send the user's registry login to a service, without triggering a service update."""
     from swarmlet.cli.service import registry
 
     service = services.get_service(app, name)
@@ -170,7 +170,7 @@ def _pin(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, st
     cached = answer.cached if isinstance(answer, registry.UnresolvedImage) else None
 
     def pin(spec: Json, before: str) -> None:
-        """Write the digest, unless it is from the cache, which may be older than the service's."""
+        """Pin the image in ``spec``. A cached digest never replaces the service's own digest."""
         keeps_digest = (
             bool(cached) and registry.is_pinned(before) and registry.same_name(before, image)
         )

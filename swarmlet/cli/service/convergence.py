@@ -33,7 +33,7 @@ class TaskProblem(NamedTuple):
 
 
 class ServiceProgress(NamedTuple):
-    """How far a service has converged: its ``health``, and what a wait derives from that."""
+    """A service's progress towards its desired state, for commands that wait for it."""
 
     name: str
     desired: int
@@ -79,7 +79,7 @@ class ServiceProgress(NamedTuple):
 
     @property
     def others(self) -> dict[str, int]:
-        """The number of tasks that do not run, by state in the order of a task's life."""
+        """Count the tasks that are not running by state, such as ``{"pending": 2}``."""
         counts = self.health.other_tasks
         return {state: counts[state] for state in (*ORDER, "waiting") if counts.get(state)}
 
@@ -103,7 +103,7 @@ class ServiceProgress(NamedTuple):
 
     @property
     def troubles(self) -> list[TaskProblem]:
-        """The problems, then the failing health checks that no problem quotes."""
+        """All task problems and failing health checks of the service, without duplicates."""
         return with_failing_checks(self.problems, self.failing_checks)
 
     @property
@@ -114,7 +114,7 @@ class ServiceProgress(NamedTuple):
 
     @property
     def line(self) -> str:
-        """The progress as ``2/4  1 preparing · 1 starting``. Equal lines mean no change."""
+        """The service's progress in one line, such as ``2/4  1 preparing · 1 starting``."""
         others = " · ".join(f"{n} {state}" for state, n in self.others.items())
         goal = "updating" if self.updating else "completed" if self.job else "running"
         detail = "scheduled" if self.scheduled else self.step or others or goal
@@ -134,7 +134,7 @@ class ServiceProgress(NamedTuple):
 def with_failing_checks(
     problems: Sequence[TaskProblem], checks: Sequence[TaskProblem]
 ) -> list[TaskProblem]:
-    """Append the failing health checks that the problem of the same task does not quote."""
+    """Return the task problems, plus the failing health checks that they do not yet mention."""
     messages = {problem.task: problem.message for problem in problems}
     return [*problems, *(c for c in checks if c.message not in messages.get(c.task, ""))]
 
@@ -142,7 +142,7 @@ def with_failing_checks(
 def fetch_progress(
     client: Client, name: str, *, detailed: bool = False
 ) -> tuple[Json, ServiceProgress]:
-    """Fetch a service and its progress. ``detailed`` adds notes and unmet requirements."""
+    """Fetch a service and its progress; ``detailed`` adds why tasks cannot be scheduled."""
     query = {"health": "why" if detailed else "true"}
     service = client.get(f"/services/{quote_segment(name)}", query)
     if "Health" not in service:

@@ -227,7 +227,7 @@ def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
 
 
 def _add(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
-    """Add the values of a repeated option; each replaces an old item with the same key."""
+    """Add a repeatable option's values to a spec, replacing the items with the same key."""
     if not texts:
         return
     parsed = [parse_option(list_flag.flag, list_flag.parse, text) for text in texts]

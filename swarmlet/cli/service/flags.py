@@ -249,7 +249,7 @@ def _scalar_options() -> list[click.Option]:
 
 
 def label_option(label: Label[Any]) -> click.Option:
-    """The option that sets a label: a switch without a ``metavar``; repeatable for containers."""
+    """Build the click option that sets a ``swarmlet.*`` label: on/off, or with a value."""
     flag, metavar = label.flag, label.metavar or None
     names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", param_name(flag)]
     multiple = bool(metavar) and Place.CONTAINER in label.places

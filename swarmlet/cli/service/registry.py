@@ -126,7 +126,7 @@ def pin_image(spec: Json, answer: DigestResult | None) -> None:
 
 
 def report(app: App, image: str, answer: DigestResult, *, keeps_digest: bool = False) -> None:
-    """Print a notice if an image's digest is not the current one from its registry.
+    """Tell the user if an image's digest came from the cluster, or could not be resolved.
 
     ``keeps_digest``: the services that use the image keep their old digest.
     """

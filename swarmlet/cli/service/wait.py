@@ -43,7 +43,7 @@ class ProgressView(Protocol):
     """Displays the progress of a wait."""
 
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
-        """Show the progress. ``stable_in`` counts down the seconds once all have converged."""
+        """Show the services' progress, and the seconds left until they count as stable."""
         ...
 
     def print_line(self, text: str) -> None:
@@ -84,7 +84,7 @@ class PlainProgress:
             self.print_line(f"{text} ({times} times)" if times > 1 else text)
 
     def _print_problem(self, problem: TaskProblem) -> None:
-        """Print a problem at its 1st, 2nd, 4th … occurrence, whatever numbers it contains."""
+        """Print a task's error only at its 1st, 2nd, 4th, 8th … occurrence."""
         key = (problem.task, _DIGITS.sub("", problem.message), problem.times.bit_length())
         if key not in self._printed:
             self._printed.add(key)
@@ -109,11 +109,11 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
 ) -> list[ServiceProgress]:
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
-    ``follow`` is the command suggested after ^C. With ``until``, the wait ends as soon as it holds
-    for every service. ``unchanged`` services count as stable if their tasks are old enough, and
-    their earlier rollbacks are ignored. A canary release is followed to its end or to a manual
-    step, unless the command is only ``scaling``. With a timeout from the user, replicas without a
-    node are waited for too. ``check`` is called after each poll, and may raise DidNotConverge.
+    ``follow`` is the command to suggest after ^C. ``until`` ends the wait early, once it is true
+    for every service. Services in ``unchanged`` count as stable if their tasks are old enough, and
+    their earlier rollbacks are ignored. Unless ``scaling``, a canary release is awaited until it
+    ends or needs a manual promotion. Unschedulable replicas are awaited too if the user gave a
+    timeout. ``check`` is called after each poll, and may raise DidNotConverge.
     """
     if not ids:
         return []
@@ -160,7 +160,7 @@ def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
 
 
 def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
-    """Fetch the last log lines of the last problem's task that has ended, for printing."""
+    """Fetch the last log lines of the most recently listed failed task, formatted to print."""
     task_ids = [problem.task_id for problem in problems if problem.task_id]
     if not task_ids:
         return []
@@ -193,7 +193,7 @@ class _ProgressDeadline:
         self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
 
     def observe(self, service: Json, status: ServiceProgress, now: float) -> None:
-        """Update ``exceeded`` from one poll of the service."""
+        """Record a poll of the service; if it is stuck too long, set ``exceeded`` (seconds)."""
         if status.step and (release := status.health.release):
             self._observe_release(status, now, is_blocked=release.blocked)
             return
@@ -213,14 +213,14 @@ class _ProgressDeadline:
             self.exceeded = now - self._failing_since
 
     def _observe_release(self, status: ServiceProgress, now: float, *, is_blocked: bool) -> None:
-        """Count only the time for which a release is blocked: its steps may take long."""
+        """Apply the deadline to a canary release, counting only the time while it is blocked."""
         if self._failing_since is None or not is_blocked or status.converged:
             self._failing_since = now
         blocked = now - self._failing_since
         self.exceeded = blocked if blocked > UPDATE_DEADLINE else 0.0
 
     def _is_crash_looping(self, service: Json, status: ServiceProgress) -> bool:
-        """Whether another task has exited in a crash loop that no restart limit will end."""
+        """Whether the service's tasks keep exiting, and no restart limit will stop that."""
         policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
         if policy.get("MaxAttempts") and not policy.get("Window"):
             return False
@@ -302,7 +302,7 @@ class _ConvergenceWatcher:
             self.app.sleep(POLL)
 
     def _run_check(self, check: Callable[[], None], statuses: Sequence[ServiceProgress]) -> None:
-        """Call ``check``; if its error blames a service, add that service's known problem."""
+        """Run the ``check`` callback; if it fails for a service, add that service's task error."""
         try:
             check()
         except DidNotConverge as error:
@@ -363,7 +363,7 @@ class _ConvergenceWatcher:
         return status.converged
 
     def _with_shortages(self, service_id: str, status: ServiceProgress) -> ServiceProgress:
-        """Add the unmet requirements to problems. They are cached: the manager checks all nodes."""
+        """Append to unschedulable tasks' errors the constraint or resource that no node offers."""
         problems = list(status.problems)
         for index, problem in enumerate(problems[:SHOWN]):
             if not problem.unschedulable:
@@ -411,7 +411,7 @@ class _ConvergenceWatcher:
 
 
 def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
-    """Describe a service's first problem, or else an earlier one, and a failing health check."""
+    """Describe why a service has not converged: one task error and one failing health check."""
     problems = status.problems[:1] or ([earlier] if earlier else [])
     return "; ".join(map(str, with_failing_checks(problems, status.failing_checks[:1])))
 
@@ -429,7 +429,7 @@ def _failure_error(
 def _culprit(
     statuses: Sequence[ServiceProgress], problems: Container[str]
 ) -> ServiceProgress | None:
-    """Pick the service to blame for a timeout; ``problems`` names those that have had a problem."""
+    """Pick the service that a timeout error names, preferring one whose tasks had errors."""
     if pending := [status for status in statuses if not status.converged]:
         return max(pending, key=lambda status: (bool(status.problems), bool(status.troubles)))
     return next((s for s in statuses if s.name in problems or s.failing_checks), None)
@@ -441,7 +441,6 @@ def _timeout_error(
     timeout: float,
     problem: TaskProblem | None,
 ) -> DidNotConverge:
-    """Build the error for a wait that timed out. ``problem`` is the culprit's latest."""
     limit = ceil(timeout)
     if culprit is None:
         return DidNotConverge(

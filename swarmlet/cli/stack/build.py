@@ -108,7 +108,7 @@ def build_order(
 
 
 class _Builder:
-    """Runs ``docker build`` so that the engine gets the image, and a rebuild keeps its digest."""
+    """Runs ``docker build`` reproducibly, and loads the image into the local engine."""
 
     def __init__(self, app: App, builds: Mapping[str, ImageBuild]) -> None:
         self.engine = EngineCli(app)

@@ -150,7 +150,7 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
 
 
 def warn_of_changed_volumes(app: App, changes: Mapping[str, DesiredService]) -> None:
-    """Warn of services that would get other volumes, and suppress the manager's same warning."""
+    """Warn once for each mount that the deployment would switch to a different volume."""
     for change in changes.values():
         if change.existing is not None:
             old, new = _mounts_only(change.existing["Spec"]), _mounts_only(change.spec)
@@ -160,7 +160,7 @@ def warn_of_changed_volumes(app: App, changes: Mapping[str, DesiredService]) -> 
 
 
 def _mounts_only(spec: Json) -> ServiceSpec:
-    """A spec with only its mounts, and the name and labels that their templates may use."""
+    """Reduce a service spec to its mounts, name and labels (mount templates use the last two)."""
     container = {"Mounts": spec["TaskTemplate"]["ContainerSpec"].get("Mounts") or ()}
     fields = {"Name": spec["Name"], "Labels": spec.get("Labels") or {}}
     return msgspec.convert(fields | {"TaskTemplate": {"ContainerSpec": container}}, ServiceSpec)
@@ -214,7 +214,7 @@ def preserve_unmanaged_fields(
 
 
 def keeps_image(spec: Json, before: Json) -> bool:
-    """Whether the file names the same image as before, and no other command has changed it."""
+    """Whether a service still runs the image that its stack file names, as at the last deploy."""
     file_image = spec["Labels"][IMAGE_LABEL]
     if (before.get("Labels") or {}).get(IMAGE_LABEL) != file_image:
         return False

@@ -65,11 +65,10 @@ def load_stack(
     deploys: bool = False,
     has_name: bool = True,
 ) -> LoadedStack:
-    """Read stack files and print their warnings. Prints all problems, then raises InvalidSpec.
+    """Load stack files and print their warnings. Prints any errors, then raises InvalidSpec.
 
-    ``after`` ends the error message with the consequence. Unreadable data of a secret or config is
-    an error only if the caller ``deploys``. Files can refer to the stack's name only with
-    ``has_name``.
+    ``after`` is appended to the error message. Unreadable data of a secret or config is an error
+    only with ``deploys``. With ``has_name``, the files can use the stack's name as a variable.
     """
     data: list[bytes] = []
     parse_option("the name of the stack", validate_namespace, name)
@@ -226,7 +225,7 @@ def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
 
 
 def content_digest(file: StackFileObject, data: bytes) -> str:
-    """Compute the digest of the data that ends the name of a versioned secret or config.
+    """Hash the data of a secret or config, for the version suffix of its name.
 
     Names are visible to many, so a secret's digest uses scrypt: each guess costs an attacker 40 ms.
     """

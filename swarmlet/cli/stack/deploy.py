@@ -335,7 +335,7 @@ def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:
 def with_port_dependencies(
     after: Mapping[str, Sequence[Dependency]], previous_owners: Mapping[str, Sequence[str]]
 ) -> Mapping[str, Sequence[Dependency]]:
-    """Make services also wait for the previous owners of their ports, unless that is a cycle."""
+    """Add dependencies so that a service is deployed after those that free its ports."""
     names = after.keys() | previous_owners.keys()
     combined = {
         name: (

@@ -1,4 +1,4 @@
-"""A deployment as the cluster records it: announces it, reports on it, and explains a failure."""
+"""Registers a ``stack deploy`` with the cluster, reports its progress, and explains failures."""
 
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -34,7 +34,7 @@ def has_older_manager(app: App, stack: str) -> bool:
 
 
 class RecordedDeployment:
-    """The cluster's record of one ``stack deploy``. With older managers, ``id`` stays ""."""
+    """The cluster's record of one ``stack deploy``. ``id`` is "" if the managers are too old."""
 
     def __init__(self, app: App, stack: str, *, atomic: bool) -> None:
         self.id = ""
@@ -58,9 +58,9 @@ class RecordedDeployment:
     def begin(
         self, services: Sequence[str], obsolete: Sequence[str], timeout: float | None
     ) -> None:
-        """Announce the deployment, after whose success the ``obsolete`` services are removed.
+        """Register the deployment. If it succeeds, the ``obsolete`` services will be removed.
 
-        Raises FailedPrecondition if it cannot be atomic.
+        Raises FailedPrecondition if it is atomic and the managers are too old for that.
         """
         body = {
             "Services": services,
@@ -111,7 +111,7 @@ class RecordedDeployment:
         self.check()
 
     def _send(self, state: str, message: str = "") -> bool:
-        """Report a state; return True once the cluster has answered. Late reports are ignored."""
+        """Send the deployment's state to the cluster; return True once it has answered."""
         self._reported_at = self._app.monotonic()
         try:
             self._app.client.post(self._path, {"State": state, "Message": message})

@@ -83,7 +83,7 @@ def request(app: App, stack: str, version: int | None, *, dry_run: bool) -> Json
 
 
 def names_of(steps: Sequence[Json], *actions: str) -> list[str]:
-    """The services of a plan that have one of these actions."""
+    """Return the names of the services for which a rollback plan has one of ``actions``."""
     return [step["Service"] for step in steps if step["Action"] in actions]
 
 
@@ -139,7 +139,7 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
 
 
 def wait_for_successor(app: App, stack: str, version: int) -> Json:
-    """Wait for the deployment that follows a failed atomic one. Raises NoSuchObject."""
+    """Wait for the automatic rollback of a failed deployment to start. Raises NoSuchObject."""
 
     def successor() -> Json:
         entries = {e["Version"]: e for e in app.client.get(stack_path(stack, "deployments"))}

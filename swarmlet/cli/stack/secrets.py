@@ -18,7 +18,7 @@ class DesiredFile(NamedTuple):
     """A secret or a config that a stack's services need.
 
     ``stack_key`` is its name in the stack, ``name`` its name in the cluster. ``body`` is the
-    request that creates it, or None if it is external. A ``fixed`` name has no digest of the data.
+    request that creates it, or None if it is external. ``fixed``: the name has no hash suffix.
     """
 
     kind: FileObjectKind

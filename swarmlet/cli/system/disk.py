@@ -290,7 +290,7 @@ def _preview(app: App, options: PruneOptions) -> None:
 def _query_nodes(
     app: App, ask: Callable[[Client, str], T], done: str
 ) -> tuple[dict[str, T], dict[str, QueryFailure]]:
-    """Call ``ask`` with each node's API path prefix; return replies and failures by node name."""
+    """Run the request ``ask`` against every node; return replies and failures by node name."""
     info = app.client.get("/info")
     client = app.client_with_timeout(timeout=DISK_TIMEOUT)
     if not (info.get("Swarm") or {}).get("ControlAvailable"):
@@ -320,7 +320,7 @@ def _names(nodes: Sequence[CheckTarget]) -> Mapping[str, str]:
 
 
 def _measure(app: App) -> tuple[dict[str, Json], dict[str, QueryFailure]]:
-    """Fetch each node's ``/system/df``, extended by its part of the cluster's image store."""
+    """Fetch each node's ``/system/df``, plus its disk usage for the cluster's image store."""
     stored = _stored_images(app)
 
     def measure(client: Client, prefix: str) -> Json:
@@ -336,7 +336,7 @@ def _stored_images(app: App) -> list[Json]:
 
 
 def _ask_store(client: Client, method: str, path: str) -> Json:
-    """Call the image store; the result is empty on an older daemon, or for its list on a worker."""
+    """Call the image store's API; {} if the daemon refuses, as an old one or a worker may."""
     try:
         return client.call(method, path) or {}
     except RemoteError:

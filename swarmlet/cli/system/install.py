@@ -176,10 +176,10 @@ class Installer:
         self._start(running=running)
 
     def _links(self) -> list[Path]:
-        """Return the symlinks to write: one in root's PATH, and any that point to another swarmlet.
+        """Return the paths at which to symlink the program: one in PATH, and existing links.
 
-        None is needed if the program itself is at such a path. Raises CliError if the program is
-        missing, or another program has the name.
+        The list is empty if the program already lies at such a path. Raises CliError if the program
+        is missing, or another program is named ``swarmlet``.
         """
         if not self._program.exists():
             raise CliError(
@@ -329,7 +329,7 @@ class Uninstaller:
             self._app.note("The managers still list the node: run swarmlet node rm on one of them.")
 
     def _daemon(self) -> Client:
-        """Return a new client, because a client caches the node's ID."""
+        """Return a new API client; a reused one would return a stale, cached node ID."""
         return Client(self._paths.socket, timeout=FORMING)
 
     def _is_member(self) -> bool:

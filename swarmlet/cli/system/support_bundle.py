@@ -126,7 +126,7 @@ class _Collector:
         return [self._app.client.get("/services"), self._app.client.get("/nodes")]
 
     def _containers(self) -> Json:
-        """Inspect this node's containers: the log may quote them, and a worker has no services."""
+        """Inspect this node's containers, to find private values to redact from the log."""
         containers = self._app.client.get("/containers/json", {"all": "1"})
         return [
             self._app.client.find(f"/containers/{container['Id']}/json") for container in containers
@@ -159,7 +159,7 @@ class _Collector:
         return self._redactor.redact_text(b"".join(pieces).decode(errors="replace"))
 
     def _settings(self) -> str:
-        """Dump the settings of the configuration file, without the unit's flags and variables."""
+        """Return the daemon's settings as JSON, from its configuration file and defaults only."""
         from swarmlet import config
 
         loaded = config.load({}, {}, config.DEFAULT_FILE)

@@ -63,7 +63,7 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
 
 
 class StatsTable:
-    """The tasks and their usage, accumulated from the stream of :mod:`swarmlet.model.board`."""
+    """The tasks and their resource usage, built up from the API's stream of cluster updates."""
 
     def __init__(self) -> None:
         self._tables: dict[str, dict[str, Json]] = {"nodes": {}, "services": {}, "tasks": {}}

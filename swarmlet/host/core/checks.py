@@ -414,7 +414,7 @@ def _firewall(context: CheckContext) -> CheckOutcome:
 
 
 def _tasks_refused(facts: HostFacts) -> CheckOutcome:
-    """Check for firewall rules that refuse tasks' packets or DNS queries, which probes miss."""
+    """Check for firewall rules that block the traffic or the DNS queries of containers."""
     # A node opens iptables itself.
     kinds = {TrafficKind.TASKS, TrafficKind.NAMES}
     closed = {r.chain for r in facts.refusals if r.traffic in kinds and _IPTABLES not in r.chain}

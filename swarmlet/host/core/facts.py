@@ -58,12 +58,12 @@ class DiskFacts(_Facts, frozen=True, kw_only=True):
 
 
 class MembershipFacts(_Facts, frozen=True, kw_only=True):
-    """This node's part in its cluster. ``state``: ``inactive``, ``active``, ``error``, ``locked``.
+    """A node's cluster membership. ``state``: ``inactive``, ``active``, ``error`` or ``locked``.
 
     ``address`` is its advertised address, ``address_trouble`` why others may not reach it.
-    ``seeks_leader_at`` are the addresses that it tries while it has no session. ``issued`` and
-    ``expires`` are its certificate's, ``authority_expires`` is its CA's. Only managers set the
-    rest: the numbers of ``managers``, ``reachable`` managers and ``nodes``, ``has_leader`` and
+    ``seeks_leader_at`` are the addresses that it tries while disconnected. ``issued`` and
+    ``expires`` date its certificate, ``authority_expires`` the CA's. Only managers set the rest:
+    the numbers of ``managers``, ``reachable`` managers and ``nodes``, ``has_leader`` and
     ``autolock``. ``missed_at`` is the address at which others cannot connect to this manager;
     ``missed`` are other managers that answer but accept no connections.
     """
@@ -95,13 +95,13 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
 
 
 class ReachFacts(_Facts, frozen=True, kw_only=True):
-    """The results of probing a node's ready ``peers``, and of one peer connecting back to it.
+    """The results of connectivity tests between this node and the other nodes (``peers``).
 
-    ``reached``: that peer could connect to ``tried_at``, which is "" if none tried. Peers are
-    ``answering`` through the overlay, are ``silent`` (or their tunnels are), or have ``obstacles``,
-    by name. Those in ``public`` get unencrypted packets from or at a public address.
-    ``other_addresses``, with their interfaces, were not chosen for ``data_address``. ``not_ready``
-    and ``outdated`` peers may not follow the cluster's ``encryption``.
+    ``reached``: a peer could connect to this node at ``tried_at`` ("" if none tried). ``answering``
+    counts the peers that reply over the overlay network; ``silent``, ``silent_tunnels`` and
+    ``obstacles`` name the others. Traffic to ``public`` peers is unencrypted and uses a public
+    address. ``other_addresses`` are this node's alternatives to ``data_address``. ``not_ready`` and
+    ``outdated`` peers may not apply the cluster's ``encryption``.
     """
 
     tried_at: str = ""

@@ -43,9 +43,9 @@ class CheckResult(NamedTuple):
 class CheckTarget(NamedTuple):
     """A node for ``network doctor`` to check. ``up``: the managers do not consider it down.
 
-    A node that was not ``asked`` is judged only by the reports of others. ``heard``: the leader
-    receives its heartbeats, or other nodes did when it went down. ``copied`` is the leader's
-    message about another machine with its identity. ``differs``: this manager's state has diverged.
+    ``asked``: False if only other nodes' reports about it are used. ``heard``: the leader receives
+    its heartbeats, or other nodes did when it went down. ``copied`` is the leader's message about a
+    second machine with this node's identity. ``differs``: this manager's Raft state has diverged.
     """
 
     id: str
@@ -307,7 +307,7 @@ def _control(subject: str, probed: Sequence[tuple[CheckTarget, CheckTarget, Json
 def _encryption_finding(
     subject: str, views: Sequence[NodePair], check: str, key: str
 ) -> CheckResult:
-    """The result of the pings through two nodes' tunnels, reported under ``key``."""
+    """Judge the pings through the encrypted tunnel between two nodes."""
     failing = [view for view in views if view[3][key] != "well"]
     if not failing:
         return CheckResult(subject, check, detail="large packets pass")
@@ -368,7 +368,7 @@ def _packet_loss_finding(
 
 
 def _address_hint(first: CheckTarget, other: CheckTarget) -> str:
-    """Advice to try before firewalls, if only one of two nodes has a public address."""
+    """Advice on the advertised address if only one of two nodes has a public one; else ""."""
     is_mixed = first.addr and other.addr and is_public(first.addr) != is_public(other.addr)
     return f"{GIVE_PUBLIC}; otherwise " if is_mixed else ""
 

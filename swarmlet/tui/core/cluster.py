@@ -1,4 +1,4 @@
-"""The dashboard's model of the cluster, built up from the updates of the board stream."""
+"""The dashboard's model of the cluster, built from the updates that a manager streams."""
 
 import datetime as dt
 from collections import Counter, defaultdict
@@ -39,11 +39,11 @@ BROKEN: Final = frozenset({"failed", "rejected"})
 
 
 class TaskSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """The tasks of a service, by slot or node, the newest of each first.
+    """The tasks of a service, sorted by slot or node, then newest first.
 
-    ``live`` are the tasks that have not ended, or that ended without a successor. ``states`` counts
-    them by state. ``legacy_health`` is shown only if the manager sends no health of the service
-    (version 0.1).
+    ``live`` are the tasks that have not ended, or that ended without a replacement. ``states``
+    counts them by state. ``legacy_health`` is the service's health as computed here, for managers
+    of version 0.1, which send none.
     """
 
     tasks: tuple[TaskRow, ...] = ()
@@ -125,9 +125,9 @@ class UsagePeriod(msgspec.Struct, frozen=True):
 
 
 class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster as the dashboard shows it. Tables are by ID, ``summaries`` by service ID.
+    """The cluster as the dashboard shows it: its objects by ID, their usage, and events.
 
-    ``stale_reason`` is set without a quorum or on a lagging manager. ``zone`` is the local one.
+    ``stale_reason`` is set without a quorum or on a lagging manager. ``zone`` is the time zone.
     """
 
     at: Instant = Instant(0)
@@ -153,7 +153,7 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
-    """Apply one update of the board stream to the cluster model."""
+    """Apply a manager's update (changed rows, usage, events) to the dashboard's cluster model."""
     old = ClusterModel(zone=before.zone) if board.whole else before
     nodes = _merge_rows(old.nodes, board.rows.nodes, board.gone.nodes)
     tasks = _merge_rows(old.tasks, board.rows.tasks, board.gone.tasks)
@@ -238,9 +238,9 @@ def trend(
     cells: int,
     periods_per_cell: int = 1,
 ) -> list[float]:
-    """The peak of a value in each cell of ``periods_per_cell`` periods, the newest last.
+    """Compute a usage chart: the peak of ``value_of`` in each of ``cells`` columns, newest last.
 
-    A period always stays in the same cell, so charts scroll and do not flicker.
+    A period of time always stays in the same group, so charts scroll and do not flicker.
     """
     values = [0.0] * cells
     if not cluster.periods:

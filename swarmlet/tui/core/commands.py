@@ -199,7 +199,7 @@ def _open_pager(
 
 
 def _change(state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]) -> UpdateResult:
-    """Open a shell, or the confirmation dialog of a change. Refused while offline."""
+    """Start an action on rows: open a shell or a confirmation dialog. Refused while offline."""
     if state.is_offline:
         return navigation.with_notice(
             state, "actions are disabled until the managers answer again", "warn"

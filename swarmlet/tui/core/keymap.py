@@ -107,7 +107,7 @@ def format_keys(bind: KeyBinding) -> str:
 
 
 def bindings_for(context: str, *, readonly: bool) -> list[KeyBinding]:
-    """The key bindings that apply in a list, or in the pager (``text``), specific ones first."""
+    """The key bindings for ``context`` (a list's name, or ``text``), global ones last."""
     return [
         bind
         for bind in KEYS

@@ -66,7 +66,7 @@ def push_page(state: DashboardState, page: Page, *effects: Effect) -> UpdateResu
 
 
 def switch_view(state: DashboardState, name: str) -> UpdateResult:
-    """Switch to a view, restoring its cursor and filter; the current view is reset instead."""
+    """Switch to a view with its saved cursor and filter. Choosing the open view resets it."""
     root = state.pages[0] if state.pages else None
     saved_pages = {**state.left, root.name: root} if root else state.left
     page = (

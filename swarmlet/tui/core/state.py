@@ -23,9 +23,9 @@ VIEWS: Final = {
 
 
 class Pane(msgspec.Struct, frozen=True, kw_only=True):
-    """A list on a dashboard page: its table, scope, filters and viewport, and the resulting rows.
+    """The state of one list on a dashboard page: its filters, scroll position and rows.
 
-    ``widths`` are those of its columns' texts, ``height`` is the number of rows last drawn.
+    ``widths`` has the longest text of each column, ``height`` the number of rows last drawn.
     """
 
     table: str
@@ -53,10 +53,10 @@ class PagerLine(msgspec.Struct, frozen=True):
 
 
 class Pager(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a log or text on a page. ``number`` identifies the stream of its lines.
+    """The state of the pager that shows a log or text. ``number`` is the ID of its stream.
 
-    ``top`` is the first line to show, or -1 to follow the end; ``first`` and ``height`` describe
-    the last drawing. ``sources`` are in order of first appearance.
+    ``top`` is the first line to show, or -1 to follow the end; ``first`` and ``height`` give the
+    lines last drawn. ``sources`` are the names of the tasks in the log, in order of appearance.
     """
 
     number: int = 0
@@ -112,8 +112,8 @@ class Disconnected(msgspec.Struct, frozen=True):
 class DashboardState(msgspec.Struct, frozen=True, kw_only=True):
     """The whole state of the dashboard. ``clock`` and ``received_at`` are monotonic seconds.
 
-    The last of ``pages`` is shown, and Esc returns to the others. ``left`` saves the other views by
-    name. ``frozen`` is the cluster that is shown while the screen is frozen.
+    ``pages`` is the navigation stack, with the visible page last. ``left`` saves the other views by
+    name. ``frozen`` is the snapshot of the cluster that is shown while updates are paused.
     """
 
     size: tuple[int, int] = (80, 24)
@@ -186,7 +186,7 @@ class Ticked(msgspec.Struct, frozen=True):
 
 
 class BoardReceived(msgspec.Struct, frozen=True):
-    """The message for an update of the cluster from the board stream."""
+    """The message that a manager has sent an update of the cluster's state."""
 
     board: Board
     clock: float
@@ -206,7 +206,7 @@ class ActionFinished(msgspec.Struct, frozen=True):
 
 
 class LinesReceived(msgspec.Struct, frozen=True):
-    """The message with more lines for the pager of this ``number``; ``ended`` after the last."""
+    """The message with new lines for the pager; ``ended`` is why the stream ended, or ""."""
 
     number: int
     lines: tuple[PagerLine, ...]

@@ -67,7 +67,7 @@ def numeric_column(
 
 
 class TableSpec(NamedTuple):
-    """The definition of a dashboard table: its columns, rows, filter text and severities."""
+    """The definition of a dashboard table: its columns, and how to get and judge its rows."""
 
     name: str
     columns: tuple[ColumnSpec, ...]

@@ -84,7 +84,7 @@ def _on_board(state: DashboardState, message: BoardReceived) -> DashboardState:
 
 
 def _on_drawn(state: DashboardState, message: Rendered) -> DashboardState:
-    """Store which rows were visible, as the starting point for scrolling."""
+    """Store which rows were just drawn, so that scrolling continues from there."""
     page = state.page
     if not message.windows:  # the terminal is too small for any
         return state

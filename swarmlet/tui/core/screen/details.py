@@ -42,7 +42,7 @@ _REASON_LINES: Final = 3
 
 
 def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Line]:
-    """The details of a service, node, task or network, with usage charts for the first two."""
+    """Render the details of a task or network, or of a service or node with usage charts."""
     kind, ident, _ = scope
     half = (width - 2) // 2
     notes: list[Detail] = []
@@ -88,7 +88,7 @@ def _wrapped(key: str, value: Span, width: int) -> Iterator[Detail]:
 
 
 def _service_reasons(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterator[Detail]:
-    """The full-width details of a service: its problem, and the message of its update."""
+    """Yield the lines ``why`` (the problem) and ``update`` of a service's detail page."""
     reason = services.service_note(cluster, row)
     yield from _wrapped("why", Span(reason, services.service_severity(cluster, row)), width)
     if row.message != reason:

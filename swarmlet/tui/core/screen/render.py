@@ -186,7 +186,7 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
 
 
 def _scrolled_to_trouble(state: DashboardState) -> DashboardState:
-    """The state with the overview's node list scrolled to the first node with a problem."""
+    """Scroll the overview's node list to the first node with a problem."""
     panes, cluster = list(state.page.panes), state.displayed_cluster
     pane = panes[_NODES]
     top = next((n for n, row in enumerate(pane.rows) if TABLES["nodes"].severity(cluster, row)), 0)
