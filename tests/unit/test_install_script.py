@@ -216,7 +216,9 @@ def test_a_venv_whose_python_was_replaced_is_recreated(tmp_path):
         (ROCKY_9, DOCKERS_OWN, DOCKERS_OWN),
     ],
 )
-def test_docker_comes_from_dockers_repository_if_the_machine_has_it(tmp_path, kind, more, engine):
+def test_docker_is_installed_from_dockers_repository_if_that_is_configured(
+    tmp_path, kind, more, engine
+):
     """Docker's own packages and Debian's remove each other."""
     machine = Machine(tmp_path, kind, *more.split())
     done = machine.install()

@@ -74,11 +74,11 @@ def writers(source: str) -> set[str]:
         "f(sys.stderr)",
     ],
 )
-def test_scan_detects_each_way_to_write_to_a_terminal(source):
+def test_source_scan_detects_every_kind_of_direct_terminal_output(source):
     assert writers(source)
 
 
-def test_no_command_writes_around_the_console():
+def test_commands_print_only_through_the_console_module():
     by_module = {
         str(path.relative_to(PACKAGE)): names
         for folder in ("cli", "tui", "playground", "stack")
@@ -88,7 +88,7 @@ def test_no_command_writes_around_the_console():
     assert by_module == ALLOWED
 
 
-def test_what_is_derived_from_trusted_text_is_not_trusted():
+def test_strings_built_from_trusted_text_get_their_control_characters_escaped():
     red = console.style("a\x1b", "red")
     assert console.join(red, "\r\n\t") == "\x1b[31ma\\u001b\x1b[0m\\u000d\n\t"
     assert "\x1b" not in console.join(red + HOSTILE, f"{red}.")

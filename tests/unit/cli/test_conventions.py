@@ -170,7 +170,7 @@ def test_every_docker_command_exists_or_explains_why_not(cli, words):
 
 
 @pytest.mark.parametrize(("path", "options"), _options().items())
-def test_dockers_options_are_there_or_say_why_not(cli, path, options):
+def test_every_docker_option_exists_or_fails_with_an_explanation(cli, path, options):
     ours = {name for param in command(path).params for name in (*param.opts, *param.secondary_opts)}
     missing = options - ours - {"-d"}  # of secret create: --driver
     assert missing <= NO_OPTIONS.keys()

@@ -78,7 +78,7 @@ def test_advice_mentions_systemctl_only_if_the_unit_is_installed(tmp_path, monke
     assert "sudo systemctl restart swarmletd" in (silent().advice or "")
 
 
-def test_a_file_in_place_of_the_socket_is_an_error_of_four_lines(tmp_path):
+def test_regular_file_at_the_socket_path_gives_a_short_error_and_exit_status_6(tmp_path):
     path = tmp_path / "file"
     path.write_text("")
     status, _, err = _run("-H", f"unix://{path}", "service", "ls")

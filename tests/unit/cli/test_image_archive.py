@@ -30,7 +30,7 @@ def test_saved_layers_keep_their_compression():
     assert [layer.media_type for layer in manifest.layers] == [OCI_LAYER, f"{OCI_LAYER}+gzip"]
 
 
-def test_an_index_loses_the_platforms_that_the_engine_did_not_have():
+def test_platforms_missing_from_the_archive_are_dropped_from_the_image_index():
     amd, arm = image_blobs(b"amd"), image_blobs(b"arm")
     index = read(oci_archive(*amd, arm[-1], index_of(amd64=amd[-1], arm64=arm[-1], s390x=b"")))
     assert [entry.platform.architecture for entry in index.manifests] == ["amd64"]
@@ -66,7 +66,7 @@ def layout(blobs, *listed, **more):
     return tar_of(files | {"index.json": index} | more)
 
 
-def test_parts_and_signatures_beside_an_image_are_no_further_images():
+def test_platform_manifests_and_signatures_do_not_count_as_separate_images():
     amd, arm = image_blobs(b"amd"), image_blobs(b"arm", architecture="arm64")
     index = index_of(amd64=amd[-1], arm64=arm[-1])
     signed = json.loads(amd[-1]) | {"subject": descriptor(index, OCI_MANIFEST)}

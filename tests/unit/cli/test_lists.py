@@ -90,7 +90,7 @@ def test_service_ps_shows_history_states_and_errors(api, cli):
     assert api.sent("GET /tasks")[0].filters == {"service": [web["ID"]]}
 
 
-def test_a_task_that_outlived_its_successor_heads_its_slot(api, cli):
+def test_service_ps_lists_a_running_task_above_its_newer_stopped_replacement(api, cli):
     web = swarm.service("web")
     api.on("GET /services/web", web)
     api.on("GET /services", [web])
@@ -180,7 +180,7 @@ def test_control_characters_in_cells_become_blanks():
         (14 * 86_400, "2 weeks"), (90 * 86_400, "3 months"), (800 * 86_400, "2 years"),
     ],
 )  # fmt: skip
-def test_ages_are_dockers_words(seconds, words):
+def test_elapsed_times_are_worded_as_in_docker(seconds, words):
     assert ago.format_elapsed(seconds) == words
 
 

@@ -23,7 +23,7 @@ main()
 
 
 @pytest.mark.parametrize("module", ["swarmlet.cli.main", "click", "http.client"])
-def test_an_interrupt_while_modules_load_ends_it_silently(module):
+def test_ctrl_c_during_imports_exits_silently_with_130(module):
     ran = subprocess.run(
         [sys.executable, "-c", INTERRUPTED_AT.format(module=module)],
         capture_output=True,

@@ -45,7 +45,7 @@ def test_create_warns_of_a_label_without_effect(api, cli, noun):
     assert f"swarmlet.schedule: has no effect on {noun}s" in result.err
 
 
-def test_a_secret_on_the_command_line_is_not_taken(api, cli):
+def test_secret_create_refuses_data_given_as_an_argument(api, cli):
     result = cli("secret", "create", "password", "hunter2")
     assert result.status == 2
     assert "data comes from a file or stdin (-), not from the command line" in result.err

@@ -114,7 +114,7 @@ def test_confirmation_prompt_obeys_no_and_yes(socket, api):
     assert len(api.sent(f"DELETE /services/{web['ID']}")) == 1
 
 
-def test_the_wait_draws_bars(socket, api):
+def test_service_create_draws_a_progress_bar_on_a_terminal(socket, api):
     web = swarm.service("web", UpdateConfig={"Monitor": 300_000_000})
     api.on("POST /services/create", (201, {"ID": web["ID"]}))
     api.on(f"GET /services/{web['ID']}", web)
@@ -140,7 +140,7 @@ def test_ctrl_c_does_not_wait_for_an_unresponsive_node(socket, api):
     assert "Traceback" not in output
 
 
-def test_ctrl_c_restores_the_terminal_and_tells_how_to_follow(socket, api):
+def test_ctrl_c_during_create_restores_the_cursor_and_suggests_service_ps(socket, api):
     web = swarm.service("web")
     api.on("POST /services/create", (201, {"ID": web["ID"]}))
     api.on(f"GET /services/{web['ID']}", web)

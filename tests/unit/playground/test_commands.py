@@ -45,7 +45,7 @@ def test_the_daemon_command_has_the_paths_and_address_of_its_host():
     ]
 
 
-def test_a_command_joins_the_cgroup_before_it_enters_the_host():
+def test_a_command_joins_the_hosts_cgroup_before_entering_its_namespaces():
     """In the opposite order, a simulated power cut in between would miss the process."""
     argv = commands.nsenter_command(LAYOUT, HOST, ["true"], procs=Path("/cg/procs"))
     assert argv.index("/cg/procs") < argv.index("nsenter") < argv.index("unshare")

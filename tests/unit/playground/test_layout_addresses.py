@@ -7,7 +7,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.playground import layout
 
 
-def test_the_first_network_is_taken_on_an_empty_machine():
+def test_the_first_candidate_subnet_is_chosen_if_none_is_in_use():
     assert layout.choose_subnet([]) == IPv4Network("10.99.0.0/24")
 
 
@@ -30,7 +30,7 @@ def test_the_error_for_no_free_subnet_advises_removing_a_playground():
     assert "down" in caught.value.advice
 
 
-def test_host_addresses_start_at_1_and_the_machine_has_254():
+def test_host_addresses_start_at_1_and_the_gateway_is_254():
     network = IPv4Network("10.99.3.0/24")
     assert layout.host_address(network, 0) == IPv4Address("10.99.3.1")
     assert layout.gateway(network) == IPv4Address("10.99.3.254")

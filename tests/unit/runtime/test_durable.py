@@ -11,7 +11,7 @@ from swarmlet.errors import DiskFailed
 from swarmlet.runtime import durable
 
 
-def test_a_replacement_is_synced_with_its_directory(tmp_path):
+def test_replace_file_fsyncs_the_file_and_its_directory(tmp_path):
     """Without that sync, a crash could lose the file's new name."""
     with mock.patch.object(os, "fsync", wraps=os.fsync) as fsync:
         durable.replace_file(tmp_path / "file", b"new")
@@ -20,7 +20,7 @@ def test_a_replacement_is_synced_with_its_directory(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_a_leftover_temporary_file_does_not_pass_on_its_mode(tmp_path):
+def test_a_saved_file_does_not_inherit_the_permissions_of_a_leftover_temporary_file(tmp_path):
     """A file left by a crash may be readable by others; the new file must not be."""
     leftover = tmp_path / f"key{durable.TEMPORARY}"
     leftover.write_bytes(b"half")

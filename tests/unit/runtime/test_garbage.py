@@ -15,7 +15,9 @@ import trio.testing
 from swarmlet.runtime import garbage
 
 
-async def test_young_cycles_are_collected_after_some_processor_time(nursery, monkeypatch, request):
+async def test_young_gc_generations_are_collected_after_some_cpu_time(
+    nursery, monkeypatch, request
+):
     class Link:
         pass
 

@@ -21,7 +21,7 @@ from swarmlet.runtime.pacing import (
 from trio.testing import assert_no_checkpoints
 
 
-async def test_work_within_a_slice_does_not_yield(mock_clock):
+async def test_work_that_fits_in_one_time_slice_does_not_yield_to_the_event_loop(mock_clock):
     with assert_no_checkpoints():
         assert await run_steps([0, None, 2]) == [0, 2]
 
@@ -61,14 +61,14 @@ async def test_many_tasks_of_one_kind_do_not_starve_another_kind(mock_clock, nur
     assert 5 <= len(client_steps) <= 20
 
 
-async def test_a_round_gate_does_not_block_in_a_short_round(mock_clock):
+async def test_round_gate_does_not_block_while_the_loop_iteration_is_short(mock_clock):
     gate = RoundGate(2)
     with assert_no_checkpoints():
         for _ in range(10):
             await gate.wait()
 
 
-async def test_a_round_gate_spreads_a_burst_over_rounds(mock_clock):
+async def test_round_gate_spreads_a_burst_of_tasks_over_loop_iterations(mock_clock):
     gate, done, rounds = RoundGate(2), [], [0.0]
 
     async def work():
@@ -93,7 +93,7 @@ async def test_a_rate_limiter_passes_a_burst_at_once_and_the_rest_at_its_rate(au
     assert times == [0, 0, 0, 0.5, 1]
 
 
-async def test_a_thread_gets_one_time_slice_in_each_round(monkeypatch):
+async def test_a_worker_thread_gets_one_time_slice_per_event_loop_iteration(monkeypatch):
     steps, seen = [0], [0]
     clock = SimpleNamespace(thread_time=lambda: steps[0] * TIME_SLICE * 0.3)
     monkeypatch.setattr(pacing, "time", clock)

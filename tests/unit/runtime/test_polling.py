@@ -24,7 +24,9 @@ async def test_each_condition_is_checked_at_its_own_period(autojump_clock):
     assert ended == {0: 20, 1: 2.5, 2: 3, 30: 32}
 
 
-async def test_the_condition_holds_when_the_waiter_continues(autojump_clock):
+async def test_poll_until_keeps_waiting_if_the_condition_turns_false_before_it_returns(
+    autojump_clock,
+):
     await poll_until(mock.Mock(side_effect=[True, False, True, True]), period=1)
     assert trio.current_time() == 2
 
@@ -44,6 +46,6 @@ async def test_an_error_in_a_polled_condition_reaches_only_its_waiter(autojump_c
     assert trio.current_time() == 2
 
 
-async def test_only_long_delays_end_on_whole_seconds(autojump_clock):
+async def test_coarse_deadline_rounds_only_long_delays_to_whole_seconds(autojump_clock):
     await trio.sleep(0.25)
     assert (coarse_deadline(0.5), coarse_deadline(5)) == (0.75, 5)

@@ -85,7 +85,7 @@ def test_an_empty_label_overrides_an_earlier_value(labels):
 @pytest.mark.parametrize(
     "above", ["'8080:80'", "{target: 80, published: 8080}", "'0.0.0.0:8080:80'"]
 )
-def test_a_port_replaces_an_earlier_one_with_the_same_number_and_an_address(above):
+def test_a_later_file_replaces_a_port_with_the_same_number_and_drops_its_address(above):
     spec = service("ports: ['127.0.0.1:8080:80', '9090:90']", f"ports: [{above}]")
     assert [port["PublishedPort"] for port in spec["EndpointSpec"]["Ports"]] == [8080, 9090]
     assert "swarmlet.publish.address" not in spec["Labels"]
@@ -121,7 +121,7 @@ def test_a_network_with_ipv6_gets_ipv4_and_warnings():
         ("", "depends_on: [a]", 1),
     ],
 )
-def test_restart_no_is_warned_of_only_where_a_task_is_started_again(own, others, warnings):
+def test_restart_no_gets_a_warning_only_if_the_task_would_still_be_restarted(own, others, warnings):
     text = f"services: {{a: {{image: a, restart: 'no', {own}}}, b: {{image: a, {others}}}}}"
     assert len(stack_of(text).warnings) == warnings
 
@@ -231,7 +231,7 @@ def test_the_name_of_the_stack_is_a_variable():
         ("${COMPOSE_PROJECT_NAME:?}_data", {}, "shop_data", ""),
     ],
 )
-def test_a_volume_that_had_another_name_in_the_first_version_gets_a_warning(
+def test_a_volume_whose_name_differs_from_that_in_version_0_1_gets_a_warning(
     name, variables, volume, former
 ):
     text = (

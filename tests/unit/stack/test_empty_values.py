@@ -42,7 +42,7 @@ def test_an_empty_string_is_equivalent_to_an_absent_key(place):
         assert of_variable == outcome(place.without())
 
 
-def test_generated_stacks_are_valid_unless_a_used_declaration_is_removed():
+def test_removing_an_optional_key_is_valid_unless_a_service_refers_to_it():
     invalid = {place.name for place in PLACES if isinstance(outcome(place.without()), list)}
     used = {"volumes", "networks", "secrets", "configs", "volumes.it", "networks.it"}
     assert invalid == used | {"secrets.it.environment", "configs.it.file"}
@@ -71,7 +71,7 @@ def test_a_service_with_an_empty_profile_is_always_enabled():
     assert len(stack.services) == 1
 
 
-def test_an_empty_item_stays_in_a_command_that_shares_its_list_by_alias():
+def test_an_empty_command_argument_is_kept_even_if_cap_add_shares_the_yaml_list():
     [spec] = stack_of(WEB + "cap_add: &words [chown, '']\n    command: *words").services
     container = spec["TaskTemplate"]["ContainerSpec"]
     assert (container["CapabilityAdd"], container["Args"]) == (["CAP_CHOWN"], ["chown", ""])

@@ -207,7 +207,7 @@ services:
     }
 
 
-def test_an_empty_string_for_a_choice_counts_as_absent():
+def test_an_empty_string_for_an_enum_key_such_as_mode_counts_as_absent():
     """An empty variable leaves such a string, and Docker accepts it."""
     [spec] = _specs("""
 services:
@@ -301,7 +301,7 @@ def _attached(line: str) -> Json:
         ("networks: [named, old]", {"own": ["web"], "theirs": ["web"]}),
     ],
 )  # fmt: skip
-def test_a_service_is_in_its_networks_under_its_short_name(line, targets):
+def test_a_service_has_its_short_name_as_an_alias_in_its_networks(line, targets):
     """As with Docker: only networks that a service is in are created, and one by default."""
     attachments, networks = _attached(line)
     assert {a["Target"]: a["Aliases"] for a in attachments} == targets

@@ -10,7 +10,7 @@ from swarmlet.tui import feed
 from tests.fakes import boards
 
 
-def test_boards_are_decoded_from_chunks_of_any_size():
+def test_cluster_updates_are_decoded_from_chunks_of_any_size():
     board = boards.without_quorum(boards.shop())
     data = (msgspec.json.encode(board) + b"\n") * 3
     pieces = [data[i : i + 100] for i in range(0, len(data), 100)]
@@ -18,7 +18,7 @@ def test_boards_are_decoded_from_chunks_of_any_size():
 
 
 @pytest.mark.parametrize("line", [b"<html>\n", b"{}\n", b'{"at": "now"}\n'])
-def test_an_undecodable_board_raises_bad_board_stream(line):
+def test_an_undecodable_cluster_update_raises_an_error(line):
     with pytest.raises(feed.BadBoardStream, match="cannot be read"):
         list(feed.decode_boards([line]))
 

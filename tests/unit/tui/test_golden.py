@@ -84,7 +84,7 @@ def test_the_screenshot_in_the_readme_is_up_to_date():
     assert len(actual) < 60_000
 
 
-def test_an_incremental_board_with_the_same_rows_leaves_the_screen_unchanged():
+def test_a_cluster_update_with_unchanged_rows_leaves_the_screen_unchanged():
     board = boards.shop()
     user = User(board)
     before = user.lines

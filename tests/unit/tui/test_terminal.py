@@ -53,7 +53,7 @@ def test_the_dashboard_shows_every_view_follows_a_resize_and_quits(socket, daemo
         _assert_restored(user)
 
 
-def test_the_age_of_the_first_board_counts_from_when_it_was_read(socket, daemon):
+def test_the_dashboard_counts_the_age_of_its_first_data_from_when_it_arrived(socket, daemon):
     """The second response may take long, for example over ssh."""
     requests = count()
     daemon.on("GET /swarmlet/board", lambda _: Pieces(islice(daemon.lines(), next(requests), None)))
@@ -63,7 +63,7 @@ def test_the_age_of_the_first_board_counts_from_when_it_was_read(socket, daemon)
         assert int(age[1]) < PATIENCE
 
 
-def test_another_manager_of_the_context_takes_over(tmp_path):
+def test_the_dashboard_fails_over_to_another_manager_of_the_context(tmp_path):
     first, second = Daemon(), Daemon()
     second.publish(boards.without_quorum(boards.shop()))
     sockets = [tmp_path / name for name in ("first.sock", "second.sock")]

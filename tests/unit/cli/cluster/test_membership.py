@@ -149,7 +149,7 @@ def test_cluster_update_keeps_the_other_settings(cli, api):
 @pytest.mark.parametrize(
     ("flag", "value"), [("--allow-privileged", "true"), ("--no-allow-privileged", "false")]
 )
-def test_update_sets_the_cluster_label_of_a_switch(cli, api, flag, value):
+def test_update_stores_allow_privileged_as_a_cluster_label(cli, api, flag, value):
     assert cli("update", flag).status == 0
     [sent] = api.sent("POST /swarm/update")
     assert sent.body["Labels"] == {"a": "b", "swarmlet.allow-privileged": value}
@@ -235,7 +235,7 @@ def test_draining_a_drained_node_sends_no_update(cli, api):
     assert not api.sent(route)
 
 
-def test_unchanged_role_is_sent_again_to_wait_for_an_earlier_role_change(cli, api):
+def test_demoting_a_worker_still_waits_for_an_unfinished_demotion(cli, api):
     route = _node_routes(api, "wrk-1")
     assert "already a worker" in cli("node", "demote", "wrk-1").out
     api.on(route, lambda _: (503, {"message": "node wrk-1 has not become a worker"}))
@@ -274,7 +274,7 @@ def test_drain_does_not_wait_for_ever_for_a_node_that_is_down(cli, api):
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-def test_drain_waits_for_the_last_copies_of_images(cli, api, has_failed):
+def test_drain_waits_until_images_stored_only_on_the_node_are_copied(cli, api, has_failed):
     _node_routes(api, "wrk-1")
     api.on("GET /tasks", [])
     answers = iter([{"Pending": True}, {"Problem": "only it has app:1", "Failed": has_failed}])
@@ -364,7 +364,7 @@ def test_init_names_the_address_that_it_chose_and_warns_of_a_public_one(cli, api
         ("true", "--no-encrypt", "none", ["send", "receive", "false"]),
     ],
 )
-def test_encryption_changes_by_stages_and_only_if_tunnels_work(
+def test_network_encryption_is_switched_in_stages_and_only_if_tunnels_work(
     cli, api, *, start, flag, tunnel, stages
 ):
     label, ids = "swarmlet.network.encrypt", [swarm.node(n)["ID"] for n in ("mgr-1", "wrk-1")]

@@ -25,7 +25,7 @@ def test_a_cancelled_move_fails_the_command_with_its_reason(api, cli):
     assert "earlier" not in result.err
 
 
-def test_partial_rebalance_plan_is_followed_by_the_next(api, cli):
+def test_rebalance_requests_another_plan_after_a_partial_one(api, cli):
     plans = iter([PLAN | {"Partial": True}, PLAN | {"Moves": [MOVE | {"To": "w2"}]}])
     api.on("POST /swarmlet/rebalance", lambda _: next(plans))
     api.on("GET /swarmlet/rebalance", {"Open": [], "Cancelled": {}})

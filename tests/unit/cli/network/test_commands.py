@@ -88,7 +88,7 @@ def test_network_prune_needs_confirmation_and_prints_removed_networks(api, cli):
     assert api.requests[-1].filters == {"until": ["24h"]}
 
 
-def test_network_add_keeps_networks_from_the_top_level_of_the_spec(api, cli):
+def test_network_add_keeps_networks_in_the_deprecated_spec_networks_field(api, cli):
     """docker-py puts them there, and networks in the task template would override them."""
     web = swarm.service("web")
     web["Spec"]["Networks"] = [{"Target": "kept"}]

@@ -44,7 +44,7 @@ def test_create_prints_the_id_and_waits(api, cli):
     assert 5 <= cli.now < 6
 
 
-def test_wait_fetches_up_to_date_tasks_from_a_manager_without_health(api, cli):
+def test_create_polls_tasks_if_an_old_manager_reports_no_service_health(api, cli):
     web = _created(api)
     cli("service", "create", "nginx")
     assert api.sent("GET /tasks")[0].filters == {"service": [web["ID"]], "_up-to-date": ["true"]}
@@ -274,7 +274,7 @@ def test_rollback_asks_for_the_previous_spec(api, cli):
     assert sent.query == {"version": "11", "rollback": "previous"}
 
 
-def test_the_wait_shows_each_change_once_and_the_reason(api, cli):
+def test_create_prints_each_progress_change_once_and_why_a_task_is_pending(api, cli):
     web = swarm.service("web", replicas=2)
     _created(api, replicas=2)
     why = "no suitable node (insufficient resources on 2 nodes)"
@@ -305,7 +305,7 @@ def test_the_wait_shows_each_change_once_and_the_reason(api, cli):
     ]
 
 
-def test_task_that_stops_running_restarts_the_monitor_time(api, cli):
+def test_create_restarts_its_stability_check_when_a_task_stops_running(api, cli):
     web = _created(api)
     polls: list[int] = []
 
@@ -422,7 +422,7 @@ def test_create_with_zero_replicas_does_not_wait(api, cli):
     assert cli.now - before < 1
 
 
-def test_interrupting_the_wait_tells_how_to_follow(api, cli, monkeypatch):
+def test_ctrl_c_during_create_suggests_service_ps(api, cli, monkeypatch):
     _created(api, replicas=1, tasks=lambda _: [])
 
     def interrupt(_: float) -> None:
@@ -570,7 +570,7 @@ def test_why_names_the_port_that_a_start_first_update_waits_for(api, cli):
     ]
 
 
-def test_why_does_not_advise_stop_first_if_no_node_would_take_the_task_then(api, cli):
+def test_why_does_not_advise_stop_first_if_constraints_exclude_all_nodes(api, cli):
     web = _created(api)
     web["Spec"]["UpdateConfig"] = {"Order": "start-first"}
     words = "no suitable node (scheduling constraints not satisfied on 1 node)"
@@ -590,7 +590,7 @@ def _short_of_one(api: FakeApi, *, replicas_before: int = 3) -> Json:
     return shown
 
 
-def test_without_a_timeout_an_update_does_not_wait_for_a_replica_without_a_place(api, cli):
+def test_update_without_a_timeout_does_not_wait_for_an_unschedulable_replica(api, cli):
     _short_of_one(api)
     result = cli("service", "update", "--env-add", "A=b", "web")
     assert result.status == 0, result.err
@@ -600,7 +600,7 @@ def test_without_a_timeout_an_update_does_not_wait_for_a_replica_without_a_place
     ]
 
 
-def test_an_update_that_adds_a_replica_waits_for_its_place(api, cli):
+def test_update_fails_if_a_replica_that_it_adds_is_unschedulable(api, cli):
     _short_of_one(api, replicas_before=2)
     result = cli("service", "update", "--replicas=3", "web")
     assert result.status == 9
@@ -610,7 +610,7 @@ def test_an_update_that_adds_a_replica_waits_for_its_place(api, cli):
 @pytest.mark.parametrize(
     "command", ["update --env-add=A=b web", "update --rollback web", "rollback web", "scale web=3"]
 )
-def test_a_timeout_ends_with_9_while_a_replica_has_no_place(api, cli, command):
+def test_timeout_exits_with_9_while_a_replica_is_unschedulable(api, cli, command):
     _short_of_one(api)
     result = cli("service", *command.split(), "--timeout=20s")
     assert result.status == 9
@@ -618,7 +618,7 @@ def test_a_timeout_ends_with_9_while_a_replica_has_no_place(api, cli, command):
     assert f"web.3: {NO_ROOM}" in result.err
 
 
-def test_a_timeout_ends_with_0_if_the_replica_finds_a_place_in_time(api, cli):
+def test_update_succeeds_if_a_pending_replica_is_scheduled_before_the_timeout(api, cli):
     web = _short_of_one(api)
     whole = swarm.health(web, "running", running=3)
     api.on(f"GET /services/{web['ID']}", lambda _: web if cli.now < 10 else whole)
@@ -628,7 +628,7 @@ def test_a_timeout_ends_with_0_if_the_replica_finds_a_place_in_time(api, cli):
 
 
 @pytest.mark.parametrize(("options", "status"), [((), 0), (("--timeout=20s",), 9)])
-def test_a_timeout_waits_at_a_manual_step_for_a_replica_without_a_place(api, cli, options, status):
+def test_promote_with_a_timeout_waits_for_an_unschedulable_replica(api, cli, options, status):
     web = _short_of_one(api)
     web["UpdateStatus"] = {"State": "updating", "Message": "step 2 of 2 (50%) waits for promotion"}
     web["Health"] |= {"State": "updating", "Release": {"Blocked": False, "AwaitsPromotion": True}}

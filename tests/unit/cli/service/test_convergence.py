@@ -93,7 +93,9 @@ def test_repeated_failures_of_a_slot_are_counted():
     ("condition", "state", "failed"),
     [("none", "failed", True), ("none", "complete", False), ("on-failure", "complete", False)],
 )
-def test_a_task_that_ends_for_good_ends_the_wait(condition, state, *, failed):
+def test_waiting_for_a_service_ends_when_its_task_exits_and_is_not_restarted(
+    condition, state, *, failed
+):
     """Docker's client waits forever in this case."""
     template = {"ContainerSpec": {}, "RestartPolicy": {"Condition": condition}}
     once = swarm.service("once", TaskTemplate=template)
@@ -110,7 +112,7 @@ def test_failure_of_the_last_restart_attempt_ends_the_wait():
     assert not progress_of(web, attempts[:2]).failed
 
 
-def test_a_slot_left_by_scaling_down_is_no_failure():
+def test_failed_task_of_a_replica_removed_by_scaling_down_is_ignored():
     template = {"ContainerSpec": {}, "RestartPolicy": {"Condition": "none"}}
     web = swarm.service("web", replicas=1, TaskTemplate=template)
     tasks = [swarm.task(web, 1), swarm.task(web, 2, "failed", desired="shutdown")]
@@ -135,7 +137,7 @@ def test_update_state_decides_whether_a_service_is_updating_or_failed(
     assert (progress.failed, progress.updating) == (failed, updating)
 
 
-def test_a_rollback_was_automatic_if_no_previous_spec_is_left():
+def test_rollback_counts_as_automatic_if_the_service_has_no_previous_spec():
     web = swarm.service("web") | {"UpdateStatus": {"State": "rollback_completed"}}
     assert progress_of(web, [swarm.task(web, 1)]).rolled_back == "the update was rolled back"
     assert not progress_of(web | {"PreviousSpec": web["Spec"]}, [swarm.task(web, 1)]).rolled_back
@@ -254,7 +256,7 @@ def test_a_task_without_a_node_ends_the_wait_and_names_the_constraint(create):
 
 
 @pytest.mark.parametrize(("blocked", "status"), [(False, 0), (True, 9)])
-def test_a_long_step_of_a_release_is_waited_for_unless_it_is_blocked(
+def test_promote_waits_through_a_long_canary_step_unless_it_is_blocked(
     api, cli, monkeypatch, blocked, status
 ):
     monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 200.0)

@@ -102,7 +102,7 @@ def job_progress(job: Json, *tasks: Json) -> ServiceProgress:
     return progress_of(job, list(tasks))
 
 
-def test_attempts_of_a_job_on_several_nodes_count_as_one_slot():
+def test_retries_of_a_job_task_on_different_nodes_count_as_one_replica():
     """This also holds for slot 0, which the API omits."""
     job = a_job(total=1)
     failed = a_task(job, 0, "failed", host="mgr-1", desired="shutdown", err="exit 1", age=9)
@@ -114,7 +114,7 @@ def test_attempts_of_a_job_on_several_nodes_count_as_one_slot():
     assert job_progress(job, failed, a_task(job, 0, "complete", number=1)).converged
 
 
-def test_a_slot_that_waits_for_its_next_try_is_no_failure():
+def test_job_has_not_failed_while_a_failed_task_has_retries_left():
     """The wait may be long, because other slots can use up the job's concurrency."""
     policy = {"Condition": "on-failure", "MaxAttempts": 2}
     job = a_job(total=2, RestartPolicy=policy)

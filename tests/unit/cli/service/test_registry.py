@@ -138,7 +138,7 @@ def test_no_resolve_image_contacts_no_registry(api, cli):
         ([], "the engine's answer has no digest"),
     ],
 )
-def test_without_a_digest_the_name_stays_and_a_warning_is_given(api, cli, answer, why):
+def test_image_whose_digest_cannot_be_resolved_keeps_its_tag_with_a_warning(api, cli, answer, why):
     _service(api)
     api.on("GET /distribution/nginx:latest/json", answer)
     result = cli("service", "create", "-d", "nginx")
@@ -288,7 +288,7 @@ def test_cached_digest_is_used_only_for_services_without_a_digest(api, cli, stac
     assert _image(_sent(api, "POST /services/create")) == f"nginx:latest@{OTHER}"
 
 
-def test_an_update_does_not_go_back_to_the_digest_of_the_cache(api, cli):
+def test_update_does_not_replace_the_services_digest_with_a_cached_one(api, cli):
     web = _service(api, f"nginx:latest@{DIGEST}")
     _from(api, "cache")
     assert "keeps its old digest" in cli("service", "update", "-d", "--image", "nginx", "web").err
@@ -315,7 +315,9 @@ def test_one_image_for_another_processor_stops_the_whole_deployment(api, cli, st
     assert not api.sent("POST /services/create")
 
 
-def test_new_constraints_are_checked_against_the_image_that_stays(api, cli, stack, tmp_path):
+def test_new_constraints_are_checked_against_the_platforms_of_an_unchanged_image(
+    api, cli, stack, tmp_path
+):
     _known(api, "nginx:latest")
     cli(*stack)
     _deployed(api)
@@ -340,7 +342,7 @@ def _login(headers: dict[str, str]) -> Json:
     return json.loads(base64.urlsafe_b64decode(headers["X-Registry-Auth"]))
 
 
-def test_a_login_is_sent_although_nothing_else_changes(api, cli, config, stack):
+def test_with_registry_auth_renews_the_login_of_an_unchanged_service(api, cli, config, stack):
     config.write_text(json.dumps({"auths": {"reg.example:5000": {"username": "me"}}}))
     cli(*stack)
     route = "POST /swarmlet/services/id-of-shop_db/login"

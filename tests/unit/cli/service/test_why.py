@@ -26,7 +26,7 @@ def why(cli):
 
 
 @pytest.mark.parametrize(("state", "running"), [("starting", 0), ("running", 1)])
-def test_a_failing_check_is_shown_before_it_ends_the_task(api, cli, state, running):
+def test_why_shows_a_failing_health_check_before_the_task_is_stopped(api, cli, state, running):
     serve(api, state, running=running, FailingChecks=[FAILING_CHECK])
     assert why(cli) == [f"web: {running} of 1 tasks run.", f"  web.1: {CHECK}", CONSEQUENCE]
 
@@ -36,19 +36,19 @@ def test_the_failing_check_of_a_scheduled_job_is_shown(api, cli):
     assert why(cli)[1:] == [f"  web.1: {CHECK}"]
 
 
-def test_failing_check_that_also_ended_the_last_task_is_quoted_once(api, cli):
+def test_why_prints_a_health_check_error_once_if_it_also_ended_the_previous_task(api, cli):
     serve(api, "starting", FAILURE, running=0, FailingChecks=[FAILING_CHECK])
     assert "\n".join(why(cli)).count(CHECK) == 1
 
 
-def test_a_wait_that_times_out_quotes_the_check(api, cli):
+def test_timeout_of_service_create_shows_the_failing_health_check(api, cli):
     serve(api, "starting", running=0, FailingChecks=[FAILING_CHECK])
     result = cli("service", "create", "-q", "--timeout", "5s", "--name", "web", "nginx")
     assert result.status == 9
     assert f"  why:  web.1: {CHECK}\n" in result.err
 
 
-def test_a_wait_that_ends_well_warns_of_a_failing_check(api, cli):
+def test_successful_service_create_warns_of_a_failing_health_check(api, cli):
     serve(api, "running", FailingChecks=[FAILING_CHECK])
     assert f"warning: web.1: {CHECK}\n" in cli("service", "create", "--name", "web", "nginx").err
 
@@ -63,7 +63,7 @@ def test_a_rollback_is_not_called_an_update(api, cli):
     assert why(cli) == ["web: 1 of 1 tasks run.", "It is being rolled back: its message."]
 
 
-def test_a_service_that_was_rolled_back_does_not_run_as_asked(api, cli):
+def test_why_reports_an_automatic_rollback_and_the_failure_that_caused_it(api, cli):
     serve(api, "running", FAILURE, update="rollback_completed", RolledBackByItself=True)
     assert why(cli) == [
         "web: 1 of 1 tasks run.",
@@ -80,14 +80,14 @@ def test_a_service_that_was_rolled_back_does_not_run_as_asked(api, cli):
         ("starting", {"UnheardNodes": {"w9": 1}}),
     ],
 )
-def test_why_does_not_call_a_service_healthy_beside_a_warning(api, cli, state, health):
+def test_why_does_not_call_a_service_healthy_if_it_prints_a_warning(api, cli, state, health):
     serve(api, state, **health)
     text = "\n".join(why(cli))
     assert "no error" not in text
     assert "as asked" not in text
 
 
-def test_task_why_and_ps_quote_the_check(api, cli):
+def test_task_why_and_task_ls_show_the_failed_health_check(api, cli):
     web = swarm.service("web")
     task = swarm.task(web, 1, "ready")
     task["Status"] |= {"FailedCheck": CHECK, "ContainerStatus": {"ContainerID": "c", "ExitCode": 0}}
@@ -97,7 +97,9 @@ def test_task_why_and_ps_quote_the_check(api, cli):
     assert CHECK in cli("task", "ls").out
 
 
-def test_ps_quotes_the_check_once_before_the_end_of_the_log(api, cli, monkeypatch):
+def test_task_ls_shows_the_failed_health_check_once_before_the_last_log_lines(
+    api, cli, monkeypatch
+):
     task = swarm.task(swarm.service("web"), 1, "failed", err="unhealthy")
     task["Status"]["FailedCheck"] = CHECK
     api.on("GET /tasks", [task])

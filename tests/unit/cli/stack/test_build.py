@@ -106,7 +106,7 @@ def test_every_name_of_a_built_image_is_pinned_without_a_registry(api, engine, d
     ]
 
 
-def test_nothing_is_pushed_after_a_failed_build_or_for_another_processor(api, engine, deploy):
+def test_nothing_is_pushed_if_a_build_fails_or_no_node_has_the_images_platform(api, engine, deploy):
     assert deploy({"a": inline("FROM b"), "b": {"image": "broken", "build": "."}}).status
     api.refuse(CHECK, 400, "no node can run it")
     assert "no node can run it" in deploy({"a": inline("FROM b")}).err

@@ -105,7 +105,7 @@ def test_deploy_creates_and_waits(api, cli, shop):
 @pytest.mark.parametrize(
     ("options", "status"), [((), 0), (("--timeout=20s",), 9), (("--timeout=10m",), 9)]
 )
-def test_only_a_given_timeout_waits_for_a_replica_without_a_place(
+def test_deploy_waits_for_an_unschedulable_replica_only_with_an_explicit_timeout(
     api, cli, shop, monkeypatch, *, depends, image, options, status
 ):
     Path(shop).write_text(SHOP.replace('"postgres:17"', f'"postgres:17"{depends}'))
@@ -133,7 +133,7 @@ def test_a_timeout_waits_for_all_replicas_of_a_service_that_was_once_rolled_back
 
 @pytest.mark.parametrize("options", [("-d",), ("-d", "--quiet"), ("--dry-run",)])
 @pytest.mark.parametrize("manager_warns", [False, True])
-def test_a_deployment_names_the_volume_that_a_service_loses(api, cli, shop, options, manager_warns):
+def test_deploy_warns_if_a_mount_changes_to_another_volume(api, cli, shop, options, manager_warns):
     """The warning appears once, whether or not the manager sends it too."""
     Path(shop).write_text(
         "services: {db: {image: 'postgres:17', volumes: ['data:/data']}}\nvolumes: {data: {}}"
@@ -152,7 +152,7 @@ def test_a_deployment_names_the_volume_that_a_service_loses(api, cli, shop, opti
     assert result.err.splitlines().count(f"warning: {warning}") == 1
 
 
-def test_a_stack_at_a_manual_step_has_not_converged(api, cli, shop):
+def test_deploy_reports_that_a_canary_release_awaits_promotion(api, cli, shop):
     web, db = _shop()
     web["UpdateStatus"] = {"State": "updating", "Message": "step 1 of 1 (5%) waits for promotion"}
     release = {"Blocked": False, "AwaitsPromotion": True}
@@ -193,7 +193,7 @@ def test_job_reruns_at_each_deployment_unless_rerun_is_on_change(api, cli, tmp_p
     assert result.out == f"service shop_web  {effect}\n"
 
 
-def test_young_tasks_are_monitored_even_if_nothing_changed(api, cli, shop):
+def test_unchanged_deploy_still_checks_that_just_started_tasks_keep_running(api, cli, shop):
     """An interrupted deployment is often repeated at once."""
     _running(api, *_shop(), age=1)
     assert "keep running" in cli("stack", "deploy", "-c", shop, "shop").err
@@ -302,7 +302,7 @@ def test_comparison_keeps_labels_and_zero_replicas_that_look_like_defaults():
     assert comparable({"Replicated": {"Replicas": 0}}) == {"Replicated": {"Replicas": 0}}
 
 
-def test_services_that_left_the_file_are_named_or_pruned(api, cli, shop):
+def test_services_removed_from_the_stack_file_are_listed_or_pruned(api, cli, shop):
     old = _member("old", "x")
     _running(api, *_shop(), old)
     assert "shop_old  is not in the file" in cli("stack", "deploy", "-d", "-c", shop, "shop").err

@@ -86,7 +86,7 @@ def error_of(result: Result) -> str:
     return result.err[result.err.index("error:") :]
 
 
-async def test_the_error_names_what_stays_changed_and_a_command_that_undoes_it(cluster):
+async def test_failed_deploy_names_the_updated_services_and_a_working_rollback_command(cluster):
     for _ in range(2):
         failed = await cluster.deploy(migrate="done:2", web="bad", worker="app:2")
         assert failed.status == 9
@@ -143,7 +143,7 @@ async def test_interrupt_before_all_services_are_sent_rolls_back_an_atomic_deplo
     assert cluster.world.running_images("shop_worker") == ["app:1"]
 
 
-async def test_the_default_timeout_does_not_end_a_long_release(cluster):
+async def test_default_deploy_timeout_does_not_abort_a_long_canary_release(cluster):
     labels = "swarmlet.update.steps: '50%:1h,100%'"
     left = await cluster.deploy("--atomic", web="app:2", labels=labels)
     assert "the release goes on" in error_of(left)
@@ -176,7 +176,7 @@ async def test_the_history_says_who_changed_what_and_how_it_ended(cluster):
     assert oldest["Author"]["User"]
 
 
-async def test_old_secrets_stay_for_a_rollback_until_somebody_removes_them(cluster):
+async def test_stack_rollback_can_use_old_secrets_and_is_refused_once_they_are_removed(cluster):
     (first,) = cluster.store.secrets.all()
     for number in "234":
         await cluster.deploy(worker=f"app:{number}")

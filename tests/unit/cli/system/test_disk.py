@@ -193,7 +193,7 @@ def test_prune_names_unresponsive_nodes_and_prunes_the_others(cluster, cli):
     assert "error: wrk-1, wrk-2 did not answer" in done.err
 
 
-def test_unused_images_take_no_more_than_all_images():
+def test_reclaimable_image_space_never_exceeds_the_size_of_all_layers():
     """The containerd store counts compressed layers in the size of an image only."""
     disk = {"LayersSize": 900, "Images": [image(1300)]}
     assert system_disk.reclaimable_space(disk, (), PruneOptions()).images == DiskAmount(1, 900)

@@ -184,14 +184,14 @@ def test_a_worker_without_a_leader_lists_the_addresses_that_it_tries():
     assert "managers = " in outcome.fix
 
 
-def test_each_incomplete_change_of_role_is_named_with_its_direction():
+def test_unfinished_promotions_and_demotions_are_reported():
     member = replace(MANAGER, changing_roles={"w1": "manager", "m3": "worker"})
     assert results_of(replace(WELL, member=member))["roles"].detail == (
         "m3 was demoted but is still a manager; w1 was promoted but does not vote"
     )
 
 
-def test_logs_that_were_set_aside_are_named_and_are_no_problem():
+def test_archived_raft_logs_are_mentioned_without_failing_the_membership_check():
     member = MembershipFacts(state="active", set_aside=("/var/lib/swarmlet/set-aside/1",))
     outcome = results_of(replace(WELL, member=member))["membership"]
     assert outcome.result == OK
@@ -252,7 +252,9 @@ REACHED = ReachFacts(tried_at="10.0.0.3:2377", reached=True, peers=2, answering=
         (replace(REACHED, encryption=Encryption.SEND), (), {"encryption": WARNING}),
     ],
 )
-def test_a_member_is_called_reachable_only_by_probes(reach, suspects, expected):
+def test_a_node_counts_as_reachable_only_if_connectivity_probes_succeeded(
+    reach, suspects, expected
+):
     assert failures_of(replace(WELL, member=MANAGER, reach=reach, suspects=suspects)) == expected
 
 
@@ -278,7 +280,7 @@ def test_with_encryption_the_firewall_fix_opens_the_tunnel_ports():
 
 
 @pytest.mark.parametrize(("table", "result"), [("inet firewalld", PROBLEM), ("ip filter", OK)])
-def test_probes_that_pass_do_not_excuse_a_firewall_that_refuses_tasks(table, result):
+def test_a_firewall_that_blocks_containers_is_a_problem_even_if_probes_pass(table, result):
     """The exception is iptables, which the node opens itself."""
     refusal = FirewallBlock(chain=f"nft table {table}, chain x", traffic=TrafficKind.TASKS)
     outcome = results_of(replace(WELL, member=MANAGER, reach=REACHED, refusals=(refusal,)))[

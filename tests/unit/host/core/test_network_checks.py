@@ -160,7 +160,7 @@ def test_removal_is_not_advised_for_a_node_whose_heartbeats_arrive():
         assert "node rm" not in result.fix
 
 
-def test_a_down_or_silent_node_is_one_problem_without_pair_checks():
+def test_an_unreachable_node_is_reported_once_and_not_for_each_peer():
     """Its problem includes which other nodes can reach it."""
     down, silent = C._replace(up=False), {B.id: QueryFailure("b:2377 timed out", "look at it")}
     results = evaluate_network_checks([A, B, down], {A.id: report(peer(B, "none"))}, silent)
@@ -329,7 +329,7 @@ def test_paths_that_were_not_probed_give_no_result():
 
 
 @pytest.mark.parametrize("tunnelled", [False, True])
-def test_the_fix_for_a_silent_private_and_public_pair_mentions_the_address_first(tunnelled):
+def test_advertise_addr_is_suggested_first_if_a_private_and_a_public_node_cannot_connect(tunnelled):
     far = B._replace(addr="203.0.113.10")
     there, back = (peer(node, "none", "none") | {"Tunnelled": tunnelled} for node in (far, A))
     reports = {A.id: report(there), B.id: report(back)}

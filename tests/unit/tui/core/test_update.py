@@ -280,7 +280,7 @@ def test_a_log_follows_new_lines_until_the_user_scrolls_back(user):
     )
 
 
-def test_lines_of_a_log_that_was_left_are_not_mixed_into_the_next(user):
+def test_late_lines_of_a_closed_log_do_not_appear_in_the_next_log(user):
     user.press("l", "esc", "l")
     user.send(LinesReceived(1, (PagerLine("of the first"),)))
     assert "of the first" not in user.text

@@ -32,7 +32,7 @@ def web(**more):
         (("", ""), "with an image named app:latest"),
     ],
 )
-def test_a_rollback_promises_the_same_image_only_for_the_same_digest(digests, expected):
+def test_the_rollback_dialog_says_same_image_only_if_the_digests_are_equal(digests, expected):
     row = web(before="app:latest", before_digest=digests[0], digest=digests[1])
     user = User(board(row), "services", SMALL)
     user.press("b")
@@ -86,7 +86,7 @@ def test_the_lines_of_several_tasks_are_in_the_order_of_time():
     assert pager.top == -1
 
 
-def test_a_paused_log_stays_on_its_line_when_earlier_ones_come():
+def test_a_paused_log_keeps_its_scroll_position_when_older_lines_arrive():
     pager = replace(append_lines(Pager(), lines("new", 5, 6, 7)), top=1)
     pager = append_lines(pager, lines("old", 1, 2, 8))
     assert pager.lines[pager.top].text == "new6"
