@@ -29,7 +29,7 @@ class AllowedRange(NamedTuple):
     protocol: str = ""
 
     def names(self, protocol: str, port: int) -> bool:
-        """Whether the entry is for this published port in particular."""
+        """Whether this allow-list entry names the given port, rather than applying to all."""
         return bool(port) and self.port == port and self.protocol in {"", protocol}
 
 

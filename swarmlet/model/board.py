@@ -137,7 +137,7 @@ class NetworkRow(BoardRow, frozen=True):
 
 
 class BoardRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Rows of all tables, by table."""
+    """The dashboard's rows for nodes, services, tasks and networks."""
 
     nodes: tuple[NodeRow, ...] = ()
     services: tuple[ServiceRow, ...] = ()

@@ -8,7 +8,7 @@ from swarmlet.model.labels import Label, LabelGroup, Place, one_of
 
 
 class Encryption(enum.IntEnum):
-    """The stages between plain and encrypted. Nodes one stage apart lose no packet."""
+    """The stages of turning encryption on or off; nodes in adjacent stages can communicate."""
 
     OFF = 0
     #: Nodes have tunnels and receive through them, but send plain packets.

@@ -23,7 +23,7 @@ class ForwardingRecord(
 
 
 class Reachability(enum.StrEnum):
-    """A node's state for routing: a suspect gets no new connections; those to a lost node end."""
+    """A node's state for load balancing: no new connections if suspect, none at all if lost."""
 
     READY = "ready"
     SUSPECT = "suspect"
@@ -116,7 +116,7 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
 
     @property
     def ipv4_addresses(self) -> tuple[str, ...]:
-        """The addresses at which the kernel forwards the ports ("" for all), also for the relay."""
+        """The local IPv4 addresses that serve the published ports; "" means all of them."""
         if self.ipv6_address and self.publish_address not in {"", RELAY_TARGET}:
             return self.publish_address, RELAY_TARGET
         return (self.publish_address,)

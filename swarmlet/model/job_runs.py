@@ -63,10 +63,10 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
 
 
 class ScheduleCursor(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """A job's position in its schedule: due times up to ``handled_until`` are handled.
+    """A job's progress in its cron schedule: no run is due any more up to ``handled_until``.
 
-    ``schedule`` is the expression with its zone to which the position refers, and "" while no runs
-    are started. ``suspended`` is set by ``job suspend``.
+    ``schedule`` is the cron expression with its time zone, and "" while no runs are started.
+    ``suspended`` is set by ``job suspend``.
     """
 
     schedule: str = ""

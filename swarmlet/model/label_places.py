@@ -93,7 +93,7 @@ def describe(names: Iterable[str], place: Place) -> list[str]:
 
 
 def is_ignored(name: str, place: Place) -> bool:
-    """Whether a label is meant for swarmlet, in any spelling, and has no effect at ``place``."""
+    """Whether a label looks like swarmlet's, but has no effect on this kind of object."""
     if name in SETTINGS[place] or name in WRITTEN.get(place, ()):
         return False
     if how_to_set(name):

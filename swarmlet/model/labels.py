@@ -88,7 +88,7 @@ class LabelGroup(NamedTuple):
     applies: Callable[[Any], bool] = lambda _: False
 
     def on(self, place: Place) -> list[Label[Any]]:
-        """The labels of the group that have an effect at ``place``."""
+        """The feature's labels that apply to one kind of object, such as a service."""
         return [label for label in self.labels if place in label.places]
 
 

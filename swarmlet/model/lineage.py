@@ -17,7 +17,7 @@ EPOCHS_KEPT: Final = 256
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One leadership. ``after`` is the index of the last command of the leaderships before it."""
+    """One leader's term, with a random ID. ``after`` is the last log index before the term."""
 
     id: str
     after: int
@@ -38,7 +38,7 @@ class LeaderPosition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 
 class Descent(enum.Enum):
-    """How the managers' state relates to the last leader position that a node stored."""
+    """Whether the managers' state continues, or diverges from, the state that a node last saw."""
 
     #: The managers' state continues the position, or an operator has chosen it instead.
     CONTINUES = enum.auto()
@@ -49,7 +49,7 @@ class Descent(enum.Enum):
 
 
 def contains(epochs: Sequence[Epoch], index: int, position: LeaderPosition) -> bool:
-    """Whether a state with these epochs, at this index, includes all commands up to a position."""
+    """Whether the managers' state includes all log entries that a node saw up to ``position``."""
     if not position.epoch:
         return position.index <= index
     ends = [*(epoch.after for epoch in epochs[1:]), index]
@@ -68,10 +68,10 @@ def judge_descent(
     voters: Collection[str],
     known_voters: Collection[str],
 ) -> Descent:
-    """Compare a position with a state that a quorum of ``voters`` has confirmed.
+    """Check whether the managers' state continues the one that a node last saw (``position``).
 
-    ``known_voters`` are the position's voters that are nodes in this state. Removing all of them
-    abandons a cluster that was forced to continue without this one.
+    A quorum of ``voters`` has confirmed the state. ``known_voters`` are the position's voters that
+    are still nodes in it: removing them all abandons a cluster that was forced to split off.
     """
     if position.generation < generation:
         return Descent.CONTINUES

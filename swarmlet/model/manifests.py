@@ -104,6 +104,6 @@ def parse_manifest(data: bytes) -> Manifest:
 
 
 def require_few_blobs(count: int) -> None:
-    """Raise ManifestInvalid for an image of too many parts."""
+    """Raise ManifestInvalid if an image has too many layers and manifests."""
     if count > MAX_BLOBS:
         raise ManifestInvalid(f"an image has at most {MAX_BLOBS} layers and manifests")

@@ -246,7 +246,7 @@ class UpdateState(enum.StrEnum):
 
     @property
     def paused(self) -> bool:
-        """Whether a user has to decide what happens next."""
+        """Whether the update or rollback is paused until a user acts."""
         return self in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
 
 

@@ -72,7 +72,7 @@ def obstacle(first: PeerRecord, second: PeerRecord) -> str:
 
 
 def ipv4_lack(*peers: PeerRecord) -> str:
-    """Why a node with an IPv6 address cannot join networks; "" if all these nodes have IPv4."""
+    """An error if one of these nodes has an IPv6 address, as overlays need IPv4; otherwise ""."""
     peer = next((peer for peer in peers if ":" in peer.addr), None)
     if peer is None:
         return ""
@@ -80,7 +80,7 @@ def ipv4_lack(*peers: PeerRecord) -> str:
 
 
 def tunnel_lack(peer: PeerRecord) -> str:
-    """Why a node cannot send all networks through tunnels, or ""."""
+    """Why a node cannot use WireGuard tunnels for all its overlay networks, or ""."""
     name = peer.hostname or peer.id
     if peer.network_version < NETWORK_VERSION:
         return f"{name} runs an older release of swarmlet"

@@ -158,7 +158,7 @@ def placement_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def full_names(spec: "ServiceSpec", name: str) -> tuple[str, ...]:
-    """The services that a name in an affinity label may mean: first the one in the same stack."""
+    """The service names to try for a name in an affinity label: ``STACK_name``, then ``name``."""
     stack = spec.labels.get(STACK_LABEL)
     return (f"{stack}_{name}", name) if stack else (name,)
 

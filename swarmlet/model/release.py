@@ -25,7 +25,7 @@ OLD_TASKS: Final = "{{old}}"
 
 
 class ReleaseStep(NamedTuple):
-    """One step: the canaries' percentage of new connections, and its nanoseconds (None: manual)."""
+    """A canary step: its percentage of new connections, and its duration in ns (None: manual)."""
 
     share: int
     duration: int | None
@@ -116,7 +116,7 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 def _obstacles(spec: "ServiceSpec") -> Iterator[str]:
-    """Why the service cannot run two versions with a fixed share each."""
+    """The reasons why a service cannot have a canary release, such as ports in host mode."""
     bypass = "bypass the load balancer, which sets the shares"
     if spec.is_job:
         yield "a job has no updates; remove the label"

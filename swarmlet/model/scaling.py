@@ -30,7 +30,7 @@ CURRENT_LABEL: Final = "swarmlet.scale.current"
 
 
 class ScalingTarget(NamedTuple):
-    """The wanted ``value`` of a metric for one task. ``base`` is 100%, or 0 if it is absolute."""
+    """An autoscaling target per task. If given as a percentage, ``base`` is the amount of 100%."""
 
     metric: str
     value: float
@@ -79,7 +79,7 @@ class ScalingPolicy(NamedTuple):
         return any(target.metric in {"cpu", "memory"} for target in self.targets)
 
     def clamp(self, replicas: int) -> int:
-        """Limit ``replicas`` to the range of an awake service. Without targets: the maximum."""
+        """Limit ``replicas`` to min (at least 1) and max; a policy without metrics gets max."""
         return min(max(replicas, self.minimum, 1), self.maximum) if self.targets else self.maximum
 
 

@@ -73,7 +73,7 @@ def malformed(labels: Mapping[str, str], place: Place) -> dict[str, str]:
 
 
 def _groups_to_check(spec: "ServiceSpec") -> Iterator[LabelGroup]:
-    """The groups that a service uses, except those with a malformed label."""
+    """The label groups (features) that a service uses, except those with a malformed label."""
     present: set[str] = set()
     invalid: set[str] = set()
     container = spec.task_template.container

@@ -32,7 +32,7 @@ class TunnelKeys(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def usable(self) -> bool:
-        """Whether the active lane has a valid key. These values come unchecked from other nodes."""
+        """Whether the sending interface has a valid key; keys come unchecked from other nodes."""
         return self.lane in LANES and is_key(self.lanes[self.lane])
 
 

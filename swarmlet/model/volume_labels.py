@@ -240,7 +240,7 @@ def _local_sources(spec: "ServiceSpec") -> list[str]:
 
 
 def exclusive_sources(spec: "ServiceSpec") -> list[str]:
-    """The names of the local volumes that only one task writes, unshared by replicas."""
+    """The names of a service's writable local volumes that its replicas do not share."""
     return [
         mount.source
         for mount in spec.task_template.container.mounts

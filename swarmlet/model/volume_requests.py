@@ -42,9 +42,9 @@ class ListBackups(msgspec.Struct, frozen=True, tag=True):
 
 
 class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """A request that cancels earlier attempts on these volumes, and blocks them from now on.
+    """A volume request with a fencing token: the node cancels and refuses earlier attempts.
 
-    Background requests have their own counter. The primary refuses volumes stamped below ``stamp``.
+    Background requests count separately. The primary refuses volumes older than version ``stamp``.
     """
 
     names: tuple[VolumeName, ...]
@@ -54,7 +54,7 @@ class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class ProtectVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Stamp these volumes and exclude them from prunes, because the cluster relies on them."""
+    """Mark these volumes with their data version, and exclude them from ``volume prune``."""
 
 
 class ReceiveVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -67,7 +67,7 @@ class ReceiveVolumes(FencedRequest, frozen=True, kw_only=True):
 
 
 class SendVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Send changes to ``target``. ``final`` completes the snapshot of this attempt.
+    """Send the volumes' changes to node ``target``; with ``final``, complete a snapshot there.
 
     For that, containers are paused for up to ``max_pause`` seconds. If that is 0, none may run.
     """
@@ -79,7 +79,7 @@ class SendVolumes(FencedRequest, frozen=True, kw_only=True):
 
 
 class InstallVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Turn a snapshot into the volumes. Their previous data is set aside."""
+    """Replace the volumes' contents with a snapshot. Their previous data is set aside."""
 
     snapshot: int
     labels: dict[str, dict[str, str]]
@@ -100,10 +100,10 @@ class RemoveVolumes(FencedRequest, frozen=True, kw_only=True):
 
 
 class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Make a backup. Its command runs in ``container``.
+    """Back up volumes. The backup's command, if any, runs in ``container``.
 
-    ``last`` is the backup before it. Without it, the repository's backups belong to other volumes,
-    unless the cluster is too old to keep records (``inherits``).
+    ``last`` is the previous backup. If None, backups already in the repository belong to other
+    volumes, unless the cluster is too old to keep records (``inherits``).
     """
 
     backup: BackupSpec
@@ -118,7 +118,7 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
 
 
 class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Make the snapshot of this attempt from a backup, which must hold the first name."""
+    """Download a backup into a snapshot. The backup must contain the first volume in ``names``."""
 
     backup: BackupSpec
     secret: bytes
@@ -127,7 +127,7 @@ class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
 
 
 class TryVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Start a service on a snapshot, check it, run ``command``, and remove it all."""
+    """Verify a backup: start the service on its snapshot, run ``command``, then clean up."""
 
     snapshot: int
     command: str

@@ -138,9 +138,9 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class StaleData(msgspec.Struct, frozen=True):
-    """A node with snapshots that are not needed, and with outdated ``volumes``.
+    """Data to clean up on a node: unneeded snapshots, and the outdated ``volumes``.
 
-    ``moved_as`` is the snapshot in which these volumes moved away. Without it they are set aside.
+    ``moved_as`` is the snapshot that moved them away; if 0, they are set aside, not deleted.
     """
 
     node_id: str

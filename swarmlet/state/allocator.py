@@ -293,7 +293,7 @@ def _dynamic_ports(old: Service) -> dict[PortKey, int]:
 
 
 def _host_port_owners(store: StoreView, service_id: str) -> dict[PortKey, Service]:
-    """For each port that other services publish in host mode, the first of them."""
+    """Map each port that other services publish in host mode to the first such service."""
     owners: dict[PortKey, Service] = {}
     for other in store.services():
         for port in other.spec.ports if other.id != service_id else ():

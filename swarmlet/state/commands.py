@@ -59,7 +59,7 @@ class PutCluster(Command, frozen=True, kw_only=True):
 
 
 class BeginEpoch(Command, frozen=True, kw_only=True):
-    """Record a new leadership (:mod:`swarmlet.model.lineage`). Only that leader proposes it."""
+    """Record the start of a new leader's term (:mod:`swarmlet.model.lineage`)."""
 
     epoch: Epoch
 
@@ -245,7 +245,7 @@ formats.SINCE[CreateTasks] = {"run": formats.V0_2}
 
 
 class UpdateSchedule(Command, frozen=True, kw_only=True):
-    """Set a scheduled job's cursor, and add or replace runs. No cursor deletes its status.
+    """Store a scheduled job's progress and runs; with ``cursor`` None, delete its status.
 
     ``expect`` is the version of its :class:`~swarmlet.model.job_runs.ScheduleStatus`.
     """
@@ -356,9 +356,9 @@ class ReportContainers(Command, frozen=True, kw_only=True):
 
 
 class PutImage(Command, frozen=True, kw_only=True):
-    """Add an image, or add tags and holders to it. The last push of a tag wins.
+    """Add an image, or add tags and nodes that store it. The last push of a tag wins.
 
-    A cached image never takes a tag from a pushed one.
+    An image cached from a registry never takes a tag from a pushed one.
     """
 
     image: StoredImage

@@ -66,7 +66,7 @@ def earlier_specs(view: StoreView, stack: str) -> Iterator[ServiceSpec]:
 
 
 def earlier_networks(view: StoreView) -> set[str]:
-    """Identifiers of the networks that a rollback of a stack which has services may need."""
+    """The IDs of the networks that a rollback of any existing stack may need."""
     stacks = {stack_of(service.spec) for service in view.services()} if view.deployments else ()
     later = (deployment for stack in stacks for deployment in view.deployments.get(stack, ())[1:])
     return {
@@ -148,7 +148,7 @@ def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed:
 
 
 def _newest(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
-    """The deployments to keep when one is added, including all that its rollback undoes."""
+    """Trim a stack's history to its limits, but keep what a rollback to ``returns_to`` needs."""
     kept, size, versions = 2, 0, 0
     for count, deployment in enumerate(reversed(history), 1):
         size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
@@ -174,9 +174,9 @@ def _put(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
 
 
 def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal | None:
-    """Refuse a write of an ended deployment, if it or a later one is atomic or a rollback.
+    """Refuse a service change that arrives after its stack deployment has ended.
 
-    Two ordinary deployments may overlap, as in Docker.
+    Only if that or a later deployment is atomic or a rollback: others may overlap, as in Docker.
     """
     for stack, history in store.deployments.items() if command.deployment else ():
         for index, own in enumerate(history):
@@ -209,7 +209,7 @@ def record_write(
 def _record_unannounced(
     store: Store, stack: str, author: Author, old: Service | None, new: ServiceSpec | None
 ) -> None:
-    """Record a write outside a deployment: infer a new one, or extend the client's last one."""
+    """Record a change made outside a deployment, grouped with the same client's recent ones."""
     last, name = latest(store, stack), _name(old, new)
     if old and new and is_same_version(old.spec, new):
         return

@@ -55,7 +55,7 @@ def object_event(
 def entry_events(
     written: Iterable[ObjectChange], notices: Iterable[ServiceNotice], timestamp: Instant
 ) -> list[ClusterEvent]:
-    """The events of one log entry. A notice joins the update event of its service, if any."""
+    """The events of one log entry. A feature's message is added to its service's update event."""
     events = [object_event(before, after, timestamp) for before, after in written]
     updates = {event.id: index for index, event in enumerate(events) if event.action == "update"}
     for service, topic, message, warning in notices:

@@ -89,7 +89,7 @@ def common_format(nodes: Iterable[Node], reads: Mapping[str, int]) -> int:
 
 
 def downgrade(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands hold
-    """A copy of a value in which fields newer than format ``level`` have their defaults.
+    """A copy of a value in which fields newer than log format ``level`` have their defaults.
 
     Older managers skip these fields when they read a command, so newer ones must not store them.
     """

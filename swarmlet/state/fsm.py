@@ -69,7 +69,7 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
 
 
 def _metadata(store: Store, old: StoreObject | None, now: Instant) -> dict[str, Any]:
-    """Fields that every write sets."""
+    """The version and timestamps for an object that is being written."""
     created = now if old is None else old.created_at
     return {"version": store.index, "created_at": created, "updated_at": now}
 
@@ -139,9 +139,9 @@ def _delete_node(store: Store, command: commands.DeleteNode, now: Instant) -> Ou
 
 
 def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
-    """Sort objects, so that all managers release their addresses in the same order.
+    """Sort objects by ID, so that all managers release their addresses in the same order.
 
-    Format 5 used the order of the index, which differs after a snapshot is restored.
+    Log format 5 left them in dict order, which differs after a snapshot is restored.
     """
     return (
         sorted(objects, key=lambda obj: obj.id)
@@ -197,7 +197,7 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
 
 
 def _stop_abandoned_canaries(store: Store, old: Service, new: Service, now: Instant) -> None:
-    """Stop the canaries of an abandoned release, which would get a full share of the traffic."""
+    """Stop the canary tasks of an abandoned release, or they would get normal traffic."""
     if old.release and not (new.release and new.release.canary_version):
         for task in _replay_order(store, filter(old.is_canary, store.active_tasks(old.id))):
             _update_task(store, task, now, desired=TaskState.SHUTDOWN)
@@ -212,7 +212,7 @@ def _announce_release(store: Store, old: Service, new: Service) -> None:
 def _execution(
     new: Service, old: Service | None, now: Instant, *, starts_update: bool
 ) -> JobStatus | None:
-    """The status of a job after a write: each new version of its tasks starts an execution."""
+    """A job's status after its spec is written: an update starts the job's next execution."""
     if not new.spec.is_job:
         return None
     before = None if old is None else old.job_status

@@ -38,7 +38,7 @@ def record_revision(
 
 
 def pin_replicas(store: Store, service: Service) -> None:
-    """Store the replicas in the last revision, so that autoscaling is not attributed to it."""
+    """Record the replicas in the last revision, so that later autoscaling is not shown in it."""
     revisions = store.history(service.id)
     if revisions and revisions[-1].replicas is None:
         last = replace(revisions[-1], replicas=service.spec.replicas)

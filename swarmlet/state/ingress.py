@@ -26,7 +26,7 @@ _UNLIMITED: Final = 1 << 16
 
 
 def removed_together(view: StoreView, network_id: str) -> list[str]:
-    """The networks that are removed with this one: the first ingress network takes all others."""
+    """The IDs to delete for a network: itself, or for the first ingress network, all of those."""
     network_ids = [network.id for network in view.ingress_networks()]
     return network_ids if network_ids[:1] == [network_id] else [network_id]
 

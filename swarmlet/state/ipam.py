@@ -179,11 +179,11 @@ def _bounds(subnet: str) -> tuple[int, int]:
 def subnets_to_avoid(
     pools: tuple[str, ...], size: int, foreign: Collection[str], used_subnets: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """The hosts' subnets (``foreign``) that a new network must avoid: all, if there is room.
+    """The hosts' subnets (``foreign``) that a new network must not overlap.
 
-    Otherwise a route that covers half of a pool or more is treated like a default route and left
-    out: a network inside it has the more specific route, and hides only its own addresses.
-    ``used_subnets`` are the subnets of other networks.
+    If avoiding all of them leaves no free subnet, a route that covers half of a pool or more is
+    left out like a default route: a network inside it has the more specific route, and hides only
+    its own addresses. ``used_subnets`` are the subnets of other networks.
     """
     if first_free_subnet(pools, size, [*used_subnets, *foreign, NODE_POOL]):
         return tuple(foreign)

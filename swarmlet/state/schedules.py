@@ -59,6 +59,6 @@ def run_accepts(view: StoreView, task: Task) -> bool:
 
 
 def run_needs(status: ScheduleStatus, task: Task) -> bool:
-    """Whether an ended task must be kept: its run is open, or its log has not been read."""
+    """Whether a job's ended task must be kept: its run goes on, or its log is not saved yet."""
     run = status.run(task.job_iteration)
     return run is not None and (run.is_open or (run.log is None and run.task_id == task.id))

@@ -93,7 +93,7 @@ def digest(store: Store) -> Callable[[], bytes]:
 
 
 def _copy_tables(store: Store) -> Callable[[], list[object]]:
-    """Copy the tables of the store's format. The result sorts the tasks and returns all tables."""
+    """Copy the store's tables now; returns a function that later lists them for encoding."""
     nodes, services, tasks, networks = store.core_tables()
     before = [store.format, store.index, store.cluster, nodes, services]
     after = [networks, store.snapshot_pools(), store.attached_containers()]

@@ -184,7 +184,7 @@ class StoreView:
 
     @property
     def epochs(self) -> tuple[Epoch, ...]:
-        """The latest leaderships, the oldest first."""
+        """The records of the latest leaders' terms, the oldest first."""
         return self._epochs.values
 
     def last_edit_index(self, ident: str) -> int:
@@ -236,7 +236,7 @@ class StoreView:
         return self.histories.rows.get(service_id, ())
 
     def schedule(self, service_id: str) -> ScheduleStatus | None:
-        """The cursor and the runs of a scheduled job."""
+        """A scheduled job's status: its progress in the cron schedule, and its runs."""
         return self.schedules.rows.get(service_id)
 
     def cronjob_tool(self) -> Service | None:
@@ -244,7 +244,7 @@ class StoreView:
         return self._services[min(self._cronjob_tools)] if self._cronjob_tools else None
 
     def removed_labels(self, service_id: str) -> Labels | None:
-        """The labels of a removed service, while it has tasks. Format 5 keeps none."""
+        """The labels of a removed service, kept while it has tasks (not in log format 5)."""
         return self.tombstones.rows.get(service_id)
 
     def network(self, network_id: str) -> Network | None:
@@ -339,7 +339,7 @@ class StoreView:
         return self._steady.get(service_id, {})
 
     def unsteady_slots(self, service_id: str) -> Collection[SlotKey]:
-        """The slots of a service that have tasks and are not in :meth:`steady_slots`."""
+        """A service's non-empty slots, except those whose one live task runs without error."""
         return self._unsteady.get(service_id, {})
 
     def tasks_on_node(self, node_id: str) -> Collection[Task]:
@@ -610,7 +610,7 @@ class Store(StoreView):
         self._written.append((old, new))
 
     def take_written(self) -> list[ObjectChange]:
-        """Return the writes since the last call that become events, in order."""
+        """Return and clear the queue of changed objects for which events are due."""
         written, self._written = self._written, []
         return written
 
@@ -627,9 +627,9 @@ class Store(StoreView):
         return notices
 
     def _unindex(self, task: Task, new: Task | None = None) -> None:
-        """Remove a task from the indexes.
+        """Remove a task from the lookup indexes, before it is deleted or replaced by ``new``.
 
-        Entries that ``new`` will overwrite stay, unless format 5 depends on their order.
+        Entries that ``new`` will overwrite stay, unless log format 5 depends on their order.
         """
         _discard(self._tasks_by_service, task.service_id, task.id)
         _discard(self._tasks_by_node, task.node_id, task.id)

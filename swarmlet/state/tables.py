@@ -38,7 +38,7 @@ class Table(ABC):
         """Fill an empty table with the result of :meth:`ordered`."""
 
     def watched_keys(self) -> Iterable[str]:
-        """The keys that a full change set contains; none if changes of the table wake no loop."""
+        """The keys to report as changed when a control loop starts; none if it is not watched."""
         return ()
 
 
@@ -105,7 +105,7 @@ class NameIndex(msgspec.Struct):
         return self.owners.get(name)
 
     def conflict(self, name: str, level: int) -> str:
-        """The existing name that conflicts with ``name`` in format ``level``, or ""."""
+        """An existing name that conflicts with ``name`` under log format ``level``, or ""."""
         if name in self.owners:
             return name
         spellings = self.spellings.get(name.lower(), ()) if level >= formats.V0_2 else ()
@@ -235,38 +235,38 @@ class VolumeTable(Table):
         return bool(self._groups)
 
     def get(self, name: str) -> VolumeGroup | None:
-        """The group of a volume."""
+        """The volume group that contains the volume with this name."""
         return self._groups.get(name)
 
     def ordered(self) -> list[VolumeGroup]:
-        """All groups, sorted by identifier."""
+        """All volume groups, sorted by identifier."""
         return [group for name, group in sorted(self._groups.items()) if name == group.id]
 
     def restore(self, contents: Iterable[VolumeGroup]) -> None:
-        """Insert the groups of a snapshot."""
+        """Insert the volume groups of a snapshot."""
         for group in contents:
             self.add(group)
 
     def watched_keys(self) -> Iterable[str]:
-        """The identifiers of all groups."""
+        """The identifiers of all volume groups."""
         return (group.id for group in self._groups.values())
 
     def related(self, ident: str) -> Collection[str]:
-        """Identifiers of the groups that refer to a node, a service or a backup repository."""
+        """The IDs of the volume groups that refer to a node, service or backup repository."""
         return self._related.get(ident, ())
 
     def task_ids(self, name: str) -> Collection[str]:
-        """Identifiers of all tasks, also ended ones, that mount a volume with or without group."""
+        """The IDs of all tasks, including ended ones, that mount a volume."""
         return self._tasks.get(name, ())
 
     def add(self, group: VolumeGroup) -> None:
-        """Insert a group. Its volumes must be in no other group."""
+        """Insert a volume group. Its volumes must be in no other group."""
         self._groups.update(dict.fromkeys(group.names, group))
         for ident in _references(group):
             self._related.setdefault(ident, set()).add(group.id)
 
     def remove(self, group: VolumeGroup) -> None:
-        """Remove a stored group."""
+        """Remove a stored volume group."""
         for name in group.names:
             del self._groups[name]
         for ident in set(_references(group)):

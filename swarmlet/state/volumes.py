@@ -92,14 +92,14 @@ def awaits_move(view: StoreView, task: Task) -> bool:
 
 
 def destinations(view: StoreView, task: Task) -> set[str]:
-    """The node of a task, and those that have its volumes or are getting them."""
+    """A task's node, and the nodes that have or are receiving a copy of its volumes."""
     groups = groups_of(view, task)
     targets = (op.target for group in groups for op in group.operations)
     return {task.node_id, *targets, *(copy.node_id for group in groups for copy in group.copies)}
 
 
 def unlocated(view: StoreView, task: Task) -> list[str]:
-    """A task's volumes that need a group and have none yet. If one has a group, all need one."""
+    """A task's managed volumes whose node is not recorded yet: those in no volume group."""
     service = view.service(task.service_id)
     is_managed = service is not None and volume_labels.is_managed(service.spec)
     if view.effective_format < formats.V0_2 or not (is_managed or groups_of(view, task)):
@@ -135,7 +135,7 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
 
 
 def _still_writes(view: StoreView, other: Task, task: Task) -> bool:
-    """Whether ``task`` was to replace ``other``, which still runs because its node is back."""
+    """Whether ``other`` may still write the volumes, so that its replacement ``task`` must wait."""
     if other.id == task.id or not other.is_active or other.status.state < TaskState.ASSIGNED:
         return False
     if other.spec_version == task.spec_version:
@@ -179,7 +179,7 @@ def placement_refusal(view: StoreView, task: Task, node_id: str) -> str:
 
 
 def bind(store: Store, task: Task, node_id: str) -> None:
-    """Update a placed task's groups: new volumes belong to its node, and none is idle any more."""
+    """Mark a placed task's volume groups as in use; new volumes are bound to its node."""
     for group in groups_of(store, task):
         if not group.primary or group.idle_since:
             primary = group.primary or node_id
