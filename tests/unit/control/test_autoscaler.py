@@ -46,7 +46,7 @@ def test_needed_replicas_follow_the_ratio_of_load_to_target(reading, needed):
     assert needed_replicas(ScalingTarget("cpu", 100), reading, 10, 0.1) == needed
 
 
-def test_the_extra_tasks_of_an_update_do_not_add_to_the_memory():
+def test_memory_of_the_extra_tasks_of_an_update_does_not_cause_scaling_up():
     assert needed_replicas(ScalingTarget("memory", 100), MetricReading(400, 4), 2, 0.1) == 2
 
 
@@ -104,7 +104,7 @@ def test_a_service_shrinks_to_the_highest_recommendation_of_the_down_window():
     assert Run(8, down_window="30s").under(2, 5, 2, 2, 2) == [8, 8, 8, 5, 2]
 
 
-def test_an_up_window_ignores_a_spike():
+def test_a_load_spike_shorter_than_the_scale_up_window_adds_no_replicas():
     assert Run(2, up_window="20s").under(6, 2, 6, 2, 5, 6, 6) == [2, 2, 2, 2, 2, 5, 6]
 
 
@@ -128,7 +128,7 @@ def test_the_down_window_restarts_after_an_election_or_a_stall(interruption):
     ("manual", "loads", "replicas"),
     [(1, (1, 7, 1, 1), [5, 7, 7, 1]), (-1, (8, 3, 6, 6), [5, 3, 3, 6])],
 )
-def test_a_manual_change_is_not_reversed_during_the_hold(manual, loads, replicas):
+def test_the_autoscaler_does_not_undo_manual_scaling_during_the_hold_time(manual, loads, replicas):
     run = Run(5, hold="30s", down_window="0s")
     run.service = replace(run.service, scaling=ScalingStatus(manual=manual, manual_at=START))
     assert run.under(*loads) == replicas
@@ -148,19 +148,19 @@ def test_a_stopped_or_paused_service_is_not_autoscaled():
     assert Run(30, paused="true", down_window="0s").under(9) == [30]
 
 
-def test_a_query_wakes_a_service_and_keeps_it_awake():
+def test_a_positive_prometheus_query_scales_a_service_up_from_zero_and_keeps_it_up():
     run = Run(1, min=0, idle="20s")
     assert run.under(0, None, 0, 0, None, 3, 0, idle=math.inf) == [1, 1, 1, 0, 0, 3, 3]
 
 
 @pytest.mark.parametrize("obstacle", ["pause", "hold"])
-def test_a_query_wakes_a_service_despite_a_pause_or_a_manual_hold(obstacle):
+def test_a_prometheus_query_wakes_a_service_despite_paused_or_manual_scaling(obstacle):
     run = Run(0, min=0, paused=str(obstacle == "pause").lower())
     run.service = replace(run.service, scaling=ScalingStatus(manual=-(obstacle == "hold")))
     assert run.under(0, 1) == [0, 1]
 
 
-def test_a_query_that_keeps_failing_wakes_a_sleeping_service():
+def test_a_prometheus_query_that_keeps_failing_wakes_a_sleeping_service():
     assert Run(0, min=0).under(None, None, 0, None, None, None) == [0, 0, 0, 0, 0, 1]
 
 
@@ -181,7 +181,7 @@ def test_a_service_that_works_without_clients_stays_awake(metric, reading, repli
     assert run.under(0, 0, 0, 0, idle=math.inf, **{metric: reading})[-1] == replicas
 
 
-def test_replicas_that_a_paused_update_has_broken_are_no_capacity():
+def test_the_autoscaler_makes_up_for_replicas_that_fail_in_a_paused_update():
     scaler = ServiceScaler(scaling_policy(autoscaled(2, rate=10).spec))
     load = ServiceLoad({"rate": MetricReading(19, 1)}, serving=1, failing=1)
     assert scaler.recommend(2, load, 0)[:2] == (3, "rate 19 per task (target 10, 1 of 2 tasks run)")
@@ -258,11 +258,11 @@ def test_likely_mistakes_in_scaling_labels_cause_warnings(labels, words):
     assert [words in text for text in warnings] == [True] * bool(words)
 
 
-def test_unknown_traffic_is_not_idleness():
+def test_a_service_with_unknown_traffic_does_not_count_as_idle():
     assert Run(1, min=0, idle="5s").under(0, 0, 0, idle=None) == [1, 1, 1]
 
 
-def test_only_a_lasting_problem_is_recorded_and_only_once():
+def test_an_autoscaling_problem_is_recorded_once_and_only_if_it_persists():
     run = Run(2, max=2)
     run.under(*[None, 2] * 10)
     assert run.writes == 0
@@ -282,7 +282,7 @@ def test_a_dry_run_scales_like_the_autoscaler_and_holds_over_gaps_in_the_history
     assert [step.time for step in steps if step.overloaded] == [10]
 
 
-def test_growth_below_the_target_names_the_extra_tasks_of_a_release():
+def test_the_reason_for_scaling_up_mentions_that_canary_tasks_share_the_load():
     policy = scaling_policy(autoscaled(rate=2).spec)
     assert policy is not None
     result = ServiceScaler(policy).recommend(3, ServiceLoad({"rate": MetricReading(8, 5)}), 0)

@@ -159,7 +159,7 @@ def test_task_history_keeps_enough_tasks_to_count_max_attempts():
     assert history(world) == 4
 
 
-def test_without_history_a_finished_task_is_still_not_started_again():
+def test_a_completed_task_is_not_restarted_even_with_a_history_limit_of_zero():
     world = World()
     world.history_limit(0)
     world.nodes(a_node("n0"))
@@ -231,7 +231,7 @@ def test_a_node_change_marks_its_services_and_slots_dirty(world):
 
 
 @pytest.mark.parametrize("availability", [Availability.ACTIVE, Availability.DRAIN])
-def test_a_placement_makes_its_node_dirty_if_that_was_drained_meanwhile(world, availability):
+def test_a_node_drained_during_a_task_placement_is_checked_for_evictions_again(world, availability):
     world.service(a_service("more", replicas=1))
     world.ok(*world.orchestrate().commands)
     placement = world.schedule()
@@ -243,7 +243,7 @@ def test_a_placement_makes_its_node_dirty_if_that_was_drained_meanwhile(world, a
     assert dirty.dirty_nodes(world.store, world.store.take_change()) == expected
 
 
-def test_a_service_makes_its_slots_dirty(world):
+def test_a_service_update_marks_all_its_slots_for_reconciliation(world):
     world.store.take_change()
     world.service(a_service(replicas=2, image="app:2"))
     change = world.store.take_change()
@@ -251,7 +251,7 @@ def test_a_service_makes_its_slots_dirty(world):
     assert dirty.dirty_slots(world.store, change) == {("web", 1, ""), ("web", 2, "")}
 
 
-def test_a_cluster_setting_makes_every_slot_dirty(world):
+def test_a_changed_cluster_setting_marks_every_slot_for_the_reaper(world):
     change = ChangeSet()
     change.cluster = True
     assert len(dirty.dirty_slots(world.store, change)) == 2

@@ -66,7 +66,7 @@ def preempt(world, task):
 
 @pytest.mark.parametrize("event", [crash, lose_node, drain, preempt])
 @pytest.mark.parametrize("update", [START_FIRST, STOP_FIRST, None])
-def test_a_lost_old_task_keeps_its_version_while_the_update_is_paused(event, update):
+def test_a_lost_old_task_is_replaced_with_the_old_version_while_the_update_is_paused(event, update):
     world = Updating(update=update).change()
     assert world.state is UpdateState.PAUSED
     before, task = world.after(1), world.running()[0]
@@ -77,7 +77,7 @@ def test_a_lost_old_task_keeps_its_version_while_the_update_is_paused(event, upd
 
 @pytest.mark.parametrize("event", [lose_node, drain, preempt])
 @pytest.mark.parametrize("slot", [0, 1])
-def test_a_lost_old_task_keeps_its_version_while_no_new_task_runs_yet(event, slot):
+def test_a_lost_old_task_is_replaced_with_the_old_version_until_a_new_task_runs(event, slot):
     world = Updating(TaskState.STARTING, replicas=3).change()
     task = sorted(world.running(), key=lambda task: task.slot)[slot + 1]
     event(world, task)
@@ -87,7 +87,7 @@ def test_a_lost_old_task_keeps_its_version_while_no_new_task_runs_yet(event, slo
 
 
 @pytest.mark.parametrize("event", [lose_node, drain, preempt])
-def test_a_version_that_fits_nowhere_does_not_get_the_only_slot(event):
+def test_the_only_replica_keeps_the_old_version_if_the_new_one_is_unschedulable(event):
     world = Updating(replicas=1).change(cpus=100)
     event(world, world.running()[0])
     assert world.after(30) == {GOOD: 1}
@@ -95,7 +95,7 @@ def test_a_version_that_fits_nowhere_does_not_get_the_only_slot(event):
 
 
 @pytest.mark.parametrize("fate", [TaskState.FAILED, TaskState.REJECTED, TaskState.STARTING])
-def test_the_autoscaler_adds_the_version_that_works_and_a_correction_replaces_it(fate):
+def test_scaling_up_in_a_failed_update_adds_old_version_tasks_until_a_fixed_update(fate):
     world = Updating(fate).change()
     rescale(world, 4)
     assert world.after(10) == {GOOD: 4}
@@ -146,7 +146,7 @@ def test_the_old_version_joins_the_networks_of_the_update_and_leaves_them_in_a_r
     assert not any(task.attachments for task in world.wanted())
 
 
-def test_an_old_task_that_hangs_in_its_start_does_not_keep_the_slot_for_ever():
+def test_an_update_eventually_replaces_an_old_version_task_that_hangs_while_starting():
     world = Updating(replicas=1).change(cpus=100)
     world.fates[GOOD] = TaskState.PREPARING
     lose_node(world, world.running()[0])
@@ -166,7 +166,9 @@ def test_a_version_that_keeps_crashing_is_not_kept_as_fallback():
 
 
 @pytest.mark.parametrize(("has_data", "running"), [(False, {GOOD: 1}), (True, {})])
-def test_a_sleeping_version_returns_unless_its_successor_has_touched_the_data(has_data, running):
+def test_a_failed_update_of_a_sleeping_service_runs_the_old_version_unless_it_used_a_volume(
+    has_data, running
+):
     world, adapt = PlacementWorld(), with_volume if has_data else lambda service: service
     options = {
         "labels": scale_labels(min=0, max=1, query="up") | {"swarmlet.prometheus": "http://a"}
@@ -215,13 +217,13 @@ def test_a_rollback_skips_the_version_of_a_paused_update():
 
 
 @pytest.mark.parametrize(("fate", "image"), [(TaskState.STARTING, GOOD), (TaskState.RUNNING, BAD)])
-def test_the_old_version_serves_while_an_update_that_woke_it_starts(fate, image):
+def test_an_update_of_a_sleeping_service_runs_the_old_version_until_the_new_one_is_up(fate, image):
     world = Updating(fate, replicas=0, labels=SLEEPS).change(replicas=1)
     assert world.after(10) == {image: 1}
 
 
 @pytest.mark.parametrize("event", [drain, lose_node])
-def test_the_old_version_does_not_return_to_data_that_the_new_one_has_used(event):
+def test_the_old_version_is_not_restarted_on_a_volume_that_the_new_one_has_used(event):
     world = PlacementWorld()
     world.service(with_volume(a_service(replicas=1)))
     world.run()
@@ -278,7 +280,7 @@ def test_the_old_version_is_started_again_beside_a_new_task_that_is_still_starti
 
 
 @pytest.mark.parametrize("fate", [TaskState.RUNNING, TaskState.FAILED])
-def test_a_release_after_a_paused_update_keeps_the_version_that_works(fate):
+def test_a_canary_release_after_a_paused_update_keeps_the_last_working_version_as_stable(fate):
     world = Updating().change()
     world.fates["app:3"] = fate
     world.change("app:3", labels={"swarmlet.update.steps": "10%:manual,100%"})

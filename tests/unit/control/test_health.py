@@ -82,7 +82,7 @@ def test_a_paused_update_names_its_failure_though_the_old_task_runs(world):
     assert status.main_reason.task.spec.container.image == "broken"
 
 
-def test_the_old_task_counts_until_it_is_replaced(world):
+def test_an_old_task_counts_as_running_while_its_replacement_is_pending(world):
     config = UpdateConfig(parallelism=1, order="start-first")
     world.service(a_service(replicas=2, ports=(PORT,), update=config))
     world.run()
@@ -107,7 +107,7 @@ def test_a_service_that_lacks_only_an_unschedulable_replica_is_waiting(world):
     assert causes(world) == [SlotProblemCause.NO_PLACE]
 
 
-def test_a_failure_is_failing_while_retried_and_failed_once_final(world):
+def test_a_slot_is_reported_as_failing_while_restarts_remain_and_then_as_failed(world):
     policy = RestartPolicy(delay=SECOND, max_attempts=1)
     world.service(a_service(replicas=1, image="broken", restart=policy))
     world.run()

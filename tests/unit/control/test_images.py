@@ -69,7 +69,7 @@ def test_an_unused_image_expires_unless_it_is_pushed_again():
     assert digests(world) == [B]
 
 
-def test_an_old_revision_keeps_its_index_with_manifests_and_signatures():
+def test_the_image_of_an_old_service_revision_is_kept_with_its_manifests_and_signatures():
     world = World()
     world.ok(put(A), put(B, parts=[A], media_type=OCI_INDEX), put(C, subject=A), put(D, "9"))
     version = 0
@@ -81,7 +81,7 @@ def test_an_old_revision_keeps_its_index_with_manifests_and_signatures():
     assert digests(world) == [A, B, C]
 
 
-def test_a_deletion_spares_what_was_pushed_or_deployed_after_its_decision():
+def test_a_prune_spares_images_that_were_pushed_or_deployed_while_it_ran():
     world = World()
     world.ok(put(A), put(B), put(C))
     ids = images.prunable(world.store.images.ordered(), (), tagged=False)

@@ -325,7 +325,7 @@ def test_a_node_is_suspect_and_down_exactly_after_the_timeouts(gaps):
 
 
 @given(st.lists(st.tuples(st.floats(0.01, 1.5), st.floats(0, 30)), max_size=15))
-def test_freezes_of_the_leader_never_make_a_beating_node_down(events):
+def test_leader_freezes_never_mark_a_node_down_that_sends_heartbeats(events):
     """Heartbeats come at least every 1.5 s; between them the leader may freeze for any time."""
     bench = Bench()
     bench.beat()
@@ -381,7 +381,7 @@ def test_a_certificate_counts_as_replaced_if_its_node_was_connected_after_its_ex
     assert has_newer_certificate(status, Instant(100), responsive=heard, now=Instant(200)) is newer
 
 
-def test_a_node_silent_since_the_leader_started_gets_the_unheard_message():
+def test_a_node_that_never_contacted_the_new_leader_gets_a_distinct_status_message():
     detector, known = FailureDetector(SETTINGS, 0.0), {"heard": READY, "silent": READY}
     detector.on_heartbeat("heard", 0.0)
     results = [detector.tick(tick * TICK, known) for tick in range(20)]
@@ -413,7 +413,7 @@ def test_nodes_that_join_do_not_keep_a_dead_one_alive():
     assert bench.when(DOWN, "dead") == pytest.approx(start + 2 * SETTINGS.down_after)
 
 
-def test_shorter_timeouts_count_from_their_change(bench):
+def test_shortened_heartbeat_timeouts_count_from_the_time_of_the_change(bench):
     bench.detector.configure(LivenessTimeouts(suspect_after=17, down_after=33), bench.now)
     bench.advance(9)
     changed = bench.now

@@ -281,7 +281,7 @@ def test_the_task_of_a_node_that_left_the_cluster_is_stopped_at_once(world):
     assert [task.id for task in world.wanted()] == [second.id]
 
 
-def test_new_tasks_are_spread_as_if_the_lost_ones_were_gone(world):
+def test_spreading_over_zones_ignores_tasks_on_down_nodes(world):
     """Otherwise new tasks would avoid the lost node's zone, although it has room."""
     zones = {"n0": "a", "n1": "a", "n2": "b"}
     world.nodes(*(a_node(node_id, labels={"zone": zone}) for node_id, zone in zones.items()))

@@ -64,7 +64,7 @@ def test_a_rebalance_skips_local_data_jobs_and_services_that_opt_out():
 
 
 @pytest.mark.parametrize(("update", "moves"), [(None, 0), (START_FIRST, 1)])
-def test_the_only_task_behind_a_proxy_moves_only_start_first(update, moves):
+def test_a_single_replica_behind_a_proxy_is_rebalanced_only_with_start_first(update, moves):
     world = PlacementWorld(1)
     for name in "ab":
         world.deploy(name, replicas=1, update=update, labels={"traefik.enable": "true"})
@@ -85,7 +85,7 @@ def test_a_rebalance_spreads_or_packs_services_of_one_replica():
 
 
 @pytest.mark.parametrize("update", [None, START_FIRST])
-def test_a_node_without_the_image_costs_no_replica_and_ends_the_rebalance(update):
+def test_a_rebalance_stops_and_keeps_all_replicas_if_the_target_lacks_the_image(update):
     world = lopsided(update=update)
     world.ok(*world.plan().commands())
     world.settle()
@@ -110,7 +110,7 @@ def test_a_move_whose_room_was_taken_is_cancelled():
 
 
 @pytest.mark.parametrize("update", [None, START_FIRST])
-def test_an_update_takes_over_from_a_rebalance(update):
+def test_an_update_during_a_rebalance_completes_and_leaves_no_pending_moves(update):
     world = lopsided(update=update)
     world.ok(*world.plan().commands())
     world.settle()

@@ -26,7 +26,7 @@ def test_200_mixed_tasks_fit_only_if_they_are_packed(strategy, pending):
     assert len(world.refusals()) == pending
 
 
-def test_pack_fills_the_largest_node_and_a_service_may_still_spread():
+def test_the_pack_strategy_fills_the_largest_node_unless_a_service_chooses_spread():
     world = PlacementWorld(2)
     world.nodes(a_node("big", cpus=16))
     world.configure(strategy="pack")
@@ -203,7 +203,7 @@ def test_a_preempting_task_is_placed_elsewhere_if_its_nominated_node_goes_down()
     assert world.places().total() == 1
 
 
-def test_preemption_waits_for_the_upgrade_and_says_so():
+def test_preemption_is_off_with_a_note_until_all_managers_are_upgraded():
     world = PlacementWorld(1)
     world.deploy("batch", replicas=1, cpus=8)
     world.service(a_service(replicas=1, cpus=8, labels=policy(priority=1)))

@@ -100,7 +100,7 @@ def test_a_canary_that_never_starts_blocks_promotion_and_times_out():
     assert world.finish().message.endswith("it did not start in time")
 
 
-def test_a_failure_after_the_steps_is_rolled_back_too():
+def test_a_failure_after_the_last_canary_step_is_rolled_back_too():
     world = Releasing().deploy()
     world.promote("full")
     world.settle()
@@ -126,7 +126,7 @@ def test_canaries_serve_all_clients_while_the_old_version_crashes():
     assert world.shares() == {OLD: 50, NEW: 50}
 
 
-def test_a_step_without_traffic_keeps_clients_away_even_if_the_old_version_crashes():
+def test_canaries_of_a_zero_percent_step_get_no_traffic_even_if_the_old_version_crashes():
     world = Releasing("0%:5s,100%", replicas=1, restart=RestartPolicy(condition="none")).deploy()
     world.report(world.task_of(OLD).id, TaskState.FAILED)
     world.tick(10)
@@ -134,7 +134,7 @@ def test_a_step_without_traffic_keeps_clients_away_even_if_the_old_version_crash
     assert world.message == "step 1 of 1 (0%) waits for a task of the old version to run"
 
 
-def test_a_fix_passes_its_steps_while_the_old_version_keeps_crashing():
+def test_a_canary_release_completes_while_the_old_version_keeps_crashing():
     world = Releasing("10%:5s,100%", replicas=1)
     world.fates[OLD] = TaskState.FAILED
     world.report(world.task_of(OLD).id, TaskState.FAILED)
@@ -145,7 +145,7 @@ def test_a_fix_passes_its_steps_while_the_old_version_keeps_crashing():
 
 @pytest.mark.parametrize("steps", ["10%:5s,100%", "100%:5s"])
 @pytest.mark.parametrize("labels", [{}, QUERY_LABELS])
-def test_a_step_waits_while_only_the_old_version_has_clients(steps, labels):
+def test_a_canary_step_waits_while_only_the_old_version_has_clients(steps, labels):
     world = Releasing(steps, labels=labels).deploy()
     world.traffic[OLD] = TaskTraffic(open=1)
     world.tick(60)
@@ -155,7 +155,7 @@ def test_a_step_waits_while_only_the_old_version_has_clients(steps, labels):
     assert world.finish().message == "update completed"
 
 
-def test_a_new_leader_passes_no_step_before_it_has_measured_the_old_version():
+def test_a_new_leader_passes_no_canary_step_before_it_has_measured_the_old_version():
     world = Releasing("10%:5s,100%").deploy()
     world.traffic[OLD] = TaskTraffic(open=1)
     world.tick(10)
@@ -174,7 +174,7 @@ def test_each_release_step_needs_new_connections_to_the_canaries():
     assert world.message.startswith("step 2 of 2 (50%) cannot be judged: clients use the old")
 
 
-def test_a_release_without_any_clients_ends_and_says_that_it_had_no_evidence():
+def test_a_canary_release_without_clients_completes_with_a_warning():
     world = Releasing("0%:1s,10%:5s,50%:5s,100%").deploy()
     world.tick(20)
     warning = "steps 2, 3 passed without evidence: no client connected to the new version"
@@ -185,7 +185,7 @@ def test_a_release_without_any_clients_ends_and_says_that_it_had_no_evidence():
     assert health["Remarks"] == [{"Node": "", "Message": warning}]
 
 
-def test_steps_without_a_health_check_are_warned_of_and_so_is_their_rollback():
+def test_a_canary_release_and_its_rollback_warn_of_a_missing_health_check():
     world = Releasing().deploy()
     ((_, warning),) = service_labels.warnings(world.found().spec)
     assert "without a health check" in warning
@@ -217,7 +217,7 @@ def test_a_canary_waits_for_room_and_yields_it_to_a_stable_task(replicas):
     assert world.images() == {NEW: 1}
 
 
-def test_a_new_leader_continues_the_time_of_a_step_whatever_its_clock_says():
+def test_a_new_leader_keeps_the_elapsed_time_of_a_canary_step_despite_clock_skew():
     world = Releasing("10%:30s,50%:manual,100%").deploy()
     world.tick(25)
     world.new_leader()
@@ -255,7 +255,7 @@ def test_an_unsupported_release_is_refused_unless_the_steps_are_skipped():
     assert world.deploy().images() == {NEW: 3}
 
 
-def test_the_old_version_keeps_its_secrets_and_login_and_all_traffic_of_older_nodes():
+def test_stable_tasks_keep_their_secrets_registry_login_and_weight_in_a_canary_release():
     world = Releasing()
     world.secrets(a_secret())
     world.deploy(OLD, secrets=("key",)).promote("full")
@@ -288,7 +288,7 @@ def test_failed_connections_are_compared_with_the_old_version(opened, old, new, 
 
 
 @pytest.mark.parametrize(("failed", "end"), [(4, "waits for promotion"), (100, "rolled back")])
-def test_a_version_that_refused_its_few_clients_waits_for_more(failed, end):
+def test_a_canary_step_waits_for_more_connections_if_its_first_few_failed(failed, end):
     world = Releasing().deploy()
     world.tick(1)
     world.traffic[NEW] = TaskTraffic(opened=4, failed=4)
@@ -344,7 +344,7 @@ def test_a_release_step_without_measurements_does_not_pass():
     assert world.shares()[NEW] == 50
 
 
-def test_a_query_names_each_version_and_fails_at_its_third_bad_result():
+def test_a_canary_query_selects_each_versions_tasks_and_fails_at_its_third_bad_result():
     world = Releasing(labels=QUERY_LABELS).deploy()
     world.answer = 0.2
     world.tick(10)
@@ -416,11 +416,13 @@ def test_a_drain_moves_an_old_task_to_an_old_successor_without_a_gap():
 @pytest.mark.parametrize(
     ("labels", "share"), [({"swarmlet.scale.min": "0"}, 10), ({}, 100)], ids=["asleep", "stopped"]
 )
-def test_a_sleeping_version_starts_for_a_release_and_a_stopped_one_does_not(labels, share):
+def test_a_canary_release_starts_the_old_version_of_a_sleeping_but_not_a_stopped_service(
+    labels, share
+):
     assert Releasing(replicas=0, labels=labels).deploy(replicas=1).shares()[NEW] == share
 
 
-def test_a_release_in_which_no_step_has_a_share_says_that_it_had_no_evidence():
+def test_a_canary_release_whose_steps_get_no_traffic_completes_with_a_warning():
     world = Releasing("0%:1s,100%").deploy()
     world.tick(20)
     assert "passed without evidence" in world.finish().message

@@ -280,7 +280,7 @@ def test_a_task_may_ask_for_a_resource_by_name():
     assert placed(world) == ["n1"]
 
 
-def test_a_task_that_takes_any_resource_leaves_the_one_another_task_names():
+def test_a_task_that_needs_any_gpu_does_not_take_one_that_another_requests_by_name():
     world = world_with(a_node("n0", generic=named("gpu", "a", "b")))
     world.service(a_service("any", replicas=1, generic=counted("gpu", 1)))
     world.do(*world.orchestrate().commands)

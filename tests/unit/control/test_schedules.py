@@ -145,7 +145,7 @@ def test_the_schedule_continues_when_a_wrong_clock_is_corrected(years, history):
     assert states(world) == f"complete {history}running"
 
 
-def test_a_run_under_a_wrong_clock_does_not_cancel_the_real_one():
+def test_a_job_that_ran_early_after_a_clock_jump_still_runs_at_the_correct_time():
     world = world_with(a_job(total=1, labels=labels("@daily")))
     for hours in (24, -24, 24):
         after(world, hours * HOUR)
@@ -303,7 +303,7 @@ def test_a_long_running_service_with_cronjob_labels_is_restarted_on_schedule():
     assert world.orchestrate().wake_at == seconds("01-01T02:00") * SECOND
 
 
-def test_swarm_cronjob_keeps_its_jobs_until_it_is_removed():
+def test_swarm_cronjob_labels_are_ignored_while_swarm_cronjob_itself_is_deployed():
     tool = a_service("tool", replicas=1, image="ghcr.io/crazy-max/swarm-cronjob:1@sha256:0")
     template = tool.spec.task_template
     container = replace(template.container, env=("TZ=Europe/Paris",))

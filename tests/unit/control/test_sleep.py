@@ -65,7 +65,7 @@ def test_a_waking_service_waits_for_its_last_task_to_stop(world):
     ("labels", "replicas"),
     [({"min": 0, "max": 2}, 2), ({"min": 0, "rate": 5}, 1), ({"min": 1, "rate": 5}, 0)],
 )
-def test_without_its_labels_a_sleeping_service_wakes_and_a_stopped_one_does_not(labels, replicas):
+def test_removing_autoscaling_wakes_a_sleeping_service_but_not_a_stopped_one(labels, replicas):
     service = autoscaled(0, **labels)
     requested = replace(service.spec, labels={"swarmlet.scale.current": "0"})
     assert edited_spec(service, requested, 0)[0].replicas == replicas

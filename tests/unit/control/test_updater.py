@@ -842,7 +842,7 @@ def test_an_update_of_a_global_service_skips_a_paused_node(world):
     assert images(world) == [NEW] * 3
 
 
-def test_the_update_message_drops_a_wait_that_is_over(world):
+def test_the_update_message_stops_naming_a_pending_task_once_it_is_placed(world):
     deployed(world, cpus=6)
     world.update(a_service(image=NEW, cpus=6, update=UpdateConfig(order="start-first", delay=1)))
     world.run()
@@ -878,7 +878,7 @@ def test_unschedulable_replicas_do_not_hold_up_an_update(world, order, paralleli
         )
 
 
-def test_an_update_keeps_the_room_that_it_frees_when_resources_are_short(world):
+def test_resources_freed_by_an_update_go_to_its_new_tasks_not_to_other_services(world):
     """Three of five replicas fit, and another service waits for any room that is freed."""
     deployed(world, 5, cpus=6)
     world.service(a_service("other", cpus=6))
@@ -970,7 +970,7 @@ def test_a_start_first_update_without_room_continues_when_changed_to_stop_first(
     assert images(world) == [NEW] * 3
 
 
-def test_a_fix_completes_though_another_service_took_the_room_of_the_failed_update(world):
+def test_an_update_completes_though_another_service_took_resources_freed_by_a_failed_one(world):
     deployed(world, cpus=6)
     world.service(a_service("other", replicas=1, cpus=6))
     world.run()
@@ -999,7 +999,7 @@ def test_repeated_updates_that_need_too_many_resources_stop_only_one_replica(wor
 
 
 @pytest.mark.parametrize(("parallelism", "nodes"), [(49, 49), (50, 25), (75, 25)])
-def test_a_wide_update_takes_tasks_of_one_node_together(parallelism, nodes):
+def test_an_update_with_high_parallelism_batches_tasks_by_node(parallelism, nodes):
     world = World()
     world.nodes(*(a_node(f"n{number}") for number in range(50)))
     world.service(a_service(replicas=150))
@@ -1036,7 +1036,7 @@ def test_a_restart_delay_ends_when_the_clock_is_set_back(world):
     assert [task.desired for task in world.wanted()] == [TaskState.RUNNING]
 
 
-def test_a_new_slot_index_is_built_by_appending(world, monkeypatch):
+def test_a_new_slot_index_is_built_without_slow_sorted_inserts(world, monkeypatch):
     deployed(world, 20)
     monkeypatch.setattr("swarmlet.control.slot_index.insort", lambda *_: pytest.fail("inserted"))
     index = SlotIndex(world.store, world.found())

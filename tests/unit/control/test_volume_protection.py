@@ -67,7 +67,7 @@ def ask_restore(world, name="data", names=None, target=""):
         ("data", 1, "none", False),
     ],
 )
-def test_start_first_stops_first_if_the_volume_has_one_writer(
+def test_a_start_first_update_becomes_stop_first_for_a_single_writer_volume(
     source, replicas, policy, stops_first
 ):
     world = deployed(source, replicas=replicas, volumes_policy=policy)
@@ -105,7 +105,7 @@ def test_failover_still_works_after_an_update_that_added_a_volume_is_rolled_back
     assert places(world) == ["n2"]
 
 
-def test_a_copy_that_lacks_a_volume_takes_over_only_on_request():
+def test_failover_to_a_copy_that_lacks_a_volume_needs_a_users_request():
     world = deployed(**COPIES)
     world.failing = {Kind.COPY}
     world.update(with_volumes("web", "data", "logs", **COPIES))
@@ -144,7 +144,9 @@ LISTED = {
     ("source", "companion"),
     [("data-aside-1", "wal-aside-1"), ("old-data", "old"), ("data", "wal"), ("import", None)],
 )
-def test_a_restore_from_a_volume_includes_those_set_aside_with_it(source, companion):
+def test_restoring_a_set_aside_volume_also_restores_the_volumes_set_aside_with_it(
+    source, companion
+):
     group = VolumeGroup(names=("data", "wal"))
     sources = user_requests.sources_for(group, "data", source, LISTED)
     assert (sources["data"], sources.get("wal")) == (source, companion)
@@ -169,7 +171,7 @@ def test_a_drain_makes_a_last_copy_so_that_the_node_can_be_removed():
     assert (places(world), world.disks["n2"].volumes["data"]) == (["n2"], ("first", 0))
 
 
-def test_without_its_last_copy_a_drain_says_so_and_no_copy_takes_over():
+def test_a_failed_final_volume_copy_in_a_drain_is_reported_and_prevents_failover():
     world = deployed(**COPIES)
     world.failing = {Kind.COPY}
     world.availability("n1", Availability.DRAIN)
@@ -190,7 +192,7 @@ def test_a_copy_takes_over_from_a_node_that_is_drained_after_it_was_lost():
     assert world.group().primary == "n2"
 
 
-def test_a_service_without_tasks_has_a_last_copy_and_fails_over_only_when_it_is_needed():
+def test_the_volume_of_a_stopped_service_is_copied_and_fails_over_only_when_it_starts():
     world = deployed(**COPIES)
     world.write()
     world.service(with_volumes("web", "data", replicas=0, **COPIES))
@@ -215,7 +217,7 @@ def test_a_drain_copies_what_a_plain_container_wrote_while_no_task_ran():
     assert not list(volume_notes.drain_lines(world.store, "n1"))
 
 
-def test_placing_a_task_means_that_a_copy_no_longer_has_all_writes():
+def test_a_volume_copy_stops_counting_as_up_to_date_once_a_task_is_placed():
     world = deployed(**COPIES)
     for replicas in (0, 1):
         world.service(with_volumes("web", "data", replicas=replicas, **COPIES))
@@ -224,7 +226,7 @@ def test_placing_a_task_means_that_a_copy_no_longer_has_all_writes():
 
 
 @pytest.mark.parametrize(("drained", "holder"), [(["n2"], "n3"), (["n2", "n3"], "n2")])
-def test_a_copy_leaves_a_drained_node_if_another_can_take_it(drained, holder):
+def test_a_volume_copy_moves_off_a_drained_node_if_another_node_can_store_it(drained, holder):
     world = deployed(**COPIES)
     for node_id in drained:
         world.availability(node_id, Availability.DRAIN)
@@ -233,7 +235,7 @@ def test_a_copy_leaves_a_drained_node_if_another_can_take_it(drained, holder):
     assert [(copy.node_id, copy.data_at) for copy in world.group().copies] == [(holder, world.now)]
 
 
-def test_the_node_of_the_last_copy_is_not_removed():
+def test_the_node_with_the_last_copy_of_a_volume_cannot_be_removed():
     world = deployed(**COPIES)
     protection.require_dispensable(world.store, "n2")
     world.node_state("n1", NodeState.DOWN)
@@ -258,7 +260,7 @@ def note_copy(world, **answer):
     world.ok(operations.note_copy(world.store, world.group(), world.group().copies[0], **answer))
 
 
-def test_a_copy_that_its_node_has_lost_does_not_count():
+def test_a_volume_copy_that_its_node_has_lost_does_not_count():
     world = deployed(**COPIES)
     note_copy(world, is_there=False, image_error="")
     assert "1 of 2 copies" in problems(world)
@@ -293,7 +295,7 @@ def test_a_failover_waits_for_the_image_and_says_so_beforehand():
 
 
 @pytest.mark.parametrize("choice", ["n1", "n2"])
-def test_a_recreated_volume_replaces_no_copy_until_a_user_decides(choice):
+def test_a_recreated_volume_does_not_overwrite_its_copies_until_a_user_decides(choice):
     world = deployed(**COPIES)
     disk = world.disks["n1"]
     disk.volumes["data"], disk.stamps["data"] = ("new",), 0
@@ -306,7 +308,7 @@ def test_a_recreated_volume_replaces_no_copy_until_a_user_decides(choice):
     assert (places(world), problems(world)) == ([choice], "")
 
 
-def test_a_rejected_task_shows_that_a_volume_without_copies_is_gone():
+def test_the_loss_of_a_volume_without_copies_is_detected_when_its_task_is_rejected():
     world = deployed(volumes_policy="stay")
     del world.disks["n1"].volumes["data"]
     world.fates["app:1"] = TaskState.REJECTED
@@ -348,7 +350,7 @@ def test_a_task_that_never_starts_delays_copies_for_one_interval_only():
         assert (world.group().copies[0].data_at == world.now) is is_copied
 
 
-def test_groups_take_turns_at_one_repository_and_the_state_machine_refuses_a_second():
+def test_only_one_volume_group_at_a_time_backs_up_to_a_repository():
     world = backed_up("d{{.Task.Slot}}", replicas=2)
     world.hanging = {Kind.BACKUP}
     wait(world, 3600)
@@ -459,7 +461,7 @@ def test_a_restore_is_refused_while_a_task_that_it_would_not_stop_has_the_volume
         ask_restore(world)
 
 
-def test_a_scheduled_verification_leaves_the_repository_to_others_and_gives_way_to_a_user():
+def test_a_scheduled_backup_verification_blocks_neither_other_volumes_nor_a_restore():
     world = VolumeWorld()
     world.hanging = {Phase.TRIAL}
     world.secrets(a_secret())

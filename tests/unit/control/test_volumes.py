@@ -49,7 +49,7 @@ def move(world, name, target, source="", listed=(), *, force=False):
     world.rest()
 
 
-def test_a_task_waits_for_the_node_of_its_data_and_goes_on_there():
+def test_a_task_waits_for_the_down_node_with_its_volume_and_resumes_there():
     world = deployed(volumes_policy="stay")
     (first,) = world.wanted()
     world.node_state("n1", NodeState.DOWN)
@@ -101,7 +101,7 @@ def test_without_a_volume_policy_tasks_spread_and_the_service_is_warned():
     assert notes(deployed(volumes_policy="none")) == ""
 
 
-def test_a_user_chooses_among_volumes_of_one_name_and_the_others_are_set_aside():
+def test_choosing_one_nodes_volume_sets_aside_same_named_volumes_on_other_nodes():
     world = deployed(replicas=3)
     world.write()
     world.service(with_volumes("web", "data", replicas=3, volumes_policy="stay"))
@@ -176,7 +176,7 @@ def test_a_copy_takes_over_after_the_failover_delay_and_reports_its_age():
     assert (places(world), world.disks["n1"].aside) == (["n2"], [("first", 0)])
 
 
-def test_a_schedule_makes_up_for_missed_backups_once_and_follows_the_clock():
+def test_missed_scheduled_backups_run_once_and_continue_after_the_clock_is_set_back():
     world = deployed(backup_to="/b", backup_secret="key", backup_schedule="@hourly")
     world.pass_time(3600)
     world.rest()
@@ -215,7 +215,7 @@ def test_an_unrecorded_copy_can_take_over_if_it_is_complete():
 
 
 @pytest.mark.parametrize("was_installing", [False, True])
-def test_data_can_be_chosen_when_a_group_names_only_removed_nodes(was_installing):
+def test_a_user_can_choose_a_volumes_node_after_all_its_known_nodes_were_removed(was_installing):
     world = deployed(volumes_copies="2")
     view, group = world.store, world.group()
     installing = operations.enter(group, operations.failover_to(group.copies[0]))
@@ -227,7 +227,7 @@ def test_data_can_be_chosen_when_a_group_names_only_removed_nodes(was_installing
     assert places(world) == ["n3"]
 
 
-def test_restoring_a_volume_policy_does_not_move_a_task_back_to_old_data():
+def test_turning_a_volume_policy_back_on_does_not_move_a_task_to_outdated_data():
     world = deployed(volumes_copies="2")
     world.service(with_volumes("web", "data", volumes_policy="none"))
     for availability in (Availability.DRAIN, Availability.ACTIVE):

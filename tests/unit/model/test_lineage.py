@@ -28,11 +28,13 @@ THREE = ("m1", "m2", "m3")
         ("", 31, False),
     ],
 )
-def test_a_state_contains_a_position_up_to_the_end_of_its_epoch(epoch, index, contained):
+def test_a_state_includes_a_leaders_log_entries_only_up_to_the_end_of_its_epoch(
+    epoch, index, contained
+):
     assert contains(EPOCHS, INDEX, LeaderPosition(epoch=epoch, index=index)) is contained
 
 
-def test_a_state_from_before_the_first_epoch_contains_no_epoch():
+def test_a_state_without_recorded_leader_epochs_does_not_include_a_position_in_one():
     assert not contains((), INDEX, LeaderPosition(epoch="a", index=1))
 
 
@@ -60,7 +62,7 @@ def judge(
     )
 
 
-def test_a_state_continues_a_position_that_it_contains():
+def test_managers_are_accepted_if_their_state_includes_what_a_node_last_saw():
     assert judge(LeaderPosition(epoch="a", index=15, voters=THREE)) is Descent.CONTINUES
 
 
@@ -69,7 +71,7 @@ def test_a_forced_new_cluster_is_accepted_whatever_leader_a_node_last_followed()
     assert judge(lost, generation=1, voters=("m1",)) is Descent.CONTINUES
 
 
-def test_a_state_from_before_a_forced_new_cluster_does_not_continue_it():
+def test_a_manager_state_from_before_force_new_cluster_counts_as_rolled_back():
     forced = LeaderPosition(generation=1, index=5, voters=("m1",))
     assert judge(forced, voters=("m1",)) is Descent.ROLLED_BACK
 
@@ -84,20 +86,20 @@ def test_a_state_from_before_a_forced_new_cluster_does_not_continue_it():
         pytest.param(("m1",), ("m2", "m3"), Descent.ROLLED_BACK, id="the only manager"),
     ],
 )
-def test_a_missing_position_is_a_rollback_if_most_managers_were_its_voters(
+def test_missing_log_entries_count_as_a_rollback_if_most_managers_are_the_same(
     voters, voters_then, descent
 ):
     position = LeaderPosition(epoch="lost", index=25, voters=voters_then)
     assert judge(position, voters=voters) is descent
 
 
-def test_removing_the_managers_of_a_forced_split_off_cluster_abandons_it():
+def test_a_node_from_a_split_off_cluster_is_accepted_once_its_managers_are_removed():
     forced = LeaderPosition(generation=1, epoch="split", index=25, voters=("m3",))
     assert judge(forced, voters=("m1", "m2")) is Descent.OTHER_CLUSTER
     assert judge(forced, voters=("m1", "m2"), removed=("m3",)) is Descent.CONTINUES
 
 
-def test_unknown_managers_of_the_same_generation_are_another_cluster():
+def test_a_node_that_followed_unknown_managers_counts_as_from_another_cluster():
     """Such managers may have joined after the disk copy that this state started from."""
     position = LeaderPosition(epoch="later", index=25, voters=("m4",))
     assert judge(position, removed=("m4",)) is Descent.OTHER_CLUSTER

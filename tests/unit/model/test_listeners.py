@@ -54,12 +54,12 @@ def test_an_address_that_no_node_advertises_conflicts_on_every_node():
         assert f"connect to it at {address} reach the service" in str(conflict)
 
 
-def test_a_program_keeps_the_ipv6_clients_of_its_port():
+def test_a_port_conflict_warns_that_ipv6_clients_do_not_reach_the_service():
     (conflict,) = find_conflicts({("tcp", 80)}, hosts(Listener("tcp", 80, "nginx", ipv6=True)))
     assert "reach the service instead, but IPv6 clients do not reach the service" in str(conflict)
 
 
-def test_ssh_at_one_ipv6_address_loses_nothing_and_is_only_warned_of():
+def test_publishing_port_22_is_no_lockout_if_sshd_listens_on_one_ipv6_address():
     sshd = hosts(Listener("tcp", 22, "sshd", "2001:db8::1", ipv6=True))
     (conflict,) = find_conflicts({("tcp", 22)}, sshd)
     assert (conflict.is_ssh, conflict.loses_ipv4, conflict.keeps_ipv6) == (False, False, True)

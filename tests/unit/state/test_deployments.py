@@ -62,7 +62,7 @@ def test_stack_from_an_earlier_format_can_be_rolled_back_after_its_first_deploym
     assert world.images() == {"web": "app:1"}
 
 
-def test_an_entry_of_an_earlier_format_begins_no_deployment(world):
+def test_a_log_entry_of_an_older_format_creates_no_stack_deployment(world):
     command = BeginDeployment(stack="shop", deployment=Deployment(id="a"))
     assert fsm.apply(world.store, decode(encode((command,), world.now, 6)), 9) != [None]
 
@@ -98,7 +98,7 @@ def test_a_rollback_keeps_the_versions_that_it_undoes(world, monkeypatch):
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_only_an_atomic_deployment_refuses_the_writes_of_an_earlier_one(world, atomic):
+def test_late_writes_of_a_deployment_are_refused_only_if_a_later_one_is_atomic(world, atomic):
     earlier = world.begin("web")
     world.send(member("web", "app:3"), atomic=atomic)
     assert (world.write(member("web", "app:2"), earlier) is not None) == atomic

@@ -114,7 +114,7 @@ def test_the_latest_epochs_are_kept_in_order_and_are_in_a_snapshot(world):
     assert snapshot.restore_store(snapshot.snapshot_store(world.store)()).epochs == epochs[2:]
 
 
-def test_an_epoch_is_refused_in_a_format_whose_snapshots_have_none():
+def test_a_leader_epoch_is_refused_in_a_log_format_that_cannot_store_it():
     store = Store()
     batch = log.Batch(formats.V0_3 - 1, START, (BeginEpoch(epoch=Epoch("e", 0)),))
     [outcome] = apply(store, batch, 1)
@@ -300,7 +300,7 @@ def test_task_start_and_end_times_come_from_the_managers_clock(world):
     assert (task.running_at, task.ended_at) == (times[0], times[2])
 
 
-def test_task_deadline_is_set_once_and_cleared_by_a_new_status_in_time(world):
+def test_task_progress_deadline_is_set_once_and_cleared_by_a_timely_status_change(world):
     assigned(world)
     change(world, late_at=START + 5)
     assert change(world, late_at=START + 7).late_at == START + 5
@@ -415,12 +415,12 @@ def test_change_set_holds_the_written_tasks_and_nodes(world):
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", log.encode((), START)[:-1]])
-def test_a_damaged_command_stops_the_member(data):
+def test_a_damaged_command_stops_the_raft_member(data):
     with pytest.raises(Damaged, match="cannot be read"):
         log.decode(data)
 
 
-def test_a_newer_format_stops_the_member():
+def test_a_log_entry_in_a_newer_format_stops_the_raft_member():
     newer = log.encode((), START, log.FORMAT + 1)
     with pytest.raises(Damaged, match=f"format {log.FORMAT + 1}"):
         log.decode(newer)
@@ -432,6 +432,6 @@ def test_a_newer_format_stops_the_member():
         snapshot.restore_store(b"\x00")
 
 
-def test_outcomes_survive_their_encoding():
+def test_command_outcomes_round_trip_through_encoding():
     outcomes = [None, Refusal("conflict", "text"), None]
     assert log.decode_outcomes(log.encode_outcomes(outcomes)) == tuple(outcomes)

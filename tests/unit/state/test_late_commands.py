@@ -95,7 +95,7 @@ def test_a_full_image_store_accepts_new_tags_but_no_new_images():
     assert world.do(PutImage(image=image(MAX_IMAGES))) != [None]
 
 
-def test_the_format_waits_for_managers_and_promoted_nodes_but_not_for_workers():
+def test_a_log_format_upgrade_waits_for_managers_and_promoted_nodes_but_not_workers():
     manager, worker = a_node("m", role=Role.MANAGER), a_node("w")
     promoted = replace(worker, spec=manager.spec)
     assert formats.common_format([manager, worker], {"m": 7, "w": 6}) == 7

@@ -154,7 +154,7 @@ def test_a_rollback_keeps_manual_scaling_unless_the_deployment_changed_the_repli
     assert world.images() == {"web": "app:1", "worker": "app:1"}
 
 
-def test_the_store_keeps_the_image_of_a_service_that_was_pruned(world):
+def test_the_image_of_a_pruned_service_is_kept_for_a_stack_rollback(world):
     digest = f"sha256:{'1' * 64}"
     image = StoredImage(id=f"app@{digest}", blobs={})
     world.ok(PutImage(image=image))

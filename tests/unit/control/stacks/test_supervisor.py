@@ -174,7 +174,7 @@ def test_a_rollback_neither_retries_a_failed_job_nor_reruns_its_old_version(worl
     assert job.job_status.iteration == 1
 
 
-def test_a_migration_that_waits_for_a_node_does_not_run_after_the_rollback(world):
+def test_a_pending_job_does_not_run_after_its_deployment_is_rolled_back(world):
     on_change = {"swarmlet.job.rerun": "on-change"}
     job = member("migrate", "done:2", job=True, placement=NOWHERE, labels=on_change)
     world.deploy(job, member("web", "app:2"), atomic=True, timeout=20)
@@ -186,7 +186,7 @@ def test_a_migration_that_waits_for_a_node_does_not_run_after_the_rollback(world
     assert (world.states()[-1], world.images()["web"]) == ("succeeded", "app:2")
 
 
-def test_a_slow_update_of_another_client_and_its_rollback_succeed(world):
+def test_a_slow_service_update_and_its_stack_rollback_do_not_time_out(world):
     slow = UpdateConfig(parallelism=1, delay=700 * SECOND)
     world.write(member("web", update=slow))
     world.write(member("web", "app:2", update=slow))
@@ -195,7 +195,7 @@ def test_a_slow_update_of_another_client_and_its_rollback_succeed(world):
     assert world.states() == ["succeeded"] * 3
 
 
-def test_a_change_of_one_service_is_no_success_while_another_is_paused(world):
+def test_a_stack_version_fails_if_another_of_its_services_has_a_paused_update(world):
     world.deploy(member("web", "bad", update=START_FIRST), member("worker"))
     world.write(member("worker", "app:2"))
     world.conclude()
@@ -205,7 +205,7 @@ def test_a_change_of_one_service_is_no_success_while_another_is_paused(world):
     assert world.images() == {"web": "app:1", "worker": "app:2"}
 
 
-def test_a_long_open_deployment_is_not_rolled_back_with_a_later_failed_one(world):
+def test_a_failed_deployment_does_not_roll_back_a_long_running_earlier_one(world):
     web = member("web", "app:2", labels={"swarmlet.update.steps": "50%:manual,100%"})
     world.send(web, member("cache"))
     world.tick(5)

@@ -119,7 +119,7 @@ def test_a_late_report_of_a_missing_snapshot_does_not_drop_a_newer_copy():
 # --- installs -------------------------------------------------------------------------------------
 
 
-def test_an_install_waits_until_the_task_on_the_primary_has_stopped():
+def test_a_snapshot_is_installed_only_after_the_task_on_the_primary_has_stopped():
     world = deployed()
     change_group(world, operation=operation(Kind.MOVE, "n2", phase=Phase.SNAPSHOT, request_id="r"))
     request(world, Kind.MOVE, "n2")
@@ -128,7 +128,7 @@ def test_an_install_waits_until_the_task_on_the_primary_has_stopped():
     assert [op.kind for op in runnable(world)] == [Kind.MOVE]
 
 
-def test_an_install_waits_until_an_outdated_task_on_the_target_has_stopped():
+def test_a_snapshot_is_installed_only_after_an_outdated_task_on_the_target_has_stopped():
     world = deployed()
     install = operation(Kind.RESTORE, "n1", phase=Phase.INSTALL)
     change_group(world, primary="n2", operation=install)
@@ -137,7 +137,7 @@ def test_an_install_waits_until_an_outdated_task_on_the_target_has_stopped():
     assert runnable(world) == (install,)
 
 
-def test_an_install_waits_for_its_down_target_and_ends_when_that_node_is_removed():
+def test_installing_a_snapshot_waits_for_its_down_node_and_ends_if_that_is_removed():
     world = deployed()
     lose(world)
     change_group(world, operation=operation(Kind.RESTORE, "n2", phase=Phase.INSTALL))
@@ -151,7 +151,7 @@ def test_an_install_waits_for_its_down_target_and_ends_when_that_node_is_removed
 
 
 @pytest.mark.parametrize("kind", [Kind.RESTORE, Kind.FAILOVER])
-def test_a_failed_install_without_a_primary_gives_way_to_other_data(kind):
+def test_a_failover_or_restore_replaces_a_failed_volume_move_whose_source_is_down(kind):
     world = deployed(**COPIES if kind is Kind.FAILOVER else {})
     world.backups.append({"data": ("saved",)})
     world.failing = {Kind.MOVE}
@@ -258,7 +258,7 @@ def test_a_backup_on_the_old_primary_is_repeated_on_the_new_one():
     ("target", "primary_state", "is_installed"),
     [("n2", NodeState.READY, False), ("n1", NodeState.READY, True), ("n2", NodeState.DOWN, True)],
 )
-def test_a_backup_that_lacks_a_volume_does_not_take_the_group_from_a_live_primary(
+def test_a_backup_that_lacks_a_volume_is_not_restored_elsewhere_while_the_primary_is_up(
     target, primary_state, is_installed
 ):
     world = deployed("data", "wal")
@@ -269,7 +269,7 @@ def test_a_backup_that_lacks_a_volume_does_not_take_the_group_from_a_live_primar
 
 
 @pytest.mark.parametrize(("primary", "names"), [("n3", ("data",)), ("", ("data", "wal"))])
-def test_a_restore_claims_another_volume_only_if_that_has_no_data(primary, names):
+def test_a_restore_adds_another_volume_to_its_group_only_if_that_volume_has_no_data(primary, names):
     world = deployed()
     world.ok(operations.write(VolumeGroup(names=("wal",), primary=primary)))
     install = operation(Kind.RESTORE, "n1", ("data", "wal"), phase=Phase.INSTALL)
@@ -277,7 +277,7 @@ def test_a_restore_claims_another_volume_only_if_that_has_no_data(primary, names
     assert (world.group().names, world.group("wal").primary) == (names, primary or "n1")
 
 
-def test_a_new_leader_does_not_repeat_a_trial_that_has_begun():
+def test_a_new_leader_does_not_repeat_a_backup_test_that_has_begun():
     trial = operation(Kind.VERIFY, "n2", phase=Phase.TRIAL)
     assert operations.is_repeatable(trial)
     assert not operations.is_repeatable(replace(trial, attempt=5))
@@ -323,7 +323,7 @@ def test_a_backup_is_verified_only_on_a_node_that_may_run_its_service():
 # --- cleanups -------------------------------------------------------------------------------------
 
 
-def test_a_cleanup_gets_the_outdated_volumes_and_the_copy_of_its_own_node():
+def test_a_volume_cleanup_request_lists_only_the_data_of_its_target_node():
     stale = (StaleData("n2", ("data",), moved_as=4), StaleData("n3"))
     copies = (VolumeCopy("n2", ("data",), 7, START), VolumeCopy("n3", ("data",), 8, START))
     group = VolumeGroup(names=("data",), primary="n1", stale=stale, copies=copies)
@@ -332,7 +332,7 @@ def test_a_cleanup_gets_the_outdated_volumes_and_the_copy_of_its_own_node():
     assert (node_id, sent.volumes, sent.moved_as, sent.keep) == ("n3", (), 0, (8,))
 
 
-def test_recording_a_cleanup_keeps_the_outdated_volumes_of_each_node():
+def test_marking_a_node_for_cleanup_keeps_the_outdated_volumes_already_recorded():
     moved = StaleData("n2", ("data",), moved_as=4)
     group = VolumeGroup(names=("data",), stale=(StaleData("n2"),))
     for stale in (moved, StaleData("n2"), StaleData("n3", ("wal",))):
@@ -352,7 +352,7 @@ def test_a_cleanup_waits_for_a_restore_that_fetches_to_the_same_node():
 # --- groups ---------------------------------------------------------------------------------------
 
 
-def test_a_new_group_counts_only_real_volumes_of_its_name():
+def test_locating_a_volume_ignores_snapshots_and_volumes_with_other_names():
     store, data = VolumeWorld().store, NodeVolume(name="data")
     listings = {"n1": [data], "n2": [replace(data, is_snapshot=True)], "n3": [NodeVolume(name="x")]}
     assert grouping.locate(store, "data", listings).primary == "n1"
@@ -394,7 +394,7 @@ def test_a_task_is_not_placed_before_its_volume_is_located():
     assert "asking all nodes" in world.wanted()[0].status.err
 
 
-def test_placing_a_task_ends_the_idle_time_in_which_a_copy_has_all_writes():
+def test_a_volume_group_stops_being_idle_when_a_task_is_placed():
     world = deployed(**COPIES)
     world.service(with_volumes("web", "data", replicas=0, **COPIES))
     world.rest()
@@ -407,7 +407,7 @@ def test_placing_a_task_ends_the_idle_time_in_which_a_copy_has_all_writes():
 @pytest.mark.parametrize(
     "fields", [{"incomplete": True}, {"requested": operation(Kind.MOVE, "n2")}]
 )
-def test_a_group_is_not_split_during_a_restore_or_a_request(fields):
+def test_a_volume_group_is_not_split_during_a_restore_or_a_requested_operation(fields):
     world = deployed()
     group = replace(world.group(), names=("data", "unmounted"))
     assert grouping.split(world.store, group) is not None

@@ -58,7 +58,7 @@ def remove(world):
     ],
     ids=["requested", "installing"],
 )
-def test_every_request_is_refused_during_a_restore(request_, state):
+def test_every_volume_operation_is_refused_during_a_restore(request_, state):
     world = deployed(volumes_copies="2")
     change_group(world, **state)
     with pytest.raises(FailedPrecondition, match="a restore of volume data is under way"):
@@ -130,13 +130,13 @@ def test_data_is_not_sent_between_two_nodes_behind_nat():
         move(world)
 
 
-def test_a_move_to_the_primary_withdraws_the_earlier_move():
+def test_moving_a_volume_to_its_current_node_cancels_its_pending_move():
     world = deployed()
     world.ok(operations.write(move(world)))
     assert move(world, "n1").requested is None
 
 
-def test_a_copy_takes_over_only_on_its_own_node():
+def test_a_manual_failover_must_target_the_node_that_has_the_volume_copy():
     world = deployed(volumes_copies="2")
     with pytest.raises(FailedPrecondition, match="only on its own node"):
         take_over(world, "n2", "n3")
@@ -144,7 +144,7 @@ def test_a_copy_takes_over_only_on_its_own_node():
         take_over(world, "n3", "n3")
 
 
-def test_a_snapshot_is_preferred_only_to_a_volume_that_may_be_half_installed():
+def test_a_manual_failover_uses_a_nodes_snapshot_only_if_its_volume_may_be_incomplete():
     world = deployed()
     listed = [NodeVolume(name="data", snapshots={5: START}), NodeVolume(name="other")]
     assert take_over(world, listed=listed).primary == "n2"
@@ -196,7 +196,7 @@ def test_a_restore_on_a_down_primary_is_refused():
     ],
     ids=lambda fields: next(iter(fields)),
 )
-def test_a_restore_brings_along_no_volume_that_has_or_awaits_data(fields):
+def test_a_restore_skips_other_volumes_in_the_backup_that_have_or_are_receiving_data(fields):
     world = VolumeWorld()
     world.ok(operations.write(VolumeGroup(names=("wal",))))
     assert user_requests.restorable_with(world.store, ["wal"]) == ["wal"]
@@ -204,7 +204,7 @@ def test_a_restore_brings_along_no_volume_that_has_or_awaits_data(fields):
     assert user_requests.restorable_with(world.store, ["wal"]) == []
 
 
-def test_a_restore_brings_along_no_volume_that_an_unmanaged_task_has_open():
+def test_a_restore_skips_other_volumes_in_the_backup_that_a_running_task_mounts():
     world = VolumeWorld()
     world.service(with_volumes("web", "wal"))
     world.rest()
@@ -212,7 +212,7 @@ def test_a_restore_brings_along_no_volume_that_an_unmanaged_task_has_open():
 
 
 @pytest.mark.parametrize(("ident", "other_ident"), [("r1", "r2"), ("", "")])
-def test_volumes_from_different_restores_do_not_replace_a_group_together(ident, other_ident):
+def test_source_volumes_from_different_restores_are_not_combined(ident, other_ident):
     listed = {
         name: NodeVolume(name=name, labels={RESTORED_LABEL: origin, RESTORE_ID_LABEL: restore_id})
         for name, origin, restore_id in [("a", "data", ident), ("b", "wal", other_ident)]
@@ -227,7 +227,7 @@ def test_a_restore_from_set_aside_volumes_skips_those_that_do_not_exist():
     assert user_requests.sources_for(group, "data", "data-old", listed) == {"data": "data-old"}
 
 
-def test_an_install_cannot_be_cancelled_but_its_preparation_can():
+def test_a_volume_operation_can_be_cancelled_only_before_its_install_phase():
     restoring = operation(Kind.RESTORE, "n1", request_id="r")
     group = VolumeGroup(names=("data",), requested=restoring, operation=restoring)
     assert user_requests.cancel(group, START).requested is None
@@ -237,7 +237,7 @@ def test_an_install_cannot_be_cancelled_but_its_preparation_can():
         )
 
 
-def test_cancel_without_a_request_stops_only_a_scheduled_backup():
+def test_cancel_stops_only_a_scheduled_backup_if_no_user_operation_is_pending():
     group = VolumeGroup(names=("data",))
     backing_up = replace(group, background=operation(Kind.BACKUP, "n1", is_background=True))
     assert user_requests.cancel(backing_up, START).operations == []
