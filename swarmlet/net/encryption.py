@@ -35,7 +35,7 @@ class OverlayEncryption:
         self.retry_at = math.inf
 
     def set_keys(self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str) -> None:
-        """Set the tunnel keys (``private`` by public key), or the ``reason`` why there are none."""
+        """Set the WireGuard keys, or the ``reason`` for none. ``private`` is by public key."""
         self._tunnel, self._private, self._unavailable_reason = tunnel, dict(private), reason
         self._last_error, self.retry_at = "", math.inf
 
@@ -73,7 +73,7 @@ class OverlayEncryption:
 async def handshakes(
     kernel: Kernel, peers: Iterable[PeerRecord], devices: Iterable[str]
 ) -> tuple[dict[int, int], dict[int, int]]:
-    """For each lane in ``devices``, the Unix time of the last handshake with each node."""
+    """Per WireGuard interface (there are two), the Unix time of each node's last handshake."""
     numbers = {key: peer.number for peer in peers if peer.tunnel for key in peer.tunnel.lanes}
     by_lane: list[dict[int, int]] = []
     for name in LANE_DEVICES:

@@ -164,7 +164,7 @@ class Forwarder:
         )
 
     def set_tables(self, tables: ForwardingTables) -> None:
-        """Set the records to apply. Records without this node's number change nothing."""
+        """Set the cluster's nodes, networks, services and tasks that the kernel should route to."""
         if _own_identity(tables) != _own_identity(self._tables):
             # The underlay device depends on the node's address.
             self._resync.invalidate_all()
@@ -175,7 +175,7 @@ class Forwarder:
     def set_tunnel(
         self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
     ) -> None:
-        """Set the tunnel keys (``private`` by public key), or the ``reason`` why there are none."""
+        """Set the WireGuard keys, or the ``reason`` for none. ``private`` is by public key."""
         self._encryption.set_keys(tunnel, private, reason)
         self._facts = self._merge_facts(self._facts)
         self._resync.invalidate_all()
@@ -186,7 +186,7 @@ class Forwarder:
         return await self._kernel.wireguard.unsupported_reason()
 
     async def handshakes(self) -> tuple[dict[int, int], dict[int, int]]:
-        """For each lane, the Unix time of the last handshake with each node."""
+        """Per WireGuard interface (there are two), the Unix time of each node's last handshake."""
         devices = self._plan.links.tunnels
         return await encryption.handshakes(self._kernel, self._tables.peers.values(), devices)
 
@@ -199,7 +199,7 @@ class Forwarder:
         return self._encryption.problem()
 
     def _merge_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
-        """Add the tunnel keys, port owners and log support to facts read from the host."""
+        """Add what the daemon knows to ``facts``: WireGuard keys, containers, nft log support."""
         facts = replace(facts, can_log=self._can_log is not False)
         return self._owners.extend_facts(self._encryption.extend_facts(facts))
 
@@ -209,7 +209,7 @@ class Forwarder:
         return self._facts.ports
 
     async def wait_ports_changed(self) -> None:
-        """Wait until the bridge ports or their owners change."""
+        """Wait until a bridge port is added or removed, or is matched to its container."""
         await self._ports_changed.wait()
 
     async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
@@ -312,7 +312,7 @@ class Forwarder:
                     self._indexes = observed.indexes
 
     async def _await_owners(self) -> None:
-        """Wait for the port owners: rules without them are laxer than the existing rules."""
+        """Wait until each bridge port's container is known: the anti-spoofing rules need that."""
         with trio.move_on_after(OWNERS_TIMEOUT):
             while unowned_ports(self.ports):
                 await self.wait_ports_changed()
@@ -352,13 +352,13 @@ class Forwarder:
         return await conntrack.count_connections(self._commands, addresses)
 
     async def counters(self) -> dict[str, PacketCounts]:
-        """The counters of each metered address. Raises ForwardingFailed."""
+        """The connection and packet counters by task address. Raises ForwardingFailed."""
         return await traffic.read_counters(self._commands)
 
     async def watch_held_packets(
         self, notify: Callable[[str, str], None], on_listening: Callable[[], None]
     ) -> None:
-        """Report the service and client of each held packet. Raises ForwardingFailed."""
+        """Report each client that waits for a service scaled to zero. Raises ForwardingFailed."""
 
         async def after_change(service_id: str, client: str) -> None:
             async with self._lock:  # a new rule can log before ``on_applied`` is called
@@ -567,7 +567,7 @@ class Forwarder:
     async def _finish(
         self, new: ForwardingPlan, changes: LinkChanges, *, full_reload: bool
     ) -> None:
-        """Do the steps that must follow the change of the nft rules."""
+        """After the nft rules changed: delete stale flows, fix ARP entries, remove unused links."""
         await self._end_flows(new, full_reload=full_reload)
         await self._repair_neighbours()
         await self._kernel.finish(changes)
@@ -578,7 +578,7 @@ class Forwarder:
         await self._nft.run(await self._compute(replace_script, new.rules))
 
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
-        """Delete flows to removed backends. A ``full_reload`` has emptied the sets of targets."""
+        """Delete conntrack flows to removed backends. After a ``full_reload``, check all flows."""
         waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
         if full_reload or new.limits != self._plan.limits:
             await stale_flows.flush_stale_flows(self._commands, self._nft, new)
@@ -589,7 +589,7 @@ class Forwarder:
         await stale_flows.probe_clients(self._commands, waiting)
 
     async def _repair_neighbours(self) -> None:
-        """Reset the neighbour entries that were learned before a port's owner was known."""
+        """Replace learned ARP and MAC entries of bridge ports whose container is now known."""
         ports = {name: port for name, port in self._facts.ports.items() if port.owner}
         await self._kernel.pin_port_owners(
             {n: p for n, p in ports.items() if p.number not in self._pinned_ports}
@@ -607,7 +607,7 @@ class Forwarder:
     async def _report(
         self, old: ForwardingPlan, observed: KernelState, listings: dict[str, ObservedTable] | None
     ) -> None:
-        """Log the changes by other programs, as differences from the previous plan."""
+        """Log what other programs changed: the kernel's differences from the last applied plan."""
         rules = await self._compute(_expected_rules, old) if listings is None else listings
         baseline = without_pending(old, self._bridges, self._ports & observed.facts.ports.keys())
         host = ObservedHost(observed.links, rules, observed.bridges)

@@ -33,7 +33,7 @@ class ForwardingLogger:
             log.warning("forwarding-repaired", more=len(differences) - MAX_LOGGED)
 
     def log_skipped(self, problems: Iterable[str]) -> None:
-        """Log the records that the plan newly skips."""
+        """Warn once of each invalid or conflicting record that forwarding ignores."""
         current = frozenset(problems)
         for problem in sorted(current - self._problems)[:MAX_LOGGED]:
             log.warning("forwarding-record-skipped", problem=problem)
@@ -47,7 +47,7 @@ class ForwardingLogger:
         self.failure = exc.message
 
     def log_engine_chain(self, before: str, chain: str) -> None:
-        """Log an error if the iptables chain for our accept rule is no longer the engine's."""
+        """Log an error if the engine's iptables chain is gone, as after a firewall reload."""
         if chain == ENGINE_CHAIN:
             self.engine_rules_gone = False
         elif before == ENGINE_CHAIN:

@@ -160,7 +160,7 @@ async def _follow(
 
 @contextmanager
 def _directory_changes(directory: Path) -> Iterator[AsyncIterator[int] | None]:
-    """Signals for files that are replaced or removed (F_NOTIFY); None if the kernel sends none."""
+    """Yield a signal for each file replaced or removed in a directory; None without F_NOTIFY."""
     signal.signal(signal.SIGIO, signal.SIG_IGN)  # trio raises unread signals again
     with trio.open_signal_receiver(signal.SIGIO) as signals, ExitStack() as stack:
         try:

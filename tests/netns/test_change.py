@@ -115,7 +115,7 @@ def test_an_idle_client_of_a_lost_node_is_reset(fresh):
             sock.recv(1)
 
 
-def test_connections_to_a_halted_task_are_refused_by_its_node_until_it_runs_again(fresh):
+def test_a_node_refuses_connections_to_its_stopped_container_until_it_runs_again(fresh):
     fresh.change("web1", serving=False)
     client_space = fresh.containers["web1"].space
     connections = [
@@ -357,7 +357,7 @@ def test_clear_restores_the_hosts_network_configuration_and_can_be_repeated(empt
     assert host.order("differences") == ["bridge sl-red (network red) is missing"]
 
 
-def test_the_addresses_of_a_known_port_are_pinned(fresh):
+def test_an_identified_container_gets_an_arp_entry_and_a_static_fdb_entry(fresh):
     fresh.settle()
     host, mac = fresh.hosts[1].space, "02:42:0a:0a:09:0b"
     (port,) = fresh.containers["web1"].ports

@@ -106,7 +106,7 @@ def test_no_plaintext_of_an_encrypted_network_is_on_the_wire(lan, wire):
     assert wire.to_port(lane_ports(DEFAULT_DATA_PORT)[0]) > MANY
 
 
-def test_an_encrypted_task_reaches_ports_of_plain_networks_with_its_nodes_address(shared):
+def test_a_connection_from_an_encrypted_to_a_remote_plain_task_is_masqueraded(shared):
     """Replies to the task's own address would have to return unencrypted."""
     client_space = shared.containers["secret1"].space
     answers = {tcp(client_space, "10.88.0.1", 8091) for _ in range(MANY)}
@@ -376,7 +376,7 @@ def at_stage(lan: Lan, stage: Encryption) -> ForwardingTables:
 
 
 @pytest.mark.parametrize("lan", MODES[:1], indirect=True)
-def test_nodes_one_encryption_stage_apart_answer_probes(lan):
+def test_nodes_at_adjacent_stages_of_enabling_encryption_reach_each_other(lan):
     stages = {1: at_stage(lan, Encryption.SEND), 2: at_stage(lan, Encryption.RECEIVE)}
     for number, tables in stages.items():
         lan.hosts[number].give(tables)

@@ -60,7 +60,7 @@ def change(lan: Lan, name: str, **fields: object) -> None:
     lan.give()
 
 
-def test_replies_return_past_the_marks_and_rules_of_vpns(lan):
+def test_replies_reach_their_client_despite_tailscale_and_wg_quick_rules(lan):
     """Both VPNs take all traffic that their rules can get, and start after swarmlet."""
     host = lan.hosts[2]
     host.space.run("iptables-restore", "-n", stdin=TAILSCALE)
@@ -108,7 +108,7 @@ COMMIT
     assert "connmark" not in lan.hosts[1].space.run("iptables", "-S")
 
 
-def test_a_neighbour_in_a_networks_subnet_reaches_the_host_but_not_the_overlay(lan):
+def test_a_lan_host_in_an_overlay_subnet_reaches_the_node_but_not_the_overlay(lan):
     host, neighbour = lan.hosts[1].space, lan.client
     for name, third in (("blue", 20), ("sealed", 21)):
         lan.network(name, third, encrypted=name == "sealed")
@@ -147,7 +147,7 @@ def test_an_outside_machine_cannot_use_a_source_address_of_a_tasks_network(lan):
     assert lan.containers["near1"].server.clients == [CLIENT]
 
 
-def test_a_port_at_the_loopback_address_is_closed_to_the_link(lan):
+def test_a_port_published_on_loopback_is_unreachable_from_other_machines(lan):
     change(lan, "near", publish_address="127.0.0.1")
     host = lan.hosts[1].space
     for space in (lan.client, host):
@@ -288,7 +288,7 @@ def test_only_allowed_clients_are_served_and_others_lose_their_connections(lan):
     eventually(lambda: lan.hosts[1].order("differences") == [])
 
 
-def test_a_task_cannot_open_its_limited_port_by_sending_from_it(lan):
+def test_a_task_cannot_bypass_its_ports_client_allowlist_by_sending_from_the_port(lan):
     change(lan, "near", ports=(PublishedPort("udp", 7000, 7000, ("192.0.2.0/24",)),))
     with (
         lan.containers["near1"].space.socket(socket.SOCK_DGRAM) as server,
@@ -300,7 +300,7 @@ def test_a_task_cannot_open_its_limited_port_by_sending_from_it(lan):
         assert client.recvfrom(1)[1] != (ENTRY, 7000)
 
 
-def test_a_refused_client_is_not_held_for_a_sleeping_service(lan):
+def test_a_disallowed_client_of_a_service_scaled_to_zero_is_refused_at_once(lan):
     lan.change("near1", serving=False)
     change(lan, "near", on_demand=True, ports=(PublishedPort("tcp", 8081, 80, ("192.0.2.0/24",)),))
     with pytest.raises(ConnectionRefusedError):

@@ -1,4 +1,4 @@
-"""The files of a detached process: its table, which the daemon replaces, and its record.
+"""The config file ("table") and pid file ("record") of the DNS resolver or the IPv6 relay.
 
 Neither is synced to disk, since both are worthless after a power cut.
 """
@@ -14,8 +14,8 @@ import msgspec
 class ProcessRecord(msgspec.Struct, frozen=True):
     """Identifies a process by its id, its start time in clock ticks, and the boot id.
 
-    ``version`` is that of the daemon that started it. The code on disk may be newer, and the daemon
-    would then replace the process for ever.
+    ``version`` is that of the daemon that started the process, not of the code on disk: if that
+    code were newer, the daemon would see a mismatch and restart the process endlessly.
     """
 
     pid: int

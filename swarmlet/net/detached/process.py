@@ -1,4 +1,4 @@
-"""Start-up code of a detached process: logging, limits, its record, and the ready signal."""
+"""Start-up code of the resolver and the relay: logging, limits, pid file and ready signal."""
 
 import logging
 import os
@@ -29,7 +29,7 @@ def set_up(name: str) -> None:
 
 
 class PidFile:
-    """Writes this process's record to a file, until a successor replaces it."""
+    """This process's pid file, which a process that replaces it overwrites."""
 
     def __init__(self, path: Path, version: str) -> None:
         self._path = path
@@ -37,14 +37,14 @@ class PidFile:
         files.replace(path, self._text)
 
     def is_owned(self) -> bool:
-        """Whether the file still has this process's record."""
+        """Whether the pid file still names this process."""
         try:
             return self._path.read_bytes() == self._text
         except OSError:
             return False
 
     def release(self) -> None:
-        """Delete the file if it still has this process's record."""
+        """Delete the pid file if it still names this process."""
         if self.is_owned():
             with suppress(OSError):
                 self._path.unlink()

@@ -1,7 +1,7 @@
-"""Supervises a detached process: starts it, writes its table, replaces and stops it.
+"""Starts, configures, replaces and stops a helper process: the DNS resolver or the IPv6 relay.
 
-The process has its own session, so it outlives the daemon. The next daemon finds it by its record,
-and keeps it unless the version differs. It stays in the daemon's cgroup.
+The process has its own session, so it outlives the daemon. The next daemon finds it by its pid
+file, and keeps it unless the version differs. It stays in the daemon's cgroup.
 """
 
 # Log events begin with the name of the process.
@@ -50,9 +50,9 @@ log = structlog.get_logger(__name__)
 
 
 class ProcessSupervisor(abc.ABC):
-    """Keeps one process of the module ``swarmlet.net.<name>`` running, once it has a table.
+    """Keeps a process ``swarmlet.net.<name>`` running, once its config file ``table`` is written.
 
-    ``extra`` are further arguments for it.
+    ``record`` is its pid file, and ``extra`` are further command-line arguments.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class ProcessSupervisor(abc.ABC):
         """Why the running process does not work, or ""."""
 
     async def _write(self, data: bytes) -> None:
-        """Replace the table and request a process, while holding ``_files``. Raises DiskFailed."""
+        """Write the config file and request a start, holding ``_files``. Raises DiskFailed."""
         if data != self._written or not self._requested.is_set():
             try:
                 await trio.to_thread.run_sync(files.replace, self.table, data)
@@ -139,7 +139,7 @@ class ProcessSupervisor(abc.ABC):
                 await trio.sleep(FIRST_PAUSE)
 
     async def stop(self) -> None:
-        """Stop the process and remove its table. The next table starts a new process."""
+        """Stop the process and remove its config file. Writing a new one starts it again."""
         async with self._lifecycle_lock, self._files:
             self._requested.clear()
             self._written = b""
@@ -150,7 +150,7 @@ class ProcessSupervisor(abc.ABC):
             self.record.unlink(missing_ok=True)
 
     async def _watch(self, process: "_Process") -> bool:
-        """Wait until a process exits; return whether it had been stable."""
+        """Wait until a process exits; return whether it ran for at least STABLE_UPTIME."""
         self._running.set()
         started_at = trio.current_time()
         log.info(f"{self._name}-runs", pid=process.pid)

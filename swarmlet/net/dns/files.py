@@ -1,4 +1,4 @@
-"""The files that the agent and the resolver's process share: the name table and the record.
+"""The files that the agent and the DNS resolver share: the name table and the pid file.
 
 Neither is synced to disk. Both are useless after a power cut, and a torn file is detected.
 """
@@ -58,9 +58,9 @@ def encode_table(table: NameTable) -> bytes:
 
 
 def with_encoded_tasks(tables: ForwardingTables) -> ForwardingTables:
-    """A copy of the tables with pre-encoded tasks, which can only be encoded as msgpack.
+    """A copy of the tables with the tasks already encoded, to embed in a msgpack message.
 
-    The tasks are encoded one by one, because no other thread runs during a call of msgspec.
+    The tasks are encoded one by one, because one long call of msgspec would hold the GIL.
     """
     tasks = bytearray(msgpack.Packer().pack_map_header(len(tables.tasks)))
     for ident, task in paced(tables.tasks.items()):

@@ -62,7 +62,7 @@ _FLOW_COUNT: Final = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
 class Flow(NamedTuple):
-    """A tracked flow that is UDP or was redirected. ``key`` identifies it to the kernel.
+    """A conntrack entry of a UDP or DNATed flow. ``key`` identifies it to the kernel.
 
     ``client`` sent to ``server`` and ``port``. Replies come from ``reply_address`` and
     ``reply_port``, and go to ``seen_client``.

@@ -66,7 +66,7 @@ _MANY_COMMANDS: Final = 2000
 
 
 class KernelState(msgspec.Struct, frozen=True):
-    """The observed host: the facts that a plan depends on, and the state that a plan sets."""
+    """The host's network state as read from the kernel: its settings, links and our bridges."""
 
     facts: HostNetworkFacts
     links: LinkState
@@ -147,7 +147,7 @@ class Kernel:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
     async def pin_port_owners(self, ports: Mapping[str, BridgePort]) -> None:
-        """Set the ARP and bridge entries of these ports' owners, in place of learned entries."""
+        """Set the ARP and bridge FDB entries of the containers behind these bridge ports."""
         owners = [(name, port.bridge, port.owner) for name, port in ports.items() if port.owner]
         neighbours = [SetNeighbour(owner.address, owner.mac, bridge) for _, bridge, owner in owners]
         failures = await self._batch("ip", neighbours, missing_ok=True)
@@ -162,7 +162,7 @@ class Kernel:
             await self.wireguard.configure(change, private.get(key, ""))
 
     async def apply(self, changes: LinkChanges) -> None:
-        """Apply the changes that precede the nft rules. All are tried, even if some fail."""
+        """Make the link, sysctl and iptables changes due before nft's. Tries all despite errors."""
         failures = [
             *await self._batch("ip", changes.ip),
             *await self._batch("bridge", changes.bridge),
@@ -173,7 +173,7 @@ class Kernel:
         _raise(failures)
 
     async def finish(self, changes: LinkChanges) -> None:
-        """Apply the removals, after the nft rules have stopped using the removed objects."""
+        """Remove the links, routes and iptables rules that the new nft rules no longer use."""
         failures = await self._batch("ip", changes.removals, missing_ok=True)
         for change in changes.gone_tunnels:
             await self.wireguard.remove(change.name)

@@ -1,4 +1,4 @@
-"""Whether this host forwards packets for swarmlet alone, or its operator wants a router."""
+"""Whether IP forwarding is enabled only for swarmlet, or the operator has enabled it too."""
 
 import re
 from contextlib import suppress
@@ -27,7 +27,7 @@ _SWITCHES_ON: Final = re.compile(
 
 
 def is_ours_alone(*, switched_on: bool, root: Path = _ROOT) -> bool:
-    """Whether only the daemon (``switched_on``) or doctor has enabled IP forwarding."""
+    """Whether only swarmlet enabled IP forwarding: by ``swarmlet doctor``, or ``switched_on``."""
     if not switched_on and not (root / "etc/sysctl.d" / OWN_SYSCTL_FILE).exists():
         return False
     files = (path for pattern in _SETTINGS for path in root.glob(pattern))

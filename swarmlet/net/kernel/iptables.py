@@ -1,7 +1,7 @@
-"""Keeps a rule in each iptables chain that would drop swarmlet's traffic.
+"""Keeps an accept rule in each iptables chain that would drop swarmlet's traffic.
 
-In FORWARD the place matters. Connections within the cluster pass before the operator's chain, and
-those from outside directly after it. Nothing of ours is in that chain: a RETURN would skip it.
+In FORWARD, connections within the cluster are accepted before the jump to DOCKER-USER, and those
+from outside right after it. No rule of ours is in DOCKER-USER, where a RETURN could skip it.
 """
 
 import re
@@ -73,7 +73,7 @@ _JUMP: Final = re.compile(r"^-A (\S+) (?:.* )?-[jg] (\S+)", re.MULTILINE)
 
 
 class IptablesChains(msgspec.Struct, frozen=True):
-    """The state of iptables. The fields are explained in ``LinkState`` and ``HostNetworkFacts``."""
+    """Which iptables chains have our accept rules, and which may drop our packets."""
 
     accept: frozenset[str] = frozenset()
     misplaced: frozenset[str] = frozenset()
@@ -187,7 +187,7 @@ async def place_rule(commands: CommandRunner, place: str) -> list[str]:
 
 
 async def remove_rule(commands: CommandRunner, place: str) -> list[str]:
-    """Delete our rule from a place; return the failures."""
+    """Delete one of our iptables accept rules; return the failures."""
     rule = _RULES[place]
     deletions = _deletions(rule, await _list_chain(commands, rule.chain))
     return await _commit(commands, rule.chain, deletions) if deletions else []

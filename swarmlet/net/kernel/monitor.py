@@ -293,7 +293,7 @@ _ALL: Final = KernelChange.RULES | KernelChange.LINKS
 
 
 class ResyncSchedule:
-    """Decides when to compare which part of the kernel with the plan. At first all is due."""
+    """Schedules drift checks of the kernel's links and rules. The first is due at once."""
 
     def __init__(self) -> None:
         self._pending = _ALL

@@ -20,13 +20,13 @@ class Sandbox(NamedTuple):
 
 
 class PortOwners:
-    """Stores each port's owner by interface index, which the kernel does not reuse."""
+    """The container behind each bridge port, by interface index, which is never reused."""
 
     def __init__(self) -> None:
         self._by_port: dict[int, PortOwner] = {}
 
     def extend_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
-        """Add the known port owners to the host facts."""
+        """A copy of ``facts`` in which each bridge port has its container, if known."""
         ports = {
             name: replace(port, owner=self._by_port.get(port.number))
             for name, port in facts.ports.items()
@@ -38,7 +38,7 @@ class PortOwners:
         ports: Mapping[str, BridgePort],
         namespaces: Iterable[tuple[int, Mapping[str, PortOwner]]],
     ) -> bool:
-        """Match ports with containers by namespace id; return whether a port got its owner."""
+        """Match bridge ports to containers by network namespace; return whether one is new."""
         owner_by_link = {
             (number, bridge): owner
             for number, owners in namespaces
@@ -55,7 +55,7 @@ class PortOwners:
         return bool(identified)
 
     def retain(self, ports: Mapping[str, BridgePort]) -> None:
-        """Delete the owners of all ports except these."""
+        """Delete the entries of bridge ports that no longer exist."""
         present = {port.number for port in ports.values()}
         self._by_port = {
             number: owner for number, owner in self._by_port.items() if number in present
@@ -63,5 +63,5 @@ class PortOwners:
 
 
 def unowned_ports(ports: Mapping[str, BridgePort]) -> dict[str, BridgePort]:
-    """The ports whose owner is not known."""
+    """The bridge ports whose container is not known."""
     return {name: port for name, port in ports.items() if port.owner is None}

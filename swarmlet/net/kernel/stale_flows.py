@@ -63,7 +63,7 @@ _DNS_PORT = 53
 async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPlan) -> None:
     """Delete all flows to dead tasks or former backends, and those of disallowed clients.
 
-    The targets of the other flows are added to the dynamic sets, which are empty in a new table.
+    The remaining flows' backends are added to the dynamic nft sets, which a reload empties.
     """
     routes, live = await _udp_routes(new), new.live
     targets, udp_targets, tcp_ports = set[str](), set[str](), set[tuple[str, int]]()
@@ -248,7 +248,7 @@ class ConnectionTuple(NamedTuple):
 async def stalled_connections(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
 ) -> list[ConnectionTuple]:
-    """The open TCP connections, before NAT, to tasks whose node the new plan has lost.
+    """The open TCP connections to tasks on newly lost nodes, with their addresses before NAT.
 
     Tasks that merely stop close their own connections. Raises ForwardingFailed.
     """
@@ -263,7 +263,7 @@ async def stalled_connections(
 
 
 async def probe_clients(commands: CommandRunner, connections: Collection[ConnectionTuple]) -> None:
-    """Send each client a segment that it must acknowledge, so that the rules can reset it."""
+    """Make idle TCP clients send an ACK, which the nft rules then answer with a reset."""
     if connections:
         await trio.to_thread.run_sync(_send_probes, connections, limiter=commands.reading)
 

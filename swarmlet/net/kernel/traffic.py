@@ -33,7 +33,7 @@ _PREFIX: Final = 10
 
 
 async def read_counters(commands: CommandRunner) -> dict[str, PacketCounts]:
-    """The counters of each metered address. Raises ForwardingFailed."""
+    """The connection and packet counters by task address. Raises ForwardingFailed."""
     # Under the limiter of changes: a set that changes during its dump may lose elements.
     return await trio.to_thread.run_sync(_read_counters, limiter=commands.limiter)
 

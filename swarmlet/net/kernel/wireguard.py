@@ -148,7 +148,7 @@ class WireGuard:
             return Tunnel(key="", port=0, mtu=0, up=up)
 
     def _as_configured(self, name: str, key: str, peer: TunnelPeer) -> TunnelPeer:
-        """The peer with its configured endpoint, unless WireGuard has lost the endpoint."""
+        """The peer with the endpoint that we configured, so that roaming is not seen as drift."""
         configured = self._endpoints.get((name, key))
         if configured is None or (configured and peer.endpoint == _NO_ENDPOINT):
             return peer

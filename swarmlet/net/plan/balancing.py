@@ -46,7 +46,7 @@ def dnat_rule(
 
 @functools.cache
 def _rule_cache(size_class: int) -> Callable[..., Dnat]:
-    """A cache for services of similar size. Larger ones get fewer entries, to limit memory."""
+    """An LRU cache of DNAT rules for services of similar size; the larger, the fewer entries."""
     entries = min(max(CACHED_BACKENDS >> size_class, 4), 4096)
     return functools.lru_cache(maxsize=entries)(_dnat_rule)
 
@@ -97,7 +97,7 @@ def split_traffic(backends: tuple[WeightedBackend, ...], share: int) -> tuple[We
 
 
 def sticky_slots(backends: Sequence[WeightedBackend]) -> list[str]:
-    """The backend's address for each sticky slot.
+    """The backend address for each slot (hash bucket of client addresses) of a sticky service.
 
     Canaries take the first slots, so their clients stay with them as their share grows.
     """
@@ -129,7 +129,7 @@ def rendezvous(backends: Sequence[WeightedBackend], count: int = 0) -> list[str]
 
 
 def _winners(backends: Sequence[WeightedBackend], count: int) -> tuple[Sequence[float], list[str]]:
-    """For each slot, the lowest score and the address of the backend that has it."""
+    """Rendezvous hashing: for each hash bucket, the lowest score and the backend that has it."""
     best, slots = [math.inf] * count, [""] * count
     for address, weight, _ in backends:
         checkpoint()
@@ -146,7 +146,7 @@ _cached_winners: Final = functools.lru_cache(maxsize=512)(_winners)
 
 @functools.lru_cache(maxsize=4096)
 def _slot_scores(address: str, count: int) -> Sequence[float]:
-    """An exponentially distributed number for each slot: the smallest, divided by weight, wins."""
+    """A backend's rendezvous-hashing score for each hash bucket, exponentially distributed."""
     digest = hashlib.shake_128(f"{address}/{count}".encode()).digest(4 * count)
     draws = struct.unpack(f"!{count}I", digest)
     return array("d", [-math.log((draw + 0.5) / 2**32) for draw in draws])  # smaller than a tuple

@@ -1,7 +1,7 @@
 """Rules for published ports that only some clients may use.
 
-They come before the port's own chain, so a refused client wakes no sleeping service. Processes of
-this host do not pass them.
+They come before the port's own chain, so a refused client wakes no service that is scaled to zero.
+They do not apply to processes of this host.
 """
 
 import functools
@@ -70,7 +70,7 @@ def _refusals(limits: Iterable[ClientLimit]) -> Iterator[str]:
 
 
 def _source_port_changes(limits: Iterable[ClientLimit]) -> Iterator[str]:
-    """Rules that randomise a limited port as a source port, or replies to it would be let in."""
+    """Rules that keep a task from opening a restricted port to anyone by sending from it."""
     for limit in limits:
         yield f"{limit.protocol} sport {limit.port} {_outside('daddr', limit)}masquerade random"
 

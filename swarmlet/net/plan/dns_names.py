@@ -1,25 +1,24 @@
-"""The DNS index: resolves a name from a node's records and the client's address. Pure.
+"""The DNS index: resolves the names of services and containers for a client. Pure.
 
 A name is looked up in each of the client's networks, in the client's order:
 
 ``web``, an alias
-    The virtual address of the service, also while nothing serves behind it: the data path refuses
-    such connections at once, which clients handle better than a name that comes and goes. Without
-    a virtual address (dnsrr): its serving tasks. Services that share a name share the answer.
+    The service's virtual address, even without serving tasks: clients handle a refused connection
+    better than a name that comes and goes. With dnsrr: the addresses of its serving tasks. If
+    services share a name, the answer has the addresses of all.
 ``tasks.web``, ``tasks.ALIAS``
-    The serving tasks, on nodes that answer.
-a container's name, host name or own alias (of a plain one, also its short identifier)
-    That task; it need not serve yet, nor any more, as members of one group (a database's replicas)
-    find each other by such names to become healthy, and to hand over when they leave. Of several
-    tasks with one host name those that serve are preferred. A service's name wins over them: a host
-    name must not mix its task into another service. A plain container has names while it runs.
+    The service's serving tasks on reachable nodes.
+a container's name, host name or own alias (for a plain container, also its short ID)
+    That container, even while it starts or stops: a database's replicas need to find each other to
+    become healthy, and to hand over. If tasks share a host name, serving ones are preferred. A
+    service's name overrides a host name. A plain container resolves only while it runs.
 ``NAME.NETWORK``
     The same, in one network (Docker answers these too).
 
 A known name is never forwarded: other types than A get an empty answer, and so does a name without
 reachable tasks. Everything else, single labels included, goes to the upstream servers, as in
-Docker: hosts of a site may well have such names. Reverse look-ups are answered ``NAME.NETWORK.``;
-other addresses of overlay networks have no name, and are not forwarded.
+Docker, since hosts on the LAN may have such names. A reverse lookup returns ``NAME.NETWORK.``, or
+NXDOMAIN for an unused address of an overlay network.
 """
 
 import enum
@@ -157,7 +156,7 @@ class DnsIndex:
         )
 
     def _find(self, client: DnsClient, name: str) -> "_Entry | None":
-        """The entry in the first network that has addresses for the name, or else an empty one."""
+        """Look up a name in the client's networks in order, preferring an entry with addresses."""
         fallback = None
         for label, networks in self._interpretations(client, name):
             for network_id in networks:

@@ -1,7 +1,7 @@
 """Connection marks that let a node return to version 0.2 without losing open connections.
 
-That version reads a client's entry node from bits 16 to 27, some of which Tailscale uses. So they
-are set only while the cluster has a node of an older version.
+That version stores the node that a client connected to in bits 16 to 27 of the mark. Tailscale uses
+some of these bits, so they are set only while the cluster has a node of an older version.
 """
 
 from typing import Final

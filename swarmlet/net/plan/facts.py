@@ -45,7 +45,7 @@ class BridgePort(msgspec.Struct, frozen=True):
 
 
 class LocalTunnel(msgspec.Struct, frozen=True):
-    """This node's WireGuard keys. ``warming``: the node is about to switch to its idle lane."""
+    """This node's WireGuard keys. ``warming``: it is about to switch to the spare key's tunnel."""
 
     keys: TunnelKeys
     warming: bool = False

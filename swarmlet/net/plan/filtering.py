@@ -275,7 +275,7 @@ _FROM_TASKS: Final = NftChain((_NO_LOOPBACK, "iifname . ip saddr != @sources dro
 
 
 def _entry(*, encrypted: bool) -> NftChain:
-    """The chain that marks replies with their client's entry node.
+    """The chain that marks replies, to route them via the node that the client connected to.
 
     It runs after other programs' mangle rules: wg-quick overwrites the marks of UDP packets there.
     """
@@ -291,7 +291,7 @@ def _entry(*, encrypted: bool) -> NftChain:
 
 
 def _entry_local(encrypted_vtep: str) -> NftChain:
-    """The chain that marks this host's own replies, such as the refusal for a dead task."""
+    """The chain that marks the host's own replies, so they return via the node of the request."""
     reply = _REPLY_TO_PEER
     encrypted_rules = (
         f"{reply} ip saddr @encrypted {_TO_ENCRYPTED}",
@@ -359,7 +359,7 @@ _ESTABLISHED: Final = NftChain(
 
 
 def _gone(*, encrypted: bool) -> NftChain:
-    """The chain that resets connections to a removed task, but not to a neighbour of the host."""
+    """The chain that resets connections to a removed task, sparing LAN hosts in its subnet."""
     devices = _devices(encrypted=encrypted)
     return NftChain(
         (
@@ -434,7 +434,7 @@ def _forward_of_outside(*, encrypted: bool) -> NftChain:
 
 
 def _transit(underlay: str) -> NftChain:
-    """The chain that drops other forwarded packets, except for containers and virtual machines."""
+    """The chain that keeps the host from routing traffic, except for containers and VMs."""
     from_bridge = 'meta iifkind "bridge"'
     guests = (
         f'{from_bridge} iifname != "{underlay}" return',
@@ -453,7 +453,7 @@ _INPUT: Final = NftChain(
 
 
 def _input_stray(*, encrypted: bool) -> NftChain:
-    """The chain that drops out-of-window segments, except in the host's own connections."""
+    """The chain that drops out-of-window TCP segments of tasks, which the host would reset."""
     return NftChain(
         (
             "iifname @bridges drop",
@@ -503,7 +503,7 @@ _OUTPUT: Final = NftChain(
 
 
 def _output_dead(vtep: str, encrypted_vtep: str) -> NftChain:
-    """The chain that refuses the host's packets to dead tasks, but not to its neighbours."""
+    """The chain that refuses the host's packets to dead tasks, sparing LAN hosts in the subnet."""
     own_addresses = ", ".join(filter(None, (vtep, encrypted_vtep)))
     matches = (
         f"oifname {_ANY_BRIDGE}",
@@ -574,7 +574,7 @@ def _plaintext_guard_chain(data_port: int, *, encrypts_all: bool) -> NftChain:
 
 
 def _leak(encrypted_vtep: str) -> NftChain:
-    """The chain that lets only the host's and its neighbours' traffic use an encrypted subnet."""
+    """The chain that drops unencrypted packets of tasks, sparing LAN hosts in the same subnet."""
     matches = (
         f"oifname {_PLAIN}",
         "ip saddr @live",

@@ -88,7 +88,7 @@ class Vxlan(msgspec.Struct, frozen=True):
 
 
 class TunnelPeer(msgspec.Struct, frozen=True):
-    """A WireGuard peer: one lane of another node, with its ``address`` inside the tunnel.
+    """A WireGuard peer: one of another node's two interfaces, with its inner ``address``.
 
     ``endpoint`` is "" if WireGuard must learn it from the peer's packets. ``keepalive`` is in
     seconds, 0 for none.
@@ -279,7 +279,7 @@ def _removals(actual: LinkState, desired: LinkState) -> list[str]:
 
 
 def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], LinkState]:
-    """The commands that set up a VXLAN device, and ``actual`` without what they delete."""
+    """The commands that set up a VXLAN device, and the state that remains if it is recreated."""
     existing = actual.devices.get(name)
     if existing == desired:
         return [], actual
@@ -297,7 +297,7 @@ def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], Li
 
 
 def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange], LinkState]:
-    """The changes that create or update tunnels, and ``actual`` without what they delete."""
+    """The changes that create or update tunnels, and ``actual`` minus the recreated tunnels."""
     changed: list[TunnelChange] = []
     for name, tunnel in desired.tunnels.items():
         existing = actual.tunnels.get(name)

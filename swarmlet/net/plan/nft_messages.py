@@ -225,7 +225,7 @@ def _redirect(address: str, port: int) -> bytes:
 
 
 def _choose(choice: Choice, map_id: int, *, register: int) -> bytes:
-    """Draw or hash a number, and look it up in the rule's map. Register 0 takes a verdict."""
+    """Encode nft expressions that pick a backend or chain, at random or by client address."""
     total = sum(choice.weights)
     if choice.sticky:
         number = _expression("payload", (1, 2), (2, 1), (3, 12), (4, 4)) + _expression(

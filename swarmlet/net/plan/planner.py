@@ -30,7 +30,7 @@ from swarmlet.runtime.checkpoints import paced
 
 
 class BasePlanInputs(NamedTuple):
-    """The inputs of a base plan. ``needs_tunnels``: encrypted packets may pass between nodes."""
+    """The inputs of :class:`BasePlan`. ``needs_tunnels``: nodes may exchange encrypted packets."""
 
     topology: Topology
     control_port: int
@@ -98,7 +98,7 @@ def is_large(*versions: ForwardingTables) -> bool:
 def build_plan(
     tables: ForwardingTables, host: HostNetworkFacts, before: ForwardingPlan = _NO_PLAN
 ) -> ForwardingPlan:
-    """Build the plan of node ``tables.me``; an empty one while the node has no number.
+    """Compute the kernel state that node ``tables.me`` needs; empty until it has a node number.
 
     The previous plan ``before`` does not affect the result. Its unchanged parts are reused.
     """
@@ -223,7 +223,7 @@ def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
 
 
 def _missing(old: Sequence[WeightedBackend], new: Sequence[WeightedBackend]) -> set[str]:
-    """The addresses that only ``old`` has. Backends of unchanged shards are the same objects."""
+    """The addresses of the backends that are in ``old`` but not in ``new``."""
 
     def shared(first: Iterable[object], second: Iterable[object]) -> int:
         return next(compress(count(), map(is_not, first, second)), min(len(old), len(new)))

@@ -57,7 +57,7 @@ def return_path_rule(first: int, number: int) -> RuleMatch:
 
 
 def _main_table_rules(priority: int, subnets: Iterable[str]) -> dict[RuleMatch, str]:
-    """Rules that put our routes to tasks and nodes, but no wider ones, before a VPN's routes."""
+    """Policy rules that give our routes to tasks and nodes precedence over a VPN's routes."""
     ranges = ipaddress.collapse_addresses(map(ipaddress.IPv4Network, subnets))
     suppressed = {str(block): max(block.prefixlen - 1, 0) for block in ranges}
     # Only routes to single nodes: a tailnet may have other addresses of that range.

@@ -61,9 +61,9 @@ def _ipv6_ranges(allowed: tuple[str, ...] | None) -> tuple[str, ...] | None:
 
 
 def source_address(client: str) -> str:
-    """The loopback address that stands for a client, the same on every node.
+    """The IPv4 loopback address from which the relay connects on behalf of an IPv6 client.
 
-    Sticky balancing hashes it, so each client keeps its own task. The task does not see it.
+    It is the same on every node, so sticky balancing keeps each client on one task.
     """
     number = _FIRST_SOURCE + zlib.crc32(client.encode()) % _SOURCES
     return ".".join(map(str, number.to_bytes(4, "big")))

@@ -112,7 +112,7 @@ def _peer_links(topology: Topology) -> LinkState:
 
 
 def reply_route(table: int) -> Destination:
-    """The default route of a peer's table, which replies to that peer's clients take."""
+    """The default route in a peer's routing table, for replies to clients who came through it."""
     return Destination("default", str(table))
 
 

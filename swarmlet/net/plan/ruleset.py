@@ -104,7 +104,7 @@ class Choice(msgspec.Struct, frozen=True):
     sticky: bool = False
 
     def text(self, keyword: str, prefix: str = "", suffix: str = "") -> str:
-        """A number, and a map that has a range of numbers for each target, in nft's syntax."""
+        """The choice in nft's syntax, such as ``numgen random mod 3 map { 0 : A, 1-2 : B }``."""
         ranges = (
             f"{end - 1 if weight == 1 else f'{end - weight}-{end - 1}'} : {prefix}{target}{suffix}"
             for target, weight, end in zip(
@@ -146,7 +146,7 @@ class Dnat(msgspec.Struct, frozen=True, dict=True):
 
 
 class GotoPool(msgspec.Struct, frozen=True):
-    """The rule that chooses one of the chains of a large service."""
+    """The rule that balances a large service by jumping to one of its chains of backends."""
 
     chains: Choice
 
@@ -285,7 +285,7 @@ def diff_tables(
 
 
 def _structure(table: NftTable) -> object:
-    """The parts that are not changed in place: set types, hooks, and (for nft 1.0.6) ranges."""
+    """What only reloading an nft table can change: set types, hooks, and ranges (nft 1.0.6)."""
     interval = SetOption.INTERVAL
     sets = {
         name: (s.key_types, s.value_type, s.option, s.option is interval and s.items)

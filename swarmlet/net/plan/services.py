@@ -58,7 +58,7 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ServicePlans(msgspec.Struct, frozen=True, kw_only=True):
-    """The plan of ``each`` service and plain container, and all of them merged: the ``whole``.
+    """The forwarding plan of each service and plain container, and their union, ``whole``.
 
     ``topology`` and ``tables`` are the inputs. ``conflicts`` describe contradictory records.
     """
@@ -107,7 +107,7 @@ def plan_services(
 def _build_parts(
     topology: Topology, tables: ForwardingTables, cached: ServicePlans
 ) -> ServicePlans:
-    """Update the ``cached`` parts. Of two parts that claim an address or port, the later wins."""
+    """Replan the changed services. If two use the same address or port, the later one wins."""
     tasks, services = _changed_records(topology, tables, cached)
     old_records, new_records = (
         _by_service(cached.tables.tasks, tasks),
@@ -227,14 +227,14 @@ def _update_part(
 
 
 def _other_shards(part: ServicePlan, other: ServicePlan) -> Iterable[ServicePlan]:
-    """The shards of ``part`` that ``other`` does not share."""
+    """The shards of a service's plan ``part`` that are not also in ``other``."""
     if len(part.shards) != len(other.shards):
         return part.shards
     return compress(part.shards, map(is_not, part.shards, other.shards))
 
 
 def _key(task: TaskRecord) -> str:
-    """The key of a task's part: its service, or the container itself if it has no service."""
+    """The ID under which a task is planned: its service's, or its own for a plain container."""
     return task.service_id or task.id
 
 
@@ -289,7 +289,7 @@ def _part(
     halted: frozenset[str],
     shard: tuple[int, int] | None = None,
 ) -> ServicePlan:
-    """Plan a whole service, or one ``shard``, given as its number and the shard count."""
+    """Plan the routes and load balancing of a service, or of one ``shard`` (index, count)."""
     checkpoint()
     own_number, encrypted = topology.me, topology.encrypted
     tasks = sorted(tasks, key=attrgetter("id"))

@@ -110,7 +110,7 @@ def service_sets(live: Mapping[str, str], frontends: Frontends) -> dict[str, Nft
 
 
 def _overlay_inputs(topology: Topology) -> dict[str, str | Goto]:
-    """The verdict for each device that receives packets from other nodes."""
+    """For each VXLAN or WireGuard device, the nft chain that checks its input, or "drop"."""
     if not topology.has_tunnels:
         return {DEVICE: Goto(FROM_PEER)}
     accepts_plain = topology.encryption is not Encryption.ON and not topology.behind_nat
@@ -143,7 +143,7 @@ def _sources(local: LocalAddresses) -> Iterator[tuple[str, str]]:
 
 
 def bridge_sets(host: HostNetworkFacts, local: LocalAddresses) -> dict[str, NftSet]:
-    """The sets of table ``bridge swarmlet``: identified ports, and the addresses each may use."""
+    """The anti-spoofing nft sets: the IP and MAC addresses that each bridge port may use."""
     task_sources = allowed_sources(local)
     owners = {name: port.owner for name, port in sorted(host.ports.items()) if port.owner}
     owned = {owner.address for owner in owners.values()}

@@ -1,7 +1,7 @@
-"""Balancing in two steps for large services: the kernel draws a pool, and then a backend in it.
+"""Splits a large service's backends into shards: the kernel picks a shard, then a backend in it.
 
-A rule can only be replaced whole. With one rule for all backends, a task that changes would cost as
-much as its whole service.
+An nft rule can only be replaced whole. With one rule for all backends, each change of a task would
+rewrite all of them.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -24,7 +24,7 @@ MAX_SHARDS: Final = 256
 
 
 class Pool(NamedTuple):
-    """The canaries or the stable backends of one frontend in one shard, and their rules.
+    """A shard's backends for one virtual address or port, either canary or stable, and their rule.
 
     ``target`` has the name of their chain in place of an address, and the sum of their weights.
     """
@@ -48,7 +48,7 @@ def shard_count(service: ServiceRecord | None, tasks: int) -> int:
 def build_pools(
     topology: Topology, service: ServiceRecord | None, tasks: Collection[TaskAddresses], shard: int
 ) -> Iterator[Pool]:
-    """Build the non-empty pools of a shard that has these tasks."""
+    """Group the tasks of one shard by virtual address or port, and into canary and stable."""
     if service is None:
         return
     unsplit = replace(service, canary_share=100)
@@ -65,7 +65,7 @@ def build_pools(
 def join_pools(
     topology: Topology, service: ServiceRecord | None, pools: Sequence[Pool]
 ) -> Frontends:
-    """The frontends of a service whose backends are in these pools."""
+    """Build the rules that spread a large service's connections over its pools of backends."""
     empty = build_frontends(topology, service, ())
     if service is None:
         return empty

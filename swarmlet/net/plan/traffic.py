@@ -14,7 +14,7 @@ from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable, NftType, SetOp
 
 
 class PacketCounts(NamedTuple):
-    """The counters of one address. Each field is the name of a set."""
+    """The connection and packet counters of a task's address, each named after its nft set."""
 
     opened: int = 0
     failed: int = 0
@@ -70,7 +70,7 @@ _CHAINS: Final = {
 
 
 def with_meters(table: NftTable, services: Collection[MeteredService]) -> NftTable:
-    """Add the counters for these services, and rules that drop refusals by on-demand tasks."""
+    """Add counters for these services' tasks, and make clients wait while a woken task starts."""
     if not services:
         return table
     addresses = {address: "" for service in services for address in service.addresses}
@@ -82,7 +82,7 @@ def with_meters(table: NftTable, services: Collection[MeteredService]) -> NftTab
 
 
 def holding_chain(service_id: str, *, published: bool) -> NftChain:
-    """The chain of a sleeping service: it logs and drops first packets, so clients retransmit.
+    """The chain of a service scaled to zero: it logs and drops packets, so that clients retry.
 
     A packet that could not open a connection returns, and is refused as by any empty service.
     """

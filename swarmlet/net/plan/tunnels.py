@@ -132,7 +132,7 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
 def _tunnels(
     topology: Topology, underlay_mtu: int, own_tunnel: LocalTunnel
 ) -> Iterator[tuple[str, Tunnel]]:
-    """A WireGuard interface for each lane of this node, with both lanes of each peer."""
+    """This node's WireGuard interfaces, one per key (two in a rotation), with all peers' keys."""
     ports = lane_ports(topology.data_port)
     for lane, key in enumerate(own_tunnel.keys.lanes):
         if not key:
@@ -169,7 +169,7 @@ def lanes_across_nat(topology: Topology) -> list[str]:
 
 
 def _keepalive(topology: Topology, peer: PeerRecord, lane: int) -> int:
-    """The keepalive for a peer's lane. Behind NAT both lanes stay open, as the peer cannot dial."""
+    """The keepalive in seconds for a peer's key: for its active one, or behind NAT for both."""
     if topology.behind_nat:
         return NAT_KEEPALIVE
     return KEEPALIVE if peer.tunnel and lane == peer.tunnel.lane and not peer.behind_nat else 0

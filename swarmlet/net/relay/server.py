@@ -58,7 +58,7 @@ class RelayServer:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the server is retired and its last connection has ended."""
+        """Whether the server has stopped accepting clients, and its last connection has ended."""
         return self.is_retired and not self._tcp.connections
 
     @property

@@ -122,7 +122,7 @@ class Connection:
             this.events = events
 
     def close_if_abandoned(self) -> None:
-        """Close a half-closed connection whose finished peer is gone, which no event announces."""
+        """Close a half-closed connection if TCP keepalive shows that the closing side is gone."""
         for end in self._ends:
             if end.state is _State.DONE and not listeners.probe_half_closed(end.sock):
                 self.close(reset=self._is_broken)
@@ -174,7 +174,7 @@ class TcpRelay:
         return False
 
     def has_room(self, listener: RelayListener) -> bool:
-        """Whether a port may have one more connection. A busy one leaves room for the others."""
+        """Whether a port may accept a connection. The last free slots are kept for quiet ports."""
         is_quiet = self._counts[listener] <= self.limit // _QUIET_DIVISOR
         reserve = 0 if is_quiet else self.limit // _RESERVE_DIVISOR
         return len(self.connections) < self.limit - reserve
@@ -187,7 +187,7 @@ class TcpRelay:
             del self._counts[connection.listener]
 
     def close_abandoned(self) -> None:
-        """Close the half-closed connections whose finished peer is gone."""
+        """Close the half-closed connections whose closing side is gone."""
         for connection in list(self.connections):
             connection.close_if_abandoned()
 

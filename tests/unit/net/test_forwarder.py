@@ -483,7 +483,9 @@ def set_ports(kernel: FakeKernel, **ports: BridgePort) -> None:
     kernel.facts = replace(kernel.facts, ports=ports)
 
 
-async def test_an_identified_container_is_pinned_to_its_port_at_once(host, rig, autojump_clock):
+async def test_a_bridge_port_is_restricted_as_soon_as_its_container_is_known(
+    host, rig, autojump_clock
+):
     set_ports(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1), veth2=BridgePort(BRIDGE, 8, 2))
     scripts = len(rig.nft.scripts)
     elsewhere = PortOwner("10.2.0.8", "02:42:0a:02:00:08")
@@ -502,7 +504,7 @@ async def test_an_identified_container_is_pinned_to_its_port_at_once(host, rig, 
     assert rig.kernel.pinned == [OWNER, OWNER]
 
 
-async def test_a_port_owner_is_deleted_with_its_port_even_if_the_namespace_id_is_reused(
+async def test_a_removed_bridge_ports_container_is_not_inherited_by_a_reused_namespace_id(
     host, rig, autojump_clock
 ):
     set_ports(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
@@ -514,7 +516,7 @@ async def test_a_port_owner_is_deleted_with_its_port_even_if_the_namespace_id_is
 
 
 @pytest.mark.parametrize("identified", [True, False])
-async def test_existing_rules_stay_until_port_owners_are_known_or_a_timeout_passes(
+async def test_existing_rules_stay_until_the_containers_are_identified_or_a_timeout(
     rig, nursery, autojump_clock, identified
 ):
     set_ports(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
@@ -529,7 +531,9 @@ async def test_existing_rules_stay_until_port_owners_are_known_or_a_timeout_pass
     assert (OWNER.mac in rig.nft.scripts[0]) == identified
 
 
-async def test_a_kernel_that_cannot_log_gets_all_other_rules(rig, nursery, autojump_clock):
+async def test_a_kernel_without_nft_log_support_still_gets_all_other_rules(
+    rig, nursery, autojump_clock
+):
     rig.nft.refuse = lambda script: " log " in script
     await nursery.start(rig.forwarder.run)
     asleep = {"s": replace(tables().services["s"], on_demand=True)}

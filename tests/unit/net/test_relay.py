@@ -175,7 +175,7 @@ async def test_a_killed_relay_resets_its_clients_and_is_replaced(directory, task
             pass
 
 
-async def test_a_port_used_by_another_program_is_reported_and_not_taken_while_it_restarts(
+async def test_the_relay_reports_another_programs_port_and_leaves_it_free_for_a_restart(
     directory, task, port
 ):
     other = socket.create_server(("::1", port), family=socket.AF_INET6, reuse_port=True)
@@ -189,7 +189,7 @@ async def test_a_port_used_by_another_program_is_reported_and_not_taken_while_it
         socket.create_server(("::1", port), family=socket.AF_INET6).close()
 
 
-async def test_the_relay_runs_only_with_a_port_and_an_address(directory, port):
+async def test_the_relay_runs_only_with_a_published_port_and_an_ipv6_address(directory, port):
     async with daemon(directory, tables()) as relay:
         await apply(relay, tables(port, address="2001:db8::1"))
         assert not directory.exists()
@@ -208,7 +208,9 @@ async def test_the_relay_runs_only_with_a_port_and_an_address(directory, port):
         ("fd00::1", "fd00::2", False),
     ],
 )
-def test_loopback_counts_as_an_address_only_if_a_port_names_it(monkeypatch, own, at, expected):
+def test_the_relay_runs_for_ipv6_loopback_only_if_a_port_is_published_there(
+    monkeypatch, own, at, expected
+):
     monkeypatch.setattr(supervisor, "_own_addresses", lambda: map(IPv6Address, ("::1", own)))
     assert supervisor.has_clients_address([RelayPort("tcp", 80, at)]) is expected
 
@@ -292,7 +294,7 @@ def test_a_port_is_opened_after_another_program_releases_it(small, task, port, m
 
 
 @pytest.mark.parametrize("gone", [0, 1])
-def test_a_half_closed_connection_ends_when_its_finished_peer_is_gone(small, task, port, gone):
+def test_a_half_closed_connection_is_closed_when_the_closing_side_is_gone(small, task, port, gone):
     server, step = small
     client = socket.create_connection(("::1", port), PATIENCE)
     step()
@@ -312,7 +314,7 @@ def test_a_half_closed_connection_ends_when_its_finished_peer_is_gone(small, tas
         assert (idle.recv(9), idle.recv(9)) == (b"bye", b"")
 
 
-def test_a_busy_port_leaves_room_for_the_others(small, port):
+def test_one_busy_port_cannot_use_up_all_connections_of_the_relay(small, port):
     server, step = small
     with contextlib.ExitStack() as stack:
         other = stack.enter_context(socket.create_server((RELAY_TARGET, 0)))

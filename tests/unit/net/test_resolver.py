@@ -179,7 +179,7 @@ async def test_the_resolver_reloads_its_table_and_keeps_the_last_valid_one(tmp_p
         await until_backends(3, port)
 
 
-async def test_the_resolver_exits_on_sigterm_and_deletes_its_record(tmp_path):
+async def test_the_resolver_exits_on_sigterm_and_deletes_its_pid_file(tmp_path):
     write(tmp_path, with_backends(1, dns_lab.free_port()))
     async with process(tmp_path, "--record", str(tmp_path / RECORD)) as running:
         record = process_files.read_record(tmp_path / RECORD)
@@ -205,7 +205,7 @@ async def test_a_replaced_resolver_exits_without_losing_a_query(tmp_path):
         assert second.poll() is None
 
 
-async def test_the_kernel_announces_each_new_table(tmp_path):
+async def test_the_resolver_gets_a_signal_whenever_its_table_file_is_replaced(tmp_path):
     with resolver._directory_changes(tmp_path) as changes, trio.fail_after(PATIENCE):
         if changes is None:
             pytest.skip("needs a kernel with F_NOTIFY")

@@ -165,7 +165,7 @@ def test_every_address_appears_in_some_truncated_response():
 
 
 @pytest.mark.parametrize("rtype", ["AXFR", "IXFR"])
-def test_transfers_are_refused(rtype):
+def test_zone_transfers_are_refused(rtype):
     assert question("web.", rtype)[1].refusal == dns.rcode.REFUSED
 
 

@@ -108,7 +108,7 @@ async def test_a_large_answer_is_truncated_over_udp_and_complete_over_tcp(lab):
     assert len(addresses(whole)) == 100
 
 
-async def test_a_new_table_applies_to_the_next_query(lab):
+async def test_a_new_dns_table_applies_to_the_next_query(lab):
     assert len(addresses(await ask_udp(query("tasks.web."), lab.port))) == 2
     lab.server.set_table(table(lab.port, tables=records(backends=3)))
     assert len(addresses(await ask_udp(query("tasks.web."), lab.port))) == 3
@@ -156,7 +156,7 @@ async def refuses(lab: Lab, address: str) -> bool:
     return not await answers(lab, address)
 
 
-async def test_listening_addresses_follow_the_table(lab):
+async def test_the_dns_server_listens_on_the_addresses_of_its_latest_table(lab):
     second = GATEWAY.replace(".1.1", ".1.2")
     lab.server.set_table(table(lab.port, listen=(GATEWAY, second)))
     await eventually_async(partial(answers, lab, second))

@@ -140,7 +140,7 @@ def test_a_drop_policy_blocks_all_packets_that_no_rule_accepts():
         [{"vmap": {"key": UDP, "data": "@ports"}}],
     ],
 )
-def test_a_chain_with_an_unknown_rule_is_a_suspect_but_not_a_certain_block(rule):
+def test_a_chain_with_an_unsupported_rule_is_reported_as_only_possibly_blocking(rule):
     firewall = ruleset(("input", rule), policy="drop", hooks=("input",))
     assert ("input", "vxlan") not in refused(firewall)
     assert firewall.suspect_chains(INCOMING) == ("nft table inet wall, chain input",)

@@ -39,7 +39,7 @@ async def test_removing_an_object_that_is_already_gone_succeeds(tmp_path):
     await Kernel(FailingRunner(GONE), tmp_path).finish(REMOVALS)
 
 
-async def test_any_other_error_in_a_removal_is_a_failure(tmp_path):
+async def test_removing_an_object_fails_on_errors_other_than_not_found(tmp_path):
     stderr = GONE + "RTNETLINK answers: Operation not permitted\nCommand failed -:4\n"
     with pytest.raises(ForwardingFailed, match="Operation not permitted"):
         await Kernel(FailingRunner(stderr), tmp_path).finish(REMOVALS)
@@ -48,11 +48,11 @@ async def test_any_other_error_in_a_removal_is_a_failure(tmp_path):
 PORTS = {"veth1": BridgePort("sl-red", 7, 1, PortOwner("10.9.0.3", "02:42:0a:09:00:03"))}
 
 
-async def test_pinning_a_port_that_has_disappeared_succeeds(tmp_path):
+async def test_setting_static_entries_for_a_vanished_bridge_port_succeeds(tmp_path):
     await Kernel(FailingRunner(GONE), tmp_path).pin_port_owners(PORTS)
 
 
-async def test_any_other_error_in_pinning_a_port_is_a_failure(tmp_path):
+async def test_setting_static_entries_fails_on_errors_other_than_a_missing_port(tmp_path):
     stderr = "RTNETLINK answers: Operation not permitted\nCommand failed -:1\n"
     with pytest.raises(ForwardingFailed, match="Operation not permitted"):
         await Kernel(FailingRunner(stderr), tmp_path).pin_port_owners(PORTS)

@@ -20,7 +20,7 @@ ON = "net.ipv4.ip_forward = 1\n"
         (True, {"etc/systemd/network/wg0.network": "[Network]\nIPForward=ipv6\n"}, True),
     ],
 )
-def test_ip_forwarding_is_not_ours_alone_if_the_operator_has_configured_it(
+def test_ip_forwarding_is_not_attributed_to_swarmlet_if_the_operator_enabled_it(
     tmp_path, switched_on, files, is_ours
 ):
     for name, text in files.items():

@@ -112,7 +112,7 @@ def test_a_udp_flow_is_stale_if_a_new_flow_would_be_routed_differently(udp_flow,
 
 
 @pytest.mark.parametrize("address", ["", HOST])
-def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address):
+def test_a_udp_flow_to_a_host_port_becomes_stale_when_a_container_publishes_it(address):
     owner = PortOwner(TASK, "02:42:0a:01:00:09", (PortMapping("udp", address, 515, 5150),))
     before = build_plan(TABLES, HostNetworkFacts())
     after = build_plan(

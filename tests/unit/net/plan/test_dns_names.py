@@ -64,7 +64,7 @@ def test_service_names_and_aliases_mean_the_virtual_address(name):
 
 
 @pytest.mark.parametrize("name", ["tasks.web", "Tasks.Web", "tasks.www", "tasks.web.front"])
-def test_tasks_names_mean_the_serving_tasks(name):
+def test_tasks_dot_service_resolves_to_the_serving_tasks(name):
     answer = look_up(*SMALL, name=name)
     assert set(answer.addresses) == {"10.0.1.11", "10.0.1.12"}
     assert answer.ttl == TASK_TTL
@@ -78,7 +78,7 @@ def test_a_dnsrr_service_resolves_to_its_serving_tasks():
     assert addresses(FRONT, BACK, rr, WEB_1, WEB_2, LONE, name="www") == {"10.0.1.11", "10.0.1.12"}
 
 
-def test_dnsrr_leaves_out_tasks_without_weight_and_tasks_name_does_not():
+def test_a_task_of_weight_0_is_left_out_of_dnsrr_but_not_of_tasks_dot_service():
     canary = task("web.2.ab", "front=10.0.1.12", weight=0)
     records = (FRONT, BACK, service("web", "front="), WEB_1, canary, LONE)
     assert addresses(*records, name="web") == {"10.0.1.11"}
@@ -135,7 +135,7 @@ def test_a_name_may_have_dots():
 # --- networks -----------------------------------------------------------------------------------
 
 
-def test_names_in_networks_of_other_clients_are_forwarded():
+def test_names_in_a_network_that_the_client_is_not_in_are_forwarded_upstream():
     for name in ("db", "tasks.db", "db.back", "db-1", "db.1.ba"):
         assert look_up(*SMALL, name=name).kind is DnsAnswerKind.FOREIGN, name
 
@@ -385,7 +385,7 @@ def test_answers_contain_only_addresses_in_the_clients_networks(records, name):
 
 
 @given(clusters())
-def test_tasks_names_have_serving_tasks_of_that_service_only(records):
+def test_tasks_dot_service_resolves_to_no_task_of_another_service(records):
     cluster = tables(*records)
     names = DnsIndex(cluster)
     for record in cluster.services.values():

@@ -49,6 +49,6 @@ def test_each_route_to_a_task_becomes_one_message():
     ],
     ids=str,
 )
-def test_any_other_command_leaves_the_whole_batch_to_ip(command):
+def test_a_batch_is_left_to_the_ip_program_if_one_command_cannot_be_encoded(command):
     """A command may depend on an earlier one, so a batch is not split."""
     assert encode_link_commands([RouteCommand("10.1.0.9", HOP), command], lambda _: 7) is None

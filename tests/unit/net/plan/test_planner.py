@@ -204,7 +204,7 @@ def test_of_networks_that_overlap_the_first_is_used(subnets):
     assert list(plan.parts.topology.networks) == list(used)
 
 
-def test_networks_are_not_compared_in_pairs():
+def test_the_check_for_overlapping_subnets_is_not_quadratic():
     networks = {f"net{n}": network(n) for n in range(1, 200)}
     with mock.patch.object(ipaddress.IPv4Network, "overlaps", return_value=False) as overlaps:
         build_plan(ForwardingTables(me=1, networks=networks), HostNetworkFacts())
@@ -294,7 +294,7 @@ def test_all_reachable_tasks_are_live_except_those_of_lost_nodes(tables, host):
 
 
 @given(clusters(), hosts(), st.data())
-def test_a_halted_task_is_not_live_and_no_backend_but_keeps_its_routes_and_bridges(
+def test_a_task_whose_container_died_gets_no_traffic_but_keeps_routes_and_bridges(
     tables, host, data
 ):
     own = [t for t in tables.tasks.values() if t.node == tables.me]
@@ -406,7 +406,7 @@ def test_a_bridge_allows_only_the_source_addresses_of_its_local_tasks(tables, ho
 
 
 @given_shared(clusters(), hosts())
-def test_an_identified_port_is_pinned_to_its_containers_mac_and_addresses(tables, host):
+def test_a_bridge_port_may_use_only_the_mac_and_addresses_of_its_container(tables, host):
     sets = build_plan(tables, host).rules["bridge"].sets
     owners = {name: port.owner for name, port in host.ports.items() if port.owner}
     local = [t for t in tables.tasks.values() if t.node == tables.me]

@@ -57,7 +57,7 @@ def test_clients_get_different_loopback_addresses():
 
 
 @pytest.mark.parametrize(("version", "ports"), [(0, ()), (1, (RelayPort("tcp", 80),))])
-def test_nothing_is_relayed_by_the_records_of_older_managers(version, ports):
+def test_no_port_is_relayed_for_ipv6_while_the_managers_run_an_older_version(version, ports):
     own = PeerRecord(id="n", number=1, addr="192.0.2.1", network_version=version)
     service = ServiceRecord(id="a", name="a", ports=(WEB,))
     assert relay_ports(ForwardingTables(me=1, peers={"n": own}, services={"a": service})) == ports

@@ -117,7 +117,7 @@ def test_incremental_plans_of_a_sharded_service_equal_plans_from_scratch(tables,
 
 
 @pytest.mark.parametrize("change", ["stops serving", "is gone", "loses its node"])
-def test_a_task_that_changes_concerns_one_shard(change):
+def test_a_changed_task_replans_only_its_own_shard(change):
     tables = large_service(2000, nodes=16)
     task, tasks, peers = tables.tasks["r2"], dict(tables.tasks), dict(tables.peers)
     if change == "stops serving":

@@ -64,7 +64,7 @@ def plain_hosts(plan) -> set[str]:
     return {host for entry, host in plan.links.fdb.items() if entry.device == "swl0"}
 
 
-def test_only_a_peer_behind_nat_gets_a_tunnel_and_its_router_is_not_trusted():
+def test_only_a_peer_behind_nat_gets_a_tunnel_and_plain_vxlan_from_it_is_refused():
     plan = build_plan(cluster(n3={"behind_nat": True}), HOST)
     assert devices(plan) == {2: "swl0", 3: "swl1"}
     [peer] = plan.links.tunnels["swlw0"].peers.values()
@@ -73,7 +73,7 @@ def test_only_a_peer_behind_nat_gets_a_tunnel_and_its_router_is_not_trusted():
     assert "nat_tunnels" in plan.rules["ip"].chains
 
 
-def test_a_node_behind_nat_keeps_all_lanes_open_and_cannot_reach_other_nodes_behind_nat():
+def test_a_node_behind_nat_keeps_all_tunnels_alive_and_reaches_no_other_nat_node():
     behind = {"behind_nat": True}
     plan = build_plan(cluster(n1=behind, n2={"tunnel": keys(2, both=True)}, n3=behind), HOST)
     assert devices(plan) == {2: "swl1"}
@@ -89,7 +89,9 @@ def test_a_node_behind_nat_keeps_all_lanes_open_and_cannot_reach_other_nodes_beh
         (Encryption.ON, "swl1", False),
     ],
 )
-def test_each_stage_of_encryption_accepts_what_its_neighbours_send(stage, device, accepts_plain):
+def test_while_encryption_is_rolled_out_a_node_accepts_packets_of_adjacent_stages(
+    stage, device, accepts_plain
+):
     plan = build_plan(cluster(stage), HOST)
     assert devices(plan) == {2: device, 3: device}
     assert len(plan.links.tunnels["swlw0"].peers) == 2

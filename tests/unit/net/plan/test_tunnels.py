@@ -113,7 +113,7 @@ def test_a_peers_key_rotation_recreates_and_removes_nothing(tables, host, lane):
         assert replace(apply_changes(old, changes), sysctls=new.sysctls) == new
 
 
-def test_only_active_and_warming_lanes_send_keepalives_to_the_peers_active_lane():
+def test_a_spare_wireguard_interface_sends_keepalives_only_before_a_key_switch():
     own = keys(1, both=True)
     tables = cluster(n2=keys(2, both=True))
     for warming in (False, True):
