@@ -23,7 +23,7 @@ FULL_GROWTH: Final = 4 << 20
 
 
 class Disk(Protocol):
-    """A flat directory of files. The simulator and the fault tests have their own."""
+    """A flat directory for Raft's files. The simulator and the fault tests use fake disks."""
 
     def names(self) -> list[str]:
         """Return the sorted names of the files."""
@@ -34,7 +34,7 @@ class Disk(Protocol):
         ...
 
     def sync(self, names: Iterable[str]) -> None:
-        """Make existing files durable before they are relied on: they may be a fresh copy."""
+        """Fsync existing files before they are used, as they may have just been copied here."""
         ...
 
     def append(self, name: str, data: bytes) -> None:

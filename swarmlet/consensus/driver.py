@@ -200,7 +200,7 @@ class SyncObjConsensus:
         return self.leadership.is_leader and self._core.has_lease(trio.current_time())
 
     def is_dialable(self) -> bool:
-        """False if this member votes, and the others cannot dial it."""
+        """Whether the other members can connect to this one; always True for a non-voter."""
         return self._core.is_dialable(self._core.me) or not self._core.is_voter
 
     def has_quorum_contact(self) -> bool:
@@ -297,7 +297,7 @@ class SyncObjConsensus:
         await self._membership.remove(member)
 
     async def transfer_leadership(self, target: str | None = None) -> None:
-        """Let ``target`` (or the member that is most up to date) take over."""
+        """Transfer leadership to ``target``, by default to the most up-to-date member."""
         await self._membership.transfer(target)
 
     # -- files
@@ -366,7 +366,7 @@ class SyncObjConsensus:
 
     @property
     def forced_new_cluster(self) -> bool:
-        """Whether this member ever forced a new cluster, and continued alone."""
+        """Whether this member was ever made the only one by ``init --force-new-cluster``."""
         return bool(self._core.wal.forks)
 
     async def _loop(self, nursery: trio.Nursery) -> NoReturn:

@@ -58,7 +58,7 @@ class ProposalId(NamedTuple):
 class ReadRequester(NamedTuple):
     """A member that requests a read index from the leader, and its term at that time.
 
-    If it had voted for a newer leader, its term would be higher. So it counts towards the quorum.
+    The same term proves that it has voted for no newer leader, so it counts towards the quorum.
     """
 
     member: str
@@ -170,7 +170,7 @@ class Consensus(Protocol):
     async def read_index(self, witness: ReadRequester | None = None) -> int:
         """Return the index that a replica must apply to be up to date (ReadIndex, Raft §6.4).
 
-        With a ``witness``, up to date as of its request. Leader only; raises NotLeader.
+        ``witness`` is the requesting member; it counts for the quorum. Raises NotLeader.
         """
         ...
 
@@ -187,7 +187,7 @@ class Consensus(Protocol):
         ...
 
     def is_dialable(self) -> bool:
-        """False if this member votes, and the others cannot dial it."""
+        """Whether the other members can connect to this one; always True for a non-voter."""
         ...
 
     def has_quorum_contact(self) -> bool:
@@ -214,7 +214,7 @@ class Consensus(Protocol):
         ...
 
     async def transfer_leadership(self, target: str | None = None) -> None:
-        """Let ``target`` (or the member that is most up to date) take over."""
+        """Transfer leadership to ``target``, by default to the most up-to-date member."""
         ...
 
 

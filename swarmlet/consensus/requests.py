@@ -1,4 +1,4 @@
-"""Callers that wait for the Raft loop: for an entry, a round, a change of members or of leader.
+"""Requests that wait for the Raft loop: proposals, membership changes and leadership transfers.
 
 A proposal is queued, gets a ticket when it is submitted to the core, and an index when the leader
 appends it. Its caller always gets a result: an answer, "not applied", or "outcome unknown".
@@ -32,7 +32,7 @@ _DONE: Final = ProposalResult(ok=True, value=b"")
 
 
 class Waiter:
-    """A caller that waits for its proposal or, if that is None, for a membership change."""
+    """A caller that waits for the commit of a proposal, or of a membership change (None)."""
 
     __slots__ = ("_done", "_failure", "_result", "proposal")
 
@@ -102,7 +102,7 @@ class PendingProposals:
         return waiters, proposals
 
     def mark_submitted(self, ticket: int, waiters: list[Waiter]) -> None:
-        """Record the ticket under which the core holds these waiters' entry."""
+        """Record these callers under the ticket that the Raft core returned for their entry."""
         self._tickets[ticket] = waiters
 
     def mark_appended(self, placement: AppendedEntry, *, term: int, refusal: SwarmletError) -> None:
@@ -163,9 +163,9 @@ class RoundNotifier:
     # -- what the loop does
 
     async def wait_for_work(self) -> bool:
-        """Wait until a caller has work (True) or a round of the core is due (False).
+        """Wait until a caller has work for the Raft loop (True) or a Raft timer is due (False).
 
-        Work that arrives after the return triggers the round after the coming one.
+        Work that arrives after the return makes the next call return at once.
         """
         core = self._core
         if core.applied_index < core.commit or core.next_deadline < trio.current_time():
@@ -273,7 +273,7 @@ class MembershipChanger:
             await self._change(members - {member})
 
     async def transfer(self, target: str | None) -> None:
-        """Let ``target`` (or the member that is most up to date) take over."""
+        """Transfer leadership to ``target``, by default to the most up-to-date member."""
         async with self._lock:
             self._rounds.require_leader()
             await self._transfer(target)

@@ -78,7 +78,7 @@ class _PeerConnection:
         self._ping_due = math.inf
 
     async def keep_alive(self) -> None:
-        """Send each ping that no message has carried along, until cancelled."""
+        """Send a ping whenever one is due and was not sent with a message, until cancelled."""
         while True:
             self.put(self._next_ping())
             await poll_until(lambda: trio.current_time() >= self._ping_due, period=PING_EVERY)
@@ -191,7 +191,7 @@ class RaftTransport:
         self._is_polling = enabled
 
     def poll(self, now: float) -> list[tuple[str, RaftMessage]]:
-        """Read the streams whose reader tasks are parked, and close broken or silent ones."""
+        """Read the streams in polling mode without waiting; close broken or silent ones."""
         messages: list[tuple[str, RaftMessage]] = []
         for _ in range(_POLLED_RECORDS):
             if not self._polled or not (readable := self._poller.poll(0)):

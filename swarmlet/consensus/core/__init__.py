@@ -1,1 +1,1 @@
-"""Raft without sockets or clock; it is given its disk. Start with :mod:`.raft`."""
+"""The Raft algorithm, without sockets or a clock of its own. Start with :mod:`.raft`."""

@@ -41,11 +41,11 @@ class _Message(msgspec.Struct, frozen=True, gc=False, array_like=True, tag_field
 
 
 class AppendEntries(_Message, frozen=True, tag="append"):
-    """From the leader: entries after (prev_index, prev_term). The response echoes ``sent``.
+    """The leader's request to append ``entries`` after (prev_index, prev_term).
 
-    ``sent`` is the leader's clock. ``acked`` is the last index that the receiver, if it votes, has
-    acknowledged in this term. ``lost`` echoes :attr:`AppendResponse.lost`. ``prev_checksum`` is the
-    checksum of the entry at ``prev_index`` until the receiver's log has matched, and then 0.
+    ``sent`` is the leader's clock, which the response echoes. ``acked`` is the last index that a
+    voting receiver has acknowledged in this term. ``lost`` echoes :attr:`AppendResponse.lost`.
+    ``prev_checksum`` is that of the entry at ``prev_index``; 0 once the receiver's log has matched.
     """
 
     term: int
@@ -60,10 +60,10 @@ class AppendEntries(_Message, frozen=True, tag="append"):
 
 
 class AppendResponse(_Message, frozen=True, tag="ack"):
-    """From a follower: the next index it needs, and whether its log ``matched`` up to there.
+    """A follower's reply to an append: its next index, and whether its log ``matched`` so far.
 
-    ``lost`` is the time, by its clock, when it first found acknowledged entries missing; else 0.
-    ``dialled``: a majority can dial it, so it may lead. ``dials``: it can dial the leader.
+    ``lost``: the follower's time when it first found acknowledged entries missing, or 0.
+    ``dialled``: a majority can connect to the follower. ``dials``: it can connect to the leader.
     """
 
     term: int
@@ -102,7 +102,7 @@ class ChunkAck(_Message, frozen=True, tag="chunk-ack"):
 
 
 class RaftHeartbeat(_Message, frozen=True, tag="beat"):
-    """From a leader whose disk or loop is slow: a sign of life without any log position."""
+    """A heartbeat without a log index, which the leader sends while its disk or loop is slow."""
 
     term: int
     sent: float
@@ -170,13 +170,13 @@ class MemberRemoved(_Message, frozen=True, tag="removed"):
 
 
 class RemovalRejected(_Message, frozen=True, tag="kept"):
-    """The reply to MemberRemoved from a member whose cluster has continued with its own writes."""
+    """A member's refusal of MemberRemoved: its side of a split cluster has writes of its own."""
 
     term: int
 
 
 class Ping(_Message, frozen=True, tag="ping"):
-    """The keep-alive of a stream's dialer. The transport answers it; silence closes the stream."""
+    """A keep-alive from the side that opened a stream. Without a Pong, the stream is closed."""
 
 
 class Pong(_Message, frozen=True, tag="pong"):

@@ -145,7 +145,7 @@ class AppliedEntry(msgspec.Struct, frozen=True):
 
 
 class Ready(NamedTuple):
-    """The work that a round leaves to the driver: send ``now``, run ``jobs``, send ``later``."""
+    """The output of one Raft step: send ``now``, run the disk ``jobs``, then send ``later``."""
 
     now: list[OutgoingMessage]
     jobs: list[Callable[[], None]]
@@ -180,7 +180,7 @@ class RaftCore(SyncObjAdapter):
         alone: bool = False,
         known_generation: int = 0,
     ) -> None:
-        """With ``alone``, become the only member, in a generation after ``known_generation``."""
+        """Load the files. ``alone`` forces a new cluster, later than ``known_generation``."""
         self.me = own_id
         self._own_peer = RaftPeer(own_id)
         self._machine = machine
@@ -269,11 +269,11 @@ class RaftCore(SyncObjAdapter):
         return first
 
     def _force_single_member(self, wal: Wal) -> None:
-        """Append a configuration with this member alone; the first round syncs it.
+        """Force a new cluster: append a configuration with only this member, in a far higher term.
 
-        That commits the whole log, since the others may have acknowledged entries without this
-        member's knowledge. A member that was alone before gets the high term too: that term makes
-        nodes accept a state that is older than one they have obeyed.
+        That commits the whole log, whose entries the old cluster may have acknowledged to clients.
+        The term jumps even if this member was the only one before: only that jump makes nodes
+        accept a state that is older than the last one they received.
         """
         fork = max(wal.term, wal.last_term)
         term = fork + FORCED_TERM_GAP
@@ -284,7 +284,7 @@ class RaftCore(SyncObjAdapter):
     # -- input from the driver
 
     def propose(self, proposals: list[Proposal]) -> int:
-        """Submit one entry and return its ticket; the next round reports its index."""
+        """Queue proposals as one log entry; return a ticket that :meth:`round` maps to an index."""
         return self._submit(encode_proposals(proposals), None)
 
     def change_members(self, members: set[str]) -> int:
@@ -367,7 +367,7 @@ class RaftCore(SyncObjAdapter):
         return self._finish(placements, parallel=was_leader and self.role == LEADER)
 
     def _place(self) -> list[AppendedEntry]:
-        """Append the submitted entries. Runs after the commit rule: they count only once synced."""
+        """Append the queued entries. Runs after the commit step, so no unsynced entry commits."""
         if self._successor is not None and self.role == LEADER:
             return []
         submitted, self._submitted = self._submitted, []
@@ -461,10 +461,10 @@ class RaftCore(SyncObjAdapter):
         self._emit(peer, PreVoteReply(m.term, granted=granted, current=self.term))
 
     def _may_vote(self) -> bool:
-        """Whether this member has a configuration.
+        """Whether this member may vote in elections: only once it has a list of members.
 
-        Without one, its log is empty and any candidate looks up to date. That candidate may count
-        on an earlier member of this name, in a configuration that has long been replaced.
+        Until then its log is empty, so any candidate looks up to date, even one whose outdated
+        configuration lists an earlier member of the same name.
         """
         return bool(self.configuration.members)
 
@@ -476,7 +476,7 @@ class RaftCore(SyncObjAdapter):
     def _has_precedence(self, peer: RaftPeer, m: PreVote) -> bool:
         """Whether this member should lead rather than a candidate with the same log.
 
-        It should if it is dialable and the candidate is not, but only for a while: it may not win.
+        True if others can connect to it but not to the candidate; only briefly, as it may not win.
         """
         return (
             not self.is_dialable(peer.id)
@@ -503,7 +503,7 @@ class RaftCore(SyncObjAdapter):
             self._pre_votes, self._may_campaign, self.deadline = None, True, NEVER
 
     def emit_raw(self, peer: RaftPeer, raw: RawMessage) -> None:
-        """Translate and queue the vote messages, the only ones that the library still creates."""
+        """Convert PySyncObj's vote requests and votes to typed messages, and queue them."""
         if raw["type"] == "request_vote":
             self._votes = {self._own_peer}
             transfer = self._transfer_term == self.term
@@ -580,10 +580,10 @@ class RaftCore(SyncObjAdapter):
                 self._send_entries(peer, progress, beat=beat)
 
     def _lacks_configuration(self, peer: RaftPeer) -> bool:
-        """Whether a learner must start from a snapshot that has the current configuration.
+        """Whether a learner lacks the current member list, and so must start from a snapshot.
 
-        It must never hold an older one as its newest. A former member of its name may vote in
-        that one, even alone: if the learner were cut off there, it would elect itself.
+        Replaying the log could leave it with an old list whose only voter is a former member of the
+        same name. If the learner were cut off at that point, it would elect itself.
         """
         return peer in self.learners and self.match_index[peer] < self.configuration.index
 
@@ -616,7 +616,7 @@ class RaftCore(SyncObjAdapter):
         )
 
     def _durable_index(self, peer: RaftPeer) -> int:
-        """The index up to which a follower must never lose its log; 0 for a learner."""
+        """The last log index that a voter has acknowledged, and must keep; 0 for a learner."""
         return self.match_index[peer] if peer in self.voters else 0
 
     def _send_chunks(self, peer: RaftPeer, progress: Progress, *, beat: bool) -> None:
@@ -754,10 +754,10 @@ class RaftCore(SyncObjAdapter):
         self.hand_to_library(peer, raw)
 
     def _has_lost_entries(self, peer: RaftPeer, m: AppendEntries | SnapshotChunk) -> bool:
-        """Whether acknowledged entries are missing here. Raises RolledBack once that is certain.
+        """Whether this log lacks entries that it acknowledged; if so, report that to the leader.
 
-        It is certain when the leader has echoed the report. A single message may be a late one for
-        an earlier member of this name (a node that was demoted and promoted again).
+        Raises RolledBack once the leader echoes the report. A single message is no proof: it may
+        be a late one for an earlier member of this name (a node demoted and promoted again).
         """
         if not has_lost_entries(self.wal, self.term, m):
             return False
@@ -789,7 +789,7 @@ class RaftCore(SyncObjAdapter):
             self.applied_index = entry[1]
 
     def apply_entry(self, entry: LogEntry) -> int:
-        """Apply one committed entry, and return its cost in proposals."""
+        """Apply one committed entry; return the work done, by its proposal count and size."""
         command, index, term = entry
         check_readable(command)
         if command[0] == MEMBERSHIP:
@@ -903,19 +903,19 @@ class RaftCore(SyncObjAdapter):
         self._read_requested = True
 
     def _quick_majority(self) -> set[RaftPeer]:
-        """The fastest voters at the last heartbeat that form a majority with this member.
+        """The voters that answered the last heartbeat first, just enough for a majority.
 
-        These heartbeats are the main cost of a read. If one of the voters has fallen silent since,
-        the read waits for the next regular heartbeat, which goes to all.
+        A read sends heartbeats only to these voters, to save messages. If one has fallen silent
+        since, the read waits for the next regular heartbeat, which goes to all.
         """
         required = (len(self.voters) + 1) // 2
         quick = [peer for peer in self._first_to_answer if peer in self.voters][:required]
         return set(quick) if len(quick) == required else self.voters
 
     def last_quorum_contact(self, witness: ReadRequester | None = None) -> float:
-        """The latest time such that a majority answered a message sent at that time or later.
+        """The send time of the latest message by which a majority confirmed this leader.
 
-        ``witness`` counts as having answered if its request is from this term.
+        ``witness``, a member that requests a read, counts as confirming if it is in this term.
         """
         answered_at = self._acked_at
         if witness is not None and witness.term == self.term:
@@ -1021,7 +1021,7 @@ class RaftCore(SyncObjAdapter):
         return self._removed_at > (self._member_since() or 0)
 
     def _member_since(self) -> int | None:
-        """Index of the newest known configuration that has this member in it."""
+        """The log index of the newest configuration that lists this member, or None."""
         configurations = [self._store.configuration, *self.wal.configurations]
         return max((c.index for c in configurations if self.me in c.members), default=None)
 
@@ -1081,7 +1081,7 @@ class RaftCore(SyncObjAdapter):
         )
 
     def _is_from_old_cluster(self, member: str, term: int) -> bool:
-        """Whether a message comes from a member that was left behind by a forced new cluster.
+        """Whether a message is from a former member that ``--force-new-cluster`` excluded.
 
         The terms of the two clusters must never mix.
         """
@@ -1135,7 +1135,7 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def is_dialled(self) -> bool:
-        """Whether a majority, counting this member itself, has dialled this member."""
+        """Whether a majority of voters (this member included) has opened connections to it."""
         return self._is_majority(self.voters & self._callers - self._cannot_dial_us)
 
     def is_dialable(self, member: str) -> bool:
@@ -1162,9 +1162,9 @@ class RaftCore(SyncObjAdapter):
             self._undialable_since.pop(peer, None)
 
     def _update_own_dialability(self) -> None:
-        """Record whether this member is connected to a majority that cannot dial it.
+        """Mark this member as undialable if it reaches a majority that cannot connect back.
 
-        Without a majority that is unknown: the others may be down.
+        Without a connection to a majority it is not marked: the others may just be down.
         """
         has_quorum = self._is_majority(self.voters & self.reachable)
         self._set_undialable(self._own_peer, undialable=has_quorum and not self.is_dialled)
@@ -1204,7 +1204,7 @@ class RaftCore(SyncObjAdapter):
             self.hand_to_library(peer, {"type": "timeout_now", "term": m.term})
 
     def _transfer_if_undialable(self) -> None:
-        """Hand over if others cannot dial this leader, and can dial another member.
+        """Transfer leadership if peers cannot connect to this leader, but can to a follower.
 
         If that member does not take over, the next one is tried, with growing pauses.
         """

@@ -115,9 +115,9 @@ _OLD_COPY_HINT: Final = "this manager, or most of the others, started from an ol
 
 
 class AppendMatch(NamedTuple):
-    """An append that is safe for the library. On a mismatch, ``hint`` is the index to retry at.
+    """A leader's append, checked against the follower's log before PySyncObj receives it.
 
-    ``matched`` is the last index known to equal the leader's: the limit for the ack and the commit.
+    ``matched``: the last index known to equal the leader's. ``hint``: where to retry on a mismatch.
     """
 
     prev_index: int
@@ -130,9 +130,9 @@ class AppendMatch(NamedTuple):
 def has_lost_entries(wal: Wal, term: int, message: AppendEntries | SnapshotChunk) -> bool:
     """Whether this log lacks entries that it acknowledged to the leader that sent ``message``.
 
-    An acknowledgement is sent only once the entries and the term are on disk, and nothing
-    overwrites them during that term. So no delay, reordering or restart makes this true: only a
-    disk that lost synced data or was exchanged, or an earlier member of the same name.
+    Entries are acknowledged only once they are on disk, and are not overwritten in that term. So
+    the cause is never a delay, reordering or restart: the disk lost synced data or was exchanged,
+    or the acknowledgement came from an earlier member of the same name.
     """
     if not message.acked:
         return False
@@ -174,12 +174,12 @@ def match_append(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
 
 
 def entry_checksum(wal: Wal, index: int) -> int:
-    """The CRC of an entry's command; 0 for the first entry, whose command may be gone."""
+    """The CRC of a log entry's command; 0 for the oldest entry, which may be compacted."""
     return 0 if index == wal.first else zlib.crc32(wal.at(index)[0])
 
 
 def _require_same_entry(*, is_same: bool) -> None:
-    """Raise RolledBack if entries of one index and term differ: old disk copies reused a term."""
+    """Raise RolledBack if the leader has a different log entry with the same index and term."""
     if not is_same:
         raise RolledBack(
             f"the leader has another entry of the same index and term: {_OLD_COPY_HINT}"
@@ -191,7 +191,7 @@ def _has_entry(wal: Wal, entry: LogEntry) -> bool:
 
 
 def _conflict(wal: Wal, commit: int, index: int) -> int:
-    """Return the first index of the term that conflicts at ``index``, but nothing committed."""
+    """The index to retry at after a log mismatch: the conflicting term's first uncommitted one."""
     if index <= commit:
         raise RolledBack(f"a committed entry differs from the leader's: {_OLD_COPY_HINT}")
     term = wal.at(index)[2]
@@ -218,12 +218,12 @@ def generation_of(term: int) -> int:
 
 
 def fork_term(forks: Sequence[int], term: int) -> int | None:
-    """The fork at which a member in ``term`` was left behind; None if it is in this cluster."""
+    """The last term before the forced new cluster that excluded a member in ``term``, or None."""
     return next((fork for fork in forks if term < fork + FORCED_TERM_GAP), None)
 
 
 def has_own_writes(wal: Wal, fork: int) -> bool:
-    """Whether a log has commands of terms after ``fork``, or its snapshot may have some."""
+    """Whether a log, or possibly its snapshot, has writes from after a split in term ``fork``."""
     for position in reversed(range(len(wal))):
         command, _, term = wal[position]
         if term <= fork:

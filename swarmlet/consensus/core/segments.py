@@ -57,10 +57,10 @@ class Segment(NamedTuple):
 
 
 class LoadedSegments(NamedTuple):
-    """The records and segments read from disk, and the bytes of a ``torn`` last frame.
+    """The log as read from disk. ``torn`` is the size of a last frame that a crash cut short.
 
-    ``unsure``: frames were appended to the newest segment, and nothing proves that they were
-    synced. The first frame of a segment needs no proof: the file is renamed after its sync.
+    ``unsure``: the newest segment has appended frames that may never have been synced. A segment's
+    first frame is always synced, because the file is renamed only afterwards.
     """
 
     records: list[WalRecord]
@@ -244,7 +244,7 @@ class SegmentWriter:
         self._remove_dropped()
 
     def rotate(self, records: list[WalRecord], *, drop_to: int) -> None:
-        """Begin a new segment with ``records``; drop old ones with no entry beyond ``drop_to``.
+        """Begin a new log file with ``records``; delete old files that end by index ``drop_to``.
 
         Only a prefix of the segments is dropped, so that truncated entries cannot reappear. With
         :data:`ALL`, older segments are ignored even if a crash brings them back.

@@ -77,7 +77,7 @@ class ClientSession:
         self.results = answers
 
     def raise_floor(self, floor: int) -> None:
-        """Drop the answers below ``floor``, which the client will not request again."""
+        """Drop cached answers with sequence numbers below ``floor``: they are never retried."""
         if floor > self.floor:
             self.floor = floor
             self.results = {seq: a for seq, a in self.results.items() if seq >= floor}

@@ -66,7 +66,7 @@ def _version(blob: bytes) -> int:
 
 
 def reseal_snapshot(raw: bytes, *, old: bytes, new: bytes) -> bytes:
-    """Return a file sealed with another key. Raises Damaged when the old one does not open it."""
+    """Re-encrypt a snapshot file with key ``new``. Raises Damaged if ``old`` is not its key."""
     header = raw[: _HEADER.size]
     blob = open_blob(old, raw[_HEADER.size :], context=header)
     return header + seal_blob(new, blob, context=header)
@@ -128,7 +128,7 @@ class SavedSnapshot(NamedTuple):
 def take_snapshot(
     store: SnapshotStore, snapshot: RaftSnapshot, encode: Callable[[], bytes]
 ) -> SavedSnapshot:
-    """Encode a frozen state and store it. Blocks; runs in a worker thread, beside the rounds."""
+    """Encode a copy of the state and save it as a snapshot. Blocks; runs in a worker thread."""
     full = snapshot._replace(state=encode())
     blob = encode_snapshot(full)
     store.save(full.mark, blob)

@@ -44,7 +44,7 @@ def bootstrap_from_state(
 
 
 def reseal(disk: Disk, *, old: bytes, new: bytes) -> None:
-    """Seal every file that the old key opens with the new one. Blocks. Raises DiskFailed."""
+    """Re-encrypt all Raft files from key ``old`` to key ``new``. Blocks. Raises DiskFailed."""
     for name in disk.names():
         raw = disk.read(name)
         try:

@@ -65,9 +65,9 @@ pysyncobj.syncobj.pickle = _NoPickle
 
 
 class RaftPeer(int, Node):  # type: ignore[misc]  # the library has no types
-    """A member, which is compared and hashed as the number that the bytes of its name spell.
+    """A Raft member's name, stored as an integer (the name's bytes) for comparing and hashing.
 
-    Sets of numbers iterate in the same order in every process, and look up without a Python call.
+    Sets of integers iterate in the same order in every process, and are faster to search.
     """
 
     id: str = ""  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -97,9 +97,9 @@ class _CoreTransport(Transport):  # type: ignore[misc]  # the library has no typ
 
 
 class PrivateAttribute(property, Generic[T]):
-    """A private attribute of the library under a name and a type of our own.
+    """A typed property that exposes a private (name-mangled) attribute of PySyncObj.
 
-    Reads None until the library's constructor has set it: that constructor walks over dir(self).
+    It is None until PySyncObj's constructor, which reads all of dir(self), has set it.
     """
 
     def __init__(self, name: str) -> None:
@@ -116,7 +116,7 @@ class PrivateAttribute(property, Generic[T]):
 
 
 class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
-    """PySyncObj as a function of messages and time. :class:`RaftCore` completes it."""
+    """The base of :class:`RaftCore`: PySyncObj without I/O, given its messages and the time."""
 
     role: PrivateAttribute[int] = PrivateAttribute("raftState")
     term: PrivateAttribute[int] = PrivateAttribute("raftCurrentTerm")

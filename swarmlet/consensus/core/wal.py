@@ -92,7 +92,7 @@ class Wal:
 
     @property
     def first(self) -> int:
-        """Index of the oldest entry, of which only index and term are valid."""
+        """Index of the oldest entry in the log. That entry's command may have been compacted."""
         return self._entries[0][1]
 
     @property
@@ -163,7 +163,7 @@ class Wal:
             self._pending.append((_VOTE, term, vote))
 
     def fork(self, term: int) -> None:
-        """Record a fork: entries that other members write after ``term`` are not of this log."""
+        """Record a forced new cluster: ``term`` is the last term shared with the old cluster."""
         self.forks.append(term)
         self._pending.append((_FORK, term))
 
@@ -176,7 +176,7 @@ class Wal:
     # -- snapshots
 
     def anchor(self, mark: LogPosition) -> None:
-        """At start, join the log to the snapshot at ``mark``. Raises Damaged if there is a gap."""
+        """Make the loaded log continue from the snapshot at ``mark``. Raises Damaged on a gap."""
         if self.holds(mark):
             return
         if not self._entries or self.first == mark.index + 1:
@@ -199,7 +199,7 @@ class Wal:
         self._rotate, self._drop_to = True, ALL
 
     def trim(self, keep_from: int, *, durable: LogPosition) -> None:
-        """Drop the entries before ``keep_from`` that the saved snapshot at ``durable`` covers."""
+        """Compact the log up to index ``keep_from``, but not past the snapshot at ``durable``."""
         count = max(0, min(keep_from, durable.index) - self.first)
         self._bytes -= sum(len(entry[0]) for entry in self._entries[:count])
         del self._entries[:count]
@@ -207,7 +207,7 @@ class Wal:
         self._rotate, self._drop_to = True, max(self._drop_to, durable.index)
 
     def pending_write(self) -> Callable[[], None] | None:
-        """Return the blocking write that makes everything so far durable, if there is any."""
+        """Return a blocking function that syncs the pending records; None if there are none."""
         records, self._pending = self._pending, []
         if self._needs_rewrite:
             records, self._needs_rewrite, self._drop_to = self._all_records(), False, ALL

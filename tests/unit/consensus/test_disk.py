@@ -43,7 +43,7 @@ def test_files_are_for_the_owner_only(tmp_path):
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync", "fsync"])
-def test_a_failed_write_or_sync_is_final(tmp_path, call):
+def test_disk_refuses_further_writes_after_a_failed_write_or_sync(tmp_path, call):
     """After one failure nothing is tried again, even if the disk would work."""
     disk = FileDisk(tmp_path)
     disk.replace("wal", b"head")

@@ -240,7 +240,7 @@ async def test_a_member_that_nobody_can_dial_does_not_lead(three, autojump_clock
     assert three.journals[name].items == [b"x"]
 
 
-async def test_a_read_waits_for_what_was_committed(three, autojump_clock):
+async def test_follower_that_applied_the_read_index_has_all_earlier_writes(three, autojump_clock):
     """A replica that applied the read index has seen every earlier write."""
     leader = await three.leader()
     await leader.propose(b"seen")
@@ -262,9 +262,7 @@ async def test_follower_that_requests_a_read_index_counts_towards_the_quorum(thr
     assert leader.statistics().rounds > rounds
 
 
-async def test_an_idle_leader_has_a_round_for_each_heartbeat_not_for_each_answer(
-    three, autojump_clock
-):
+async def test_an_idle_leader_runs_its_raft_loop_per_heartbeat_not_per_reply(three, autojump_clock):
     leader = await three.leader()
     await leader.propose(b"x")
     await trio.sleep(1)

@@ -61,7 +61,7 @@ async def test_pings_are_sent_with_messages_if_possible_and_otherwise_alone(
     [lambda m: m.propose(b"x"), lambda m: m.read_index(), lambda m: m.transfer_leadership()],
     ids=["write", "read", "transfer"],
 )
-async def test_polling_leader_does_not_delay_work_until_the_next_heartbeat(
+async def test_idle_leader_handles_a_request_before_its_next_heartbeat(
     cluster, autojump_clock, call
 ):
     leader = await cluster.leader()
@@ -135,7 +135,7 @@ async def test_heartbeats_stop_when_the_event_loop_stays_busy_too_long(cluster, 
     assert SLOW_DISK_SECONDS - 1 < last - started <= SLOW_DISK_SECONDS
 
 
-async def test_heartbeat_overtakes_queued_entries_on_the_other_stream(cluster, autojump_clock):
+async def test_heartbeat_uses_the_inbound_stream_if_the_outbound_is_full(cluster, autojump_clock):
     leader, name = await cluster.leader(), follower(cluster)
     beat = RaftHeartbeat(leader.leadership.term, trio.current_time())
     leader._transport._outbound[name].put(bytes(16 << 20))

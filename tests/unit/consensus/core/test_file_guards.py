@@ -97,7 +97,7 @@ def test_a_log_from_another_term_than_the_snapshot_is_discarded():
     assert positions(wal) == [(2, 5)]
 
 
-def test_the_last_write_does_not_mark_unwritten_entries_as_committed():
+def test_shutdown_does_not_record_a_commit_index_while_entries_are_unwritten():
     disk = MemoryDisk()
     wal = log_with(disk, 1)
     wal.add(COMMAND, 2, 1)

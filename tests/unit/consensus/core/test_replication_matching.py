@@ -63,7 +63,7 @@ def test_follower_acknowledges_only_entries_that_match_the_leaders(shared, own, 
 
 
 @given(common, mine, theirs)
-def test_repair_needs_a_round_trip_for_each_term_at_most(shared, own, new):
+def test_repairing_a_followers_log_takes_about_one_round_trip_per_term(shared, own, new):
     """A leader that follows the hints makes both logs equal."""
     follower, leader = log(shared + own), log([*shared, *new, 6])
     prev, trips = leader.last, 0
@@ -112,7 +112,7 @@ def test_missing_or_different_acknowledged_entries_count_as_lost():
     assert has_lost_entries(mine, 6, heartbeat(4, 6, acked=4))
 
 
-def test_term_below_that_of_an_acknowledgement_counts_as_lost_data():
+def test_follower_whose_term_went_back_after_an_acknowledgement_has_lost_data():
     """Even if the log is complete, the member has lost its vote of that term."""
     assert has_lost_entries(log([1, 1, 3]), 5, heartbeat(4, 3, acked=4))
 

@@ -34,7 +34,7 @@ def test_a_repeated_proposal_gets_its_first_answer():
     assert counter.count == 3
 
 
-def test_proposal_below_the_clients_floor_is_refused_as_stale():
+def test_retry_of_a_proposal_that_its_client_declared_finished_is_refused():
     table, counter = ClientSessions(), Counter()
     propose(table, counter, "a", 1)
     propose(table, counter, "a", 5, floor=4)
@@ -51,7 +51,7 @@ def test_least_recently_used_session_is_dropped_first():
         assert [client for client, _, _ in table.snapshot()] == ["a", "c"]
 
 
-def test_oldest_answers_are_dropped_if_a_client_never_raises_its_floor():
+def test_oldest_cached_answers_of_a_client_are_dropped_at_the_limit():
     with mock.patch.object(sessions, "MAX_ANSWERS", 3):
         table, counter = ClientSessions(), Counter()
         for seq in range(10):
