@@ -194,7 +194,7 @@ def certifies_manager(ca_pem: str, cert_der: bytes, now: Instant) -> bool:
 
 
 def credentials(trusted: str, chain: str) -> Credentials:
-    """The digests of a node's trusted root and of the cross certificate in its ``chain``."""
+    """Digests of a node's root CA and of its cross-signed CA, if any, to track a CA rotation."""
     _, mark, cross = chain.partition(_BEGIN)[2].partition(_BEGIN)
     return Credentials(digest(trusted), digest(mark + cross) if cross else "")
 
@@ -341,7 +341,7 @@ def validity(cert_pem: str) -> tuple[Instant, Instant]:
 
 
 def is_provisional(cert_pem: str) -> bool:
-    """Whether a certificate was extended by a clock that no other has confirmed."""
+    """Whether a certificate is marked as dated by one clock that no other node confirmed."""
     return _PROVISIONAL in x509.load_pem_x509_certificate(cert_pem.encode()).subject
 
 

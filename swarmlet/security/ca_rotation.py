@@ -183,7 +183,7 @@ def handshake_problem(root: RootCa, current: RootCa | None, now: Instant) -> str
 
 
 def _steps(root: RootCa, current: RootCa | None, now: Instant) -> Iterator[tuple[RootCa, RootCa]]:
-    """The pairs of trusted root and issuer while ``root`` is introduced, used and replaced."""
+    """Yield (trusted root, issuing CA) for each stage of rotating to ``root`` and away again."""
     if current is not None:
         next_root = _cross_sign(current, root, now)
         yield current, next_root

@@ -1,8 +1,8 @@
-"""The dates of node certificates, decided so that one wrong clock does no harm.
+"""Chooses the validity dates of node certificates so that one wrong clock locks out no node.
 
-A clock that is a year ahead looks like a year without power, and one that is behind looks like a
-certificate from the future. So a node's own certificate limits what it concludes from its clock,
-and only clocks that agree move that limit (docs/design/security.md).
+A node cannot tell a clock that is a year ahead from a year without power. So it trusts its clock
+only within the dates of its own certificate, and those dates advance only when the clocks of
+several nodes agree (docs/design/security.md).
 """
 
 from collections.abc import Collection
@@ -53,7 +53,7 @@ class CertificateDates(NamedTuple):
 
 
 def issue(root: RootCa, csr: bytes, subject: ca.CertificateSubject, dates: CertificateDates) -> str:
-    """Sign the request of a node with these dates. Raises as :func:`.ca.sign` does."""
+    """Issue a node's certificate with these validity dates. Raises as :func:`.ca.sign` does."""
     lifetime = Nanos(dates.end - dates.issued)
     return ca.issue(
         root, csr, subject, now=dates.issued, lifetime=lifetime, provisional=dates.provisional
@@ -61,22 +61,22 @@ def issue(root: RootCa, csr: bytes, subject: ca.CertificateSubject, dates: Certi
 
 
 def expiry_cutoff(own: CertificateDates, now: Instant) -> Instant:
-    """The time by which another node's certificate must have ended to count as expired.
+    """The time against which the expiry of peers' certificates is checked.
 
-    However far this node's clock is ahead, it refuses no node that renews in time.
+    It is ``now``, capped by the dates of this node's certificate, in case its clock is ahead.
     """
     return min(now, Instant(own.issued + (0 if own.provisional else own.reserve)))
 
 
 def unconfirmed_dates(own: CertificateDates, now: Instant, lifetime: Nanos) -> CertificateDates:
-    """Dates that are valid even if the clock is wrong: ``own``, extended if it expires soon."""
+    """Certificate dates that survive a wrong clock: ``own``, extended if they end soon."""
     if own.end - now > lifetime // 3:
         return own
     return CertificateDates(own.issued, max(own.end, Instant(now + lifetime)), provisional=True)
 
 
 def dates_to_sign(own: CertificateDates, now: Instant, lifetime: Nanos) -> CertificateDates:
-    """The dates of certificates that a manager issues; from now, unless its own one is due."""
+    """Dates for a new certificate: from now, or from ``own`` while that is due for renewal."""
     if own.is_due(now):
         return unconfirmed_dates(own, now, lifetime)
     return CertificateDates.beginning(now, lifetime)
@@ -97,19 +97,19 @@ def would_lock_out(
 ) -> bool:
     """Whether renewing at the ``agreed`` time would lock out a node whose clock is far behind.
 
-    That node would not renew its certificate, and be refused, though its clock may be right.
+    That node's clock may be the right one, yet its certificate would then count as expired.
     """
     return any(own.has_begun(other) and other < agreed - lifetime // 3 for other in others)
 
 
 def is_before_cluster(own: CertificateDates, now: Instant, created_at: Instant) -> bool:
-    """Whether a time precedes both the certificate and the cluster, as after a boot in 1970."""
+    """Whether ``now`` precedes both the node's certificate and the cluster's creation (1970)."""
     return not own.has_begun(now) and now < created_at - TOLERANCE
 
 
 def is_step_back(own: CertificateDates, new: CertificateDates, now: Instant) -> bool:
-    """Whether a new certificate comes from a clock that is far behind.
+    """Whether a renewed certificate is older than the current one and has already expired.
 
-    That it has expired by this node's clock is not enough: this clock may be ahead.
+    Its issuer's clock is then far behind. Expiry alone proves nothing: this clock may be ahead.
     """
     return new.end <= now and new.end < own.end and new.issued < own.issued

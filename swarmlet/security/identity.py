@@ -64,7 +64,7 @@ class IdentityFiles:
         return self.passwords()[0]
 
     def save(self, identity: Identity) -> None:
-        """Write the identity: the CA first, which alone is no identity. Raises DiskFailed."""
+        """Write the CA file, then the key and certificate as one file. Raises DiskFailed."""
         durable.make_directory(self.directory)
         durable.save_file(self.ca, identity.ca.encode())
         key = identity.key

@@ -80,7 +80,7 @@ def new_token(digest: str, rng: Rng) -> str:
 
 
 def new_pair(digest: str, rng: Rng) -> JoinTokens:
-    """Both tokens of a cluster, with fresh secrets."""
+    """A cluster's worker and manager join tokens, with fresh secrets."""
     return JoinTokens(worker=new_token(digest, rng), manager=new_token(digest, rng))
 
 

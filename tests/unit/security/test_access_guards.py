@@ -104,7 +104,9 @@ def test_the_agreed_time_needs_two_clocks_and_a_majority(others, agreed):
 @pytest.mark.parametrize(
     ("issued", "created", "expected"), [(5, 5, True), (5, -5, False), (-5, 5, False)]
 )
-def test_a_clock_is_too_early_only_before_both_certificate_and_cluster(issued, created, expected):
+def test_a_clock_counts_as_reset_only_if_it_predates_certificate_and_cluster(
+    issued, created, expected
+):
     own = dates.CertificateDates(day(issued), day(90))
     assert dates.is_before_cluster(own, START, day(created)) is expected
 
@@ -113,7 +115,9 @@ def test_a_clock_is_too_early_only_before_both_certificate_and_cluster(issued, c
     ("issued", "end", "now", "expected"),
     [(-9, -5, 1, True), (-9, 5, 1, False), (-9, 20, 30, False), (1, 5, 30, False)],
 )
-def test_a_renewal_is_a_step_back_only_if_it_is_older_and_expired(issued, end, now, expected):
+def test_a_renewed_certificate_counts_as_backdated_only_if_older_and_expired(
+    issued, end, now, expected
+):
     own = dates.CertificateDates(day(0), day(10))
     renewed = dates.CertificateDates(day(issued), day(end))
     assert dates.is_step_back(own, renewed, day(now)) is expected

@@ -27,7 +27,7 @@ def test_certificate_from_a_wrong_clock_is_valid_now_and_unexpired_by_that_clock
     assert signed.provisional is signed.is_due(NOW) is (clock > NOW)
 
 
-def test_node_with_a_provisional_certificate_treats_no_valid_one_as_expired():
+def test_node_with_a_clock_years_ahead_treats_no_valid_certificate_as_expired():
     own = dates.unconfirmed_dates(OWN, Instant(NOW + 3650 * DAY), LIFE)
     assert dates.expiry_cutoff(own, Instant(NOW + 3650 * DAY)) < NOW
 
