@@ -33,7 +33,7 @@ class RpcBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PositionedRequest(RpcBody, frozen=True, kw_only=True):
-    """A request that a manager refuses if its state lacks the caller's last leader position."""
+    """A request with the leader log position last seen by the caller, to detect a rollback."""
 
     position: LeaderPosition | None = None
 
@@ -52,13 +52,13 @@ class CaResponse(RpcBody, frozen=True, kw_only=True, tag="CaIs"):
 
 
 class NodeKnownRequest(PositionedRequest, frozen=True, kw_only=True, tag="AskKnown"):
-    """Asks whether a node is still in the cluster. It needs no certificate, which may be stale."""
+    """Asks whether a node is still in the cluster. The caller needs no valid certificate."""
 
     node_id: str
 
 
 class NodeKnownResponse(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
-    """Whether a node is in the cluster. ``compared``: the manager checked the leader position."""
+    """Whether a node is in the cluster. ``compared``: the manager ruled out its own rollback."""
 
     known: bool
     compared: bool = False
@@ -121,14 +121,14 @@ class JoinClusterResponse(RpcBody, frozen=True, kw_only=True, tag="Joined"):
 
 
 class RenewRequest(PositionedRequest, frozen=True, kw_only=True, tag="AskRenew"):
-    """Requests a certificate for the caller's desired role. ``instance`` is as in ``Hello``."""
+    """Requests a new certificate for the caller. ``instance`` identifies its daemon process."""
 
     csr: bytes
     instance: str = ""
 
 
 class RenewResponse(RpcBody, frozen=True, kw_only=True, tag="Renewed"):
-    """A renewed certificate. ``compared``: the manager checked the caller's leader position."""
+    """A renewed certificate. ``compared``: the manager ruled out a rollback of its own state."""
 
     cert: str
     role: Role
@@ -209,7 +209,7 @@ class ReadIndexResponse(RpcBody, frozen=True, kw_only=True, tag="ReadIndexIs"):
 
 
 class DigestRequest(RpcBody, frozen=True, kw_only=True, tag="AskDigest"):
-    """Requests a digest of the replicated state at a log entry without commands (managers)."""
+    """Requests a digest of the replicated state at the checkpoint entry ``index`` (managers)."""
 
     index: int
 
@@ -239,7 +239,7 @@ class AddressesResponse(RpcBody, frozen=True, kw_only=True, tag="AddressesAre"):
 
 
 class ScalingRequest(RpcBody, frozen=True, kw_only=True, tag="AskScaling"):
-    """Asks the leader for the figures of a service, or for a dry run of ``trial`` (managers)."""
+    """Requests a service's autoscaling report, or a dry run with the spec ``trial`` (managers)."""
 
     service_id: str
     trial: ServiceSpec | None = None
@@ -331,7 +331,7 @@ class AnnounceAddressRequest(PositionedRequest, frozen=True, kw_only=True, tag="
 class AnnounceAddressResponse(RpcBody, frozen=True, kw_only=True, tag="ManagersAt"):
     """The manager addresses announced to this node, so that moved managers find each other.
 
-    ``position`` is the last leader position that this node has obeyed.
+    ``position`` is the log position that this node last received from a leader.
     """
 
     managers: tuple[Peer, ...]

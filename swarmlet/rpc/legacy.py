@@ -41,7 +41,7 @@ _HTTP_GET: Final = re.compile(rb"GET (?:/v[\d.]+)?(/swarmlet/(?:usage|listeners)
 
 @dataclass(frozen=True)
 class _NumberedCall(NodeMethod[Request, Reply]):
-    """A call of :mod:`.calls`: to a manager, or to any node after the byte that answers a probe."""
+    """A node method that uses the older RPC of :mod:`.calls`, on a manager or probe connection."""
 
     protocol: AlpnProtocol = AlpnProtocol.PROBE
 
@@ -68,7 +68,7 @@ class _NumberedCall(NodeMethod[Request, Reply]):
 
 
 class _EngineStream(NodeMethod[None, Reply]):
-    """HTTP to a node's engine. If the name is a path, the node answers a GET itself, in JSON."""
+    """An HTTP stream to a node's Docker engine; for a ``name`` like ``/path``, to its daemon."""
 
     async def open(self, dial: Dialer, node: Peer, request: None) -> FramedDuplexStream:
         try:
@@ -128,7 +128,7 @@ ENGINE: Final = _EngineStream[None]("engine", None)
 
 
 async def answer_call(nodes: NodeCalls, request: calls.RpcRequest, caller: RemoteNode) -> Any:  # noqa: ANN401
-    """Pass a numbered call to its handler. Raises NotAllowed, or the handler's error."""
+    """Pass a request of the older RPC to its handler. Raises NotAllowed or the handler's error."""
     for method in list[NodeMethod[Any, Any]]((CHECK, CONNECTIONS, ANNOUNCE, SCALING)):
         if isinstance(request, method.request):
             return await nodes.dispatch(method, request, caller)
@@ -136,7 +136,7 @@ async def answer_call(nodes: NodeCalls, request: calls.RpcRequest, caller: Remot
 
 
 async def serve_after_probe(nodes: NodeCalls, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-    """Answer the calls that a manager may send after a probe."""
+    """Serve the RPC calls that a manager may send on a connection after its liveness probe."""
     nodes.require_caller(ANNOUNCE, caller)
     with trio.move_on_after(CALL_TIMEOUT):
         await calls.serve_calls(

@@ -96,7 +96,7 @@ async def serve(
 
 
 class _BatchListener(trio.abc.Listener[trio.SocketStream]):
-    """Accepts up to :data:`ACCEPT_BATCH` connections in one turn of the loop, not trio's one."""
+    """A listener that accepts up to :data:`ACCEPT_BATCH` connections per event loop turn."""
 
     def __init__(self, listener: trio.SocketListener) -> None:
         self._listener = listener

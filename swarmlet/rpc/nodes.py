@@ -54,7 +54,7 @@ Dialer = Callable[[Peer, AlpnProtocol], Awaitable[TlsStream]]
 
 
 class Callers(enum.Enum):
-    """Who may use a method. A certificate stays valid after its node is demoted or removed."""
+    """Which nodes may call a method: by their current role, or only by their certificate."""
 
     MANAGERS = "a manager"
     MEMBERS = "a member of the cluster"

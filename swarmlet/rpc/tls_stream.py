@@ -111,7 +111,7 @@ class TlsStream(trio.abc.Stream):
         return await self._retry(self._socket.recv, min(max_bytes or _RECORD, _RECORD))
 
     def receive_nowait(self) -> bytes | None:
-        """Return a record, b"" at the end, or None if none is there yet. Raises OSError."""
+        """Read a TLS record without waiting; b"" at EOF, None if there is none. Raises OSError."""
         self._check_open()
         try:
             return self._socket.recv(_RECORD)

@@ -135,7 +135,7 @@ class Redirect(SessionMessage, frozen=True, kw_only=True, tag="Redirect"):
 class SessionRefused(SessionMessage, frozen=True, kw_only=True, tag="Refused"):
     """Refuses a session, for example because the node was removed from the cluster.
 
-    ``compared``: the manager's state contains the leader position from :class:`Hello`.
+    ``compared``: the manager checked that its state is not older than the node has last seen.
     """
 
     code: str
@@ -155,7 +155,7 @@ class Welcome(SessionMessage, frozen=True, kw_only=True, tag="Welcome"):
 
 
 class PositionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Position"):
-    """The leader's state has advanced. ``orders``: the next messages change the node's tasks."""
+    """The leader's new log position. ``orders``: the next messages change the node's tasks."""
 
     position: LeaderPosition
     orders: bool = False

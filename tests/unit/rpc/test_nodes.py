@@ -93,7 +93,7 @@ async def test_a_worker_certificate_is_not_enough_for_a_node_listed_as_manager(n
         await network.nodes["w2"].call("w1", WIPE, Wipe())
 
 
-async def test_methods_that_share_a_name_keep_their_own_callers(network):
+async def test_methods_that_share_a_name_have_separate_permissions(network):
     network.nodes["w1"].handle(GREET, greet)
     network.nodes["w1"].handle(WIPE, replying("wiped"))
     assert await network.nodes["m1"].call("w1", WIPE, Wipe()) == "wiped"
@@ -223,7 +223,7 @@ async def test_an_unlisted_manager_may_announce_its_address_but_a_worker_may_not
         await network.nodes["w2"].call("w1", legacy.ANNOUNCE, request)
 
 
-async def test_requests_of_other_protocols_are_refused_after_a_probe(network):
+async def test_a_probe_connection_refuses_requests_of_the_manager_protocol(network):
     with pytest.raises(NotAllowed, match="another protocol"):
         await network.nodes["m1"].call("w1", legacy.CHECK, ReadIndexRequest())
 
