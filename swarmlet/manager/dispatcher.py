@@ -247,7 +247,7 @@ class Dispatcher:
         """Make a new session its node's only session; return False if it comes from a clone.
 
         If the old session answers a ping, two machines share the identity and the first one wins.
-        After a leader change either may connect first, so the machine that resumes a session wins.
+        After a leader change, the machine that had a session with the previous leader wins.
         """
         node_id, hello = session.node_id, session.hello
         if hello.copy:
@@ -316,7 +316,7 @@ class Dispatcher:
             nursery.cancel_scope.cancel()
 
     async def _send_updates(self, session: DispatcherSession) -> None:
-        """Send a node its tasks and records, then each change. Raises ConnectionLost."""
+        """Send a node its tasks and forwarding records, then each change. Raises ConnectionLost."""
         try:
             await self._fanout.serve(session)
         except ConnectionLost:
@@ -357,7 +357,7 @@ class Dispatcher:
         return True
 
     def renew_sessions(self) -> None:
-        """End the sessions of upgraded nodes, so that the new format stores their descriptions."""
+        """Make upgraded nodes reconnect, to store their descriptions in the new log format."""
         for session in self.sessions.values():
             if session.hello.description.network_version:
                 session.scope.cancel()
@@ -395,7 +395,7 @@ class Dispatcher:
     def _validate_description(
         self, session: DispatcherSession, description: NodeDescription
     ) -> NodeDescription:
-        """A description without duplicate tunnel keys, reduced to the log's format."""
+        """A node's description without duplicate tunnel keys or fields too new for the Raft log."""
         node_id = session.node_id
         validated = agent_input.with_own_keys(self._replica.view, node_id, description)
         if validated != description:
@@ -497,7 +497,7 @@ class Dispatcher:
         return self._settings[Role.WORKER].heartbeat / SECOND
 
     def _beat_shift(self) -> float:
-        """Seconds from now to the nearest time at which a group of heartbeats shall arrive."""
+        """Seconds by which to shift an agent's next heartbeat, so that they arrive in groups."""
         size = self._settings[Role.WORKER].cluster_size
         period = self._period()
         shift = -math.remainder(trio.current_time(), period * BEAT_GROUP / (size or BEAT_GROUP))

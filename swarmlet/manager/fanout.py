@@ -107,7 +107,7 @@ class Fanout:
                     await self._read_state(lambda _view: None)
 
     async def serve(self, session: DispatcherSession) -> None:
-        """Send a node its tasks and records, then each change. Raises ConnectionLost."""
+        """Send a node its tasks and forwarding records, then each change. Raises ConnectionLost."""
         node_id, is_draining = session.node_id, self._withdrawals.is_draining
         sync = ForwardingSync(
             node_id,
@@ -137,7 +137,7 @@ class Fanout:
             self._expiry.deadline = self._withdrawals.wake_at
 
     def is_scheduled(self, node_id: str) -> bool:
-        """Whether the next broadcast goes to a node."""
+        """Whether a node is waiting for the next broadcast of forwarding records."""
         return node_id in self._behind
 
     def _sync_of(self, session: DispatcherSession) -> ForwardingSync | None:
@@ -172,7 +172,7 @@ class Fanout:
     # --- the backlog ----------------------------------------------------------------------------
 
     async def _read_state(self, read: Callable[[StoreView], T]) -> T:
-        """Process the backlog, and call ``read`` while it is empty."""
+        """Process all pending changes of the state, then call ``read`` with that state."""
 
         def step() -> list[T]:
             return [read(self._replica.view)] if self._advance() else []
@@ -234,7 +234,7 @@ class Fanout:
                 self._expiry.deadline = self._withdrawals.wake_at
 
     def _refresh(self, view: StoreView, ident: str) -> None:
-        """Refresh a record that is not a task's, and queue the records that depend on it."""
+        """Update the forwarding record of any object but a task, and queue the tasks it affects."""
         self._renew_logins(view, ident)
         was_published = self._table.is_published(ident)
         node, joins = view.node(ident), ident in self._joining
@@ -292,7 +292,7 @@ class Fanout:
         self._broadcast_needed.set()
 
     async def _broadcast(self) -> None:
-        """Send records to all nodes that are behind, limited by a token bucket.
+        """Send changed forwarding records to the nodes that lack them, at a limited rate.
 
         Nodes that are updated together need the same records next time, and share the messages.
         """
@@ -317,9 +317,9 @@ class Fanout:
                     await trio.sleep(_STAGGER)
 
     async def _stage(self, node_ids: Iterable[str]) -> dict[str, DispatcherSession]:
-        """In a large cluster, collect all nodes' records before sending: more change meanwhile.
+        """In a large cluster, build all nodes' forwarding updates before sending any of them.
 
-        The order is fixed, so that changes between time slices divide the nodes into few groups.
+        Nodes are taken in a fixed order, so that most see the same state and can share messages.
         """
         staged: dict[str, DispatcherSession] = {}
 
@@ -337,7 +337,7 @@ class Fanout:
     # --- withdrawals ----------------------------------------------------------------------------
 
     def _delay_shutdown(self, view: StoreView, task: Task) -> None:
-        """Begin a stopping task's shutdown delay; end all delays if no task is left to serve."""
+        """Begin a stopping task's shutdown delay; end a service's delays once no task serves it."""
         current, service_id = view.task(task.id), task.service_id
         if current is None or not forwarding.is_stopping(current):
             self._had_delay.discard(task.id)

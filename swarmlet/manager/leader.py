@@ -135,7 +135,7 @@ class Leader:
     async def _shorten_grace(self, previous: str) -> None:
         """Apply the normal failure timeout to the previous leader, unless it shows signs of life.
 
-        Other nodes get twice as long to find the new leader, but Raft has already lost this one.
+        Other nodes get twice as long after an election, but Raft has already seen this one fail.
         """
         started_at = trio.current_time()
         await trio.sleep(FOLLOWS_WITHIN)

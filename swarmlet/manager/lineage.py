@@ -74,7 +74,7 @@ class LineageGuard:
         raise self._rolled_back
 
     async def begin_epoch(self, term: int, after: int) -> None:
-        """Commit a new epoch for this leadership, if the format allows. Raises SwarmletError."""
+        """Commit a random ID for this leadership if the log format allows. Raises SwarmletError."""
         view = self._replica.view
         if view.format >= formats.V0_3:
             command = BeginEpoch(epoch=Epoch(ids.new_id(self._rng), after))
@@ -83,7 +83,7 @@ class LineageGuard:
         self._led_term, self._position = term, None
 
     async def await_format(self) -> None:
-        """Begin the first epoch when the managers have raised their format."""
+        """Wait until the log format supports leadership IDs (epochs), then commit the first one."""
         with self._replica.watch() as watch, suppress(SwarmletError):  # the leadership is over
             while self._replica.view.format < formats.V0_3:
                 watch.take()
@@ -92,7 +92,7 @@ class LineageGuard:
                 await self.begin_epoch(self._led_term, self._replica.view.index)
 
     def position(self) -> LeaderPosition | None:
-        """The leader's signed log position. It stops advancing when the Raft term changes."""
+        """The signed log position to send to nodes; frozen once this leader's term is over."""
         view = self._replica.view
         if self._position is not None and self._position.index == view.index:
             return self._position
@@ -108,7 +108,7 @@ class LineageGuard:
         return self._position
 
     async def require_descent(self, node_id: str, position: LeaderPosition | None) -> None:
-        """Refuse a node whose last seen position is not in this manager's history.
+        """Refuse a node that has seen a leader's log position which this manager's history lacks.
 
         Raises OlderLeader, or Unavailable while no quorum confirms this state.
         """
@@ -131,7 +131,7 @@ class LineageGuard:
         raise OlderLeader
 
     async def compare_with(self, nodes: Iterable[Peer], read: PositionReader) -> None:
-        """Fetch the last seen position of each node and check it, within a short timeout."""
+        """Detect a rollback of this manager: check the log position that each node last saw."""
 
         async def check(node: Peer) -> None:
             with suppress(SwarmletError):
@@ -157,7 +157,7 @@ class LineageGuard:
         )
 
     def _is_genuine(self, position: LeaderPosition) -> bool:
-        """Whether a manager signed a position: a worker must not be able to stop the managers."""
+        """Whether a manager signed a log position; a forged one could stop the managers."""
         cluster = self._replica.view.cluster
         authorities = (cluster.root_ca, cluster.issuer) if cluster else ()
         return any(

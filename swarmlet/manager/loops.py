@@ -75,7 +75,7 @@ class LoopSpec(NamedTuple):
 
 
 class ChangeReader:
-    """Cuts the changes of a watch into parts that are quick to handle."""
+    """Splits a watch's accumulated state changes into small batches."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
@@ -84,7 +84,7 @@ class ChangeReader:
 
     @property
     def has_more(self) -> bool:
-        """Whether parts are left of the changes that were taken from the watch."""
+        """Whether :meth:`next_part` has further batches of changes to return."""
         return bool(self._backlog or self._unseen)
 
     def next_part(self, view: StoreView) -> ChangeSet:
@@ -174,7 +174,7 @@ class ReconcileLoop(LeaderTask):
     async def _decide(
         self, watch: Watch, dirty: set[DirtyKey], timers: WakeupTimers
     ) -> tuple[set[DirtyKey], Decision]:
-        """Catch up with all changes, then take a batch out of ``dirty`` and decide on it."""
+        """Read all pending changes, then run the decision function on a batch of ``dirty`` keys."""
         changes, spec = ChangeReader(watch), self._spec
 
         def step() -> tuple[set[DirtyKey], Decision] | None:

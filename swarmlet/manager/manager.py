@@ -321,14 +321,14 @@ class Manager:
                     self.reachability.reset()
 
     async def _compare_with_nodes(self) -> None:
-        """On a sole manager, check the nodes' positions before leading, to detect a rollback."""
+        """On a sole manager, check before leading that no node has seen a newer cluster state."""
         if self.is_sole_voter() and not self.compared.is_set():
             others = [peer for peer in self._node_addresses() if peer.id != self.node_id]
             await self.members.lineage.compare_with(others[:RENDEZVOUS_NODES], self._read_position)
         self.compared.set()
 
     async def _check_unknown_managers(self) -> None:
-        """Check the positions of unknown managers, who may have joined in a lost history."""
+        """Check whether unknown managers that connect have seen a newer state, after a rollback."""
         while True:
             await self._unknown_manager_called.take()
             peers, self._unknown_managers = self._unknown_managers.values(), {}
@@ -351,7 +351,7 @@ class Manager:
         await channel.send(self._redirect())
 
     def _host_of(self, caller: RemoteNode) -> str:
-        """A caller's address for other nodes. This node's own agent connects by a local address."""
+        """The host at which other nodes reach a caller; for the local agent, the advertised one."""
         node = self.replica.view.node(self.node_id) if caller.node_id == self.node_id else None
         host = node.manager_addr.rpartition(":")[0].strip("[]") if node else ""
         return host or caller.host
@@ -467,7 +467,7 @@ class Manager:
             await self.member.notify_removed(caller.node_id, stream)
 
     def _is_peer(self, node_id: str) -> bool:
-        """Whether a node may send Raft messages. A certificate alone outlives a demotion."""
+        """Whether a node may send Raft messages: a demoted one still has a manager certificate."""
         view = self.replica.view
         if view.cluster is None:
             return True  # a new member has no state yet, so the certificate must suffice

@@ -262,7 +262,7 @@ class MembershipServer:
         return True
 
     async def _is_known(self, request: NodeKnownRequest) -> NodeKnownResponse:
-        """Whether a node is in the cluster. A miss is delayed, then confirmed with a quorum."""
+        """Answer whether a node is in the cluster; "no" only after a delay and a quorum check."""
         if self._replica.view.node(request.node_id) is None:
             await trio.sleep(WRONG_TOKEN_PAUSE)
             await self._proposer.barrier()

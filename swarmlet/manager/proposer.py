@@ -246,10 +246,7 @@ class Proposer:
         self._missed_index = max(self._missed_index, index)
 
     async def _pause(self, started_at: float, *, proposed: bool = False) -> None:
-        """Sleep before a retry.
-
-        Raises NoQuorum if there is none after enough time for an election.
-        """
+        """Sleep before a retry. Raises NoQuorum if a quorum is missing longer than an election."""
         await trio.sleep(RETRY)
         missing = self._missing_quorum(proposed=proposed)
         if missing is not None and trio.current_time() >= started_at + NO_QUORUM_AFTER:

@@ -67,7 +67,7 @@ class ReachabilityMonitor:
         return now - self._last_contact > REPLACED_WITHIN
 
     def is_active_follower(self, member: str) -> bool:
-        """Whether a manager has answered this leader by Raft a moment ago."""
+        """Whether a manager has recently answered this leader's Raft messages."""
         return any(peer.answers for peer in self._member.members() if peer.id == member)
 
     async def is_alive(self, node_id: str, addr: str) -> bool:
@@ -101,7 +101,7 @@ class ReachabilityMonitor:
         return now >= max(self._unreached_since + TRANSFER_AFTER, self._step_down_at)
 
     def reset(self) -> None:
-        """Clear the failure detector's result when this manager stops leading."""
+        """Clear the record that agents cannot reach this manager, when it stops leading."""
         self._unreached_since = None
 
     async def step_down(self) -> None:

@@ -79,7 +79,7 @@ class RoleChanger:
         await self.check_here(node_id, role)
 
     async def check_here(self, node_id: str, role: Role) -> None:
-        """Like :meth:`check`, but using only this manager's view, without calling the leader."""
+        """Refuse an unsafe role change by this manager's own state, without calling the leader."""
         if role is Role.WORKER:
             await self._check_demotion(node_id)
         elif node := self._replica.view.node(node_id):
@@ -88,7 +88,7 @@ class RoleChanger:
                 self.require_log_format(reads, f"node {node.hostname}")
 
     async def _check_demotion(self, node_id: str) -> None:
-        """Wait for the voters to answer, and for a promotion that would make up the quorum."""
+        """Refuse a demotion unless the remaining voters form a quorum within a timeout."""
         started_at = trio.current_time()
         while True:
             view, voters = self._replica.view, self.voters()
@@ -141,7 +141,7 @@ class RoleChanger:
             raise NotLeader(leadership.leader)
 
     async def _commit(self, *commands: AnyCommand) -> None:
-        """Commit locally, which also commits earlier membership changes. Raises NotLeader."""
+        """Commit commands as the leader, without forwarding them. Raises NotLeader."""
         await self._consensus.propose(encode(commands, self._now(), self._replica.view.format))
 
     async def add_voter(self, node_id: str, addr: str) -> None:

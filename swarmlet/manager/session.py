@@ -122,7 +122,7 @@ class DispatcherSession:
         return response.seq == _PING_SEQ
 
     def is_up_to_date(self, task: Task) -> bool:
-        """Whether the node needs no message about a task: most changes are its own reports."""
+        """Whether the node was already sent a task's desired state, and the task has not ended."""
         return self._sent.get(task.id) is task.desired and not task.status.state.ended
 
     def mark_task_dirty(self, task_id: str) -> None:
@@ -145,7 +145,7 @@ class DispatcherSession:
         self._wake(since + min(START_SPACING * self.cluster_size, MAX_START_SPACING))
 
     def defer_to_broadcast(self, view: StoreView, task: Task) -> bool:
-        """Keep a new task for the next broadcast if it can wait; return whether it does."""
+        """Hold a large service's new task for the next forwarding update; False if not held."""
         if not self.cluster_size or not task.attachments or task.id in self._sent:
             return False
         is_first = task.is_active and len(view.tasks_in_slot(task.slot_key)) == 1
@@ -157,7 +157,7 @@ class DispatcherSession:
         return task.id in self._waiting
 
     def assign(self, view: StoreView, task: Task) -> None:
-        """Queue a task for the node. Tasks of new slots may be batched."""
+        """Queue a task to be sent to the node: a new replica in a batch, a replacement at once."""
         replaces = len(view.tasks_in_slot(task.slot_key)) > 1
         if task.desired is TaskState.REMOVE and view.service(task.service_id) is None:
             self.mark_task_removed(task.id)
@@ -173,12 +173,12 @@ class DispatcherSession:
             self._wake(trio.current_time() + delay)
 
     def take_settings(self) -> list[SessionSettings]:
-        """The settings, if the agent does not have them. The caller sends them at once."""
+        """Return the session settings if the agent lacks them, and mark them as sent."""
         sent, self._sent_settings = self._sent_settings, self._settings
         return [self._settings] if self._settings and self._settings != sent else []
 
     def take_position(self, *, orders: bool = False) -> list[PositionUpdate]:
-        """The leader's position, if the agent does not have it. The caller sends it at once."""
+        """Return the leader's log position if the agent lacks it, and mark it as sent."""
         position = self._position() if self.hello.reads >= formats.V0_3 else None
         if position is None or position is self._sent_position:
             return []
@@ -186,9 +186,9 @@ class DispatcherSession:
         return [PositionUpdate(position=position, orders=orders)]
 
     def acknowledge(self, seq: int, *, may_wait: bool) -> list[StatusAck]:
-        """Queue a committed report's acknowledgement; return those that must be sent now.
+        """Queue the acknowledgement of a status report; return those that must be sent now.
 
-        In a large cluster they wait for another message, while half the agent's window is free.
+        A large cluster delays them until another message is sent, or half of REPORT_WINDOW is used.
         """
         self._acks.append(StatusAck(seq=seq))
         if may_wait and self.cluster_size and len(self._acks) <= REPORT_WINDOW // 2:
@@ -223,7 +223,7 @@ class DispatcherSession:
             self._timer.deadline = min(self._work_due, self._records_due)
 
     def stage_records(self, view: StoreView, sync: ForwardingSync) -> bool:
-        """Collect the current records for :meth:`send_staged`; False if the node is behind."""
+        """Build a forwarding update for :meth:`send_staged`; False if that is not possible yet."""
         if self._staged is not None or not sync.synced:
             return False
         self._staged = sync.next_messages(view)
@@ -231,12 +231,12 @@ class DispatcherSession:
         return True
 
     def send_staged(self) -> None:
-        """Send the staged records, unless they went with another message."""
+        """Send the forwarding update from :meth:`stage_records`, unless it was already sent."""
         if self._staged is not None:
             self._staged_due.set()
 
     def flush_records(self) -> None:
-        """Send the records that changed, and the tasks that wait for them."""
+        """Schedule the sending of changed forwarding records, and of the tasks held for them."""
         self._dirty |= self._waiting
         self._waiting = {}
         self._records_due = min(self._records_due, trio.current_time() + FLUSH_DELAY)

@@ -67,7 +67,7 @@ def validate_description(description: NodeDescription, peer: str) -> None:
 
 
 def with_own_keys(view: StoreView, node_id: str, description: NodeDescription) -> NodeDescription:
-    """A node's description, without its tunnel keys if another node announced one of them first.
+    """Drop the WireGuard keys from a node's description if another node already has one of them.
 
     A duplicate key would divert that node's packets.
     """
@@ -112,7 +112,7 @@ def _status(message: msgspec.Raw) -> TaskStatus | None:
 
 
 def without_recorded(view: StoreView, report: StatusReport) -> StatusReport:
-    """A report without the statuses that are already stored: each new session resends them all."""
+    """Drop the task statuses that are already stored from a report: agents resend them all."""
     changed = (
         (task_id, status)
         for task_id, status in dict(report.statuses).items()

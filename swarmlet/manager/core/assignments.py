@@ -189,7 +189,7 @@ def all_payloads(view: StoreView, spec: TaskSpec) -> Payloads:
 
 
 def _payload_ids(task: Task | None) -> frozenset[str]:
-    """The payloads that a task needs from assignment until its end: its host may reboot."""
+    """IDs of the secrets and configs that a task needs; none before assignment or once ended."""
     if task is None or not is_dispatchable(task) or task.status.state.ended:
         return frozenset()
     return payloads_of(task.spec.container)

@@ -42,7 +42,7 @@ class DrainTracker:
         self.wake_at = math.inf
 
     def begin(self, task_ids: Iterable[str], nodes: Mapping[str, int], now: float) -> None:
-        """Hold tasks until each of these nodes has confirmed the message of that number."""
+        """Delay these tasks' stop until each node confirms its message number in ``nodes``."""
         new = [task_id for task_id in task_ids if task_id not in self._deferred]
         if nodes and new:
             self._deferred.update(new)
@@ -73,7 +73,7 @@ class DrainTracker:
         return task_id in self._deferred or task_id in self._delayed
 
     def on_reconnect(self, node_id: str, seq: int) -> None:
-        """Wait for message ``seq`` of a node's new session instead of any earlier message."""
+        """Wait for a reconnected node to confirm message ``seq``, not one of its old session."""
         for batch in self._batches:
             if node_id in batch.unconfirmed:
                 batch.unconfirmed[node_id] = seq
@@ -91,14 +91,11 @@ class DrainTracker:
                     self.wake_at = min(self.wake_at, batch.deadline)
 
     def remove_node(self, node_id: str, now: float) -> None:
-        """Stop waiting for a lost or removed node.
-
-        A node that only lacks a session still forwards.
-        """
+        """Stop waiting for the confirmations of a node that is down or removed."""
         self.confirm(node_id, math.inf, now)
 
     def expired(self, now: float) -> list[tuple[list[str], Collection[str]]]:
-        """Release the tasks that waited long enough; with them, the nodes that never confirmed."""
+        """Remove and return the tasks that may stop now, with the nodes that never confirmed."""
         due = [batch for batch in self._batches if batch.deadline <= now]
         self._batches = [batch for batch in self._batches if batch.deadline > now]
         delayed = [

@@ -65,7 +65,7 @@ _GONE: Final = "gone"
 
 
 class EncodedRecord(msgspec.Struct, frozen=True, gc=False):
-    """A forwarding record as it is sent.
+    """A forwarding record, such as a task's addresses, encoded once for all nodes.
 
     ``exposure`` is every topic that it has ever been in; ``node`` is a task's or container's node.
     """
@@ -79,7 +79,7 @@ class EncodedRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Page:
-    """The rows of one message, by field."""
+    """The encoded forwarding records that fit in one message, grouped by message field."""
 
     def __init__(self, rows: dict[str, list[Any]]) -> None:
         self._rows = rows
@@ -88,7 +88,7 @@ class _Page:
         self._compressed = b""
 
     def fields(self, *, compress: bool) -> dict[str, Any]:
-        """The message fields with this page, compressed if the page is large and often sent."""
+        """This page as ForwardingUpdate arguments; compressed if it is large and often sent."""
         self._uses += 1
         if not (compress and self._is_large and self._uses > COMPRESS_AFTER):
             return _encode_page(self._rows)
@@ -149,7 +149,7 @@ class TopicSnapshot:
 
 
 class ChangeLog:
-    """A topic's changes to one field that some subscriber has yet to send; one row per record."""
+    """The latest change of each record of one topic and kind, kept until all nodes were sent it."""
 
     def __init__(self, field: str) -> None:
         # The subscribers that are behind, each with the position of its next row; the lowest first.
@@ -163,21 +163,21 @@ class ChangeLog:
 
     @property
     def end(self) -> int:
-        """The position of the next row."""
+        """The position at which the next change will be appended."""
         return self._first + len(self._rows)
 
     def put(self, ident: str, row: bytes | str | None) -> None:
-        """Replace the row of a record; None only removes it."""
+        """Append a record's new encoding and drop its previous one; None only drops that."""
         if (position := self._positions.pop(ident, None)) is not None:
             self._rows[position - self._first] = None
         self._positions[ident] = self.end
         self._rows.append(row)
 
     def take(self, subscriber: "ForwardingSync") -> tuple[list[_Page], list[Any]]:
-        """Return a subscriber's unsent changes: whole pages, and other rows that must follow them.
+        """Return a subscriber's unsent changes: cached pages, then single records to send after.
 
-        Pages are shared, so they may hold outdated rows, whose replacements come later. Deleted IDs
-        are never shared: the record may be in another topic of the node.
+        Subscribers share the pages, which may hold outdated records whose replacements follow.
+        Deletions are never shared: the node may still need the record for another topic.
         """
         cursor = self.cursors[subscriber]
         starts = range(cursor + -cursor % MAX_RECORDS, self.end - MAX_RECORDS + 1, MAX_RECORDS)
@@ -199,7 +199,7 @@ class ChangeLog:
         return self._pages[start]
 
     def skip(self, subscriber: "ForwardingSync") -> None:
-        """Move a subscriber to the end, and drop the rows that all subscribers have passed."""
+        """Mark a subscriber as up to date, and drop the changes that no subscriber still needs."""
         del self.cursors[subscriber]
         oldest = next(iter(self.cursors.values()), self.end)
         if 2 * (oldest - self._first) > len(self._rows):
@@ -270,7 +270,7 @@ class RecordTable:
         return self._snapshots.get(topic)
 
     def digests(self, topics: Iterable[str]) -> tuple[tuple[str, bytes], ...]:
-        """The digests of those topics that have records; none while a change is not published."""
+        """The digest of each non-empty topic; empty while changes wait for :meth:`publish`."""
         if self._changed:
             return ()
         return tuple((t, self.histories[t].digest) for t in topics if t in self.histories)
@@ -280,7 +280,7 @@ class RecordTable:
         return ident in self.members.get(forwarding.PUBLISHED, ())
 
     def publish(self, limit: float = math.inf) -> "set[ForwardingSync]":
-        """Log the changes since the last call; return the subscribers that now have unsent changes.
+        """Append pending changes to the change logs; return the subscribers that need an update.
 
         It stops after ``limit`` notifications, and marks the remaining changes as urgent.
         """
@@ -302,7 +302,7 @@ class RecordTable:
         return notified
 
     def unconfirmed(self, topics: Collection[str]) -> dict[str, int]:
-        """The nodes that are behind in these topics, with the message that each must confirm."""
+        """The nodes with unconfirmed updates of these topics, and the message number awaited."""
         required: dict[str, int] = {}
         for topic in topics:
             for subscriber in self.lagging.get(topic, ()):
@@ -313,7 +313,7 @@ class RecordTable:
 
 
 class ForwardingSync:
-    """One session's subscription to forwarding records; ``digests`` name the node's old ones."""
+    """One node's subscription to forwarding records. ``digests`` describe those it already has."""
 
     def __init__(
         self,
@@ -339,7 +339,7 @@ class ForwardingSync:
         self.unconfirmed: dict[str, int] = {}
 
     def mark_behind(self, topic: str, field: str) -> None:
-        """Include the rest of a log in the next message."""
+        """Include the unsent changes of a topic's change log in the node's next message."""
         self._unread_logs.append((topic, field))
         self._enqueue(topic, ())
 
@@ -402,7 +402,7 @@ class ForwardingSync:
         return _messages(header, chain(*snapshots, pages), compress=self._compress)
 
     def _resume(self, topics: frozenset[str]) -> bool:
-        """Continue from the records that the node has; return whether that is possible."""
+        """Queue only the changes that a reconnected node missed; False if it needs everything."""
         missed: dict[str, list[str]] = {}
         for topic, digest in self._digests.items():
             history = self._table.histories.get(topic) if topic in topics else None
@@ -425,7 +425,7 @@ class ForwardingSync:
         return chain(whole_pages, _pages(chain(logged.items(), [(_GONE, list(deleted))], others)))
 
     def _shared_pages(self) -> list[_Page]:
-        """The unread changes, read once for all subscribers with the same topics and cursors."""
+        """The node's unsent changes, built once for all nodes that need the same ones."""
         logs, shared = self._table.logs, self._table.shared
         position = self._topics, frozenset((k, logs[k].cursors[self]) for k in self._unread_logs)
         pages = shared[position] = shared.pop(position, []) or list(self._own_pages())
@@ -442,7 +442,7 @@ class ForwardingSync:
                 del self._table.logs[key]
 
     def _read_logs(self) -> tuple[list[_Page], dict[str, list[Any]]]:
-        """Read all unread logs; return the node's changes as whole pages, and rows by field."""
+        """Take the node's unsent changes from all change logs: cached pages, and other records."""
         whole_pages: list[_Page] = []
         fields: dict[str, list[Any]] = {}
         merged: set[str] = set()
@@ -459,7 +459,7 @@ class ForwardingSync:
         return whole_pages, fields | {name: list(dict.fromkeys(fields[name])) for name in merged}
 
     def _subscribe(self, topics: frozenset[str]) -> list[TopicSnapshot]:
-        """Enter and leave topics; return the snapshots to send before the pending changes."""
+        """Subscribe to exactly these topics; return the snapshots of new ones, to be sent first."""
         snapshots: list[TopicSnapshot] = []
         for topic in topics ^ self._topics:
             self._confirmation_seq = self._seq + 1  # so that old topics are dropped
@@ -495,7 +495,7 @@ def _hash(record: EncodedRecord | None, topic: str) -> int:
 
 
 def _rows(records: Sequence[EncodedRecord], topics: frozenset[str]) -> Iterator[_Rows]:
-    """Sort records into fields, a page at a time. Those outside the topics are gone."""
+    """Group encoded records by message field; list records outside ``topics`` as deleted."""
     for start in range(0, len(records), MAX_RECORDS):
         fields: defaultdict[str, list[bytes | str]] = defaultdict(list)
         for record in records[start : start + MAX_RECORDS]:
@@ -507,7 +507,7 @@ def _rows(records: Sequence[EncodedRecord], topics: frozenset[str]) -> Iterator[
 
 
 def _pages(fields: Iterable[_Rows]) -> Iterator[_Page]:
-    """Cut rows into one page or more."""
+    """Split encoded records into pages that each fit in one message; at least one page."""
     page: dict[str, list[Any]] = {}
     room = MAX_RECORDS
     for field, rows in fields:

@@ -548,7 +548,7 @@ async def test_many_joins_are_announced_together(other_change, rig, monkeypatch,
         assert announced()[fanout.JOIN_BURST :] == [len(joiners) - fanout.JOIN_BURST]
 
 
-async def test_no_probe_comes_before_the_welcome(rig):
+async def test_an_agent_gets_no_probe_request_before_its_welcome_message(rig):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rig.dispatcher.run)
         agent = await rig.agent(nursery)
@@ -641,7 +641,7 @@ def describing(**fields: object) -> Hello:
         ),
     ],
 )
-async def test_only_a_new_or_moved_worker_is_found_behind_nat(
+async def test_nat_is_detected_only_for_a_new_worker_or_a_changed_address(
     rig, monkeypatch, *, sessions, answers, behind_nat, autojump_clock
 ):
     """Each session is a Hello and the last byte of its source address."""

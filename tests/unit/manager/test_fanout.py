@@ -205,7 +205,7 @@ async def test_nodes_converge_on_their_records(rig, large, seed, autojump_clock,
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_nodes_that_read_at_different_times_converge_on_shared_pages(rig, seed, monkeypatch):
+async def test_nodes_updated_at_different_times_all_get_the_right_records(rig, seed, monkeypatch):
     """A page that was built for another node may hold outdated or deleted records."""
     monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 2)
     monkeypatch.setattr(forwarding_sync, "_WHOLE_PAGES", 1)
@@ -266,7 +266,7 @@ async def test_record_changes_are_batched_and_sent_only_within_their_network(
     assert len(agents.records["w2"].tables.tasks) == 11
 
 
-async def test_nodes_of_a_large_cluster_get_equal_updates_and_new_tasks_with_them(
+async def test_a_large_cluster_sends_new_tasks_with_identical_forwarding_updates(
     rig, autojump_clock, monkeypatch
 ):
     make_large(monkeypatch)
@@ -334,7 +334,7 @@ async def test_task_removals_are_batched_in_a_large_cluster(
 
 
 @pytest.mark.parametrize(("large", "expected"), [(True, [0, 0, 0, 2]), (False, [0, 0, 0, 0])])
-async def test_a_few_acknowledgements_wait_for_a_broadcast(
+async def test_a_large_cluster_delays_status_acks_until_the_next_update(
     rig, large, expected, autojump_clock, monkeypatch
 ):
     if large:
@@ -371,7 +371,7 @@ async def test_a_stop_requests_confirmation_from_nodes_that_once_forwarded_to_th
     assert (agents.messages["w2"], agents.stopped) == (before + 1, {"t1"})
 
 
-async def test_a_late_subscriber_gets_what_changed_since_the_shared_snapshot(
+async def test_a_node_new_to_a_network_gets_changes_since_the_cached_snapshot(
     rig, autojump_clock, monkeypatch
 ):
     monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 3)
@@ -423,7 +423,9 @@ async def test_a_node_learns_of_a_stop_after_the_shutdown_delay(rig, labels, del
 
 
 @pytest.mark.parametrize("pause", [0, 3])
-async def test_no_task_is_delayed_when_none_is_left_to_serve(rig, pause, autojump_clock):
+async def test_shutdown_delays_end_when_a_service_has_no_serving_task_left(
+    rig, pause, autojump_clock
+):
     agents = Subscribers(rig)
     await run_two_tasks(rig, TRAEFIK)
     async with rig.running() as nursery:

@@ -78,14 +78,16 @@ async def has_stopped(lineage: LineageGuard) -> bool:
     return False
 
 
-async def test_a_position_of_an_earlier_leadership_is_accepted(original, later, autojump_clock):
+async def test_a_node_that_last_saw_an_earlier_leadership_is_accepted(
+    original, later, autojump_clock
+):
     original.consensus.gain_leadership()
     assert (await lead(original)).epoch != later.epoch
     await original.members.lineage.require_descent("w1", later)
     assert not await has_stopped(original.members.lineage)
 
 
-async def test_a_rolled_back_manager_stops_even_if_its_index_has_passed_the_position(
+async def test_a_rolled_back_manager_stops_even_if_its_log_has_outgrown_the_lost_one(
     copy, later, autojump_clock
 ):
     for number in range(9):
@@ -103,7 +105,7 @@ async def test_a_rolled_back_manager_stops_even_if_its_index_has_passed_the_posi
     [{"index": 999}, {"epoch": "made-up"}, {"generation": 7}, {"index": 999, "signature": b""}],
     ids=str,
 )
-async def test_a_made_up_position_is_refused_and_stops_no_manager(
+async def test_a_forged_log_position_is_refused_and_stops_no_manager(
     original, later, forgery, autojump_clock
 ):
     lineage = original.members.lineage
@@ -113,7 +115,7 @@ async def test_a_made_up_position_is_refused_and_stops_no_manager(
     await lineage.require_descent("w1", later)
 
 
-async def test_a_position_of_other_managers_is_refused_and_stops_no_manager(
+async def test_a_log_position_from_another_voter_set_is_refused_but_stops_no_manager(
     copy, later, autojump_clock
 ):
     for member in ("m2", "m3"):
@@ -123,7 +125,7 @@ async def test_a_position_of_other_managers_is_refused_and_stops_no_manager(
     assert not await has_stopped(copy.members.lineage)
 
 
-async def test_a_manager_that_is_only_behind_catches_up_and_accepts_the_position(
+async def test_a_lagging_manager_catches_up_and_accepts_a_node_that_saw_newer_state(
     original, later, autojump_clock
 ):
     behind = Replica()
@@ -135,7 +137,7 @@ async def test_a_manager_that_is_only_behind_catches_up_and_accepts_the_position
     await lineage.require_descent("w1", later)
 
 
-async def test_a_manager_without_a_quorum_does_not_stop_for_a_later_position(
+async def test_a_manager_without_a_quorum_does_not_stop_if_a_node_saw_newer_state(
     copy, later, autojump_clock
 ):
     copy.consensus.lose_leadership()
@@ -144,14 +146,14 @@ async def test_a_manager_without_a_quorum_does_not_stop_for_a_later_position(
     assert not await has_stopped(copy.members.lineage)
 
 
-async def test_a_deposed_leader_does_not_advance_its_position(original, later, autojump_clock):
+async def test_a_deposed_leader_reports_no_newer_log_position(original, later, autojump_clock):
     original.consensus.gain_leadership()  # a later term, in which it has begun no epoch
     await original.node("w2")
     assert original.members.lineage.position() == later
 
 
 @pytest.mark.parametrize("node_id", ["w1", "joined-later"])
-async def test_a_node_with_a_later_position_is_neither_welcomed_nor_removed(
+async def test_a_node_that_saw_newer_state_is_refused_but_not_declared_removed(
     original, later, node_id, autojump_clock
 ):
     async with original.running() as nursery:
@@ -161,7 +163,7 @@ async def test_a_node_with_a_later_position_is_neither_welcomed_nor_removed(
     assert refusal.code == OlderLeader.code
 
 
-async def test_the_refusal_of_a_removed_node_confirms_that_its_position_was_compared(
+async def test_the_refusal_of_a_removed_node_states_that_a_rollback_was_ruled_out(
     original, later, autojump_clock
 ):
     async with original.running() as nursery:
@@ -181,7 +183,7 @@ async def test_the_refusal_of_a_removed_node_confirms_that_its_position_was_comp
     ],
     ids=lambda request: type(request).__name__,
 )
-async def test_a_node_with_a_later_position_gets_no_certificate_and_no_voter_change(
+async def test_a_node_that_saw_newer_state_gets_no_certificate_and_no_voter_change(
     original, later, request_, autojump_clock
 ):
     await original.node("m2", role=Role.MANAGER)
@@ -193,7 +195,7 @@ async def test_a_node_with_a_later_position_gets_no_certificate_and_no_voter_cha
 
 
 @pytest.mark.parametrize("reads", [formats.V0_3, formats.V0_3 - 1])
-async def test_a_task_comes_after_its_position_if_the_agent_reads_positions(
+async def test_the_leader_sends_its_log_position_before_a_task_except_to_old_agents(
     original, later, reads, autojump_clock
 ):
     async with original.running() as nursery:
@@ -237,7 +239,7 @@ async def test_the_only_manager_leads_although_a_node_does_not_answer(
     assert len(copy.replica.view.epochs) == 1
 
 
-async def test_a_rolled_back_leader_stops_when_an_unknown_manager_has_a_later_position(
+async def test_a_rolled_back_leader_stops_when_an_unknown_manager_saw_newer_state(
     copy, later, autojump_clock
 ):
     async def meet_stranger() -> None:
@@ -252,7 +254,9 @@ async def test_a_rolled_back_leader_stops_when_an_unknown_manager_has_a_later_po
     assert copy.read_position.await_args.args[0].id == "joined-later"
 
 
-async def test_the_first_epoch_begins_when_the_format_is_raised(autojump_clock, nursery):
+async def test_the_first_leadership_id_is_committed_when_the_log_format_is_raised(
+    autojump_clock, nursery
+):
     rig = Rig()
     await rig.init_cluster()
     assert (await lead(rig)).epoch == ""

@@ -414,7 +414,7 @@ async def test_managers_of_the_other_side_of_a_split_are_reported_and_refused(au
         nursery.cancel_scope.cancel()
 
 
-async def test_a_leadership_transfer_that_loses_its_connection_suggests_an_older_leader(
+async def test_a_disconnected_leadership_transfer_hints_at_a_leader_of_an_older_version(
     monkeypatch,
 ):
     """An older leader closes the connection on the unknown call."""

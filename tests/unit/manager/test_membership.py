@@ -160,7 +160,7 @@ async def test_update_of_a_node_is_one_entry(rig):
         await rig.members.update_node("w1", node.version, replace(spec, labels={}))
 
 
-async def test_refused_demotion_leaves_the_rest_of_the_spec(rig):
+async def test_refused_demotion_applies_no_other_change_of_the_node_spec(rig):
     """A refused update changes nothing; the same update without the demotion succeeds."""
     node = rig.the_node("m1")
     spec = replace(node.spec, role=Role.WORKER, labels={"zone": "a"})

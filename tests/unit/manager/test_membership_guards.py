@@ -128,7 +128,7 @@ async def test_a_member_that_still_catches_up_does_not_replace_the_last_voter(
         await rig.members.roles.check_here("m1", Role.WORKER)
 
 
-async def test_the_demotion_of_the_last_voter_stays_while_its_successor_is_promoted(
+async def test_the_last_voters_demotion_stays_pending_while_its_successor_is_promoted(
     rig, nursery, autojump_clock
 ):
     await set_state(rig, "w1", NodeState.READY)

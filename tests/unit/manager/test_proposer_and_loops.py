@@ -362,7 +362,7 @@ async def test_loop_sees_every_change_that_came_while_it_was_busy(autojump_clock
     nursery.cancel_scope.cancel()
 
 
-async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
+async def test_loop_reads_all_pending_changes_before_it_decides(
     autojump_clock, nursery, monkeypatch
 ):
     """A cache that has seen only part of a change must not be used for a decision."""

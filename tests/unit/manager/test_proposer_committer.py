@@ -69,7 +69,9 @@ async def test_commit_is_tried_again_until_there_is_a_quorum(autojump_clock, nur
     nursery.cancel_scope.cancel()
 
 
-async def test_the_committer_lingers_only_after_a_batch_that_was_not_full(autojump_clock, nursery):
+async def test_the_committer_waits_for_more_commands_only_after_a_partial_batch(
+    autojump_clock, nursery
+):
     rig = Rig()
     committer, command = Committer(rig.proposer, linger=lambda: 1.0), DeleteTasks(ids=("a",))
     events = [committer.submit(command) for _ in range(MAX_COMMANDS + 1)]

@@ -136,7 +136,7 @@ async def test_a_demotion_that_waits_is_taken_back_by_a_promotion(rig, nursery, 
     assert rig.members.roles.is_complete("m2", Role.MANAGER)
 
 
-async def test_a_demotion_that_is_taken_back_while_it_waits_for_an_answer_removes_no_voter(
+async def test_a_demotion_cancelled_during_its_quorum_check_removes_no_voter(
     rig, nursery, autojump_clock
 ):
     await add_voters(rig, "m2", "m3")
@@ -158,7 +158,7 @@ async def test_the_leader_takes_back_the_demotion_of_the_last_voter(rig, nursery
     assert rig.the_node("m1").spec.role is Role.MANAGER
 
 
-async def test_a_demotion_ends_the_wait_for_a_member_that_does_not_catch_up(
+async def test_a_demotion_aborts_the_promotion_of_a_member_that_never_catches_up(
     rig, nursery, monkeypatch, autojump_clock
 ):
     async def never_catches_up(_member: str) -> None:

@@ -11,7 +11,7 @@ def tracker():
     return withdrawals
 
 
-def test_a_stop_waits_for_the_last_confirmation_and_then_lingers(tracker):
+def test_a_task_stops_a_short_delay_after_all_nodes_confirm_its_withdrawal(tracker):
     """The extra time lets requests in flight finish."""
     tracker.confirm("a", 3, 10.1)
     assert tracker.wake_at == 10.0 + PATIENCE
@@ -36,7 +36,7 @@ def test_a_node_that_is_lost_is_not_waited_for(tracker):
     assert tracker.wake_at == 10.2 + LINGER
 
 
-def test_a_stop_waits_for_the_confirmation_of_a_message_sent_earlier():
+def test_a_task_stop_waits_for_a_forwarding_update_that_is_still_in_flight():
     """The message may be in transit, or its rules not yet applied."""
     withdrawals = DrainTracker()
     withdrawals.begin(["t"], {"a": 3}, 10.0)
@@ -54,7 +54,7 @@ def test_a_reconnected_node_confirms_with_the_first_message_of_its_new_session(t
     assert tracker.wake_at == 10.2 + LINGER
 
 
-def test_lingering_never_extends_the_timeout(tracker):
+def test_the_delay_after_the_last_confirmation_never_extends_the_drain_timeout(tracker):
     tracker.remove_node("a", 10.1)
     tracker.remove_node("b", 10.0 + PATIENCE - LINGER / 2)
     assert tracker.wake_at == 10.0 + PATIENCE

@@ -321,7 +321,7 @@ def test_a_change_log_gives_each_subscriber_the_latest_rows_since_its_last_read(
     assert len(log._rows) < 50
 
 
-def test_subscribers_that_are_far_behind_share_pages(monkeypatch):
+def test_nodes_that_are_far_behind_share_cached_batches_of_changes(monkeypatch):
     monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 2)
     log, (early, late) = ChangeLog("tasks"), (ForwardingSync(n, RecordTable()) for n in "ab")
     log.cursors = {early: 0, late: 1}
