@@ -190,7 +190,7 @@ def parse_manager_addrs(text: str) -> tuple[str, ...]:
 
 
 def api_hosts(text: str) -> list[str]:
-    """The names for the API's certificate: local ones, and ``text`` (a,b). Raises InvalidInput."""
+    """The API certificate's hosts: local ones and those listed in ``text``. Raises InvalidInput."""
     extra = [host.strip() for host in text.split(",") if host.strip()]
     for host in extra:
         if not is_host(host):

@@ -73,7 +73,7 @@ class AddressAdvertiser:
         self._set_address(addr, reason="--advertise-addr")
 
     async def listen_addr(self) -> str:
-        """The listen address, replaced if it is lost. Raises DiskFailed or ForwardingFailed."""
+        """The listen address, changed if its IP is gone. Raises DiskFailed or ForwardingFailed."""
         for _ in range(STABLE_CHECKS):
             if self._can_listen():
                 break

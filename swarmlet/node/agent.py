@@ -220,9 +220,9 @@ class Agent:
             nursery.cancel_scope.cancel()
 
     async def require_dispensable(self) -> None:
-        """Raise FailedPrecondition if managers report that volume data would leave with the node.
+        """Raise FailedPrecondition if managers report that only this node has a volume's data.
 
-        Without an answer the node may leave: nothing is deleted, and no last copy could be made.
+        If no manager answers, the node may leave: leaving deletes no volume.
         """
         if self.volume_ledger.protected:
             try:
@@ -367,5 +367,5 @@ async def _no_image_store() -> TaskImages:
 
 
 def _data_path(host: str) -> str:
-    """``host`` if it is a local IPv4 address, else "": the leader verifies a NAT's address."""
+    """``host`` as the address for overlay traffic if it is a local IPv4 address, else ""."""
     return host if ":" not in host and addresses.has_address(host) else ""

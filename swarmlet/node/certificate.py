@@ -228,7 +228,7 @@ class CertificateRenewer:
         return cluster if ca_rotation.may_sign_for_itself(cluster, self.credentials()) else None
 
     def _distrusts(self, agreed: Instant, cluster: Cluster) -> bool:
-        """Whether to distrust an agreed time, for now, because it precedes the cluster."""
+        """Whether to ignore, for a while, clocks that agree on a time before the cluster began."""
         if not dates.is_before_cluster(self.own_dates(), agreed, cluster.created_at):
             self._before_cluster_since = None
             return False

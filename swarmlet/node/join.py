@@ -57,8 +57,8 @@ class JoinRefused(NotAllowed):
 async def is_removed(identity: Identity, managers: Sequence[Peer], last_leader: LastLeader) -> bool:
     """Whether a manager confirms that this node was removed from the cluster.
 
-    The request has no client certificate, which a CA rotation may have invalidated; managers'
-    certificates still chain to the previous CA. Raises PeerUntrusted if no answering manager does.
+    The request has no client certificate, which a CA rotation may have invalidated. Raises
+    PeerUntrusted if managers answer, but none has a certificate that chains to this node's CA.
     """
     untrusted, trusted = None, False
     for manager in managers:

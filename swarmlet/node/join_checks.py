@@ -116,7 +116,7 @@ def _lack_behind_nat(joiner: Joiner, check: JoinCheckResponse) -> tuple[str, str
 def data_path_failure(
     tables: ForwardingTables, manager: PeerRecord, file: NodeFile
 ) -> FailedPrecondition | None:
-    """The error of a worker whose probes a manager does not answer through the overlay.
+    """The join error for a worker that cannot reach a manager over the overlay network.
 
     None if its addresses are plausible: then a firewall is at fault, which can be opened later.
     """

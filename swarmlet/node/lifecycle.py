@@ -427,7 +427,7 @@ def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
 
 
 async def _require_may_continue(membership: Membership) -> None:
-    """Refuse a forced cluster on a halted manager that has no state, or that sees a leader."""
+    """Refuse ``--force-new-cluster`` on a stopped manager without state, or if a leader exists."""
     if membership.role_manager.halted == NO_STATE:
         raise FailedPrecondition(
             f"this manager has stopped: {NO_STATE}",

@@ -188,7 +188,7 @@ class ManagerAddresses:
                     nursery.start_soon(announce, node)
 
     async def exchange_positions(self, node: Peer) -> LeaderPosition | None:
-        """Send a node this manager's address; return the node's last leader position."""
+        """Send a node this manager's address; return the leader log position that it last saw."""
         request = AnnounceAddressRequest(
             addr=self._own_addr, position=self._node_file.last_leader.position
         )

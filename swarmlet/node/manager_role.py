@@ -120,7 +120,7 @@ class RoleManager:
 
     @property
     def halted(self) -> str:
-        """Why this manager has stopped until an operator decides, or ""."""
+        """Why this manager is stopped and needs an operator (a rollback, for example), or ""."""
         return self._node_file.file.halted if self._renewer.identity.role is Role.MANAGER else ""
 
     def wake(self) -> None:
@@ -173,7 +173,7 @@ class RoleManager:
         return self._autolock is None or self._autolock.is_in_sync()
 
     async def wait_cluster_known(self) -> None:
-        """Wait until the local manager has its state; a sole voter also checks it against nodes."""
+        """Wait until the local manager has its state and, if alone, has checked for a rollback."""
         while (manager := self.manager) is not None:
             is_compared = manager.compared.is_set() or not manager.is_sole_voter()
             if manager.replica.view.cluster is not None and is_compared:
@@ -206,7 +206,7 @@ class RoleManager:
         return node is not None and node.spec.role is Role.WORKER
 
     async def _is_claimed(self) -> bool:
-        """Whether the demotion comes from the other half of a split cluster.
+        """Whether this manager's demotion was ordered by the other half of a split cluster.
 
         Obeying it would discard state that only this half has. Raft detects a split within seconds.
         """
@@ -399,7 +399,7 @@ class RoleManager:
                 return
 
     def _finish_demotion(self) -> None:
-        """Set the log aside. The keyring is removed last, so it marks an unfinished demotion."""
+        """Archive a demoted manager's Raft log, then delete its keyring, which marks completion."""
         if self._state.keyring.path.exists() or self._node_file.file.voted:
             self._node_file.update(voted=False, resetting=True, halted="", alone=False)
             self._set_log_aside()

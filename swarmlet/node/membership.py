@@ -205,7 +205,7 @@ class Membership:
         return self.problem
 
     def seeks_leader_at(self) -> tuple[str, ...]:
-        """The manager addresses being tried, if the session is lost for longer than an election."""
+        """The manager addresses that the agent tries after a long loss of its leader; else ()."""
         is_lost = self.agent.session.disconnected_for() >= NO_LEADER_AFTER
         return tuple(self._node_file.manager_addrs()) if is_lost else ()
 
@@ -234,7 +234,7 @@ class Membership:
     async def _handle_announcement(
         self, request: AnnounceAddressRequest, node_id: str
     ) -> AnnounceAddressResponse:
-        """Record a manager's announced address, and exchange last leader positions with it."""
+        """Record a manager's announced address; reply with known managers and a log position."""
         others: tuple[Peer, ...] = ()
         generation = request.position.generation if request.position else 0
         # After a rollback or a forced new cluster, this node's list of managers may be outdated.

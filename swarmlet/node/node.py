@@ -70,7 +70,7 @@ class LocalNode:
             await self._membership_state.membership.send_goodbye(reason)
 
     def part(self, kind: type[Part]) -> Part:
-        """This node's part of a feature, by its class. Raises Unavailable outside a cluster."""
+        """This node's feature component of class ``kind``. Raises Unavailable outside a cluster."""
         return self._membership_state.member().features.part(kind)
 
     def nodes(self) -> NodeCalls:
@@ -172,7 +172,7 @@ class LocalNode:
         return manager.replica.event_log if manager else None
 
     async def service_notes(self, service: Service) -> Sequence[tuple[str, str]]:
-        """Topics and lines that features add to ``service why``."""
+        """The (topic, text) lines that features add to the output of ``swarmlet service why``."""
         parts = self._membership_state.member().features.parts
         return [note for part in parts for note in await part.service_notes(service)]
 

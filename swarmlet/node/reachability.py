@@ -141,7 +141,7 @@ class ReachabilityProbe:
                 await trio.sleep(_POLL)
 
     async def _probe_back(self) -> ReachFacts:
-        """Have another node connect to this one: a manager, or for the only manager a worker."""
+        """Have another node test this node's port: a manager, or a worker if there is no other."""
         file = self._node_file.file
         with trio.move_on_after(PROBES_BACK_WITHIN), suppress(SwarmletError):
             if managers := [peer.addr for peer in self._node_file.other_managers()]:

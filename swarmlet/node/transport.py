@@ -1,4 +1,4 @@
-"""The node's port, both ways: it routes incoming connections and dials outgoing ones."""
+"""A node's connections: routes the incoming ones by protocol, and dials the outgoing ones."""
 
 import ssl
 from collections.abc import Callable, Collection, Sequence

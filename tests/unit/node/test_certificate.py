@@ -429,7 +429,7 @@ async def test_expired_certificate_is_renewed_by_a_leader_at_a_new_address(
     ("epoch", "compared", "role"),
     [("e1", False, Role.MANAGER), ("e1", True, Role.WORKER), ("", False, Role.WORKER)],
 )
-async def test_renewal_is_accepted_only_from_a_manager_that_checked_the_leader_position(
+async def test_renewal_is_accepted_only_from_a_manager_that_ruled_out_a_rollback(
     epoch, compared, role, tmp_path, autojump_clock
 ):
     """A manager with an old disk must not demote this one by issuing a worker certificate."""

@@ -97,7 +97,7 @@ async def test_only_a_manager_with_a_trusted_ca_can_report_a_nodes_removal(tmp_p
         assert await join.is_removed(identity("w9", OLD, OLD), [stranger, ours], LastLeader())
 
 
-async def test_manager_behind_the_nodes_last_leader_cannot_report_its_removal(tmp_path):
+async def test_manager_with_outdated_state_cannot_declare_a_node_removed(tmp_path):
     """The manager's disk may be a copy from before the node joined."""
     last_leader = LastLeader()
     async with manager(tmp_path, NEXT) as peer:
@@ -110,7 +110,7 @@ async def test_manager_behind_the_nodes_last_leader_cannot_report_its_removal(tm
 @pytest.mark.parametrize(
     ("epoch", "compared", "removed"), [("e1", False, False), ("e1", True, True), ("", False, True)]
 )
-async def test_removal_is_accepted_only_from_a_manager_that_checked_the_leader_position(
+async def test_removal_is_accepted_only_from_a_manager_that_ruled_out_a_rollback(
     epoch, compared, removed, tmp_path, monkeypatch
 ):
     async def answer(*_: object) -> NodeKnownResponse:

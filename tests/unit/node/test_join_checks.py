@@ -111,7 +111,7 @@ def test_a_worker_behind_nat_with_a_data_path_of_its_own_needs_no_tunnel():
     require_reachable(joiner, replace(BEHIND_NAT, format=6), OWN)
 
 
-def test_a_private_data_path_that_a_public_manager_does_not_answer_is_refused(monkeypatch):
+def test_join_fails_if_a_public_manager_cannot_reach_a_private_data_path_addr(monkeypatch):
     own = PeerRecord(id="w", number=2, addr="192.168.1.20")
     monkeypatch.setattr(addresses, "source_address", lambda _: own.addr)
     manager = PeerRecord(id="m", number=1, addr=ROUTER, hostname="m1")

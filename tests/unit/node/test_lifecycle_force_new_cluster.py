@@ -79,7 +79,7 @@ def _stopped_under_a_leader(membership: mock.Mock) -> None:
     membership.agent.session.manager = "10.0.0.2:2377"
 
 
-async def test_a_manager_that_has_stopped_can_be_forced_while_no_other_leads(
+async def test_a_stopped_manager_can_force_a_new_cluster_if_no_other_leads(
     membership, autojump_clock
 ):
     membership.role_manager.halted, membership.role_manager.manager = "it was rolled back", None
@@ -105,7 +105,7 @@ def _unreachable(membership: mock.Mock) -> None:
     membership.agent.probe.return_value = False
 
 
-async def test_repeating_the_current_address_skips_the_self_probe(membership):
+async def test_an_unchanged_advertise_address_is_not_checked_for_reachability(membership):
     """Behind NAT a machine cannot reach itself at its advertised address."""
     _unreachable(membership)
     init_request = InitRequest(advertise_addr="10.0.0.1")

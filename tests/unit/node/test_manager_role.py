@@ -316,7 +316,7 @@ async def test_manager_repeats_its_join_request_until_its_vote_is_committed(
     assert daemon.requests == []
 
 
-async def test_a_promoted_node_gives_up_any_earlier_vote_before_it_takes_part(
+async def test_a_promoted_node_leaves_raft_first_in_case_it_was_a_voter_before(
     tmp_path, autojump_clock
 ):
     """The node's disk may be a copy from before an earlier promotion."""

@@ -161,7 +161,7 @@ async def test_a_manager_that_is_demoted_during_a_request_answers_as_a_worker(n1
 
 
 @scenario("Manager")
-async def test_a_manager_without_a_quorum_reports_that_and_not_its_role(n1, n2):
+async def test_a_barrier_on_a_manager_without_a_quorum_raises_no_quorum(n1, n2):
     n2.power_off()
     await trio.sleep(SETTLED)
     with pytest.raises(NoQuorum):
