@@ -276,7 +276,7 @@ def test_update_status_has_the_recorded_form_and_message_in_every_state():
     }
 
 
-def test_insert_defaults_fills_what_the_engine_fills():
+def test_service_inspect_with_insert_defaults_adds_the_same_defaults_as_docker():
     path = TRACES / "21-service-inspect-pretty.jsonl"
     calls = [msgspec.json.decode(line) for line in path.read_bytes().splitlines()]
     real = next(c["resp"]["Spec"] for c in calls if "insertDefaults=true" in c["p"])

@@ -202,7 +202,7 @@ lives = st.lists(
 
 
 @given(lives)
-def test_cluster_and_engines_agree_whatever_happened(life):
+def test_cluster_and_engines_agree_on_container_addresses_after_any_events(life):
     cluster = Cluster()
     for event in life:
         happen(cluster, *event)

@@ -44,7 +44,7 @@ def changes(counts):
 
 
 @pytest.mark.parametrize("noise", [0, 0.05, 0.3])
-def test_a_step_in_the_load_takes_few_changes_and_does_not_overshoot(noise):
+def test_autoscaler_follows_a_load_jump_in_few_steps_without_overshooting(noise):
     for seed in range(15):
         for level, counts in simulate(Random(seed), noise):
             moves = changes(counts)

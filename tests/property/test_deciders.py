@@ -26,7 +26,7 @@ def world_of(log: Log, later: int) -> World:
 
 
 @given(logs, seconds, st.integers(0, 3))
-def test_a_decision_carried_out_leaves_nothing_to_decide(log, later, which):
+def test_a_control_loop_issues_no_more_commands_once_its_commands_are_applied(log, later, which):
     world = world_of(log, later)
     decide = world.deciders()[which]
     commands = decide().commands
@@ -70,7 +70,7 @@ def test_a_service_never_has_more_desired_slots_than_replicas(log, later):
 
 
 @given_shared(logs, seconds)
-def test_a_decision_has_a_wake_up_time_for_every_delayed_task(log, later):
+def test_the_orchestrator_sets_a_timer_for_every_delayed_task(log, later):
     """Wake-up times are always in the future."""
     world = world_of(log, later)
     for decide in world.deciders():
@@ -174,7 +174,7 @@ def _meets(node: Node, text: str) -> bool:
 
 
 @given(clusters, groups)
-def test_placements_fit_and_refusals_are_true(cluster, services):
+def test_scheduled_tasks_fit_their_node_and_pending_tasks_fit_no_node(cluster, services):
     """What is placed passes every filter; what is refused fits nowhere, and says why."""
     world = World()
     world.nodes(*cluster)
@@ -225,7 +225,7 @@ racks = st.lists(
 @given(
     racks, st.integers(0, 2), st.sampled_from([0, 0, 3]), st.lists(st.integers(1, 20), max_size=3)
 )
-def test_preferences_keep_each_level_in_balance(cluster, depth, limit, sizes):
+def test_spread_preferences_balance_tasks_at_each_label_level(cluster, depth, limit, sizes):
     """A part of the tree has fewer tasks than one beside it only if it has no room for more.
 
     However the service grew there; the nodes of one part are the lowest level.
@@ -255,7 +255,7 @@ def test_preferences_keep_each_level_in_balance(cluster, depth, limit, sizes):
 
 
 @given(st.integers(0, 10), st.integers(0, 10))
-def test_scaling_there_and_back_keeps_the_count(first, second):
+def test_running_tasks_match_the_replica_count_after_each_scaling(first, second):
     world = World()
     world.nodes(a_node("n0"), a_node("n1"))
     for replicas in (first, second, first):
@@ -265,7 +265,7 @@ def test_scaling_there_and_back_keeps_the_count(first, second):
 
 
 @given_shared(logs, seconds)
-def test_new_tasks_get_ids_from_the_caller_only(log, later):
+def test_the_orchestrator_takes_all_task_ids_from_the_given_generator(log, later):
     world = world_of(log, later)
     services = [service.id for service in world.store.services()]
     given_out: list[str] = []

@@ -110,7 +110,7 @@ scenes = st.lists(
 
 
 @given(scenes, wishes)
-def test_managers_of_two_releases_hold_the_same_bytes(scene, last):
+def test_managers_of_two_versions_hold_byte_identical_state(scene, last):
     """And none is sent what it cannot read: there is a way back until the format is raised."""
     managers = Managers()
     for what, name, more in scene:

@@ -50,7 +50,7 @@ acts = st.tuples(st.sampled_from(["scale", "decide", "propose", "end"]), st.inte
 
 
 @given(st.lists(acts, max_size=30))
-def test_leaders_that_overlap_give_nothing_twice_and_lose_nothing(life):
+def test_leader_changes_neither_double_book_nor_leak_generic_resources(life):
     """A leader may be replaced between a decision and its proposal, which comes all the same."""
     world = World()
     world.nodes(

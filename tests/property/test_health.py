@@ -56,7 +56,7 @@ steps = st.lists(
 
 
 @given(wishes, steps)
-def test_lists_and_explanations_count_alike(wish, happened):
+def test_api_cli_and_dashboard_report_the_same_task_counts(wish, happened):
     world = World()
     world.nodes(*map(a_node, NODES))
     world.service(wish)

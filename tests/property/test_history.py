@@ -16,7 +16,7 @@ sizes = st.sampled_from([1, 100, 2_000, 15_000, history.SPEC_BYTES])
 
 
 @given(st.lists(sizes, min_size=1, max_size=history.KEPT + 10))
-def test_the_latest_changes_are_kept_as_they_were_within_bounds(changes):
+def test_service_history_keeps_the_latest_specs_within_its_size_limits(changes):
     world = World()
     specs = [a_service().spec]
     for number, size in enumerate(changes):

@@ -132,7 +132,7 @@ def test_caches_decide_like_a_look_at_everything(mode, config, steps):
 
 
 @given(st.lists(st.tuples(st.integers(0, 7), st.integers(0, 11)), min_size=8, max_size=20))
-def test_blocked_tasks_are_placed_at_once_and_explained_in_time(steps):
+def test_pending_tasks_are_placed_once_they_fit_and_otherwise_get_a_reason(steps):
     world = SteppedWorld()
     ssd = Placement(constraints=("node.labels.disk==ssd",))
     kinds = [

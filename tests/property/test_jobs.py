@@ -133,7 +133,7 @@ def test_a_job_completes_whichever_leaders_and_nodes_are_lost(story, gaps):
 
 
 @given(stories)
-def test_a_job_completes_when_no_leader_commits_two_commands(story):
+def test_a_job_completes_if_the_leader_changes_after_every_command(story):
     job = Job(story, count(1))
     job.to_the_end()
     job.check_end()

@@ -111,13 +111,13 @@ def test_statuses_only_move_forward(task, before):
 
 
 @given(tasks, known)
-def test_deciding_again_after_the_end_changes_nothing(task, before):
+def test_a_settled_task_needs_no_further_action(task, before):
     after, _ = settle(task, before)
     assert next_step(task, after, NOW) == LifecycleStep(TaskAction.WAIT)
 
 
 @given(known, st.booleans())
-def test_what_completed_a_job_never_starts_again(before, host_ended):
+def test_a_completed_job_task_is_never_started_again(before, host_ended):
     """Not even when its engine stopped, or its host went down, at that time."""
     completed = Container(id="c", task_id="t", state="exited", exit_code=0)
     before = msgspec.structs.replace(
@@ -130,7 +130,7 @@ def test_what_completed_a_job_never_starts_again(before, host_ended):
 
 
 @given(st.sampled_from(OBSERVED), known)
-def test_a_task_that_must_end_ends_from_anywhere(state, before):
+def test_a_task_with_desired_state_shutdown_ends_from_any_state(state, before):
     after, steps = settle(assignment(TaskState.SHUTDOWN, state), before)
     assert after.state(assignment(TaskState.SHUTDOWN, state)).ended
     assert after.container is None or not after.container.running
@@ -138,7 +138,7 @@ def test_a_task_that_must_end_ends_from_anywhere(state, before):
 
 
 @given(st.sampled_from(OBSERVED), known)
-def test_a_task_that_must_go_leaves_no_container(state, before):
+def test_a_task_with_desired_state_remove_leaves_no_container(state, before):
     task = assignment(TaskState.REMOVE, state)
     after, _ = settle(task, before)
     assert after.state(task).ended
@@ -146,7 +146,7 @@ def test_a_task_that_must_go_leaves_no_container(state, before):
 
 
 @given(st.sampled_from(OBSERVED), known)
-def test_a_task_that_must_run_runs_or_has_ended_or_waits_for_its_health(state, before):
+def test_a_task_desired_running_ends_up_running_ended_or_awaiting_its_health_check(state, before):
     task = assignment(TaskState.RUNNING, state)
     before = msgspec.structs.replace(before, hold=False, slot_busy=False)
     after, _ = settle(task, before)
@@ -163,14 +163,14 @@ def test_a_task_held_at_ready_never_starts(before):
 
 
 @given(tasks, known)
-def test_nothing_new_begins_on_hold(task, before):
+def test_an_agent_waiting_for_a_manager_pulls_creates_and_starts_nothing(task, before):
     before = msgspec.structs.replace(before, hold=True)
     _, steps = settle(task, before)
     assert not {s.action for s in steps} & {TaskAction.PULL, TaskAction.CREATE, TaskAction.START}
 
 
 @given(known)
-def test_a_busy_slot_delays_the_start_only(before):
+def test_a_task_does_not_start_while_another_task_occupies_its_slot(before):
     _, steps = settle(
         assignment(TaskState.RUNNING), msgspec.structs.replace(before, slot_busy=True)
     )
@@ -178,7 +178,7 @@ def test_a_busy_slot_delays_the_start_only(before):
 
 
 @given(tasks, known, st.integers(0, ENOUGH))
-def test_a_daemon_that_restarts_anywhere_reaches_the_same_end(task, before, interrupted):
+def test_a_daemon_restart_at_any_step_does_not_change_a_tasks_outcome(task, before, interrupted):
     """Killed after any step, before or after the engine acted, with its last report unsaved."""
     before = msgspec.structs.replace(before, hold=False, slot_busy=False)
     whole, _ = settle(task, before)

@@ -64,7 +64,7 @@ class Disturbed(Releasing):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_release_keeps_within_its_step_and_ends_with_one_version(seed):
+def test_a_canary_release_never_exceeds_its_current_step_and_ends_on_one_version(seed):
     rng = random.Random(seed)
     world = Disturbed(
         f"10%:{FIRST_STEP}s,50%:manual,100%",

@@ -256,7 +256,7 @@ configs = st.builds(
 
 
 @given(st.sampled_from([None, 1, 3, 4]), configs, st.lists(events, max_size=40))
-def test_whatever_happened_the_cluster_converges(replicas, config, story):
+def test_the_cluster_converges_after_any_sequence_of_events(replicas, config, story):
     """Then: so many running tasks in distinct slots, all of the last spec, and a short history."""
     sim = Sim(replicas, config)
     for event in story:
@@ -267,7 +267,9 @@ def test_whatever_happened_the_cluster_converges(replicas, config, story):
 
 
 @given(st.integers(1, 4), configs, st.lists(st.integers(0, 3), max_size=60))
-def test_an_undisturbed_update_never_goes_below_its_floor(replicas, config, interleaving):
+def test_an_update_without_faults_stops_no_more_replicas_than_its_parallelism(
+    replicas, config, interleaving
+):
     """Whatever the order in which loops and agents get their turns."""
     sim = Sim(replicas, config)
     sim.calm()
@@ -298,7 +300,7 @@ turns = st.one_of(
 
 
 @given(st.sampled_from([None, 1, 3, 4]), configs, st.lists(turns, max_size=40))
-def test_a_standstill_costs_no_task(replicas, config, story):
+def test_no_task_is_replaced_when_nodes_freeze_and_come_back(replicas, config, story):
     """Whichever nodes stand still, together or again and again, and whoever leads meanwhile."""
     sim = Sim(replicas, config)
     sim.calm()

@@ -170,7 +170,7 @@ def test_a_refused_command_changes_nothing(log, more):
 
 
 @given(logs, st.integers(1, 4))
-def test_a_node_set_led_by_changes_equals_one_built_anew(log, stride):
+def test_incrementally_updated_node_loads_equal_those_computed_from_scratch(log, stride):
     store = Store()
     nodes = NodeSet()
     for number, (at, entry) in enumerate(log):

@@ -220,7 +220,7 @@ stories = st.builds(
 
 
 @given(stories, st.lists(st.integers(1, 8), max_size=8))
-def test_an_update_ends_alike_whichever_leaders_are_lost(story, gaps):
+def test_leader_crashes_do_not_change_the_outcome_of_an_update(story, gaps):
     quiet = undisturbed(story)
     check_end(quiet)
     crashes = (sum(gaps[: i + 1]) for i in range(len(gaps)))
@@ -270,7 +270,7 @@ def test_an_update_survives_a_leader_lost_after_every_single_command(story):
 
 
 @given(stories)
-def test_what_was_decided_is_all_there_is_to_remember(story):
+def test_an_update_continues_identically_from_a_restored_snapshot(story):
     """An update goes on alike from a snapshot; its decisions are functions of that."""
     update = Update(story, iter(()))
     update.update(update.wish(NEW))

@@ -21,7 +21,7 @@ def leads_alone(core: RaftCore) -> bool:
 
 
 @pytest.mark.parametrize("settings", [None, SMALL], ids=["entries", "snapshot"])
-def test_a_forced_survivor_keeps_entries_that_it_had_not_seen_committed(settings):
+def test_force_new_cluster_keeps_entries_not_yet_known_to_be_committed(settings):
     """A leader responds to clients before its followers learn that the entry is committed."""
     lab = led("abc", settings=settings)
     for value in range(40):
@@ -70,7 +70,7 @@ def test_forcing_a_new_cluster_can_be_repeated_after_a_power_cut_at_any_moment()
         assert again.wal.last == last + 1  # the no-op of its term
 
 
-def test_former_members_that_return_do_not_disturb_a_forced_survivor():
+def test_former_members_that_return_do_not_disturb_a_forced_new_cluster():
     """They form a quorum of the old cluster, but elect nobody once notified of their removal."""
     lab = led("abc")
     lost(lab, "b")
@@ -88,7 +88,7 @@ def test_former_members_that_return_do_not_disturb_a_forced_survivor():
     assert not any(lab.cores[i].is_leader for i in "ac")
 
 
-def test_a_forced_survivor_can_add_new_members():
+def test_members_can_be_added_after_force_new_cluster():
     """A former member's name can be reused with an empty disk."""
     lab = led("abc")
     lost(lab, "b")
@@ -180,7 +180,7 @@ def test_former_members_without_new_writes_accept_their_removal():
     assert rivals(lab) == {"a": [], "b": [], "c": []}
 
 
-def test_a_forced_survivor_remembers_former_members_across_restarts():
+def test_a_forced_new_cluster_still_detects_the_split_after_restarts():
     """Each log segment begins with the forks. Forcing a second time adds another one."""
     lab = parted(write=True)
     for alone in (False, False, True):

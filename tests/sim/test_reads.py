@@ -10,7 +10,7 @@ def ask(lab: Lab) -> tuple[float, set[str]]:
     return lab.now, {to for to, _ in lab.round("a").now}
 
 
-def test_a_read_asks_no_more_than_a_majority():
+def test_a_linearizable_read_contacts_only_a_majority_of_members():
     for members, needed in (("a", 0), ("abc", 1), ("abcde", 2)):
         lab = led(members)
         begun, contacted = ask(lab)

@@ -28,7 +28,7 @@ def once_alone(settings):
 
 @pytest.mark.parametrize("snapshot_entries", [5000, 20], ids=["entries", "snapshot"])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_learner_that_is_cut_off_never_leads_by_an_old_configuration(
+def test_a_partitioned_learner_never_elects_itself_from_an_old_member_list(
     monkeypatch, snapshot_entries, restarts
 ):
     monkeypatch.setattr(raft, "MESSAGE_BYTES", 1)  # one entry a message
