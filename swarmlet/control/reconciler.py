@@ -210,13 +210,14 @@ class ServiceReconciler(BaseReconciler):
         """Update the next slots: all that do not run, then as many as the parallelism allows."""
         self._stop_for_replacement()
         expendable = self.first_slots(SlotCondition.EXPENDABLE)
-        stand_ins = self.first_slots(SlotCondition.STAND_IN)
         if self._has_new_task_running:
-            expendable += stand_ins
+            expendable += self.first_slots(SlotCondition.STAND_IN)
         else:
             self._restore_premature()
             if not self._is_undecided:  # the new version may fit where the old one does not
-                expendable += (slot for slot in stand_ins if updater.is_unschedulable(_task(slot)))
+                stand_ins = self.index.slots(SlotCondition.STAND_IN)
+                unplaced = (slot for slot in stand_ins if updater.is_unschedulable(_task(slot)))
+                expendable += islice(unplaced, self.limit)
         for slot in expendable:
             self._replace(_task(slot))
         policy = updater.active_policy(self.service)

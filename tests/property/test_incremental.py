@@ -5,7 +5,7 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from swarmlet.control import dirty, orchestrator, scheduler
 from swarmlet.control.decision import Decision
@@ -96,7 +96,12 @@ steps = st.lists(st.tuples(st.integers(0, 9), st.integers(0, 8)), min_size=8, ma
 
 
 @given(st.sampled_from(["replicated", "global", "job"]), configs, steps)
-def test_caches_decide_like_a_look_at_everything(mode, config, steps):
+@example(  # the only unplaced task of the old version is beyond the first batch of slots
+    "replicated",
+    UpdateConfig(parallelism=0, order="stop-first", failure_action="pause"),
+    [(0, 0), (2, 0), (3, 0), (7, 0), (3, 1)],
+)
+def test_incremental_control_loops_decide_the_same_as_a_full_scan(mode, config, steps):
     world = SteppedWorld()
     world.fates = {"app:1": TaskState.REJECTED, "app:2": TaskState.PREPARING}
 
