@@ -1,5 +1,6 @@
 """A node refuses work on volumes that would destroy data or save the wrong data."""
 
+import os
 import shutil
 import tarfile
 from functools import partial
@@ -14,8 +15,9 @@ from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep
-from swarmlet.features.volumes.node import files, quiesce
+from swarmlet.features.volumes.node import backups, files, quiesce, restic
 from swarmlet.model import volume_requests as rpc
+from swarmlet.model.retention import Retention
 from swarmlet.model.volumes import BackupSpec
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
@@ -173,6 +175,20 @@ async def test_nothing_is_installed_if_the_snapshot_lacks_one_volume(node):
     assert node.file.read_text() == "precious"
 
 
+async def test_an_install_syncs_the_volumes_folder_after_the_data_has_arrived(node, monkeypatch):
+    node.add_snapshots(5)
+    volumes, fsync, contents_at_sync = node.engine.root / "volumes", os.fsync, []
+
+    def record(descriptor):
+        if os.path.samestat(os.fstat(descriptor), volumes.stat()):
+            contents_at_sync.append(node.file.exists() and node.file.read_text())
+        fsync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", record)
+    await node.install(5)
+    assert "snapshot" in contents_at_sync
+
+
 async def test_a_cleanup_keeps_the_listed_snapshot_and_those_newer_than_the_request(node):
     node.add_snapshots(4, 5, 99)
     await node.clean(volumes=(), keep=(5,))
@@ -295,6 +311,20 @@ async def test_a_backup_does_not_overwrite_an_archive(node):
     with pytest.raises(FailedPrecondition, match="exists already"):
         await node.back_up()
     assert node.archive.read_text() == "an earlier backup"
+
+
+@pytest.mark.parametrize(
+    ("saved", "since", "expired"),
+    [
+        (["a", "a", "a", "a"], 1, {"1"}),
+        (["other", "other", "other", "a"], 0, set()),
+        (["a", "a", "b", "b", "b"], 0, {"2"}),
+    ],
+    ids=["earlier-volume-of-that-name", "other-volume", "counted-for-each-volume"],
+)
+def test_retention_counts_and_deletes_only_the_backups_of_its_own_volume(saved, since, expired):
+    listed = [restic.Backup(str(n), n, (name,), None) for n, name in enumerate(saved)]
+    assert backups.expired(listed, ["a", "b"], Retention(last=2), since) == expired
 
 
 async def test_no_backup_is_made_if_its_command_fails(node):
