@@ -1,5 +1,6 @@
 """A node refuses work on volumes that would destroy data or save the wrong data."""
 
+import json
 import os
 import shutil
 import tarfile
@@ -325,6 +326,21 @@ async def test_a_backup_does_not_overwrite_an_archive(node):
 def test_retention_counts_and_deletes_only_the_backups_of_its_own_volume(saved, since, expired):
     listed = [restic.Backup(str(n), n, (name,), None) for n, name in enumerate(saved)]
     assert backups.expired(listed, ["a", "b"], Retention(last=2), since) == expired
+
+
+@pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+async def test_retention_deletes_an_expired_backup_but_no_snapshot_of_another_program(
+    node, tmp_path
+):
+    backup = BackupSpec(repository=str(tmp_path / "restic"), pause=False, keep=1)
+    fields = {"secret": b"RESTIC_PASSWORD=x", "container": "", "max_pause": 60}
+    command = ("restic", "--no-cache", f"--repo={backup.repository}")
+    env = {"PATH": os.environ["PATH"], "RESTIC_PASSWORD": "x"}
+    await node.handle(rpc.BackUpVolumes, backup=backup, **fields)
+    await files.run(*command, "backup", "--tag=foreign", node.file, env=env)
+    await node.handle(rpc.BackUpVolumes, backup=backup, **fields)
+    snapshots = json.loads(await files.run(*command, "snapshots", "--json", env=env))
+    assert ["foreign" in snapshot["tags"] for snapshot in snapshots] == [True, False]
 
 
 async def test_no_backup_is_made_if_its_command_fails(node):
