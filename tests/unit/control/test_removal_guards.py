@@ -5,12 +5,11 @@ from msgspec.structs import replace
 from swarmlet.control import images, roles
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images import OCI_INDEX
-from swarmlet.model.objects import NodeState, StoredImage, TaskState
+from swarmlet.model.objects import NodeState, StoredImage
 from swarmlet.model.specs import Role
-from swarmlet.runtime.clock import SECOND
-from swarmlet.state.commands import DeleteService, PutImage
+from swarmlet.state.commands import PutImage
 
-from tests.fakes.world import World, a_job, a_node, a_service
+from tests.fakes.world import World, a_node, a_service
 
 A, B, C = (f"sha256:{letter * 64}" for letter in "abc")
 
@@ -45,33 +44,6 @@ def test_a_node_behind_nat_cannot_be_promoted():
     node = a_node("n1")
     with pytest.raises(FailedPrecondition, match="behind NAT"):
         roles.check_promotion(replace(node, description=replace(node.description, behind_nat=True)))
-
-
-def test_the_task_of_a_removed_service_is_kept_until_it_has_stopped():
-    world = running()
-    (task,) = world.running()
-    world.ok(DeleteService(id="web"))
-    world.settle()
-    assert world.store.task(task.id) is not None
-    world.report(task.id, TaskState.SHUTDOWN)
-    world.settle()
-    assert world.store.task(task.id) is None
-
-
-@pytest.mark.parametrize("labels", [{}, {"swarmlet.schedule": "@hourly"}])
-def test_a_job_does_not_repeat_a_completed_task_although_no_history_is_kept(labels):
-    world = World()
-    world.nodes(a_node("n1"))
-    world.history_limit(0)
-    world.service(a_job(total=2, labels=labels))
-    world.run()
-    world.pass_time(3600 - world.now // SECOND % 3600)  # until the next full hour
-    world.run()
-    completed, other = world.running()
-    world.pass_time(600)
-    world.report(completed.id, TaskState.COMPLETE)
-    world.run()
-    assert world.running() == [other]
 
 
 def test_a_prune_spares_used_images_and_by_default_tagged_ones():

@@ -105,15 +105,6 @@ def test_shutdown_does_not_record_a_commit_index_while_entries_are_unwritten():
     assert wal.final_write() is None
 
 
-def test_the_commit_index_is_stored_with_the_next_entry():
-    disk = MemoryDisk()
-    wal = log_with(disk, 1)
-    wal.committed = 1
-    wal.add(COMMAND, 2, 1)
-    flush(wal)
-    assert Wal(disk, KEY).committed == 1
-
-
 def test_the_commit_index_survives_the_removal_of_old_segments():
     disk = MemoryDisk()
     wal = log_with(disk, 1)

@@ -335,7 +335,7 @@ async def test_retention_deletes_an_expired_backup_but_no_snapshot_of_another_pr
     backup = BackupSpec(repository=str(tmp_path / "restic"), pause=False, keep=1)
     fields = {"secret": b"RESTIC_PASSWORD=x", "container": "", "max_pause": 60}
     command = ("restic", "--no-cache", f"--repo={backup.repository}")
-    env = {"PATH": os.environ["PATH"], "RESTIC_PASSWORD": "x"}
+    env = {**os.environ, "RESTIC_PASSWORD": "x"}
     await node.handle(rpc.BackUpVolumes, backup=backup, **fields)
     await files.run(*command, "backup", "--tag=foreign", node.file, env=env)
     await node.handle(rpc.BackUpVolumes, backup=backup, **fields)
