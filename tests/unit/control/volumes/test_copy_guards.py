@@ -1,0 +1,48 @@
+"""Which copies of a volume may take over, and which let its node leave the cluster."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.volumes import operations, protection
+from swarmlet.model.objects import NodeState
+from swarmlet.model.volumes import VolumeCopy, VolumeGroup
+
+from tests.fakes.volumes import VolumeWorld
+from tests.fakes.world import START
+
+NAMES = ("data", "wal")
+COPY = VolumeCopy("n2", NAMES, 9, START)
+GROUP = VolumeGroup(names=NAMES, primary="n1", copies=(COPY,))
+
+
+def losses(group, node_id, *down):
+    world = VolumeWorld()
+    world.ok(operations.write(group))
+    for down_id in down:
+        world.node_state(down_id, NodeState.DOWN)
+    return [message for _, message in protection.losses(world.store, node_id)]
+
+
+def test_a_copy_from_before_the_last_restore_does_not_take_over_automatically():
+    store, restored = VolumeWorld().store, replace(GROUP, restored_as=COPY.snapshot + 1)
+    assert protection.needs_decision(store, GROUP, COPY, START) == ""
+    assert "before the last restore" in protection.needs_decision(store, restored, COPY, START)
+
+
+def test_a_copy_that_lacks_a_volume_is_not_up_to_date():
+    idle = replace(GROUP, idle_since=COPY.snapshot - 1)
+    assert protection.has_all_writes(idle, COPY)
+    assert not protection.has_all_writes(idle, replace(COPY, names=("data",)))
+
+
+@pytest.mark.parametrize(("names", "down"), [(("data",), ()), (NAMES, ("n2",))])
+def test_a_partial_or_unreachable_copy_does_not_count_when_the_primary_leaves(names, down):
+    group = replace(GROUP, copies=(replace(COPY, names=names),))
+    assert losses(group, "n1", *down) == ["only node host-n1 has volume data + wal"]
+
+
+def test_a_node_with_a_copy_must_stay_only_if_all_other_data_is_on_down_nodes():
+    group = replace(GROUP, copies=(COPY, replace(COPY, node_id="n3")))
+    assert losses(group, "n2", "n1") == []
+    assert losses(group, "n2", "n1", "n3") == [
+        "node host-n2 has the last copy of volume data + wal"
+    ]
