@@ -53,6 +53,10 @@ _SAME_VERSION: Final = "run the same version of swarmlet on all nodes"
 Dialer = Callable[[Peer, AlpnProtocol], Awaitable[TlsStream]]
 
 
+class CallInterrupted(ConnectionLost):
+    """The connection broke after the node had accepted the call, so the handler may have run."""
+
+
 class Callers(enum.Enum):
     """Which nodes may call a method: by their current role, or only by their certificate."""
 
@@ -98,7 +102,10 @@ class NodeMethod(Generic[Request, Reply]):
     async def call(self, dial: Dialer, node: Peer, request: Request) -> Reply:
         """Send the request and return the reply. Raises the node's refusal, or Unavailable."""
         async with await self.open(dial, node, request) as stream:
-            return await self.read_reply(stream, node.addr)
+            try:
+                return await self.read_reply(stream, node.addr)
+            except ConnectionLost as exc:
+                raise CallInterrupted(exc.message) from exc
 
     async def read_reply(self, stream: trio.abc.Stream, peer: str) -> Reply:
         """Read one reply from a stream. Raises the node's refusal, or Unavailable."""

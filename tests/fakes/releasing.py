@@ -103,6 +103,6 @@ class Releasing(Leaders):
         ).chains.values()
         weights = Counter()
         pattern = r"(?:(\d+)(?:-(\d+))? : |to )(\d+\.[\d.]+)"
-        for first, last, address in re.findall(pattern, "".join(chain.rules)):
+        for first, last, address in re.findall(pattern, "".join(map(str, chain.rules))):
             weights[images[address]] += int(last) - int(first) + 1 if last else 1
         return {image: Fraction(100 * n, weights.total()) for image, n in weights.items()}

@@ -16,7 +16,7 @@ from swarmlet.model.volume_requests import FencedRequest, ListVolumes, NodeVolum
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import ENGINE
-from swarmlet.rpc.nodes import NodeCalls, for_each_node
+from swarmlet.rpc.nodes import CallInterrupted, NodeCalls, for_each_node
 
 #: Timeouts in seconds for a node's list of volumes, with sizes and without.
 MEASURE_TIMEOUT: Final = 20.0
@@ -51,6 +51,8 @@ class VolumeClient:
             raise Unavailable("the node is down")
         try:
             return require_success(await self._nodes.call(Peer(node_id, addr), VOLUME, request))
+        except CallInterrupted:
+            raise
         except ConnectionLost as exc:
             raise ConnectionLost(
                 f"the node does not answer, or runs an older release ({exc.message})"

@@ -15,7 +15,7 @@ from swarmlet.rpc.calls import (
     ReadIndexRequest,
 )
 from swarmlet.rpc.channel import ConnectionLost
-from swarmlet.rpc.nodes import PARALLEL_CALLS, Callers, NodeMethod, for_each_node
+from swarmlet.rpc.nodes import PARALLEL_CALLS, Callers, CallInterrupted, NodeMethod, for_each_node
 
 from tests.fakes.nodes import NodeNetwork
 
@@ -115,7 +115,7 @@ async def test_a_refusal_keeps_its_type_and_other_errors_become_unavailable(
 async def test_a_method_without_error_replies_closes_the_connection(network):
     method = NodeMethod("test", None, dict, sends_errors=False)
     network.nodes["w1"].handle(method, replying(NotFound("no")))
-    with pytest.raises(ConnectionLost, match="closed"):
+    with pytest.raises(CallInterrupted, match="closed"):
         await network.nodes["m1"].call("w1", method, None)
 
 
