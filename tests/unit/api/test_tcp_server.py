@@ -105,8 +105,10 @@ async def rig(api, backend, tmp_path):
 
 
 @asynccontextmanager
-async def served(api: Api, backend: FakeBackend, folder: Path) -> AsyncIterator[Rig]:
-    remote = RemoteApi(api, backend, hosts=lambda: ["localhost", "127.0.0.1"], limits=HttpLimits())
+async def served(api: Api, backend: FakeBackend, folder: Path, **limits: int) -> AsyncIterator[Rig]:
+    remote = RemoteApi(
+        api, backend, hosts=lambda: ["localhost", "127.0.0.1"], limits=HttpLimits(**limits)
+    )
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     async with trio.open_nursery() as nursery:
         await nursery.start(remote.serve, listeners)
@@ -417,3 +419,18 @@ async def read_all(stream: trio.abc.ReceiveStream) -> bytes:
         while data := await stream.receive_some():
             received += data
     return bytes(received)
+
+
+async def test_a_connection_beyond_the_limit_of_pending_handshakes_is_closed(
+    api, backend, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("swarmlet.rpc.listener.HANDSHAKE_TIMEOUT", 3600)
+    async with served(api, backend, tmp_path, connections=1) as rig:
+        certs = await rig.enroll("laptop")
+        silent = await rig.dial()
+        await trio.testing.wait_all_tasks_blocked(0.02)
+        with pytest.raises(trio.BrokenResourceError):
+            await (await rig.connect(certs)).do_handshake()
+        await silent.send_eof()
+        assert await silent.receive_some() == b""
+        assert await rig.call(certs, "GET", "/nodes")

@@ -5,11 +5,13 @@ from msgspec.structs import replace
 from swarmlet.control import images, roles
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images import OCI_INDEX
-from swarmlet.model.objects import NodeState, StoredImage
-from swarmlet.model.specs import Role
-from swarmlet.state.commands import PutImage
+from swarmlet.model.job_runs import RunState
+from swarmlet.model.objects import NodeState, StoredImage, TaskState
+from swarmlet.model.specs import Availability, Role
+from swarmlet.state.commands import ChangeTasks, PutImage, TaskChange, UpdateSchedule
 
-from tests.fakes.world import World, a_node, a_service
+from tests.fakes.world import World, a_job, a_node, a_service
+from tests.unit.control.test_schedules import after, hourly
 
 A, B, C = (f"sha256:{letter * 64}" for letter in "abc")
 
@@ -78,3 +80,44 @@ def test_an_update_is_accepted_if_its_image_can_still_be_fetched(fields, warning
     world.ok(PutImage(image=image(A, tags=("2",), **fields)))
     old, new = world.store.service("web"), a_service(image="app:2").spec
     assert len(images.check_copies(world.store, new, old)) == warnings
+
+
+def test_a_completed_job_task_is_kept_though_its_slot_has_a_newer_task():
+    """The completed task is the only record that the slot is done."""
+    world = World()
+    world.history_limit(0)
+    world.nodes(a_node("n1"))
+    world.service(a_job(total=1))
+    world.run()
+    (task,) = world.running()
+    world.nodes(a_node("n1", state=NodeState.DOWN, availability=Availability.DRAIN), a_node("n2"))
+    world.node_state("n1", NodeState.DOWN)
+    after(world, 600)
+    assert [replacement.node_id for replacement in world.wanted()] == ["n2"]
+    world.report(task.id, TaskState.COMPLETE)
+    world.do(*world.reap().commands)
+    assert world.store.task(task.id)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_kept"),
+    [({"state": RunState.RUNNING}, True), ({"log": None}, True), ({}, False)],
+    ids=["open-run", "unsaved-log", "finished"],
+)
+def test_a_scheduled_jobs_task_is_kept_until_its_run_has_ended_and_its_log_is_saved(
+    fields, is_kept
+):
+    world = hourly()
+    world.history_limit(0)
+    after(world, 3600)
+    (task,) = world.running()
+    world.ok(ChangeTasks(changes=(TaskChange(id=task.id, desired=TaskState.SHUTDOWN),)))
+    world.report(task.id, TaskState.SHUTDOWN)
+    status = world.store.schedule("web")
+    run = replace(status.runs[-1], **{"state": RunState.FAILED, "task_id": task.id} | fields)
+    world.ok(
+        UpdateSchedule(service_id="web", expect=status.version, cursor=status.cursor, runs=(run,))
+    )
+    world.pass_time(600)
+    world.do(*world.reap().commands)
+    assert (world.store.task(task.id) is not None) is is_kept

@@ -1,18 +1,21 @@
 """Managers refuse calls and removals that would cost the cluster its data or its quorum."""
 
 from functools import partial
+from unittest import mock
 
 import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.consensus.interface import NotLeader
 from swarmlet.errors import FailedPrecondition, NotAllowed, OlderLeader
+from swarmlet.manager.dispatcher import MAX_OPEN_REPORTS
 from swarmlet.model.lineage import LeaderPosition
-from swarmlet.model.objects import NodeState, NodeStatus, StoredImage
+from swarmlet.model.objects import NodeState, NodeStatus, StoredImage, TaskState, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.model.volumes import VolumeGroup
 from swarmlet.rpc import calls
-from swarmlet.rpc.core.messages import SessionRefused
+from swarmlet.rpc.core.frames import RemoteProtocolError
+from swarmlet.rpc.core.messages import SessionRefused, StatusReport
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.state.commands import (
     FORMAT,
@@ -23,7 +26,7 @@ from swarmlet.state.commands import (
     ReplaceVolumeGroups,
 )
 
-from tests.unit.manager.rig import Rig
+from tests.unit.manager.rig import NOW, Rig
 
 MANAGER = RemoteNode("m1", Role.MANAGER, "c1", "127.0.0.1")
 WORKER = RemoteNode("w1", Role.WORKER, "c1", "127.0.0.1")
@@ -175,3 +178,22 @@ async def test_a_clone_with_copied_memory_does_not_take_the_session_of_its_origi
         clone = await rig.agent(nursery, host="10.0.0.2", instance="b", resumed=True)
         await original.live()
         assert isinstance(await clone.receive(), SessionRefused)
+
+
+async def test_a_session_ends_when_its_agent_exceeds_the_limit_of_open_reports(rig, autojump_clock):
+    await rig.task("t1", "w1")
+    statuses = (("t1", TaskStatus(state=TaskState.RUNNING, at=NOW)),)
+    sent = []
+
+    async def report_without_commits():
+        async with rig.welcomed() as agent:
+            with mock.patch.object(rig.committer, "submit", return_value=trio.Event()):
+                for seq in range(MAX_OPEN_REPORTS + 2):
+                    sent.append(seq)
+                    await agent.send(StatusReport(seq=seq, statuses=statuses))
+                    await trio.sleep(0.001)
+
+    with pytest.raises(ExceptionGroup) as caught:
+        await report_without_commits()
+    assert caught.group_contains(RemoteProtocolError, match="too many reports")
+    assert len(sent) == MAX_OPEN_REPORTS + 1

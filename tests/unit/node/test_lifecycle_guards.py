@@ -1,10 +1,18 @@
 """Init, join, restore and leave are refused where they would destroy or split a cluster."""
 
 import json
+from unittest import mock
 
 import trio
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.encryption import LABEL
+from swarmlet.net.kernel.wireguard import WireGuard
+from swarmlet.node import addresses
+from swarmlet.node import join as joining
 from swarmlet.node.manager_role import NO_STATE
+from swarmlet.node.reachability import ReachabilityProbe
 
+from tests.sim.cluster.edges import returning
 from tests.sim.cluster.users import service_spec
 from tests.unit.node.scenario import SETTLED, join, local_state, scenario, start, update
 
@@ -60,6 +68,64 @@ async def test_a_machine_does_not_join_with_an_ipv6_address(manager, other):
     assert (
         "would join with the IPv6 address" in (await other.call("POST", "/swarm/join", body)).body
     )
+
+
+@scenario("")
+async def test_a_machine_with_only_ipv6_can_neither_init_nor_join(manager, other):
+    async def interfaces(_commands, *, version):
+        return [addresses.Interface("eth0", ("any",))] if version == 6 else []
+
+    with mock.patch.multiple(
+        addresses, list_interfaces=interfaces, has_default_route=lambda: False
+    ):
+        for answer in (await other.call("POST", "/swarm/init", {}), await join(other, manager)):
+            assert "only IPv6 addresses" in answer.body
+    assert local_state(other).state == "inactive"
+
+
+@scenario("")
+async def test_a_machine_without_wireguard_can_neither_init_nor_join_an_encrypted_cluster(
+    manager, other
+):
+    labels = {"Labels": {LABEL.name: "true"}}
+    assert (await manager.call("POST", "/swarm/leave?force=1")).ok
+    with mock.patch.object(WireGuard, "unsupported_reason", returning("install it")):
+        refused = await manager.call("POST", "/swarm/init", {"Spec": labels})
+    assert "--encrypt needs WireGuard" in refused.body
+    assert (await manager.call("POST", "/swarm/init", {"Spec": labels})).ok
+    with mock.patch.object(WireGuard, "unsupported_reason", returning("install it")):
+        assert "has no WireGuard" in (await join(other, manager)).body
+    assert len((await manager.call("GET", "/nodes")).body) == 1
+
+
+@scenario("")
+async def test_a_join_that_times_out_returns_an_error_and_continues_in_the_background(
+    manager, other
+):
+    network, join_cluster = other.world.network, joining.join_cluster
+
+    async def join_and_lose_the_network(*arguments, **options):
+        admission = await join_cluster(*arguments, **options)
+        network.cuts.add((other.name, manager.name))
+        network.changed()
+        return admission
+
+    with mock.patch.object(joining, "join_cluster", join_and_lose_the_network):
+        assert "Timeout was reached before node joined" in (await join(other, manager)).body
+    network.cuts.clear()
+    network.changed()
+    await trio.sleep(3 * SETTLED)
+    assert (await manager.call("GET", f"/nodes/{other.node_id}")).body["Status"]["State"] == "ready"
+
+
+@scenario("")
+async def test_a_join_is_undone_if_the_overlay_network_reaches_no_manager(manager, other):
+    failure = FailedPrecondition("no path to a manager")
+    with mock.patch.object(ReachabilityProbe, "join_failure", returning(failure)):
+        assert "no path to a manager" in (await join(other, manager)).body
+    assert local_state(other).state == "inactive"
+    assert len((await manager.call("GET", "/nodes")).body) == 1
+    assert (await join(other, manager)).ok
 
 
 @scenario()

@@ -51,3 +51,11 @@ async def test_a_new_client_leaves_the_other_clients_valid(api, backend):
     for name in ("ci", "laptop"):
         await create(api, name)
     assert [client.name for client in backend.store.cluster.api_clients] == ["ci", "laptop"]
+
+
+async def test_a_client_beyond_the_limit_is_refused_until_another_is_revoked(api, monkeypatch):
+    monkeypatch.setattr("swarmlet.api.routes.clients._MAX_CLIENTS", 1)
+    await create(api, "ci")
+    assert "clients already" in (await create(api, "laptop")).message
+    await ask(api, "DELETE", "/swarmlet/clients/ci")
+    assert (await create(api, "laptop")).status == 201

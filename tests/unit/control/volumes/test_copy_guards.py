@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import operations, protection
 from swarmlet.model.objects import NodeState
 from swarmlet.model.volumes import VolumeCopy, VolumeGroup
+from swarmlet.state import formats
 
 from tests.fakes.volumes import VolumeWorld
 from tests.fakes.world import START
@@ -46,3 +47,32 @@ def test_a_node_with_a_copy_must_stay_only_if_all_other_data_is_on_down_nodes():
     assert losses(group, "n2", "n1", "n3") == [
         "node host-n2 has the last copy of volume data + wal"
     ]
+
+
+@pytest.mark.parametrize(("lost_after", "is_automatic"), [(60, True), (3600, False)])
+def test_in_format_6_max_age_counts_until_the_primary_went_down(lost_after, is_automatic):
+    """Format 6 does not store when a group lost its primary."""
+    world = VolumeWorld()
+    world.pass_time(lost_after)
+    world.node_state("n1", NodeState.DOWN)
+    world.pass_time(86_400)
+    world.store.format = formats.V0_2
+    assert (protection.needs_decision(world.store, GROUP, COPY, world.now) == "") is is_automatic
+
+
+def test_in_format_6_a_copy_keeps_ageing_while_the_primary_is_up():
+    world = VolumeWorld()
+    world.node_state("n1", NodeState.READY)
+    world.pass_time(3600)
+    world.store.format = formats.V0_2
+    assert "lacks the writes of 1h" in protection.needs_decision(
+        world.store, GROUP, COPY, world.now
+    )
+
+
+def test_max_age_counts_until_the_stored_loss_though_the_primary_went_down_again_later():
+    world = VolumeWorld()
+    world.pass_time(3600)
+    world.node_state("n1", NodeState.DOWN)
+    group = replace(GROUP, lost_at=START + 1)
+    assert protection.needs_decision(world.store, group, COPY, world.now) == ""

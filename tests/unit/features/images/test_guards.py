@@ -13,7 +13,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import BlobStore, NoSpace
 from swarmlet.features.images.upstream import UpstreamImage
-from swarmlet.model.images import MAX_BLOB_BYTES, MAX_BLOBS, ImageReference
+from swarmlet.model.images import MAX_BLOB_BYTES, MAX_BLOBS, MAX_MANIFEST_BYTES, ImageReference
 from swarmlet.model.manifests import digest_of
 from swarmlet.model.objects import StoredImage
 from swarmlet.state.commands import PutImage
@@ -78,6 +78,20 @@ async def test_a_manifest_with_a_wrong_layer_size_is_refused(rig):
     document = json.loads(manifest)
     document["layers"][0]["size"] += 1
     assert (await rig.http("m1", "PUT", "app/manifests/1", json.dumps(document))).status == 400
+    assert not rig.view.images
+
+
+async def test_a_blob_over_the_manifest_size_limit_is_not_read_into_memory(rig):
+    store, data = rig.nodes["m1"].store, bytes(MAX_MANIFEST_BYTES + 1)
+    store.blobs.put(digest_of(data), data)
+    with pytest.raises(InvalidInput, match="has more than"):
+        await trio.to_thread.run_sync(store.read, digest_of(data))
+
+
+async def test_a_manifest_pushed_under_another_digest_than_its_own_is_refused(rig):
+    *blobs, manifest = image_blobs(LAYER)
+    await rig.upload(*blobs)
+    assert (await rig.http("m1", "PUT", f"app/manifests/{DIGEST}", manifest)).status == 400
     assert not rig.view.images
 
 
@@ -211,10 +225,19 @@ def test_a_blob_cannot_grow_beyond_the_size_limit(blobs):
 
 
 class Upstream(http.server.BaseHTTPRequestHandler):
-    """A registry that answers from ``server.files``, by the last part of the path."""
+    """A registry that answers from ``server.files``, by the last part of the path.
+
+    With a ``server.realm``, it requires a token and names that token service.
+    """
 
     def do_GET(self):
-        body = self.server.files[self.path.rpartition("/")[2]]
+        name = self.path.partition("?")[0].rpartition("/")[2]
+        if self.server.realm and name != "token" and self.headers["Authorization"] != "Bearer t":
+            self.send_response_only(401)
+            self.send_header("WWW-Authenticate", f'Bearer realm="{self.server.realm}"')
+            self.end_headers()
+            return
+        body = self.server.files[name]
         self.send_response_only(200)
         self.send_header("Docker-Content-Digest", digest_of(body))
         self.send_header("Content-Length", str(len(body)))
@@ -224,14 +247,15 @@ class Upstream(http.server.BaseHTTPRequestHandler):
     do_HEAD = do_GET  # noqa: N815 - the name that http.server calls
 
 
-async def cache(rig, files):
+async def cache(rig, files, realm=""):
     """Cache ``app:1`` by its digest, from a registry in which ``files`` replace the image's own."""
     blobs = image_blobs(LAYER)
     reference = ImageReference.parse(f"app:1@{digest_of(blobs[-1])}")
     with http.server.HTTPServer(("127.0.0.1", 0), Upstream) as server:
         server.files = {digest_of(blob): blob for blob in blobs} | {"1": blobs[-1]} | files
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         url = f"http://127.0.0.1:{server.server_port}"
+        server.realm = realm.format(url=url)
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         image = UpstreamImage(rig.nodes["m1"].store, url, reference)
         try:
             await trio.to_thread.run_sync(image.mirror, {"amd64"})
@@ -251,6 +275,14 @@ async def test_a_blob_that_does_not_match_its_digest_is_not_cached(rig, blob):
         await cache(rig, {digest_of(blob): blob[::-1]})
     assert not rig.view.images
     assert digest_of(blob) not in rig.files("m1")
+
+
+async def test_a_registry_may_name_a_web_service_for_tokens_but_no_local_file(rig, tmp_path):
+    (file := tmp_path / "token").write_text('{"token": "t"}')
+    with pytest.raises(SwarmletError, match="names no usable token service"):
+        await cache(rig, {}, realm=f"{file.as_uri()}#")
+    await cache(rig, {"token": file.read_bytes()}, realm="{url}/token")
+    assert tags(rig) == [("1",)]
 
 
 async def test_a_node_can_request_image_caching_only_for_its_own_tasks(rig):

@@ -12,6 +12,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.agent.volumes.pause import ContainerPauser, PauseExpired
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.client import VolumeClient
@@ -274,6 +275,33 @@ async def test_a_transfer_that_no_manager_announced_does_not_raise_the_fencing_t
     assert VolumeLedger(pair.target.root / "volumes.json").attempts == {}
 
 
+@needs_rsync
+async def test_a_transfer_step_that_waited_while_its_snapshot_was_completed_is_refused(
+    pair, monkeypatch
+):
+    receive = rpc.ReceiveVolumes(names=NAMES, attempt=1, source="a", keep=(), installs=False)
+    await pair.receiver.handle(receive)
+    is_flushing, may_finish, errors = trio.Event(), trio.Event(), {}
+
+    async def slow_flush(_folder):
+        is_flushing.set()
+        await may_finish.wait()
+
+    async def send(action):
+        step = TransferStep(action, "data", 1)
+        errors[action] = (await pair.network.nodes["a"].call(Peer("b", "b"), TRANSFER, step)).error
+
+    monkeypatch.setattr(files, "flush", slow_flush)
+    async with trio.open_nursery() as steps:
+        steps.start_soon(send, "flush")
+        await is_flushing.wait()
+        for action in ("seal", "token"):
+            steps.start_soon(send, action)
+            await trio.testing.wait_all_tasks_blocked(0.02)
+        may_finish.set()
+    assert errors == {"flush": "", "seal": "", "token": "the target does not expect volume data"}
+
+
 # --- fencing tokens -------------------------------------------------------------------------------
 
 
@@ -348,6 +376,75 @@ async def test_no_backup_is_made_if_its_command_fails(node):
     with pytest.raises(FailedPrecondition, match="ended with status 1"):
         await node.back_up("c", command="dump")
     assert not node.archive.exists()
+
+
+async def test_no_backup_is_made_if_its_command_times_out(node):
+    node.engine.exit_code = None
+    with pytest.raises(FailedPrecondition, match="did not end within an hour"):
+        await node.back_up("c", command="dump")
+    assert not node.archive.exists()
+
+
+@pytest.mark.parametrize(("container", "command"), [("", "dump"), ("c", "")])
+async def test_a_backup_runs_no_command_unless_it_has_one_and_a_task_runs(node, container, command):
+    node.engine.exit_code = 1
+    await node.back_up(container, command=command)
+    assert node.archive.exists()
+
+
+async def test_only_its_owner_can_read_an_archive(node):
+    node.archive.with_name("backup.tar.tmp").touch(0o644)  # left by a crash
+    await node.back_up()
+    assert node.archive.stat().st_mode & 0o077 == 0
+
+
+async def test_an_archive_that_would_fill_the_disk_is_refused_and_leaves_no_file(node, monkeypatch):
+    monkeypatch.setattr(files, "RESERVE", 1 << 60)
+    with pytest.raises(FailedPrecondition, match="it would leave less than"):
+        await node.back_up()
+    assert not list(node.archive.parent.glob("backup.tar*"))
+
+
+@pytest.mark.parametrize(("pause", "status"), [(False, 2), (True, 1)], ids=["unread", "changed"])
+async def test_an_archive_with_unread_files_or_with_changes_during_a_pause_is_no_backup(
+    node, monkeypatch, pause, status
+):
+    run = files.run
+
+    async def failing_tar(*argv, **options):
+        return await run(*(("sh", "-c", f"exit {status}") if argv[0] == "tar" else argv), **options)
+
+    monkeypatch.setattr(files, "run", failing_tar)
+    with pytest.raises(FailedPrecondition, match=f"status {status}"):
+        await node.back_up(pause=pause)
+    assert not node.archive.exists()
+
+
+async def test_after_repeated_pause_timeouts_only_scheduled_backups_are_refused(node):
+    backup = BackupSpec(repository=str(node.archive), pause=True)
+    fields = {"backup": backup, "secret": b"", "container": "", "max_pause": 60}
+    node.engine.users = [{"Id": "c", "State": "running", "Mounts": []}]
+    with mock.patch.object(ContainerPauser, "paused", side_effect=PauseExpired("too long")):
+        for _ in range(2):
+            with pytest.raises(PauseExpired):
+                await node.handle(rpc.BackUpVolumes, is_scheduled=True, **fields)
+    with pytest.raises(FailedPrecondition, match="not paused for a while"):
+        await node.handle(rpc.BackUpVolumes, is_scheduled=True, **fields)
+    await node.handle(rpc.BackUpVolumes, **fields)
+
+
+async def test_a_restore_is_refused_if_a_plain_container_starts_while_it_unpacks(node, monkeypatch):
+    await node.back_up()
+    run = files.run
+
+    async def run_and_start_container(*argv, **options):
+        node.engine.mount("running", is_task=False)
+        return await run(*argv, **options)
+
+    monkeypatch.setattr(files, "run", run_and_start_container)
+    with pytest.raises(FailedPrecondition, match="container user uses the volume"):
+        await node.fetch()
+    assert not node.snapshot_names()
 
 
 async def test_a_backup_fails_if_the_host_writes_during_its_pause(node, monkeypatch):

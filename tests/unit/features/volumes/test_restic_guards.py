@@ -1,0 +1,144 @@
+"""Backups delete only their own snapshots, and stop at restic's errors. restic is a fake."""
+
+import json
+from unittest import mock
+
+import pytest
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.node import files, restic
+from swarmlet.model import volume_requests as rpc
+from swarmlet.model.volumes import BackupRecord, BackupSpec
+
+from tests.unit.features.volumes.test_node_guards import node
+
+__all__ = ["node"]
+
+SECRET = b"RESTIC_PASSWORD=x"
+
+
+class FakeRestic:
+    """Stands in for the program. ``errors`` has the errors that a subcommand raises first."""
+
+    def __init__(self):
+        self.snapshots, self.errors, self.commands = {}, {}, []
+        self.keeps_snapshots = True
+
+    async def run(self, _program, command, *argv, **_):
+        self.commands.append(command)
+        if self.errors.get(command):
+            raise self.errors[command].pop(0)
+        if command == "snapshots":
+            listed = [
+                {"id": ident, "time": f"2026-01-01T00:00:0{n}Z", "tags": [tag]}
+                for n, (ident, tag) in enumerate(self.snapshots.items())
+            ]
+            return json.dumps(listed).encode()
+        if command == "backup" and self.keeps_snapshots:
+            self.snapshots["new"] = "unchecked:data"
+        elif command == "tag" and "new" in self.snapshots:
+            self.snapshots["new"] = "volume:data"
+        elif command == "forget":
+            self.snapshots = {i: tag for i, tag in self.snapshots.items() if i not in argv}
+        return b'{"id": "repository", "snapshot_id": "new"}'
+
+
+@pytest.fixture
+def program(monkeypatch):
+    program = FakeRestic()
+    monkeypatch.setattr(files, "run", program.run)
+    monkeypatch.setattr(files, "require_program", mock.Mock())
+    return program
+
+
+@pytest.fixture
+def repository(program, tmp_path):
+    return restic.Repository(str(tmp_path / "restic"), SECRET, tmp_path / "cache")
+
+
+async def back_up(node, *, last=None, secret=SECRET, **spec):
+    backup = BackupSpec(repository=str(node.archive.with_name("restic")), pause=False, **spec)
+    fields = {"secret": secret, "container": "c", "max_pause": 60, "last": last}
+    return await node.handle(rpc.BackUpVolumes, backup=backup, inherits=False, **fields)
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "expired", "remaining"),
+    [
+        ({"a": "volume:data", "b": "volume:data"}, {"a"}, {"b"}),
+        ({"a": "unchecked:data", "mark": "confirms:a"}, set(), {"a", "mark"}),
+        ({"a": "unchecked:data", "mark": "confirms:a"}, {"a"}, set()),
+        ({"a": "unchecked:data", "b": "warm-up:data"}, set(), set()),
+        ({"a": "unchecked:other", "b": "warm-up:other", "c": "nightly"}, set(), {"a", "b", "c"}),
+    ],
+    ids=["expired", "confirmed", "confirmed-and-expired", "unfinished", "foreign"],
+)
+async def test_retention_deletes_only_expired_backups_and_its_own_unfinished_snapshots(
+    program, repository, snapshots, expired, remaining
+):
+    program.snapshots = snapshots
+    await repository.forget(["data"], await repository.backups(), expired)
+    assert set(program.snapshots) == remaining
+
+
+async def test_a_repository_that_cannot_be_opened_is_not_created_anew(node, program):
+    program.errors["cat"] = [files.ProgramFailed("wrong password or no key found", 1)]
+    with pytest.raises(FailedPrecondition, match="wrong password"):
+        await back_up(node)
+    assert "init" not in program.commands
+
+
+async def test_a_backup_secret_without_a_password_is_refused(node, program):
+    with pytest.raises(FailedPrecondition, match="RESTIC_PASSWORD"):
+        await back_up(node, secret=b"AWS_ACCESS_KEY_ID=a")
+    assert not program.commands
+
+
+async def test_a_backup_that_the_repository_does_not_list_fails_and_expires_nothing(node, program):
+    program.snapshots, program.keeps_snapshots = {"a": "volume:data", "b": "volume:data"}, False
+    with pytest.raises(FailedPrecondition, match="does not list the new snapshot"):
+        await back_up(node, keep=1)
+    assert set(program.snapshots) == {"a", "b"}
+
+
+async def test_a_backup_without_a_pause_is_retried_only_if_files_vanished(node, program):
+    program.errors["backup"] = [files.ProgramFailed("a file vanished", restic.INCOMPLETE)]
+    assert (await back_up(node)).record.backup_id == "new"
+    program.errors["backup"] = [files.ProgramFailed("the store is full", 1)]
+    with pytest.raises(FailedPrecondition, match="the store is full"):
+        await back_up(node)
+
+
+async def test_no_restic_snapshot_is_saved_if_the_command_before_the_backup_fails(node, program):
+    node.engine.exit_code = 1
+    with pytest.raises(FailedPrecondition, match="ended with status 1"):
+        await back_up(node, command="dump")
+    assert not program.snapshots
+
+
+async def test_switching_to_a_repository_with_older_backups_expires_none_of_them(node, program):
+    program.snapshots = {"a": "volume:data", "b": "volume:data"}
+    last = BackupRecord(repository="/former", repository_id="former", backup_id="z")
+    await back_up(node, last=last, is_new=True, keep=1)
+    assert set(program.snapshots) == {"a", "b", "new"}
+
+
+async def test_a_restore_with_restic_does_not_start_on_a_nearly_full_disk(
+    repository, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(files, "run", mock.AsyncMock(return_value=b"--sparse"))
+    monkeypatch.setattr(files, "RESERVE", 1 << 60)
+    with pytest.raises(FailedPrecondition, match="it would leave less than"):
+        await repository.restore(restic.Backup("a", 0, ("data",), None), ["data"], tmp_path)
+
+
+async def test_a_restore_fails_if_a_sparse_file_comes_back_too_short(
+    repository, tmp_path, monkeypatch
+):
+    async def old_restic(*argv, **_):
+        if argv[0] == "bash":
+            (tmp_path / "data/huge").write_text("only the head")
+        return json.dumps({"total_size": 1 << 60, "path": "/data/huge", "size": 1 << 60}).encode()
+
+    monkeypatch.setattr(files, "run", old_restic)
+    with pytest.raises(FailedPrecondition, match="could not be written in full"):
+        await repository.restore(restic.Backup("a", 0, ("data",), None), ["data"], tmp_path)
