@@ -9,9 +9,10 @@ from msgspec.structs import replace
 from swarmlet.consensus.interface import NotLeader
 from swarmlet.errors import FailedPrecondition, NotAllowed, OlderLeader
 from swarmlet.manager.dispatcher import MAX_OPEN_REPORTS
+from swarmlet.model import encryption
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import NodeState, NodeStatus, StoredImage, TaskState, TaskStatus
-from swarmlet.model.specs import Role
+from swarmlet.model.specs import Availability, Role
 from swarmlet.model.volumes import VolumeGroup
 from swarmlet.rpc import calls
 from swarmlet.rpc.core.frames import RemoteProtocolError
@@ -21,10 +22,12 @@ from swarmlet.state.commands import (
     FORMAT,
     ChangeNodes,
     NodeChange,
+    PutCluster,
     PutImage,
     PutNode,
     ReplaceVolumeGroups,
 )
+from swarmlet.state.formats import V0_2
 
 from tests.unit.manager.rig import NOW, Rig
 
@@ -197,3 +200,52 @@ async def test_a_session_ends_when_its_agent_exceeds_the_limit_of_open_reports(r
         await report_without_commits()
     assert caught.group_contains(RemoteProtocolError, match="too many reports")
     assert len(sent) == MAX_OPEN_REPORTS + 1
+
+
+async def test_an_encrypted_cluster_refuses_a_machine_whose_version_cannot_encrypt(rig):
+    cluster = rig.replica.view.cluster
+    spec = replace(cluster.spec, labels={encryption.LABEL.name: "true"})
+    await rig.proposer.propose(
+        PutCluster(cluster=replace(cluster, spec=spec), expect=cluster.version)
+    )
+    request = calls.JoinClusterRequest(
+        token=cluster.tokens.worker, csr=b"", addr="", availability=Availability.ACTIVE, reads=V0_2
+    )
+    with pytest.raises(FailedPrecondition, match="encrypts all traffic"):
+        await rig.members.handle_join_call(request, STRANGER)
+
+
+async def test_a_forced_new_cluster_demotes_every_manager_but_its_own(rig, autojump_clock):
+    await rig.node("m2", role=Role.MANAGER)
+    await rig.members.demote_other_managers("m1", "m1:2377")
+    nodes = [rig.the_node(node_id) for node_id in ("m1", "m2")]
+    assert [(node.spec.role, node.role) for node in nodes] == [
+        (Role.MANAGER,) * 2,
+        (Role.WORKER,) * 2,
+    ]
+
+
+async def test_a_leader_that_is_replaced_while_it_awaits_a_quorum_removes_no_voter(
+    rig, nursery, autojump_clock
+):
+    async def lose_leadership():
+        await trio.testing.wait_all_tasks_blocked()
+        rig.consensus.lose_leadership("m2")
+
+    for node_id in ("m2", "m3"):
+        await rig.node(node_id, role=Role.MANAGER)
+        await rig.members.roles.add_voter(node_id, f"{node_id}:2377")
+    await store_desired_role(rig, "m3", Role.WORKER)
+    rig.consensus.silent.add("m2")
+    nursery.start_soon(lose_leadership)
+    with pytest.raises(NotLeader):
+        await rig.members.roles.complete_demotion("m3")
+    assert "m3" in rig.members.roles.voters()
+
+
+async def test_a_demotion_is_dropped_if_the_node_was_promoted_again(rig, autojump_clock):
+    await rig.node("m2", role=Role.MANAGER)
+    await rig.members.roles.add_voter("m2", "m2:2377")
+    rig.consensus.silent.add("m1")
+    await rig.members.roles.complete_demotion("m2")
+    assert (rig.the_node("m2").role, rig.members.roles.voters()) == (Role.MANAGER, ["m1", "m2"])

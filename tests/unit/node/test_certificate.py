@@ -442,3 +442,33 @@ async def test_renewal_is_accepted_only_from_a_manager_that_ruled_out_a_rollback
         await renewer.renew()
     assert renewer.identity.role is role
     assert transport.call_any.await_args.args[1].position == last_leader.position
+
+
+@pytest.mark.parametrize("old", Role)
+@pytest.mark.parametrize("new", Role)
+async def test_only_a_demotion_keeps_a_copy_of_the_former_certificate(tmp_path, old, new):
+    def sign(_addrs: object, request: RenewRequest, **_: object) -> RenewResponse:
+        subject = ca.CertificateSubject("n1", new, "c1")
+        cert = ca.issue(ROOT, request.csr, subject, now=_day(61), lifetime=Nanos(90 * DAY))
+        return RenewResponse(cert=cert, role=new, ca=ROOT.cert)
+
+    renewer, transport = _renewer(tmp_path, old, _day(61))
+    renewer.save()
+    transport.call_any.side_effect = sign
+    before, kept = renewer.identity, []
+    renewer.before_demotion = lambda: kept.append(IdentityFiles(tmp_path).load())
+    await renewer.renew()
+    assert kept == ([before] if (old, new) == (Role.MANAGER, Role.WORKER) else [])
+
+
+async def test_a_clone_whose_identity_is_in_use_stops_requesting_a_certificate(
+    tmp_path, autojump_clock
+):
+    refusal = CallRefused(ErrorResponse(code=IdentityInUse.code, message="another machine has it"))
+    renewer, transport = _renewer(tmp_path, Role.WORKER, _day(61))
+    transport.call_any.side_effect = refusal
+    with (
+        trio.fail_after(3600),
+        pytest.raises(NodeRemoved, match="another machine has it"),
+    ):
+        await renewer.renew()

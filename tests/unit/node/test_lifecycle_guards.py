@@ -65,6 +65,7 @@ async def test_a_machine_outside_any_cluster_cannot_leave_but_can_force_an_init(
 async def test_a_machine_does_not_join_with_an_ipv6_address(manager, other):
     token = (await manager.call("GET", "/swarm")).body["JoinTokens"]["Worker"]
     body = {"JoinToken": token, "RemoteAddrs": [manager.address], "AdvertiseAddr": "[::1]:2377"}
+    await manager.stop_daemon()  # the refusal needs no manager
     assert (
         "would join with the IPv6 address" in (await other.call("POST", "/swarm/join", body)).body
     )
@@ -96,6 +97,7 @@ async def test_a_machine_without_wireguard_can_neither_init_nor_join_an_encrypte
     with mock.patch.object(WireGuard, "unsupported_reason", returning("install it")):
         assert "has no WireGuard" in (await join(other, manager)).body
     assert len((await manager.call("GET", "/nodes")).body) == 1
+    assert (await join(other, manager)).ok
 
 
 @scenario("")

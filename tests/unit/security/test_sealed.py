@@ -60,3 +60,9 @@ def test_the_same_file_sealed_twice_differs():
     assert open_blob(KEY, first, context=b"c") == open_blob(KEY, second, context=b"c") == b"data"
     with pytest.raises(Damaged):
         open_blob(KEY, b"", context=b"c")
+
+
+@pytest.mark.parametrize("key", [b"", KEY[:16]], ids=["empty", "short"])
+def test_a_sealing_key_of_the_wrong_length_is_refused(key):
+    with pytest.raises(ValueError, match="a sealing key has 32 bytes"):
+        sealer(key=key)

@@ -4,11 +4,15 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.volumes import operations, protection
 from swarmlet.model.objects import NodeState
-from swarmlet.model.volumes import VolumeCopy, VolumeGroup
+from swarmlet.model.volume_requests import VolumeReply
+from swarmlet.model.volumes import BackupRecord, BackupSpec, VolumeCopy, VolumeGroup
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.state import formats
 
 from tests.fakes.volumes import VolumeWorld
 from tests.fakes.world import START
+from tests.unit.control.volumes.cluster import operation
 
 NAMES = ("data", "wal")
 COPY = VolumeCopy("n2", NAMES, 9, START)
@@ -76,3 +80,18 @@ def test_max_age_counts_until_the_stored_loss_though_the_primary_went_down_again
     world.node_state("n1", NodeState.DOWN)
     group = replace(GROUP, lost_at=START + 1)
     assert protection.needs_decision(world.store, group, COPY, world.now) == ""
+
+
+def test_a_failed_verification_refutes_a_backup_only_if_it_is_the_latest_and_was_restored():
+    def refuted_id(backup_id, phase):
+        backup = BackupSpec(repository="/b", backup_id=backup_id)
+        op = replace(operation(Kind.VERIFY, "n2", request_id="r", phase=phase), backup=backup)
+        group = replace(
+            GROUP, background=op, backups=(BackupRecord(repository="/b", backup_id="new"),)
+        )
+        failure = VolumeReply(error="failed")
+        command = operations.conclude(VolumeWorld().store, group, op, failure, START)
+        return command.groups[0].refuted_id
+
+    assert refuted_id("new", Phase.TRIAL) == "new"
+    assert refuted_id("old", Phase.TRIAL) == refuted_id("new", Phase.PREPARE) == ""

@@ -268,6 +268,19 @@ async def test_a_snapshot_is_not_completed_if_rsync_fails(pair, monkeypatch):
     assert not pair.snapshot(1).exists()
 
 
+@needs_root
+async def test_a_copy_is_refused_before_its_pause_if_the_changes_take_longer_to_send(
+    pair, monkeypatch
+):
+    monkeypatch.setattr(quiesce, "has_reflinks", lambda _: False)
+    common = {"names": NAMES, "attempt": 1}
+    await pair.receiver.handle(rpc.ReceiveVolumes(**common, source="a", keep=(), installs=False))
+    with pytest.raises(FailedPrecondition, match="so the tasks were not paused"):
+        await pair.sender.handle(
+            rpc.SendVolumes(**common, target="b", addr="b", final=False, max_pause=1e-9)
+        )
+
+
 async def test_a_transfer_that_no_manager_announced_does_not_raise_the_fencing_token(pair):
     step = TransferStep("token", "data", 99)
     reply = await pair.network.add("c").call(Peer("b", "b"), TRANSFER, step)
@@ -390,6 +403,43 @@ async def test_a_backup_runs_no_command_unless_it_has_one_and_a_task_runs(node, 
     node.engine.exit_code = 1
     await node.back_up(container, command=command)
     assert node.archive.exists()
+
+
+async def test_a_volume_whose_folder_is_gone_is_not_backed_up(node):
+    shutil.rmtree(node.engine.folder())
+    with pytest.raises(NotFound, match="is missing on its node"):
+        await node.back_up()
+
+
+async def test_an_archive_is_not_unpacked_on_a_nearly_full_disk(node, monkeypatch):
+    await node.back_up()
+    monkeypatch.setattr(files, "RESERVE", 1 << 60)
+    with pytest.raises(FailedPrecondition, match="it would leave less than"):
+        await node.fetch()
+
+
+async def test_a_volume_is_not_cloned_on_a_nearly_full_disk(node, monkeypatch):
+    monkeypatch.setattr(quiesce, "has_reflinks", lambda _: True)
+    storage = mock.AsyncMock(**{"folder.return_value": node.engine.folder()})
+    quiescer = quiesce.VolumeQuiescer(storage, mock.Mock())
+    for free, can_clone in ((2 * files.RESERVE, True), (files.RESERVE, False)):
+        monkeypatch.setattr(files, "free_space", mock.AsyncMock(return_value=free))
+        assert await quiescer.can_clone(NAMES) is can_clone
+
+
+async def test_an_archive_is_synced_before_it_gets_its_name_and_its_folder_afterwards(
+    node, monkeypatch
+):
+    run, syncs = files.run, []
+
+    async def record(*argv, **options):
+        if argv[0] == "sync":
+            syncs.append((argv[1], node.archive.exists()))
+        return await run(*argv, **options)
+
+    monkeypatch.setattr(files, "run", record)
+    await node.back_up()
+    assert syncs == [(f"{node.archive}.tmp", False), (str(node.archive.parent), True)]
 
 
 async def test_only_its_owner_can_read_an_archive(node):

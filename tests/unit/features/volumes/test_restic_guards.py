@@ -108,6 +108,15 @@ async def test_a_backup_without_a_pause_is_retried_only_if_files_vanished(node, 
         await back_up(node)
 
 
+async def test_a_backup_succeeds_with_a_warning_if_expired_ones_cannot_be_deleted(node, program):
+    program.snapshots = {"old": "volume:data"}
+    program.errors["forget"] = [files.ProgramFailed("repository is already locked", 1)]
+    last = BackupRecord(repository="/restic", repository_id="repository", backup_id="old")
+    reply = await back_up(node, last=last, keep=1)
+    assert reply.record.backup_id == "new"
+    assert "older ones stay until the next backup" in reply.warnings[0]
+
+
 async def test_no_restic_snapshot_is_saved_if_the_command_before_the_backup_fails(node, program):
     node.engine.exit_code = 1
     with pytest.raises(FailedPrecondition, match="ended with status 1"):
@@ -142,3 +151,21 @@ async def test_a_restore_fails_if_a_sparse_file_comes_back_too_short(
     monkeypatch.setattr(files, "run", old_restic)
     with pytest.raises(FailedPrecondition, match="could not be written in full"):
         await repository.restore(restic.Backup("a", 0, ("data",), None), ["data"], tmp_path)
+
+
+async def test_a_restore_takes_its_own_volumes_latest_backup_from_a_shared_repository(
+    node, program, monkeypatch
+):
+    program.snapshots = {"own": "volume:data", "newer": "volume:other"}
+    restored = []
+
+    async def restore(_repository, backup, _names, folder):
+        restored.append(backup.id)
+        (folder / "data/_data").mkdir(parents=True)
+        return []
+
+    monkeypatch.setattr(restic.Repository, "restore", restore)
+    backup = BackupSpec(repository=str(node.archive.with_name("restic")))
+    listed = (await node.server.handle(rpc.ListBackups("data", backup, SECRET))).backups
+    await node.handle(rpc.FetchVolumes, backup=backup, secret=SECRET)
+    assert [entry.id for entry in listed] == restored == ["own"]

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from swarmlet.api.backend import LocalState
 from swarmlet.control.volumes import operations
+from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
@@ -18,7 +19,7 @@ from tests.fakes.nodes import NodeNetwork
 from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_secret
 from tests.unit.api.http_client import ask
-from tests.unit.control.volumes.cluster import deployed
+from tests.unit.control.volumes.cluster import change_group, deployed
 from tests.unit.features.volumes.test_server import FolderEngine, server_of
 
 COPIES = {"volumes_copies": "2"}
@@ -121,6 +122,18 @@ async def test_the_secret_with_the_password_of_backups_is_not_removed(cluster):
     assert cluster.world.store.secrets.get("id-key") is not None
 
 
+async def test_a_volume_removal_is_not_retried_on_the_node_that_the_volume_just_moved_to(cluster):
+    async def move_and_refuse(_name):
+        change_group(cluster.world, primary="n3")
+        raise FailedPrecondition("a later attempt has taken over")
+
+    cluster.stop_service()
+    await cluster.create("data", "n3")
+    cluster.engines["n1"].remove_volume = move_and_refuse
+    assert "stays on node" in (await cluster.remove("data?force=1")).message
+    assert cluster.holders("data") == ["n1", "n3"]
+
+
 # --- the engine's own routes ----------------------------------------------------------------------
 
 
@@ -166,6 +179,21 @@ async def test_removing_the_volumes_of_a_stack_spares_one_that_a_service_uses(cl
     outcomes = (await ask(cluster.api, "DELETE", "/swarmlet/stacks/shop/volumes")).json
     assert "in use by service" in outcomes[0]["Error"]
     assert not any(visit.method == "DELETE" for visit in engine.visits)
+
+
+async def test_removing_a_stacks_leftover_volume_spares_the_managed_one_on_another_node(
+    cluster, backend, engine
+):
+    cluster.world.service(with_volumes("web", "other", replicas=0))
+    cluster.world.rest()
+    backend.become(LocalState(state="active", node_id="n3", role=Role.MANAGER))
+    for node_id in ("n1", "n2"):
+        cluster.world.node_state(node_id, NodeState.UNKNOWN)
+    reply_with(engine, "/volumes", {"Volumes": [{"Name": "data"}]})
+    reply_with(engine, "/volumes/data", None)
+    outcomes = (await ask(cluster.api, "DELETE", "/swarmlet/stacks/shop/volumes")).json
+    assert [outcome["Error"] for outcome in outcomes] == ["the node is unknown"] * 2 + [""]
+    assert (cluster.holders("data"), cluster.world.group().primary) == (["n1"], "n1")
 
 
 # --- operations -----------------------------------------------------------------------------------
