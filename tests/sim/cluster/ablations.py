@@ -14,6 +14,7 @@ from swarmlet.control import (
     rebalancer,
     reconciler,
     roles,
+    slot_status,
     task_load,
 )
 from swarmlet.control.job_runs import RunReconciler
@@ -90,7 +91,10 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "age-by-clock": [(lost_nodes, "successor_not_before", lambda *_: 0)],
     "renewal-needs-disk": [(CertificateRenewer, "_install", _install_or_fail)],
     "start-beside-ending-task": [(TaskHandles, "_sharing_volumes", lambda *_: ())],
-    "start-first-on-one-volume": [(reconciler, "must_stop_first", lambda *_: False)],
+    "start-first-on-one-volume": [
+        (module, "must_stop_first", lambda *_: False)
+        for module in (reconciler, slot_status, volume_state)
+    ],
     "volume-known-by-name": [
         (storage, "read_stamp", returning(1 << 60)),
         (executor, "read_stamp", returning(1 << 60)),

@@ -235,6 +235,8 @@ class VolumeKeeper:
         group = view.volumes.get(self.NAME)
         backup = group and group.result(OperationKind.BACKUP)
         self._has_long_backoff = bool(backup) and backup.failures >= LONG_BACKOFF
+        if group and group.empty and any(stale.volumes for stale in group.stale):
+            self.may_lose_writes = True  # its first node was lost before it reported a task
         op = group and group.operation
         if op and op.kind == "failover" and not op.request_id and op.snapshot not in self._judged:
             self._judged.add(op.snapshot)
