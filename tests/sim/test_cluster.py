@@ -13,8 +13,8 @@ from tests.sim.cluster.world import CYCLE, RARE_STATES
 #: Seeds that take about half a minute each: the first, the step and how many. The last two keep
 #: to a theme: volumes, of which few fail over, and automation.
 BATCHES = ((0, 1, 20), (20, 1, 20), (40, 1, 20), (60, 1, 20), (86, CYCLE, 14), (87, CYCLE, 8))
-#: Single seeds, for rare states of volumes that none of those reaches.
-BATCHES += ((466, 1, 1), (1246, 1, 1))
+#: A single seed, for rare states of volumes that none of those reaches.
+BATCHES += ((806, 1, 1),)
 
 #: For each guard: where the search begins, and the promises that may break without it.
 MISSED_AT = {
@@ -38,7 +38,7 @@ MISSED_AT = {
     "groups-never-split": (1806, (8,)),
     "repository-for-all": (386, (5,)),
     "repository-made-anew": (906, (5,)),
-    "any-snapshot-is-a-backup": (1466, (5,)),
+    "any-snapshot-is-a-backup": (2686, (5,)),
     "no-version-to-fall-back-on": (87, (10,)),
     "return-to-interrupted-deployment": (2788, (14,)),
     "sleep-while-busy": (27, (11,)),
