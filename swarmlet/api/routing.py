@@ -32,7 +32,8 @@ class Route(msgspec.Struct, frozen=True):
     @property
     def resource(self) -> str:
         """The kind of object that the route is about, such as ``services``."""
-        return self.pattern[self.pattern[0] == "swarmlet"]
+        first, *others = self.pattern
+        return others[0] if first == "swarmlet" else first
 
     @property
     def from_replica(self) -> bool:
