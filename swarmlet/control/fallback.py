@@ -53,7 +53,7 @@ def with_fallback(
 
 
 def _released_beside(service: Service, working: Fallback) -> Service:
-    """Use the last working version as the stable side of a canary release, if one starts."""
+    """If a canary release starts, run its canaries beside the last version that worked."""
     status, previous = service.update_status, service.previous_spec
     if not (status and status.release and previous and has_same_endpoint(working.spec, previous)):
         return service

@@ -103,7 +103,7 @@ class SlotCondition(enum.IntEnum):
 
 
 class SlotStatus(msgspec.Struct, gc=False):
-    """The tasks of one slot, its conditions, and the changes that it needs."""
+    """The state of one replica of a service: its tasks, and which to start or stop."""
 
     key: SlotKey
     rank: SlotRank = SlotRank.FILLED

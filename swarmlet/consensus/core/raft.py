@@ -1225,7 +1225,7 @@ class RaftCore(SyncObjAdapter):
         return sorted(candidates, key=lambda member: (not self._may_lead(member), self.lag(member)))
 
     def _may_lead(self, member: str) -> bool:
-        """Whether a follower reports that a majority can dial it, and this leader can too."""
+        """Whether a follower could take over: this leader and a majority can connect to it."""
         progress = self._progress.get(RaftPeer(member))
         return self.is_dialable(member) and progress is not None and progress.dialled
 

@@ -116,7 +116,7 @@ def _backup_request(
 
 
 def _volume_labels(view: StoreView, group: VolumeGroup, name: str) -> dict[str, str]:
-    """A volume's labels from its services' mounts, for a restore: backups hold only files."""
+    """The labels for a restored volume. Backups lack them, so they come from a service's mount."""
     for service in services_of(view, group):
         for mount in service.spec.task_template.container.mounts:
             if mount.source == name and mount.volume_options:

@@ -77,7 +77,7 @@ def evaluate_network_checks(
     *,
     fixed: bool = False,
 ) -> list[CheckResult]:
-    """The results for all nodes, then for all pairs. ``fixed``: a repair was already tried."""
+    """Turn the nodes' network reports into doctor's results. ``fixed``: after a repair."""
     ordered = sorted(nodes, key=lambda n: (n.name, n.id))
     findings: list[CheckResult] = []
     for node in filter(lambda n: n.asked, ordered):

@@ -1,4 +1,4 @@
-"""Which tasks the enforcer evicts, which the reaper deletes, and what a change makes dirty."""
+"""Evicting tasks from unfit nodes, deleting ended tasks, and which changes trigger both."""
 
 import pytest
 from swarmlet.control import dirty, enforcer
