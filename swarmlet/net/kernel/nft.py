@@ -30,6 +30,8 @@ _OUTPUT_JSON: Final = 1 << 4
 
 _MISSING: Final = b"No such file or directory"
 
+_SYNTAX_ERROR: Final = b"!"
+
 
 class Nft:
     """A client for nftables. Its methods raise ForwardingFailed, and then have changed nothing."""
@@ -95,7 +97,13 @@ class Nft:
         status = lib.nft_run_cmd_from_buffer(self._context, script.encode())
         # Reading also empties the buffers.
         output: bytes = lib.nft_ctx_get_output_buffer(self._context) or b""
-        return CommandOutput(status, output, lib.nft_ctx_get_error_buffer(self._context) or b"")
+        errors: bytes = lib.nft_ctx_get_error_buffer(self._context) or b""
+        # The library caches half a megabyte for each table of the host until a command fails.
+        # Freeing the context would drop that too, but closing its socket blocks for 15 ms.
+        lib.nft_ctx_output_set_flags(self._context, 0)
+        lib.nft_run_cmd_from_buffer(self._context, _SYNTAX_ERROR)
+        lib.nft_ctx_get_error_buffer(self._context)
+        return CommandOutput(status, output, errors)
 
 
 def _checked(output: CommandOutput) -> bytes:

@@ -1,9 +1,11 @@
-"""The nftables client: recovery after an error, and the release of its socket."""
+"""The nftables client: recovery after an error, and the release of its socket and its cache."""
 
 import ctypes.util
 import errno
 import os
 import struct
+import subprocess
+import sys
 from unittest.mock import AsyncMock
 
 import pytest
@@ -78,3 +80,32 @@ async def test_a_discarded_client_leaks_no_socket():
 
     before = await count_descriptors()
     assert [await count_descriptors() for _ in range(3)] == [before] * 3
+
+
+CACHE_SCRIPT = """
+import ctypes, trio
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.nft import Nft
+class Heap(ctypes.Structure):
+    _fields_ = [("counts", ctypes.c_size_t * 10)]
+mallinfo = ctypes.CDLL(None).mallinfo2
+mallinfo.restype = Heap
+def allocated():
+    return mallinfo().counts[4] + mallinfo().counts[7]  # hblkhd and uordblks
+async def main():
+    client = Nft(CommandRunner())
+    await client.list_json("ruleset")
+    before = allocated()
+    await client.run("".join(f"add table ip t{n};" for n in range(20)))
+    assert b"t19" in await client.list_json("ruleset")
+    print(allocated() - before)
+trio.run(main)
+"""
+
+
+@pytest.mark.netns
+def test_library_keeps_no_cache_of_the_tables():
+    if not ctypes.util.find_library("nftables") or os.geteuid() != 0:
+        pytest.skip("needs libnftables and root")
+    command = ["unshare", "--net", sys.executable, "-c", CACHE_SCRIPT]
+    assert int(subprocess.run(command, capture_output=True, check=True).stdout) < 1 << 20
