@@ -37,7 +37,7 @@ from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.durable import TRY_AGAIN
 from swarmlet.runtime.lazy import LazyModule, RestartNeeded, load
 from swarmlet.runtime.polling import coarse_deadline, poll_until
-from swarmlet.runtime.small_imports import drop_documentation
+from swarmlet.runtime.small_imports import drop_documentation, skip_unused_imports
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import FORMAT, AnyCommand
 
@@ -83,7 +83,7 @@ NO_STATE: Final = "its state directory was replaced by a copy without the cluste
 async def load_manager() -> None:
     """Import the code of a manager. Raises RestartNeeded."""
     if manager_modules.__name__ not in sys.modules:
-        with drop_documentation():
+        with skip_unused_imports(hide=False), drop_documentation():
             await load(manager_modules)
 
 

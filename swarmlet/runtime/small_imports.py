@@ -3,16 +3,40 @@
 import gc
 import importlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from types import FunctionType, ModuleType
 from typing import Final
 
-#: Optional for structlog (rich, greenlet) and for msgspec, which catch the ImportError.
-_OPTIONAL: Final = ("rich", "greenlet", "typing_extensions")
+#: Optional for structlog and for msgspec, which catch the ImportError.
+_OPTIONAL: Final = ("rich", "greenlet", "structlog.twisted", "typing_extensions")
 
-#: For structlog's async methods, and for host names that are not ASCII in trio.
-_DEFERRED: Final = ("asyncio", "idna")
+#: Modules that the daemon's libraries import and do not use in it, each with the functions and
+#: classes that they import by name. Those can be called, but are of no use for ``isinstance``.
+_DEFERRED: Final[Mapping[str, tuple[str, ...]]] = {
+    "asyncio": (),  # structlog's async methods
+    "ast": (),  # inspect
+    "bz2": (),  # shutil's archives
+    "dis": (),  # inspect
+    "gzip": (),  # pysyncobj's snapshots
+    "idna": (),  # trio, for host names that are not ASCII
+    "locale": (),  # subprocess
+    "lzma": (),  # shutil's archives
+    "msgspec._json_schema": ("schema", "schema_components"),
+    "pickle": ("PicklingError",),  # structlog
+    "platform": (),  # attrs, uuid
+    "pysyncobj.pickle": ("dumps", "loads", "to_bytes"),
+    "structlog.stdlib": (),
+    "structlog.testing": ("ReturnLogger", "ReturnLoggerFactory"),
+    "structlog.threadlocal": (),
+    "tempfile": (),  # ctypes.util
+    "tokenize": (),  # inspect, and the source lines of tracebacks
+    "trio._dtls": ("DTLSChannel", "DTLSChannelStatistics", "DTLSEndpoint"),
+}
+
+#: Deferred modules from which a library reads one value as it is imported. They are dropped again.
+_READ_ONCE: Final = ("dis", "platform")
 
 #: Imports between two passes over the new modules.
 _STRIP_EVERY: Final = 20
@@ -24,15 +48,43 @@ class _DeferredModule(ModuleType):
     def __getattr__(self, attribute: str) -> object:
         if attribute.startswith("__"):
             raise AttributeError(attribute)
-        if sys.modules.get(self.__name__) is self:
-            del sys.modules[self.__name__]
-        return getattr(importlib.import_module(self.__name__), attribute)
+        name = self.__name__
+        if is_standing_in := sys.modules.get(name) is self:
+            del sys.modules[name]
+        module = importlib.import_module(name)
+        if is_standing_in and name in _READ_ONCE:
+            sys.modules[name] = self
+        return getattr(module, attribute)
+
+
+class _DeferredNodeVisitor:
+    """Stands for ``ast.NodeVisitor``, which ``inspect`` subclasses before Python 3.13."""
+
+    def __getattr__(self, attribute: str) -> object:
+        return partial(getattr(importlib.import_module("ast").NodeVisitor, attribute), self)
+
+
+def _defer(name: str) -> ModuleType:
+    """A stand-in for a module of :data:`_DEFERRED`."""
+    module = _DeferredModule(name)
+
+    def call(attribute: str, /, *args: object, **options: object) -> object:
+        return module.__getattr__(attribute)(*args, **options)  # type: ignore[operator]
+
+    vars(module).update({attribute: partial(call, attribute) for attribute in _DEFERRED[name]})
+    if name == "ast":
+        vars(module)["NodeVisitor"] = _DeferredNodeVisitor
+    return module
 
 
 @contextmanager
-def skip_unused_imports() -> Iterator[None]:
-    """Hide or defer these modules within the block. Later imports get the real ones."""
-    stand_ins = dict.fromkeys(_OPTIONAL) | {name: _DeferredModule(name) for name in _DEFERRED}
+def skip_unused_imports(*, hide: bool = True) -> Iterator[None]:
+    """Hide or defer these modules within the block. Later imports get the real ones.
+
+    Without ``hide`` modules are only deferred, which does not disturb imports in other threads.
+    """
+    hidden = dict.fromkeys(_OPTIONAL if hide else ())
+    stand_ins = hidden | {name: _defer(name) for name in _DEFERRED}
     for name, stand_in in stand_ins.items():
         sys.modules.setdefault(name, stand_in)  # type: ignore[arg-type]
     try:
@@ -49,7 +101,7 @@ def drop_documentation() -> Iterator[None]:
 
     ``python -OO`` would need its own compiled files, also of the standard library.
     """
-    hook = _DocumentationHook()
+    hook = _DocumentationHook("", _STRIP_EVERY)
     sys.meta_path.insert(0, hook)
     try:
         yield
@@ -58,26 +110,39 @@ def drop_documentation() -> Iterator[None]:
         hook.strip_finished_modules()
 
 
+def drop_later_documentation() -> None:
+    """Do the same for swarmlet's own modules that this process imports from now on."""
+    sys.meta_path.insert(0, _DocumentationHook("swarmlet.", 1))
+
+
 class _DocumentationHook:
     """Strips modules between imports, since only later imports can use the gaps that it leaves."""
 
-    def __init__(self) -> None:
-        self._stripped: set[str] = set()
+    def __init__(self, prefix: str, every: int) -> None:
+        self._prefix, self._every = prefix, every
+        self._pending = [] if prefix else list(sys.modules)
         self._imports = 0
 
-    def find_spec(self, _name: str, _path: object, _target: object = None) -> None:
+    def find_spec(self, name: str, _path: object, _target: object = None) -> None:
+        if not name.startswith(self._prefix):
+            return
         self._imports += 1
-        if self._imports % _STRIP_EVERY == 0:
+        if self._imports % self._every == 0:
             self.strip_finished_modules()
+        self._pending.append(name)
 
     def strip_finished_modules(self) -> None:
-        for name in sys.modules.keys() - self._stripped:
+        names, self._pending = self._pending, []
+        for name in names:
             module = sys.modules.get(name)
-            if type(module) is ModuleType and not getattr(module.__spec__, "_initializing", False):
-                self._stripped.add(name)
-                module.__doc__ = None
-                for member in list(vars(module).values()):
-                    _strip(member, name)
+            if type(module) is not ModuleType:
+                continue
+            if getattr(module.__spec__, "_initializing", False):
+                self._pending.append(name)
+                continue
+            module.__doc__ = None
+            for member in list(vars(module).values()):
+                _strip(member, name)
         gc.collect(0)  # attrs and dataclasses leave a copy of each class with slots
 
 

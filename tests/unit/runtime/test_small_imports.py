@@ -44,6 +44,40 @@ print(idna.encode("b\\xfccher"))"""
     assert output_of(code, tmp_path) == "set()\nb'xn--bcher-kva'\n"
 
 
+def test_later_modules_of_swarmlet_lose_their_documentation(tmp_path):
+    code = """
+drop_later_documentation()
+import swarmlet.model.sizes, swarmlet.model.quantities, shlex, swarmlet.errors
+print(swarmlet.model.sizes.parse_size.__doc__, bool(shlex.quote.__doc__))"""
+    assert output_of(code, tmp_path) == "None True\n"
+
+
+def test_libraries_work_with_deferred_modules(tmp_path):
+    (tmp_path / "sample.py").write_text(SAMPLE)
+    code = """
+with skip_unused_imports():
+    import inspect, msgspec, pysyncobj, shutil, structlog, subprocess, traceback, trio, uuid
+print(set(small_imports._DEFERRED) & set(sys.modules))
+import sample
+print(inspect.getsource(sample.Colour).split()[:2], inspect.signature(len))
+print(msgspec.json.schema(int), pysyncobj.journal.loads(pysyncobj.journal.dumps(7)))
+print(structlog.ReturnLogger().msg("word"), structlog.stdlib.BoundLogger.__name__)
+print(subprocess.run(["echo", "-n", "text"], text=True, capture_output=True).stdout)
+print(shutil.make_archive("sample", "xztar", base_dir="sample.py").endswith(".tar.xz"))
+try: sample.twice(None)
+except TypeError: print("return 2 * number" in traceback.format_exc())"""
+    assert output_of(f"from swarmlet.runtime import small_imports{code}", tmp_path).split("\n") == [
+        "set()",
+        "['class', 'Colour(enum.Enum):'] (obj, /)",
+        "{'type': 'integer'} 7",
+        "word BoundLogger",
+        "text",
+        "True",
+        "True",
+        "",
+    ]
+
+
 @pytest.mark.parametrize(
     ("args", "flags"),
     [
