@@ -1,6 +1,5 @@
 """Settings of the daemon: one frozen struct; flags win over environment, file and default."""
 
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -11,6 +10,9 @@ from swarmlet.errors import InvalidInput
 
 #: The default path of the daemon's settings.
 DEFAULT_FILE: Final = Path("/etc/swarmlet/swarmletd.toml")
+
+#: The file in the state directory with the source code of the running daemon.
+SOURCES: Final = "sources"
 
 ENV_PREFIX: Final = "SWARMLET_"
 
@@ -104,10 +106,13 @@ def parse_flags(args: Sequence[str]) -> dict[str, str] | None:
 
 def _read(file: Path, fields: tuple[str, ...]) -> dict[str, str]:
     try:
-        data = tomllib.loads(file.read_text(encoding="utf-8-sig"))
+        text = file.read_text(encoding="utf-8-sig")
+        import tomllib  # noqa: PLC0415 - most nodes have no such file
+
+        data = tomllib.loads(text)
     except FileNotFoundError:
         return {}
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as exc:
+    except (OSError, ValueError) as exc:  # not UTF-8, or not TOML
         raise InvalidInput(f"{file} cannot be read: {exc}") from exc
     for key, value in data.items():
         if key not in fields:

@@ -29,6 +29,7 @@ from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
 from swarmlet.config import (
     DEFAULT_FILE,
+    SOURCES,
     DaemonConfig,
     LoadedConfig,
     load,
@@ -42,7 +43,7 @@ from swarmlet.model.access import Caller, ClientRole
 from swarmlet.model.acme_settings import LETS_ENCRYPT, parse_directory
 from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
-from swarmlet.runtime import clock, garbage, lazy
+from swarmlet.runtime import clock, garbage, lazy, small_imports
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.lazy import LazyModule, UpgradeGuard
 
@@ -311,7 +312,8 @@ def serve(configured: LoadedConfig, settings: DaemonConfig) -> None:
     """Set up this process, and run the daemon in it."""
     logs.configure(form=settings.log_format, level=settings.log_level)
     log_settings(configured)
-    sys.meta_path.insert(0, UpgradeGuard())
+    sys.meta_path.insert(0, UpgradeGuard(Path(settings.state_dir, SOURCES)))
+    small_imports.drop_later_documentation()
     garbage.configure()
     # Only systemd sets this directory, and only systemd restarts the daemon.
     directory = os.environ.get("RUNTIME_DIRECTORY")

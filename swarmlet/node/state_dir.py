@@ -12,6 +12,7 @@
     audit/        the audit log                       (obs.audit_log)
     logs/         the logs of ended tasks             (agent.logs)
     node.json     addresses, and the managers that were last known
+    sources       the running version's source code   (runtime.lazy)
     unfinished    exists during an init, a join or a leave
 """
 

@@ -9,20 +9,31 @@ Type checkers and the check of layers see an ordinary import::
 """
 
 import importlib
+import os
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import spec_from_file_location
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Final
 
+import msgspec
 import structlog
 import trio
 
-from swarmlet.errors import Unavailable
+from swarmlet.errors import DiskFailed, Unavailable
+from swarmlet.runtime import durable
 
 log = structlog.get_logger()
 
 _PACKAGE: Final = Path(__file__).parents[1]
+
+#: The command line's code, and the web page, whose templates are read from their own files.
+_NOT_COPIED: Final = tuple(
+    f"swarmlet/{folder}/" for folder in ("cli", "features/web", "playground", "stack", "tui")
+)
 
 
 class RestartNeeded(Unavailable):
@@ -65,28 +76,64 @@ async def load(module: ModuleType) -> None:
 
 
 class UpgradeGuard:
-    """An import hook that refuses a module whose source has changed since the hook was created.
+    """An import hook that gives later imports the package as it was when the hook was created.
 
     An upgrade replaces the files under a running daemon, which must not run parts of two versions.
+    So the sources that are not imported yet are saved in the file ``copy``, which is written only
+    if they differ from it. A changed module is compiled from there, or refused if that fails.
     """
 
-    def __init__(self, package: Path = _PACKAGE) -> None:
-        self._sources: dict[str, tuple[str, int | None]] = {}
-        for path in package.rglob("*.py"):
-            parts = path.relative_to(package.parent).with_suffix("").parts
-            name = ".".join(parts).removesuffix(".__init__")
-            if name not in sys.modules:
-                self._sources[name] = str(path), _checksum(path)
+    def __init__(self, copy: Path, package: Path = _PACKAGE) -> None:
+        self._copy, self._root = copy, package.parent
+        sources = dict(_sources_not_imported(package))
+        self._checksums = {file: hash(source) for file, source in sources.items()}
+        data = msgspec.msgpack.encode(
+            {file: source for file, source in sources.items() if not file.startswith(_NOT_COPIED)}
+        )
+        with suppress(OSError, DiskFailed):  # the daemon must start in order to report a full disk
+            if _read(copy) != data:
+                durable.save_private_file(copy, data)
 
-    def find_spec(self, name: str, _path: object, _target: object = None) -> None:
-        """Raise RestartNeeded for a changed module; leave all others to Python's own finders."""
-        if source := self._sources.get(name):
-            path, checksum = source
-            if _checksum(Path(path)) != checksum:
-                raise _restart_needed(path)
+    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        """Find a changed module in the copy, or raise RestartNeeded. Leave all others to Python."""
+        stem = name.replace(".", "/")
+        file = next((f for f in (f"{stem}.py", f"{stem}/__init__.py") if f in self._checksums), "")
+        if not file or hash(_read(path := self._root / file)) == self._checksums[file]:
+            return None
+        source = None
+        with suppress(OSError, msgspec.DecodeError):
+            source = msgspec.msgpack.decode(_read(self._copy) or b"", type=dict[str, bytes]).get(
+                file
+            )
+        if source is None or hash(source) != self._checksums[file]:
+            raise _restart_needed(str(path))
+        return spec_from_file_location(name, path, loader=_CopyLoader(name, str(path), source))
 
 
-def _checksum(path: Path) -> int | None:
-    with suppress(FileNotFoundError):
-        return hash(path.read_bytes())
+class _CopyLoader(SourceFileLoader):
+    """Compiles a given source in place of a module's file."""
+
+    def __init__(self, name: str, path: str, source: bytes) -> None:
+        super().__init__(name, path)
+        self._source = source
+
+    def get_code(self, fullname: str) -> CodeType:
+        return compile(self._source, self.path, "exec", dont_inherit=True)
+
+
+def _sources_not_imported(package: Path) -> Iterator[tuple[str, bytes]]:
+    """The sources of a package's other modules, each with its path from the package's parent."""
+    # Not with pathlib, which would fill Python's table of interned strings with all these names.
+    start = len(str(package)) - len(package.name)
+    for folder, _, names in sorted(os.walk(package)):
+        for path in sorted(f"{folder}/{name}" for name in names if name.endswith(".py")):
+            module = path[start:].removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+            if module not in sys.modules and (source := _read(path)) is not None:
+                yield path[start:], source
+
+
+def _read(path: Path | str) -> bytes | None:
+    """The content of a file; None if it is missing."""
+    with suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:  # noqa: PTH123 - as above
+        return file.read()
     return None

@@ -387,8 +387,11 @@ class Uninstaller:
             )
 
     def _remove(self) -> None:
+        from swarmlet import config
+
         paths = self._paths
         paths.socket.unlink(missing_ok=True)
+        (paths.state / config.SOURCES).unlink(missing_ok=True)
         for page in paths.man_pages():
             page.unlink()
         for path in paths.existing():

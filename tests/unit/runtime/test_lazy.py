@@ -1,7 +1,9 @@
-"""Modules that load at their first use, and the refusal of files that an upgrade has changed."""
+"""Modules that load at their first use, and files that an upgrade has changed meanwhile."""
 
 import ast
 import importlib
+import os
+import shutil
 import sys
 import threading
 from pathlib import Path
@@ -22,7 +24,7 @@ def package(tmp_path, monkeypatch):
     (folder / "prices.py").write_text(SOURCE)
     (folder / "cart.py").write_text("from shop import prices\nVERSION = prices.VERSION\n")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(sys, "meta_path", [UpgradeGuard(folder), *sys.meta_path])
+    monkeypatch.setattr(sys, "meta_path", [UpgradeGuard(tmp_path / "copy", folder), *sys.meta_path])
     yield folder
     for name in ("shop", "shop.cart", "shop.prices"):
         sys.modules.pop(name, None)
@@ -43,11 +45,42 @@ async def test_load_imports_outside_of_the_event_loop():
 
 
 @pytest.mark.parametrize("name", ["cart.py", "prices.py", "__init__.py"])
-@pytest.mark.parametrize("upgrade", [Path.unlink, lambda path: path.write_text("VERSION = 2")])
-def test_changed_or_removed_file_is_refused(package, name, upgrade):
+@pytest.mark.parametrize("upgrade", [Path.unlink, lambda path: path.write_text("VERSION = 2 // 0")])
+def test_changed_or_removed_file_is_imported_as_it_was(package, name, upgrade):
     upgrade(package / name)
-    with pytest.raises(RestartNeeded, match=f"needs a restart.*shop/{name}"):
+    assert LazyModule("shop.cart").VERSION == 1
+
+
+def test_removed_package_is_imported_as_it_was(package):
+    shutil.rmtree(package)
+    assert LazyModule("shop.cart").VERSION == 1
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        Path.unlink,
+        lambda copy: copy.write_bytes(copy.read_bytes()[:-9]),
+        lambda copy: UpgradeGuard(copy, copy.parent / "shop"),  # the next version's daemon
+    ],
+)
+def test_changed_file_is_refused_without_its_copy(package, damage):
+    (package / "prices.py").write_text("VERSION = 2")
+    damage(package.parent / "copy")
+    with pytest.raises(RestartNeeded, match=r"needs a restart.*shop/prices\.py"):
         _ = LazyModule("shop.cart").VERSION
+
+
+def test_copy_is_not_written_again_for_the_same_version(package):
+    copy = package.parent / "copy"
+    with copy.open() as first:  # keeps its inode from being reused
+        UpgradeGuard(copy, package)
+        assert copy.stat().st_ino == os.fstat(first.fileno()).st_ino
+
+
+def test_unchanged_file_is_imported_if_no_copy_can_be_written(package):
+    sys.meta_path[0] = UpgradeGuard(package / "cart.py" / "copy", package)
+    assert LazyModule("shop.cart").VERSION == 1
 
 
 def test_file_that_is_installed_again_unchanged_is_imported(package):

@@ -40,6 +40,8 @@ def test_uninstall_takes_away_what_install_has_made(cli, machine):
         "enable swarmletd.service",
         "start swarmletd.service",
     ]
+    places.state.mkdir(exist_ok=True)
+    (places.state / "sources").touch()  # every daemon writes it
     assert cli("uninstall", "--yes").status == 0
     assert list(places.unit.parent.iterdir()) == []
 
