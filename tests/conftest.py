@@ -7,6 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
+import swarmlet.manager.leader  # noqa: F401 - a mock clock would not wait for the importing thread
 import trio
 from hypothesis import HealthCheck, settings
 

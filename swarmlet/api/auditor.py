@@ -15,7 +15,6 @@ import msgspec
 from swarmlet.api.backend import Backend
 from swarmlet.api.core import audit_actions, bodies
 from swarmlet.api.core.audit_actions import RequestAction, changed_fields
-from swarmlet.api.core.shapes import cluster_spec_to_json
 from swarmlet.api.core.versions import split_version
 from swarmlet.api.handler import parse_query
 from swarmlet.api.http.exchange import Exchange
@@ -51,10 +50,12 @@ from swarmlet.state.commands import (
 )
 
 if TYPE_CHECKING:
+    from swarmlet.api.core import shapes
     from swarmlet.state import lookup
     from swarmlet.state.store import StoreView
 else:
     lookup = LazyModule("swarmlet.state.lookup")
+    shapes = LazyModule("swarmlet.api.core.shapes")
 
 RequestHandler = Callable[[Exchange, Caller], Awaitable[None]]
 
@@ -335,7 +336,9 @@ def _find_object(view: StoreView, kind: str, reference: str) -> tuple[str, str] 
 
 
 def _cluster_fields(old: Cluster, new: Cluster) -> list[str]:
-    fields = list(changed_fields(cluster_spec_to_json(old.spec), cluster_spec_to_json(new.spec)))
+    fields = list(
+        changed_fields(shapes.cluster_spec_to_json(old.spec), shapes.cluster_spec_to_json(new.spec))
+    )
     fields += ["UnlockKey"] if old.unlock_key != new.unlock_key else []
     return fields + (["RootCA"] if old.next_ca != new.next_ca else [])
 

@@ -1,6 +1,6 @@
 """The daemon's API: version negotiation, routing, errors, and forwarding to the engine."""
 
-import platform
+import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -17,7 +17,7 @@ from swarmlet.api.access.containers import without_values
 from swarmlet.api.access.permissions import require_permission, require_route
 from swarmlet.api.auditor import Auditor
 from swarmlet.api.backend import Backend
-from swarmlet.api.core import messages, shapes
+from swarmlet.api.core import messages
 from swarmlet.api.core.versions import (
     NEWEST,
     OF_RELEASE,
@@ -37,7 +37,6 @@ from swarmlet.api.handler import (
 from swarmlet.api.http.exchange import ClientGone, Exchange, ResponseTruncated
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
 from swarmlet.api.http.proxy import EngineProxy
-from swarmlet.api.routes import containers
 from swarmlet.api.routes.remote_containers import (
     COMMAND_SECONDS,
     ContainerRouter,
@@ -58,10 +57,13 @@ from swarmlet.runtime.lazy import LazyModule
 
 if TYPE_CHECKING:
     from swarmlet.api.access import backend as scoped
-    from swarmlet.api.routes import container_gate
+    from swarmlet.api.core import shapes
+    from swarmlet.api.routes import container_gate, containers
 else:
     scoped = LazyModule("swarmlet.api.access.backend")
     container_gate = LazyModule("swarmlet.api.routes.container_gate")
+    containers = LazyModule("swarmlet.api.routes.containers")
+    shapes = LazyModule("swarmlet.api.core.shapes")
 
 #: Header values that HTTP cannot carry.
 _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]+")
@@ -83,7 +85,7 @@ class Api:
         self._engine = engine
         self._router = Router((*routes, *ROUTES))
         self.auditor = Auditor(audit_log, backend, self._router) if audit_log else None
-        system = platform.system().lower().encode()
+        system = os.uname().sysname.lower().encode()
         api_version = format_version(NEWEST).encode()
         self._proxy = EngineProxy(patches={b"api-version": api_version})
         # The default headers of every response that is not the engine's.

@@ -9,8 +9,8 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model import paths
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import PeerRecord
-from swarmlet.model.networks import DEFAULT_DATA_PORT, node_address
-from swarmlet.model.objects import Node, NodeState, Service
+from swarmlet.model.networks import DEFAULT_DATA_PORT
+from swarmlet.model.objects import NodeState, Service
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
@@ -22,11 +22,6 @@ _MAX_PEERS: Final = 50
 
 #: For each node, the nodes that it does not reach, and why.
 Gaps = dict[str, dict[str, str]]
-
-
-def daemon_host(node: Node) -> str:
-    """The address of a node's daemon for other nodes; behind NAT, its overlay address."""
-    return node_address(node.number) if node.behind_nat else node.status.addr
 
 
 def find_gaps(view: StoreView, *, encrypted: bool = True) -> Gaps:

@@ -43,7 +43,8 @@ from swarmlet.model.publish_addresses import ANY_IPV4, EVERYWHERE, RELAY_TARGET,
 from swarmlet.model.scaling import is_asleep, is_load_balanced, scaling_policy
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text
-from swarmlet.model.templates import BadTemplate, TemplateScope, is_template
+from swarmlet.model.template_fields import is_template
+from swarmlet.model.templates import BadTemplate, TemplateScope
 from swarmlet.state import formats
 
 if TYPE_CHECKING:

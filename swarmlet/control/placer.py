@@ -6,18 +6,25 @@ They share one loop and take turns in it, so no two of them give away the same r
 from collections.abc import Callable, Iterator
 from collections.abc import Set as AbstractSet
 from itertools import count, islice
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from swarmlet.control import evictions
 from swarmlet.control.decision import Decision
-from swarmlet.control.migrator import Migrator
-from swarmlet.control.rebalancer import RebalancePlan, is_unsettled
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.model import placement
 from swarmlet.model.specs import Labels
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats
 from swarmlet.state.store import ChangeSet, StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.control import migrator as control_migrator
+    from swarmlet.control import rebalancer
+    from swarmlet.control.rebalancer import RebalancePlan
+else:
+    control_migrator = LazyModule("swarmlet.control.migrator")
+    rebalancer = LazyModule("swarmlet.control.rebalancer")
 
 #: The dirty keys besides the IDs of services that have moves.
 _PENDING: Final = "*pending"
@@ -85,7 +92,7 @@ class Placer:
         service = view.service(service_id)
         if service is None:
             return Decision()
-        migrator = Migrator(view, service, self._queue.nodes, now, self._new_id)
+        migrator = control_migrator.Migrator(view, service, self._queue.nodes, now, self._new_id)
         migrator.decide()
         if migrator.blocked:
             self._stalled.add(service_id)
@@ -159,14 +166,16 @@ class _AutoRebalancer:
         self._postponed = plan.postponed
         return Decision(plan.commands(), recheck_at if plan.is_partial or self._postponed else None)
 
-    def _begin(self, view: StoreView) -> tuple[RebalancePlan, Iterator[None]] | None:
+    def _begin(self, view: StoreView) -> "tuple[RebalancePlan, Iterator[None]] | None":
         services = list(
             view.services() if self._plans_all else filter(None, map(view.service, self._postponed))
         )
         must_wait = (
-            services and not self._plans_all and all(is_unsettled(view, s) for s in services)
+            services
+            and not self._plans_all
+            and all(rebalancer.is_unsettled(view, s) for s in services)
         )
         if must_wait or view.format < formats.V0_2:
             return None
-        plan = RebalancePlan(view, services)
+        plan = rebalancer.RebalancePlan(view, services)
         return plan, plan.compute()

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Container, Iterable, Sequence
 from functools import cached_property
 from itertools import islice
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.measured_use import expected_usage
 from swarmlet.control.nodeset import NodeInfo, NodeSet
 from swarmlet.control.policies import NO_AFFINITIES, PolicyIndex
-from swarmlet.control.preemption import Preemption, Preemptor, after_stops
 from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.sidecars import room
 from swarmlet.control.updater import scheduling_priority
@@ -43,6 +42,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.placement import DEFAULT_POLICY, PlacementPolicy
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats, ingress, volumes
 from swarmlet.state.allocator import network_full_message
 from swarmlet.state.commands import TaskAnnotation, TaskChange
@@ -50,6 +50,12 @@ from swarmlet.state.ipam import REST
 from swarmlet.state.lookup import node_name
 from swarmlet.state.sidecars import as_unplaced
 from swarmlet.state.store import StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.control import preemption as control_preemption
+    from swarmlet.control.preemption import Preemption, Preemptor
+else:
+    control_preemption = LazyModule("swarmlet.control.preemption")
 
 #: A node on which a version of a service failed this often within the period comes last
 #: (swarmkit's maxFailures and monitorFailures).
@@ -356,7 +362,7 @@ class _SchedulingPass:
         """Preempt other tasks so that these fit, in order. Returns how many were given room."""
         if not self._may_preempt(needs):
             return 0
-        preemptor = self._preemptor or Preemptor(
+        preemptor = self._preemptor or control_preemption.Preemptor(
             self._view, self._nodes.policies, needs, self._evicted
         )
         self._preemptor = preemptor
@@ -371,7 +377,7 @@ class _SchedulingPass:
             preemptor.take_spares(allowed=False)
         return len(tasks)
 
-    def _nominate(self, task: Task, preemption: Preemption) -> None:
+    def _nominate(self, task: Task, preemption: "Preemption") -> None:
         load, victims = preemption
         host, policy = load.node.hostname, self._nodes.policies.policy
 
@@ -404,7 +410,11 @@ class _SchedulingPass:
             load.add_task(task, -1)
             fits = needs.failed_filter(load) is None
             will_fit = (
-                fits or needs.failed_filter(after_stops(self._view, load, self._evicted)) is None
+                fits
+                or needs.failed_filter(
+                    control_preemption.after_stops(self._view, load, self._evicted)
+                )
+                is None
             )
             load.add_task(task)
         if not will_fit:

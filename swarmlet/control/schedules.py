@@ -5,13 +5,12 @@ that it was decided on, so each due time is handled once, whoever leads (docs/de
 """
 
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
 from swarmlet.control import updater
 from swarmlet.control.decision import Decision, change_commands, earlier, shut_down
-from swarmlet.control.job_runs import RunReconciler, max_runs, waiting_reason
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import schedules
 from swarmlet.model.cron import NEVER
@@ -21,9 +20,15 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import SchedulePolicy, schedule_policy
 from swarmlet.model.specs import Replicated, ServiceMode, ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
 from swarmlet.state.store import StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.control import job_runs
+else:
+    job_runs = LazyModule("swarmlet.control.job_runs")
 
 #: A run that is late by less than this is not missed. That covers an election or a daemon's
 #: restart.
@@ -145,7 +150,9 @@ class SchedulePlan:
             self.stop("the service is no longer a job")
         else:
             self._complete_update()
-        reconciler = RunReconciler(self._view, self._service, self._policy, self._now, limit)
+        reconciler = job_runs.RunReconciler(
+            self._view, self._service, self._policy, self._now, limit
+        )
         for run in self._runs.values():
             if run.is_open:
                 self._runs[run.number] = reconciler.reconcile(run, new_id)
@@ -230,7 +237,7 @@ class SchedulePlan:
 
     def _is_blocked(self) -> bool:
         running = len(self._running()) + bool(self._unowned_tasks())
-        return self._policy.overlap != "replace" and running >= max_runs(self._policy)
+        return self._policy.overlap != "replace" and running >= job_runs.max_runs(self._policy)
 
     def _start(self, due: Instant) -> JobRun:
         if self._policy.restarts:
@@ -294,7 +301,7 @@ def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
     for run in status.runs:
         if run.is_open or run in latest:
             yield f"{format_time(run.started_at)} {run.summary}"
-    if reason := waiting_reason(view, service):
+    if reason := job_runs.waiting_reason(view, service):
         yield f"a task waits: {reason}"
 
 

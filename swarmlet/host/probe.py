@@ -5,14 +5,13 @@ Kernel features are tested in a temporary network namespace.
 
 import ctypes
 import os
-import platform
 import shutil
 import socket
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
@@ -29,7 +28,6 @@ from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.net.kernel.commands import CommandRunner
-from swarmlet.net.kernel.firewall import find_firewall_blocks, required_packets
 from swarmlet.net.kernel.iptables import operator_refuses
 from swarmlet.net.kernel.nft import LIBRARY, Nft
 from swarmlet.net.plan.facts import HostNetworkFacts
@@ -38,6 +36,12 @@ from swarmlet.net.plan.relay import unlimited_ports
 from swarmlet.net.plan.ruleset import replace_script
 from swarmlet.net.relay.supervisor import has_clients_address
 from swarmlet.runtime import packages, systemd
+from swarmlet.runtime.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from swarmlet.net.kernel import firewall
+else:
+    firewall = LazyModule("swarmlet.net.kernel.firewall")
 
 #: Where root finds programs; a user's PATH may lack the latter two.
 _PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
@@ -171,7 +175,7 @@ def _add_other_facts(facts: HostFacts, control_port: int) -> HostFacts:
     total, free = _memory()
     return replace(
         facts,
-        kernel=platform.release(),
+        kernel=os.uname().release,
         cgroups=cgroups,
         limits_memory=limits_memory,
         control_port=PortFacts(number=control_port, taken_by=_owner("tcp", control_port)),
@@ -211,7 +215,7 @@ def _try_kernel() -> dict[str, str] | None:
             capture_output=True,
             check=False,
             env={"PATH": _PATH, "LC_ALL": "C"},
-            text=True,
+            encoding="utf-8",
             timeout=_KERNEL_TEST_TIMEOUT,
         )
     except (OSError, subprocess.TimeoutExpired):
@@ -232,9 +236,9 @@ async def _firewalls(
     control_port: int, data_port: int
 ) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
     """The firewall rules that do or may block other nodes; empty if they cannot be read."""
-    samples = required_packets(data_port=data_port, control_port=control_port, underlay="")
+    samples = firewall.required_packets(data_port=data_port, control_port=control_port, underlay="")
     try:
-        return await find_firewall_blocks(Nft(CommandRunner()), samples)
+        return await firewall.find_firewall_blocks(Nft(CommandRunner()), samples)
     except ForwardingFailed:
         return (), ()
 

@@ -15,16 +15,17 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.control import lost_nodes, roles
-from swarmlet.control.connectivity import daemon_host
 from swarmlet.control.traffic import NO_PACKET_LOG, OLD_RELEASE, TrafficTable
 from swarmlet.errors import IdentityInUse, OlderLeader, Unavailable
 from swarmlet.manager.core import agent_input, assignments
+from swarmlet.manager.core.peers import daemon_host
 from swarmlet.manager.fanout import Fanout
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.proposer import Committer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.manager.usage import UsagePoller
+from swarmlet.model.networks import DEFAULT_CONTROL_PORT
 from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
@@ -86,9 +87,6 @@ MESSAGES_PER_ROUND: Final = 32
 
 #: Probes that a node behind address translation must miss before it counts as behind NAT.
 NAT_PROBES: Final = 2
-
-# The daemon's default port.
-DEFAULT_PORT: Final = 2377
 
 
 class LivenessListener(Protocol):
@@ -554,7 +552,7 @@ class Dispatcher:
         """The address at which a node's daemon accepts probes."""
         node = self._replica.view.node(node_id)
         host = daemon_host(node) if node else ""
-        return f"{host}:{self.ports.get(node_id, DEFAULT_PORT)}"
+        return f"{host}:{self.ports.get(node_id, DEFAULT_CONTROL_PORT)}"
 
 
 def _has_only_grown(old: SessionSettings, new: SessionSettings) -> bool:

@@ -1,21 +1,18 @@
 """The manager part of a node: replica, Raft member and, while it leads, the leader's loops."""
 
+import sys
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 import trio
 
 from swarmlet.consensus.interface import Consensus, NotLeader, OutcomeUnknown
 from swarmlet.control import roles
-from swarmlet.control.connectivity import daemon_host
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
 from swarmlet.manager.attachments import AttachmentHandler
-from swarmlet.manager.consistency import ConsistencyChecker
-from swarmlet.manager.core.assignments import manager_peers
-from swarmlet.manager.dispatcher import DEFAULT_PORT
-from swarmlet.manager.leader import Leader
+from swarmlet.manager.core.peers import daemon_host, manager_peers
 from swarmlet.manager.leader_task import LeaderTaskFactory
 from swarmlet.manager.lineage import PositionReader
 from swarmlet.manager.membership import MembershipServer, NodeProbe
@@ -24,6 +21,7 @@ from swarmlet.manager.reachability import ReachabilityMonitor, ReadinessProbe
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.split_cluster import SplitClusterDetector, SplitClusterSource
 from swarmlet.model import defaults
+from swarmlet.model.networks import DEFAULT_CONTROL_PORT
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
@@ -49,8 +47,17 @@ from swarmlet.rpc.core.frames import MAX_FRAME
 from swarmlet.rpc.core.messages import AgentMessage, Peer, Redirect
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 from swarmlet.runtime.clock import Instant, Rng, WallClock
+from swarmlet.runtime.lazy import LazyModule, load
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import events
+
+if TYPE_CHECKING:
+    from swarmlet.manager import consistency
+    from swarmlet.manager import leader as manager_leader
+    from swarmlet.manager.leader import Leader
+else:
+    consistency = LazyModule("swarmlet.manager.consistency")
+    manager_leader = LazyModule("swarmlet.manager.leader")
 
 log = structlog.get_logger()
 
@@ -159,7 +166,7 @@ class Manager:
             await self._follow_leadership(nursery)
 
     @property
-    def leader(self) -> Leader | None:
+    def leader(self) -> "Leader | None":
         """The leader's components; None unless this manager leads."""
         return self._leader
 
@@ -198,8 +205,9 @@ class Manager:
 
     def _as_peers(self, nodes: Iterable[Node]) -> list[Peer]:
         ports = self._leader.dispatcher.ports if self._leader else {}
+        default = DEFAULT_CONTROL_PORT
         return [
-            Peer(n.id, n.manager_addr or f"{daemon_host(n)}:{ports.get(n.id, DEFAULT_PORT)}")
+            Peer(n.id, n.manager_addr or f"{daemon_host(n)}:{ports.get(n.id, default)}")
             for n in nodes
             if n.status.addr
         ]
@@ -282,7 +290,9 @@ class Manager:
 
     async def _lead(self, scope: trio.CancelScope, previous: str, term: int) -> None:
         lineage, last_before = self.members.lineage, self.replica.view.index
-        leader = Leader(
+        if manager_leader.__name__ not in sys.modules:
+            await load(manager_leader)
+        leader = manager_leader.Leader(
             self.replica,
             self.proposer,
             self.members,
@@ -301,7 +311,7 @@ class Manager:
                 return
             self._leader = leader
             self.members.roles.formats = leader.dispatcher.supported_formats
-            checker = ConsistencyChecker(
+            checker = consistency.ConsistencyChecker(
                 self.node_id,
                 self.replica,
                 self.proposer,
@@ -450,7 +460,7 @@ class Manager:
             raise NotAllowed("this manager has not joined yet")
         if not self._is_peer(caller.node_id):
             if self.member.leadership.is_leader:
-                peer = Peer(caller.node_id, f"{caller.host}:{DEFAULT_PORT}")
+                peer = Peer(caller.node_id, f"{caller.host}:{DEFAULT_CONTROL_PORT}")
                 self._unknown_managers[peer.id] = peer
                 self._unknown_manager_called.set()
             await self._notify_removed(stream, caller)

@@ -8,7 +8,7 @@ import ipaddress
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 import trio
@@ -16,10 +16,6 @@ from msgspec.structs import replace
 
 from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
 from swarmlet.control import roles
-from swarmlet.control.connectivity import daemon_host
-from swarmlet.control.forwarding import cluster_encryption
-from swarmlet.control.image_holders import require_other_copies
-from swarmlet.control.volumes.protection import require_dispensable
 from swarmlet.errors import (
     Damaged,
     FailedPrecondition,
@@ -29,7 +25,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.manager.core.assignments import manager_peers
+from swarmlet.manager.core.peers import daemon_host, manager_peers
 from swarmlet.manager.join_audit import recorded_join
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.proposer import Proposer, retry_on_conflict
@@ -69,6 +65,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security import ca, dates, tokens
 from swarmlet.state import formats
@@ -81,6 +78,14 @@ from swarmlet.state.commands import (
     PutNode,
     decode,
 )
+
+if TYPE_CHECKING:
+    from swarmlet.control import forwarding, image_holders
+    from swarmlet.control.volumes import protection
+else:
+    forwarding = LazyModule("swarmlet.control.forwarding")
+    image_holders = LazyModule("swarmlet.control.image_holders")
+    protection = LazyModule("swarmlet.control.volumes.protection")
 
 log = structlog.get_logger()
 
@@ -180,7 +185,7 @@ class MembershipServer:
             reached_at_source=source in reached,
             managers=manager_peers(view),
             validity=(Instant(valid.issued - dates.TOLERANCE), valid.end),
-            encrypts=cluster_encryption(view) >= encryption.Encryption.SEND,
+            encrypts=forwarding.cluster_encryption(view) >= encryption.Encryption.SEND,
             format=view.format,
         )
 
@@ -188,7 +193,7 @@ class MembershipServer:
         role = await self._role_of(request.token)
         if role is Role.MANAGER:
             self.roles.require_log_format(request.reads)
-        if request.reads < formats.V0_3 and cluster_encryption(self._replica.view):
+        if request.reads < formats.V0_3 and forwarding.cluster_encryption(self._replica.view):
             raise FailedPrecondition(
                 "the cluster encrypts all traffic between nodes, which the release of swarmlet on "
                 "this machine cannot do",
@@ -343,14 +348,14 @@ class MembershipServer:
         is_new = self._now() - node.created_at < JOIN_EXPIRY * SECOND
         if not is_new or roles.effective_role(node) is Role.MANAGER:
             raise NotAllowed("only a worker that has just joined can withdraw")
-        require_dispensable(self._replica.view, node_id)
+        protection.require_dispensable(self._replica.view, node_id)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
         log.info("failed-join-removed", node=node_id, host=node.status.addr)
 
     async def check_leave(self, node_id: str) -> EmptyResponse:
         """Refuse to let a node leave with the only data of a volume. Raises FailedPrecondition."""
         await self._proposer.barrier()
-        require_dispensable(self._replica.view, node_id)
+        protection.require_dispensable(self._replica.view, node_id)
         return EmptyResponse()
 
     def require_manager(self, caller: RemoteNode) -> None:
@@ -477,8 +482,8 @@ class MembershipServer:
         node = self._node(node_id)
         roles.check_removal(node, force=force)
         if not force:
-            require_dispensable(self._replica.view, node_id)
-            require_other_copies(self._replica.view, node_id)
+            protection.require_dispensable(self._replica.view, node_id)
+            image_holders.require_other_copies(self._replica.view, node_id)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
 
     def _cluster(self) -> Cluster:

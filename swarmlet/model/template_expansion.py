@@ -1,6 +1,6 @@
 """Validates and expands the templates in a task's spec."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from swarmlet.model.objects import slot_number
 from swarmlet.model.problems import FieldProblem, FieldProblems
 from swarmlet.model.specs import ContainerSpec, Mount, Platform
+from swarmlet.model.template_fields import is_template, template_texts
 from swarmlet.model.templates import (
     LABELS,
     BadTemplate,
     Template,
     TemplateScope,
     TemplateValue,
-    is_template,
 )
 
 
@@ -51,37 +51,13 @@ class TemplateContext(msgspec.Struct, frozen=True, kw_only=True):
 
 def template_problems(path: str, container: ContainerSpec) -> FieldProblems:
     """Yield a problem for each template of a container spec that cannot be parsed."""
-    for field, text in _texts(container):
+    for field, text in template_texts(container):
         if is_template(text):
             try:
                 Template(text)
             except BadTemplate as exc:
                 kind = field.partition("[")[0].lower()
                 yield FieldProblem(f"{path}.{field}", f"expanding {kind} failed: {exc}")
-
-
-def has_templates(container: ContainerSpec) -> bool:
-    """Whether any field of a container spec contains a template."""
-    return any(is_template(text) for _, text in _texts(container))
-
-
-def _texts(container: ContainerSpec) -> Iterator[tuple[str, str]]:
-    """Yield the path and text of each field that may contain a template."""
-    yield "Hostname", container.hostname
-    for i, entry in enumerate(container.env):
-        if is_template(entry):  # there may be tens of thousands
-            yield f"Env[{i}]", entry.partition("=")[2]
-    for i, mount in enumerate(container.mounts):
-        path = f"Mounts[{i}]"
-        yield f"{path}.Source", mount.source
-        yield f"{path}.Target", mount.target
-        if (volume := mount.volume_options) is not None:
-            for name, text in volume.labels.items():
-                yield f"{path}.VolumeOptions.Labels.{name}", text
-            for name, text in (
-                volume.driver_config.options if volume.driver_config else {}
-            ).items():
-                yield f"{path}.VolumeOptions.DriverConfig.Options.{name}", text
 
 
 def expand_spec(container: ContainerSpec, context: TemplateContext) -> ContainerSpec:

@@ -75,11 +75,6 @@ Term: TypeAlias = Callable[[Any], Any]
 _Piece: TypeAlias = Callable[[Any], Iterable[str]]
 
 
-def is_template(text: str) -> bool:
-    """Whether a text contains a template action."""
-    return "{{" in text
-
-
 class Template:
     """A parsed template of a spec, secret or config. Raises BadTemplate for invalid syntax.
 

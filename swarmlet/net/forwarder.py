@@ -25,10 +25,9 @@ from swarmlet.model.forwarding import ForwardingTables, NetworkRecord, RefusalCo
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
 from swarmlet.net.forwarder_log import ForwardingLogger
-from swarmlet.net.kernel import conntrack, firewall, iptables, rtnetlink, stale_flows, traffic
+from swarmlet.net.kernel import conntrack, iptables, rtnetlink, stale_flows
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
-from swarmlet.net.kernel.firewall import required_packets
 from swarmlet.net.kernel.host import Kernel, KernelState
 from swarmlet.net.kernel.monitor import (
     InterfaceIndexes,
@@ -66,10 +65,12 @@ from swarmlet.runtime.polling import poll_until
 from swarmlet.runtime.wakeup import Wakeup
 
 if TYPE_CHECKING:
-    from swarmlet.net.kernel import policy_flows, refusals
+    from swarmlet.net.kernel import firewall, policy_flows, refusals, traffic
 else:
     policy_flows = LazyModule("swarmlet.net.kernel.policy_flows")
     refusals = LazyModule("swarmlet.net.kernel.refusals")
+    firewall = LazyModule("swarmlet.net.kernel.firewall")
+    traffic = LazyModule("swarmlet.net.kernel.traffic")
 
 log = structlog.get_logger()
 
@@ -344,7 +345,7 @@ class Forwarder:
 
     async def firewall_blocks(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
         """Other programs' chains that block packets this node needs, and chains that might."""
-        samples = required_packets(
+        samples = firewall.required_packets(
             data_port=self._tables.data_port,
             control_port=self._tables.control_port,
             underlay=self._facts.underlay,

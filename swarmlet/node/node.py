@@ -29,22 +29,25 @@ from swarmlet.model.objects import Service
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.node import addresses
 from swarmlet.node.daemon_ports import DaemonPortKeeper
-from swarmlet.node.facts import gather_node_facts
 from swarmlet.node.lifecycle import MembershipOperations
 from swarmlet.node.manager_role import manager_health, raft_status
 from swarmlet.node.membership_state import MembershipState
-from swarmlet.node.metrics import node_metrics
 from swarmlet.node.state_dir import StateDir
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.clock import Instant, Rng, WallClock
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.commands import AnyCommand
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
     from swarmlet.manager.replica import EventLog
+    from swarmlet.node import facts, metrics
     from swarmlet.state.store import ChangeSet, StoreView
+else:
+    facts = LazyModule("swarmlet.node.facts")
+    metrics = LazyModule("swarmlet.node.metrics")
 
 
 class LocalNode:
@@ -198,11 +201,11 @@ class LocalNode:
 
     async def metric_samples(self) -> Sequence[MetricSample]:
         """The current values of this node's metrics."""
-        return await node_metrics(self._membership_state.membership)
+        return await metrics.node_metrics(self._membership_state.membership)
 
     async def host_facts(self) -> HostFacts:
         """The facts about this machine and its membership that ``doctor`` checks."""
-        return await gather_node_facts(
+        return await facts.gather_node_facts(
             self._config, self._membership_state, self.local_state(), self._engine
         )
 

@@ -3,7 +3,7 @@
 These rules need no manager. They wrap those of one task (:mod:`.lifecycle`).
 """
 
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -12,9 +12,14 @@ from swarmlet.agent.core.lifecycle import LifecycleStep, ObservedTask, TaskActio
 from swarmlet.engine.core.convert import Container
 from swarmlet.model import host_access
 from swarmlet.model.objects import TaskState
-from swarmlet.model.sidecars import HEALTHY, START, STARTED
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, Seconds
+from swarmlet.runtime.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from swarmlet.model import sidecars
+else:
+    sidecars = LazyModule("swarmlet.model.sidecars")
 
 #: The longest grace period of a sidecar whose main task has ended or is unhealthy.
 LOST_GRACE: Final = Seconds(2.0)
@@ -58,10 +63,10 @@ def may_start(task: Assignment, main: MainTask | None) -> bool:
     live = main.live_container if main else None
     if main is None or live is None or main.task.desired > TaskState.RUNNING:
         return False
-    condition = START.read(task.service_labels)
-    if live.health != "starting" or condition == STARTED:
+    condition = sidecars.START.read(task.service_labels)
+    if live.health != "starting" or condition == sidecars.STARTED:
         return True
-    if condition == HEALTHY or _can_change_routes(main.task) or live.check is None:
+    if condition == sidecars.HEALTHY or _can_change_routes(main.task) or live.check is None:
         return False
     return live.failing_streak >= max(1, live.check.retries // 2)
 

@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
@@ -13,14 +13,19 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.log_eviction import LogFootprint, choose_evictions
-from swarmlet.agent.logs import files
-from swarmlet.agent.logs.files import ArchivedLog
 from swarmlet.model.log_settings import LogSettings
 from swarmlet.model.task_logs import GapReason, LogGap, log_time
 from swarmlet.runtime import checkpoints, durable
 from swarmlet.runtime.clock import SECOND, WallClock
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import compute
 from swarmlet.runtime.wakeup import Wakeup
+
+if TYPE_CHECKING:
+    from swarmlet.agent.logs import files
+    from swarmlet.agent.logs.files import ArchivedLog
+else:
+    files = LazyModule("swarmlet.agent.logs.files")
 
 log = structlog.get_logger(__name__)
 
@@ -107,7 +112,7 @@ class LogArchive:
             else:
                 await self._changed.wait()
 
-    def _scan(self) -> tuple[list[tuple[ArchivedLog, int]], list[LogGap]]:
+    def _scan(self) -> "tuple[list[tuple[ArchivedLog, int]], list[LogGap]]":
         """Read all records. Deletes files that are unfinished or damaged."""
         logs, gaps, paths = [], [], []
         with suppress(OSError):
@@ -127,11 +132,11 @@ class LogArchive:
                     _unlink([path])
         return logs, gaps
 
-    def _index(self, record: ArchivedLog, size: int) -> None:
+    def _index(self, record: "ArchivedLog", size: int) -> None:
         self.logs[record.origin.task_id] = record
         self._sizes[record.origin.task_id] = -(-size // _DISK_BLOCK) * _DISK_BLOCK
 
-    async def add(self, record: ArchivedLog, size: int) -> None:
+    async def add(self, record: "ArchivedLog", size: int) -> None:
         """Enter a committed file, and delete logs until the limits hold, possibly this one."""
         if not self.logs:
             self._changed.set()
@@ -247,7 +252,7 @@ class LogArchive:
             await self._save_gaps()  # a full disk may have room now
 
 
-def _spans(record: ArchivedLog) -> list[tuple[bytes, bytes]]:
+def _spans(record: "ArchivedLog") -> list[tuple[bytes, bytes]]:
     """The times in which a task wrote lines, those that its archived log lacks included."""
     spans = [(gap.first, gap.last) for gap in record.gaps]
     return [*spans, (record.first, record.last)] if record.lines else spans

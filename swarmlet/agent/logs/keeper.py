@@ -8,7 +8,7 @@ import errno
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, closing, suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 import trio
@@ -16,12 +16,9 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.lifecycle import ObservedTask
 from swarmlet.agent.logs.archive import LogArchive
-from swarmlet.agent.logs.container_log import ContainerLog
-from swarmlet.agent.logs.files import BLOCK_SIZE, ArchivedLog, LogFileWriter
 from swarmlet.agent.logs.rotation import DefaultRotation
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.log_stream import LineJoiner, LogCursor
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState, slot_number
@@ -35,7 +32,19 @@ from swarmlet.model.task_logs import (
 )
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, WallClock
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
+
+if TYPE_CHECKING:
+    from swarmlet.agent.logs import container_log
+    from swarmlet.agent.logs import files as log_files
+    from swarmlet.agent.logs.container_log import ContainerLog
+    from swarmlet.engine.core import log_stream
+    from swarmlet.engine.core.log_stream import LogCursor
+else:
+    container_log = LazyModule("swarmlet.agent.logs.container_log")
+    log_files = LazyModule("swarmlet.agent.logs.files")
+    log_stream = LazyModule("swarmlet.engine.core.log_stream")
 
 log = structlog.get_logger(__name__)
 
@@ -211,21 +220,21 @@ class LogKeeper:
             if origin.service_name.startswith(f"{stack}_"):
                 origin = replace(origin, stack=stack)
         tty = bool(config.get("Tty"))
-        source = ContainerLog(self._engine.http, container.id, origin, tty=tty)
+        source = container_log.ContainerLog(self._engine.http, container.id, origin, tty=tty)
         limit, trimmed = min(settings.task_size, settings.node_size // 2), GapReason.TRIMMED
         # A copy takes up to twice its limit for a while, and must leave room for other logs.
         space = self.archive.size - await trio.to_thread.run_sync(self.archive.lacking_space)
         if space // 4 < limit:
-            limit, trimmed = max(space // 4, BLOCK_SIZE), GapReason.DISK_FULL
+            limit, trimmed = max(space // 4, log_files.BLOCK_SIZE), GapReason.DISK_FULL
         start = log_time(convert.parse_instant(details.get("Created", "")) or container.started_at)
-        with closing(LogFileWriter(self.archive.path(origin.task_id), limit)) as writer:
+        with closing(log_files.LogFileWriter(self.archive.path(origin.task_id), limit)) as writer:
 
             async def append(entries: list[LogEntry]) -> None:
                 await self._require_room()
                 await trio.to_thread.run_sync(writer.append, entries)
 
             gaps: list[LogGap] = []
-            cursor = LogCursor()
+            cursor = log_stream.LogCursor()
             try:
                 first_time = await _copy_lines(source, cursor, limit, append)
                 if cut := (writer.dropped[1] if writer.dropped else first_time):
@@ -243,7 +252,9 @@ class LogKeeper:
                     cut = writer.dropped[1]
                     gaps += [LogGap(origin=origin, reason=trimmed, first=start, last=cut)]
             await self._require_room()
-            record = ArchivedLog(origin=source.origin, ended_at=container.ended_at, gaps=(*gaps,))
+            record = log_files.ArchivedLog(
+                origin=source.origin, ended_at=container.ended_at, gaps=(*gaps,)
+            )
             await self.archive.add(*await trio.to_thread.run_sync(writer.commit, record))
 
     async def _require_room(self) -> None:
@@ -253,8 +264,8 @@ class LogKeeper:
 
 
 async def _copy_lines(
-    source: ContainerLog,
-    cursor: LogCursor,
+    source: "ContainerLog",
+    cursor: "LogCursor",
     limit: int,
     append: Callable[[list[LogEntry]], Awaitable[None]],
 ) -> bytes:
@@ -263,7 +274,7 @@ async def _copy_lines(
     Returns the time of the first line if earlier ones were left out, else b"".
     """
     tail = limit // ENTRY_OVERHEAD
-    joiner, count, first_time = LineJoiner(), 0, b""
+    joiner, count, first_time = log_stream.LineJoiner(), 0, b""
     block: list[LogEntry] = []
     size = 0
 
@@ -272,7 +283,7 @@ async def _copy_lines(
         for entry in entries:
             block.append(entry)
             size += len(entry.text) + ENTRY_OVERHEAD
-            if size >= min(BLOCK_SIZE, limit // 8):
+            if size >= min(log_files.BLOCK_SIZE, limit // 8):
                 await append(block)
                 block, size = [], 0
         if is_last and block:

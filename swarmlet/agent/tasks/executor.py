@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import Any, Final, Protocol, assert_never
+from typing import TYPE_CHECKING, Any, Final, Protocol, assert_never
 
 import structlog
 import trio
@@ -24,12 +24,6 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import parse_version
-from swarmlet.engine.core.volumes import (
-    confined_volume_problem,
-    hidden_data_warnings,
-    mask_passwords,
-    unchecked_volumes,
-)
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
@@ -40,10 +34,19 @@ from swarmlet.errors import (
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import ImageSource, NodeDescription, TaskState
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
-from swarmlet.model.template_expansion import TemplateContext, expand_spec, has_templates
-from swarmlet.model.templates import BadTemplate
+from swarmlet.model.template_fields import has_templates
 from swarmlet.model.volume_labels import is_local_volume
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from swarmlet.engine.core import volumes as core_volumes
+    from swarmlet.model import template_expansion, templates
+    from swarmlet.model.template_expansion import TemplateContext
+else:
+    core_volumes = LazyModule("swarmlet.engine.core.volumes")
+    templates = LazyModule("swarmlet.model.templates")
+    template_expansion = LazyModule("swarmlet.model.template_expansion")
 
 log = structlog.get_logger(__name__)
 Json = Any
@@ -245,7 +248,9 @@ class TaskExecutor:
         """Warnings for the user about a task's volumes, joined into one line."""
         remarks = [await volume_mismatch_warning(self._engine, task.spec.container.mounts)]
         if task.volumes:
-            remarks += hidden_data_warnings(await self._engine.inspect(container_id), task.volumes)
+            remarks += core_volumes.hidden_data_warnings(
+                await self._engine.inspect(container_id), task.volumes
+            )
         return "; ".join(filter(None, remarks))
 
     def _record_incarnation(self, handle: TaskHandle) -> None:
@@ -322,7 +327,9 @@ class TaskExecutor:
             await self._adopt_by_name(handle, exc)
         elif action in (TaskAction.CREATE, TaskAction.PULL, TaskAction.START):
             handle.observe(
-                failure=ActionFailure(action=action, message=mask_passwords(exc.message))
+                failure=ActionFailure(
+                    action=action, message=core_volumes.mask_passwords(exc.message)
+                )
             )
             if action is TaskAction.START:
                 await self._watcher.inspect(handle)
@@ -361,11 +368,11 @@ class TemplateContextProvider:
         self._engine = engine
         self._node: NodeDescription | None = None
 
-    async def for_task(self, task: Assignment) -> TemplateContext:
+    async def for_task(self, task: Assignment) -> "TemplateContext":
         """The values for a task's templates. Raises EngineUnavailable or EngineError."""
         if self._node is None:
             self._node = await describe_node(self._engine)
-        return TemplateContext(
+        return template_expansion.TemplateContext(
             service_id=task.service_id,
             service_name=task.service_name,
             labels=task.service_labels,
@@ -384,8 +391,8 @@ class TemplateContextProvider:
         if not has_templates(container):
             return task
         try:
-            container = expand_spec(container, await self.for_task(task))
-        except BadTemplate as exc:
+            container = template_expansion.expand_spec(container, await self.for_task(task))
+        except templates.BadTemplate as exc:
             raise PreparationFailed(str(exc)) from exc
         return replace(task, spec=replace(task.spec, container_spec=container))
 
@@ -497,9 +504,11 @@ async def require_confined_volumes(engine: Engine, task: Assignment) -> None:
     if not task.confined_to:
         return
     names = (mount.source for mount in task.spec.container.mounts if is_local_volume(mount))
-    for name in unchecked_volumes(task.confined_to, task.granted_volumes, names):
+    for name in core_volumes.unchecked_volumes(task.confined_to, task.granted_volumes, names):
         with suppress(NotFound):
-            if problem := confined_volume_problem(task.confined_to, await engine.volume(name)):
+            if problem := core_volumes.confined_volume_problem(
+                task.confined_to, await engine.volume(name)
+            ):
                 raise PreparationFailed(problem)
 
 

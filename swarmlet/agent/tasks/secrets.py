@@ -19,7 +19,7 @@ import subprocess
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
@@ -28,9 +28,15 @@ import trio
 from swarmlet.errors import PreparationFailed
 from swarmlet.model.secret_files import ContainerFile, files_of
 from swarmlet.model.specs import ContainerSpec
-from swarmlet.model.template_expansion import TemplateContext
-from swarmlet.model.templates import LOOKUPS, BadTemplate, Template, TemplateLookup, TemplateScope
 from swarmlet.rpc.core.messages import Assignment, Payloads
+from swarmlet.runtime.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from swarmlet.model import templates
+    from swarmlet.model.template_expansion import TemplateContext
+    from swarmlet.model.templates import TemplateLookup
+else:
+    templates = LazyModule("swarmlet.model.templates")
 
 log = structlog.get_logger(__name__)
 
@@ -98,7 +104,7 @@ class PayloadStore:
     # --- files ----------------------------------------------------------------------------------
 
     async def prepare(
-        self, task: Assignment, context_of: Callable[[Assignment], Awaitable[TemplateContext]]
+        self, task: Assignment, context_of: "Callable[[Assignment], Awaitable[TemplateContext]]"
     ) -> list[FileMount]:
         """Write a task's missing secret and config files, and return the mounts of all.
 
@@ -162,7 +168,7 @@ class PayloadStore:
         return self._directory / task.task_id / file.key
 
     def _place(
-        self, task: Assignment, file: ContainerFile, context: TemplateContext | None
+        self, task: Assignment, file: ContainerFile, context: "TemplateContext | None"
     ) -> None:
         link = self._link(task, file)
         if link.exists():
@@ -175,19 +181,19 @@ class PayloadStore:
             self._write(shared, file, self._data[file.ident])
         link.hardlink_to(shared)
 
-    def _render(self, task: Assignment, file: ContainerFile, context: TemplateContext) -> bytes:
+    def _render(self, task: Assignment, file: ContainerFile, context: "TemplateContext") -> bytes:
         """Render a templated secret or config. Raises PreparationFailed."""
         try:
-            template = Template(_text(self._data[file.ident]), LOOKUPS)
+            template = templates.Template(_text(self._data[file.ident]), templates.LOOKUPS)
             rendered = template.render(
-                TemplateScope(context.fields, self._lookups(task.spec.container))
+                templates.TemplateScope(context.fields, self._lookups(task.spec.container))
             )
-        except BadTemplate as exc:
+        except templates.BadTemplate as exc:
             self.release(task.task_id)
             raise PreparationFailed(f"{file.kind} {file.name}: {exc}") from exc
         return rendered.encode(errors="surrogateescape")
 
-    def _lookups(self, container: ContainerSpec) -> dict[str, TemplateLookup]:
+    def _lookups(self, container: ContainerSpec) -> "dict[str, TemplateLookup]":
         """The template functions ``env``, ``secret`` and ``config``, which give raw values."""
         split = (entry.partition("=") for entry in reversed(container.env))
         variables = {name: value for name, _, value in split}

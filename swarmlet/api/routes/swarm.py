@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
-from swarmlet.api.core import bodies, shapes
+from swarmlet.api.core import bodies
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
 from swarmlet.errors import InvalidInput
 from swarmlet.model import daemon_ports
@@ -22,6 +22,7 @@ from swarmlet.security import ca_rotation, keyring
 from swarmlet.state.commands import PutCluster
 
 if TYPE_CHECKING:
+    from swarmlet.api.core import shapes
     from swarmlet.control import connectivity
     from swarmlet.manager import proposer
     from swarmlet.model.validate import network, specs
@@ -30,6 +31,7 @@ else:
     proposer = LazyModule("swarmlet.manager.proposer")
     network = LazyModule("swarmlet.model.validate.network")
     specs = LazyModule("swarmlet.model.validate.specs")
+    shapes = LazyModule("swarmlet.api.core.shapes")
 
 # The labels that stay if an update of the cluster omits them.
 _KEPT_LABELS: Final = frozenset(label.name for label in (LABEL, *daemon_ports.GROUP.labels))

@@ -6,7 +6,7 @@ The first three also work while the engine is down, which is when users need the
 from __future__ import annotations
 
 import math
-import platform
+import os
 from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -17,14 +17,14 @@ import trio
 
 from swarmlet import __version__
 from swarmlet.api.backend import Backend
-from swarmlet.api.core import messages, shapes
+from swarmlet.api.core import messages
 from swarmlet.api.core.versions import NEWEST, OLDEST
 from swarmlet.api.handler import ApiCall, ApiResponse, error_response, manager_view
 from swarmlet.api.http.exchange import Exchange
 from swarmlet.api.http.http1 import HttpStatistics
 from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
-from swarmlet.model import host_access, label_places
+from swarmlet.model import host_access
 from swarmlet.model.labels import Place
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
@@ -33,10 +33,14 @@ from swarmlet.runtime.lazy import LazyModule, load
 from swarmlet.runtime.pacing import run_steps
 
 if TYPE_CHECKING:
+    from swarmlet.api.core import shapes
+    from swarmlet.model import label_places
     from swarmlet.obs import exposition
     from swarmlet.state.store import StoreView
 else:
     exposition = LazyModule("swarmlet.obs.exposition")
+    shapes = LazyModule("swarmlet.api.core.shapes")
+    label_places = LazyModule("swarmlet.model.label_places")
 
 Json = dict[str, Any]
 
@@ -103,9 +107,9 @@ def _fallback_version() -> Json:
         "Version": __version__,
         "GitCommit": "",
         "GoVersion": "",
-        "Os": platform.system().lower(),
-        "Arch": platform.machine(),
-        "KernelVersion": platform.release(),
+        "Os": os.uname().sysname.lower(),
+        "Arch": os.uname().machine,
+        "KernelVersion": os.uname().release,
         "BuildTime": "",
     }
 
@@ -168,10 +172,10 @@ def _ignored_labels(view: StoreView) -> Iterator[str]:
 def _fallback_info(problem: str) -> Json:
     return {
         "ID": "",
-        "Name": platform.node(),
-        "OSType": platform.system().lower(),
-        "Architecture": platform.machine(),
-        "KernelVersion": platform.release(),
+        "Name": os.uname().nodename,
+        "OSType": os.uname().sysname.lower(),
+        "Architecture": os.uname().machine,
+        "KernelVersion": os.uname().release,
         "ServerVersion": "",
         "Warnings": [f"WARNING: {problem}"],
     }

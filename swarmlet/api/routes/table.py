@@ -2,12 +2,13 @@
 
 from typing import TYPE_CHECKING, Final
 
-from swarmlet.api.routes import containers, swarm, system
+from swarmlet.api.routes import swarm, system
 from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, LazyHandlers, routes
 
 if TYPE_CHECKING:
     from swarmlet.api.routes import (
         clients,
+        containers,
         events,
         networks,
         nodes,
@@ -19,8 +20,9 @@ if TYPE_CHECKING:
         services,
         tasks,
     )
-else:  # a manager loads these at its start (node/manager_modules.py)
+else:
     clients = LazyHandlers("swarmlet.api.routes.clients")
+    containers = LazyHandlers("swarmlet.api.routes.containers")
     events = LazyHandlers("swarmlet.api.routes.events")
     networks = LazyHandlers("swarmlet.api.routes.networks")
     nodes = LazyHandlers("swarmlet.api.routes.nodes", on_managers=True)

@@ -11,7 +11,7 @@ from swarmlet.control.stack_policy.labels import label_denials
 from swarmlet.model import grant_kinds as kinds
 from swarmlet.model import networks, specs
 from swarmlet.model.labels import Place
-from swarmlet.model.templates import is_template
+from swarmlet.model.template_fields import is_template
 from swarmlet.model.volume_labels import STABLE_TEMPLATE
 
 #: Judges a field that is set; the second argument is its path.

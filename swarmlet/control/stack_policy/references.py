@@ -10,7 +10,7 @@ from swarmlet.model.images import ImageReference
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Config, Network, Secret
 from swarmlet.model.specs import ConfigReference, NetworkAttachment, SecretReference
-from swarmlet.model.templates import is_template
+from swarmlet.model.template_fields import is_template
 from swarmlet.model.volume_labels import STABLE_TEMPLATE, is_local_volume
 from swarmlet.model.volumes import VolumeGroup
 from swarmlet.state.lookup import network_by_name

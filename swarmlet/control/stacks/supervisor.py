@@ -5,17 +5,15 @@ So an atomic deployment is rolled back, and a rollback is completed, even if its
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.stack_policy.denials import describe
-from swarmlet.control.stacks import rollback
-from swarmlet.control.stacks.rollback import Action, Step
-from swarmlet.control.stacks.verdict import Readiness, judge, written_failure
 from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.commands import (
     AnyCommand,
     BeginDeployment,
@@ -24,6 +22,13 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.deployments import SAME_DEPLOYMENT, is_removed
 from swarmlet.state.store import ChangeSet, StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.control.stacks import rollback, verdict
+    from swarmlet.control.stacks.rollback import Step
+else:
+    rollback = LazyModule("swarmlet.control.stacks.rollback")
+    verdict = LazyModule("swarmlet.control.stacks.verdict")
 
 #: The interval at which an open deployment is checked.
 CHECK_INTERVAL: Final = SECOND // 2
@@ -51,14 +56,14 @@ def begin_rollback(  # noqa: PLR0913 - the fields of the new deployment
     stack: str,
     history: Sequence[Deployment],
     target: int,
-    steps: Iterable[Step],
+    steps: "Iterable[Step]",
     *,
     ident: str,
     author: Author,
     by_deployer: bool = False,
 ) -> BeginDeployment:
     """The command that opens a rollback deployment, whose steps the leader then carries out."""
-    kept = {Action.UPDATE, Action.CREATE, Action.KEEP}
+    kept = {rollback.Action.UPDATE, rollback.Action.CREATE, rollback.Action.KEEP}
     deployment = Deployment(
         id=ident,
         author=author,
@@ -152,7 +157,9 @@ class _OpenDeployment:
 
     def _watch_client(self) -> list[AnyCommand]:
         """Fail a deployment whose client is gone, or an atomic one as soon as a service fails."""
-        if self._deployment.atomic and (reason := written_failure(self._view, self._deployment)):
+        if self._deployment.atomic and (
+            reason := verdict.written_failure(self._view, self._deployment)
+        ):
             return self._set(DeploymentState.FAILED, reason)
         if self._now - self._timers.written > CLIENT_SILENCE:
             return self._set(DeploymentState.FAILED, "its client left before it sent all services")
@@ -160,39 +167,44 @@ class _OpenDeployment:
 
     def _watch_services(self) -> list[AnyCommand]:
         timers, now = self._timers, self._now
-        progress, reason = judge(self._view, self._stack, self._deployment)
-        if progress is Readiness.FAILED:
+        progress, reason = verdict.judge(self._view, self._stack, self._deployment)
+        if progress is verdict.Readiness.FAILED:
             return self._set(DeploymentState.FAILED, reason)
         # Nobody has chosen the time limit of a rollback or an inferred deployment.
         may_be_slow = self._deployment.inferred or self._deployment.returns_to is not None
-        if progress is Readiness.IN_RELEASE or (may_be_slow and progress is Readiness.STARTING):
+        if progress is verdict.Readiness.IN_RELEASE or (
+            may_be_slow and progress is verdict.Readiness.STARTING
+        ):
             timers.started = now
-        is_running, is_settled = progress is Readiness.RUNNING, progress <= Readiness.CRASH_LOOP
+        is_running, is_settled = (
+            progress is verdict.Readiness.RUNNING,
+            progress <= verdict.Readiness.CRASH_LOOP,
+        )
         timers.running_since = (timers.running_since or now) if is_running else None
         timers.settled_since = (timers.settled_since or now) if is_settled else None
         if timers.running_since is not None:
             return self._finish(is_monitored=now - timers.running_since >= self._monitor())
         settled_for = now - (timers.settled_since or now)
-        if progress is Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
+        if progress is verdict.Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
             return self._set(DeploymentState.FAILED, f"{reason}; its tasks keep ending")
         return self._time_out(reason) or self._set(DeploymentState.CONVERGING)
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""
-        if removals := [step for step in self._steps() if step.action is Action.REMOVE]:
+        if removals := [step for step in self._steps() if step.action is rollback.Action.REMOVE]:
             return self._refuse(removals) or list(map(self._command, removals))
         if not is_monitored:
             return self._set(DeploymentState.MONITORING)
         last = self._deployment
         obsolete = [
-            Step(service.spec.name, Action.REMOVE, service)
+            rollback.Step(service.spec.name, rollback.Action.REMOVE, service)
             for service in filter(None, map(self._view.service_by_name, last.obsolete))
             if stack_of(service.spec) == self._stack
         ]
         commands = self._refuse(obsolete) or list(map(self._command, obsolete))
         return commands or self._set(DeploymentState.SUCCEEDED)
 
-    def _refuse(self, steps: Sequence[Step]) -> list[AnyCommand]:
+    def _refuse(self, steps: "Sequence[Step]") -> list[AnyCommand]:
         """Fail a deployer's deployment if the stack's present grants do not allow these steps."""
         if not self._deployment.by_deployer:
             return []
@@ -226,12 +238,14 @@ class _OpenDeployment:
             if not rollback.allocation_problem(view, step, steps, self._now):
                 return self._time_out(f"{step.name}: not written") or [self._command(step)]
         holders = set[str]().union(*(rollback.port_holders(view, step) for step in writes))
-        if removals := [s for s in steps if s.action is Action.REMOVE and s.name in holders]:
+        if removals := [
+            s for s in steps if s.action is rollback.Action.REMOVE and s.name in holders
+        ]:
             return list(map(self._command, removals))
         problem = rollback.allocation_problem(view, writes[0], steps, self._now)
         return self._set(DeploymentState.FAILED, f"{writes[0].name}: {problem}")
 
-    def _steps(self) -> list[Step]:
+    def _steps(self) -> "list[Step]":
         """The steps of a rollback that have not been taken."""
         *earlier, last = self._view.deployments[self._stack]
         if last.returns_to is None:
@@ -243,7 +257,7 @@ class _OpenDeployment:
         steps = [step for step in steps if step.name not in last.changes]
         return rollback.confined(self._view, steps) if last.by_deployer else steps
 
-    def _command(self, step: Step) -> AnyCommand:
+    def _command(self, step: "Step") -> AnyCommand:
         return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)
 
     def _set(self, state: DeploymentState, message: str = "") -> list[AnyCommand]:

@@ -2,10 +2,9 @@
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from swarmlet.control.volumes import protection
-from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.cron import NEVER
 from swarmlet.model.objects import Service, TaskState
@@ -14,10 +13,16 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup, VolumeOperation
 from swarmlet.runtime.clock import Instant, format_time
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.control.volumes import settings as volume_settings
+else:
+    volume_settings = LazyModule("swarmlet.control.volumes.settings")
 
 #: The limit of groups shown. A service with a volume for each slot may have thousands.
 MAX_GROUPS: Final = 10
@@ -165,9 +170,13 @@ def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     copies = protection.complete_copies(group)
     for copy in copies:
         node = node_name(view, copy.node_id)
-        state = " (down)" if is_lost(view, copy.node_id) else ""
+        state = " (down)" if volume_settings.is_lost(view, copy.node_id) else ""
         yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
     may_take_over = any(not protection.needs_decision(view, group, c, c.data_at) for c in copies)
-    if labels.COPIES.get(settings, 1) > 1 and may_take_over and is_lost(view, group.primary):
+    if (
+        labels.COPIES.get(settings, 1) > 1
+        and may_take_over
+        and volume_settings.is_lost(view, group.primary)
+    ):
         after = labels.FAILOVER_AFTER.get(settings, labels.DEFAULT_FAILOVER_AFTER)
         yield f"a copy on an active node takes over after {format_duration(after)}"

@@ -1,10 +1,8 @@
 """Reports which volume data could be lost, and why copies or backups are missing."""
 
 from collections.abc import Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from swarmlet.control.volumes import settings
-from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import TaskState
@@ -13,9 +11,15 @@ from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import VolumeCopy, VolumeGroup
 from swarmlet.runtime.clock import SECOND, Instant, format_time
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.control.volumes import settings
+else:
+    settings = LazyModule("swarmlet.control.volumes.settings")
 
 #: A scheduled backup is overdue after this time, or when the next one is due too.
 BACKUP_GRACE: Final = 3600 * SECOND
@@ -65,7 +69,7 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
         labels.max_age(volumes.group_labels(view, group)),
         lacking_time(group, copy, now),
     )
-    if view.format < formats.V0_3 and primary and is_lost(view, primary.id):
+    if view.format < formats.V0_3 and primary and settings.is_lost(view, primary.id):
         lacking = primary.status.since - copy.data_at
     if abs(lacking) > limit:
         return (
@@ -88,11 +92,11 @@ def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
 def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
     """Advice on how to recover when the primary's data is lost or bad."""
     copies = [*complete_copies(group), *group.copies]
-    if copy := next((copy for copy in copies if is_ready(view, copy.node_id)), None):
+    if copy := next((copy for copy in copies if settings.is_ready(view, copy.node_id)), None):
         command = takeover_command(view, group, copy.node_id)
         return f"to start from the copy of {format_time(copy.data_at)}: {command}"
     if labels.REPOSITORY.name in volumes.group_labels(view, group) and group.backed_up_at:
-        node = " --node NODE" if is_lost(view, group.primary) else ""
+        node = " --node NODE" if settings.is_lost(view, group.primary) else ""
         return f"to start from the latest backup: swarmlet volume restore {group.id}{node}"
     return (
         "to use data that swarmlet volume ls shows: "
@@ -143,7 +147,9 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     if missing := missing_secret(view, group_labels):
         yield Problem(missing)
     for result in group.results:
-        if result.failures and (result.kind is not Kind.FAILOVER or is_lost(view, group.primary)):
+        if result.failures and (
+            result.kind is not Kind.FAILOVER or settings.is_lost(view, group.primary)
+        ):
             yield Problem(f"{result.message} ({format_time(result.at)})")
     checked = group.result(Kind.VERIFY)
     if group.is_latest(group.refuted_id) and not (checked and checked.failures):
@@ -172,7 +178,7 @@ def missing_secret(view: StoreView, group_labels: Mapping[str, str]) -> str:
 
 def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     node = node_name(view, group.primary)
-    if is_lost(view, group.primary):
+    if settings.is_lost(view, group.primary):
         state = "is down" if view.node(group.primary) else "was removed"
         yield Problem(f"its node {node} {state}", recovery_advice(view, group))
     elif group.outdated:
@@ -257,7 +263,7 @@ def awaits_last_copy(view: StoreView, group: VolumeGroup) -> bool:
         and not (group.empty or volumes.moves_with_drain(view, group))
         and not any(
             has_all_writes(group, copy)
-            and (copy.snapshot > drained_since or is_lost(view, group.primary))
+            and (copy.snapshot > drained_since or settings.is_lost(view, group.primary))
             for copy in group.copies
         )
     )
@@ -270,13 +276,13 @@ def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
         return ""
     if view.format < formats.V0_3:
         return "a manager runs an older release"
-    if is_lost(view, group.primary):
+    if settings.is_lost(view, group.primary):
         return "the node is down"
     if group.idle_since < settings.drained_since(view, group) or group.operation:
         return ""
     if last and last.failures > 1:
         return last.message
-    has_target = any(is_ready(view, copy.node_id) for copy in group.copies) or bool(
+    has_target = any(settings.is_ready(view, copy.node_id) for copy in group.copies) or bool(
         settings.choose_target(view, group, Kind.COPY, lambda _: True)
     )
     return "" if has_target else "no other node can take one"
@@ -288,18 +294,18 @@ def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
     for group in volumes.related_groups(view, node_id):
         others = [c for c in complete_copies(group) if c.node_id != node_id]
         if group.primary == node_id and not group.empty:
-            if any(has_all_writes(group, c) and is_ready(view, c.node_id) for c in others):
+            if any(has_all_writes(group, c) and settings.is_ready(view, c.node_id) for c in others):
                 continue
-            copy = next((c for c in others if is_ready(view, c.node_id)), None)
+            copy = next((c for c in others if settings.is_ready(view, c.node_id)), None)
             if copy is None:
                 yield group, f"only node {node} has {group.title}"
             else:
                 since = format_time(copy.data_at)
                 yield group, f"only node {node} has the writes to {group.title} since {since}"
         elif (
-            is_lost(view, group.primary)
+            settings.is_lost(view, group.primary)
             and any(copy.node_id == node_id for copy in group.copies)
-            and all(is_lost(view, copy.node_id) for copy in others)
+            and all(settings.is_lost(view, copy.node_id) for copy in others)
         ):
             yield group, f"node {node} has the last copy of {group.title}"
 
@@ -310,7 +316,7 @@ def require_dispensable(view: StoreView, node_id: str) -> None:
     if not lost:
         return
     group, node = lost[0][0], node_name(view, node_id)
-    if is_lost(view, group.primary):
+    if settings.is_lost(view, group.primary):
         remedy = f"start that node again, or {recovery_advice(view, group)}"
     elif labels.COPIES.get(volumes.group_labels(view, group), 1) > 1:
         remedy = f"to make a last copy, run swarmlet node drain --wait {node} on a manager"

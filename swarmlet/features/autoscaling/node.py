@@ -9,7 +9,6 @@ from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.manager.leader_task import LazyLeaderTask, LeaderContext
 from swarmlet.model.objects import Service
-from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.rpc.calls import ScalingRequest, ScalingResponse
@@ -18,9 +17,11 @@ from swarmlet.runtime.lazy import LazyModule
 
 if TYPE_CHECKING:
     from swarmlet.features.autoscaling import leader
+    from swarmlet.model import scaling
     from swarmlet.state.store import ChangeSet, StoreView
 else:
     leader = LazyModule("swarmlet.features.autoscaling.leader")
+    scaling = LazyModule("swarmlet.model.scaling")
 
 #: Timeout in seconds for the leader's report. ``service why`` must also work without a leader.
 REPORT_TIMEOUT: Final = 1.0
@@ -34,7 +35,7 @@ class AutoscalerTask(LazyLeaderTask):
 
 
 def _is_autoscaled(view: "StoreView", change: "ChangeSet") -> bool:
-    return any(scaling_policy(s.spec) for s in map(view.service, change.services) if s)
+    return any(scaling.scaling_policy(s.spec) for s in map(view.service, change.services) if s)
 
 
 class ScalingReports(NodePart):
@@ -57,7 +58,7 @@ class ScalingReports(NodePart):
 
     async def service_notes(self, service: Service) -> list[tuple[str, str]]:
         """The current load of an autoscaled service."""
-        if scaling_policy(service.spec):
+        if scaling.scaling_policy(service.spec):
             with trio.move_on_after(REPORT_TIMEOUT), suppress(SwarmletError):
                 return [("scaling", note) for note in (await self.fetch(service.id)).notes]
         return []

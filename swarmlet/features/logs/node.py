@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from swarmlet.agent.logs.container_log import ContainerLog
-from swarmlet.agent.logs.files import ArchivedLog
 from swarmlet.agent.logs.keeper import LogKeeper, TaskContainer, log_origin
 from swarmlet.engine.client import Engine
 from swarmlet.errors import EngineUnavailable
@@ -33,11 +31,15 @@ from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
 
 if TYPE_CHECKING:
+    from swarmlet.agent.logs import container_log
+    from swarmlet.agent.logs.container_log import ContainerLog
+    from swarmlet.agent.logs.files import ArchivedLog
     from swarmlet.features.logs import reader, task_log
     from swarmlet.features.logs.task_log import RotationCheck, TaskLog
 else:
     reader = LazyModule("swarmlet.features.logs.reader")
     task_log = LazyModule("swarmlet.features.logs.task_log")
+    container_log = LazyModule("swarmlet.agent.logs.container_log")
 
 ARCHIVE_BYTES: Final = Metric(
     "swarmlet_log_archive_bytes", "Disk space that this node uses for logs of ended tasks."
@@ -141,14 +143,14 @@ class _NodeCatalog:
         logs = await run_steps(self._archived_log(record, since) for record in selected)
         return logs + await run_steps(map(self._container_log, containers.values()))
 
-    def _selected(self, records: Iterable[ArchivedLog]) -> Iterator[ArchivedLog | None]:
+    def _selected(self, records: "Iterable[ArchivedLog]") -> "Iterator[ArchivedLog | None]":
         selection = self._request.filter
         for record in records if selection.tail != 0 else ():
             spans = [(record.first, record.last), *((g.first, g.last) for g in record.gaps)]
             is_selected = self._request.selector.matches(record.origin)
             yield record if is_selected and any(selection.overlaps(*s) for s in spans) else None
 
-    def _start_of_last_lines(self, records: list[ArchivedLog]) -> LogTime:
+    def _start_of_last_lines(self, records: "list[ArchivedLog]") -> LogTime:
         """A time after which the archives alone have enough lines for ``last``."""
         selection = self._request.filter
         needed = selection.last
@@ -160,7 +162,7 @@ class _NodeCatalog:
                 return first
         return BEGINNING
 
-    def _archived_log(self, record: ArchivedLog, since: LogTime) -> "TaskLog | None":
+    def _archived_log(self, record: "ArchivedLog", since: LogTime) -> "TaskLog | None":
         if record.last < since:
             return None
         selection = reader.filter_for_task(self._request, record.origin.task_id)
@@ -180,12 +182,14 @@ class _NodeCatalog:
 
     async def _open(
         self, container_id: str, origin: LogOrigin
-    ) -> tuple[ContainerLog, "RotationCheck"]:
+    ) -> "tuple[ContainerLog, RotationCheck]":
         if trio.current_time() >= self._engine_silent_until:  # one timeout, not one for each task
             with trio.move_on_after(ENGINE_TIMEOUT):
                 details = await self._engine.inspect_logging(container_id)
                 tty = bool((details.get("Config") or {}).get("Tty"))
-                source = ContainerLog(self._engine.http, container_id, origin, tty=tty)
+                source = container_log.ContainerLog(
+                    self._engine.http, container_id, origin, tty=tty
+                )
                 return source, partial(source.rotation_gap, details)
             self._engine_silent_until = trio.current_time() + ENGINE_TIMEOUT
         raise EngineUnavailable(_NO_ENGINE)

@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control.images import image_source
+from swarmlet.manager.core.peers import manager_peers
 from swarmlet.model import daemon_ports, defaults
 from swarmlet.model.deployments import stack_of
 from swarmlet.model.grant_kinds import VOLUME
@@ -14,7 +15,7 @@ from swarmlet.model.log_settings import select_log_labels
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
 from swarmlet.model.secret_files import payloads_of
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec
-from swarmlet.rpc.core.messages import Assignment, Payloads, Peer, SessionSettings
+from swarmlet.rpc.core.messages import Assignment, Payloads, SessionSettings
 from swarmlet.security import ca_rotation
 from swarmlet.state.grants import grants_of
 from swarmlet.state.store import StoreView
@@ -26,11 +27,6 @@ MAX_ASSIGNMENTS: Final = 256 << 10
 
 #: The networks of a sidecar's task, so that an agent of an older release gives it no way out.
 _NO_NETWORK: Final = (NetworkAttachment(target="none"),)
-
-
-def manager_peers(view: StoreView) -> tuple[Peer, ...]:
-    """The managers to which agents may connect."""
-    return tuple(Peer(*entry) for entry in sorted(view.manager_addrs().items()))
 
 
 def session_settings(view: StoreView) -> dict[Role, SessionSettings]:

@@ -31,7 +31,7 @@ from swarmlet.model.specs import (
     Seccomp,
 )
 from swarmlet.model.template_expansion import template_problems
-from swarmlet.model.templates import is_template
+from swarmlet.model.template_fields import is_template
 from swarmlet.model.validate.secrets import MODE_MAX, file_problems
 
 #: The smallest memory value: 4 MiB, swarmkit's bound, whose message clients match. The engine

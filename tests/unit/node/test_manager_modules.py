@@ -1,29 +1,67 @@
-"""A manager has loaded its core at the start, so that an upgrade of its files cannot disable it."""
+"""What a daemon imports as a worker, as a follower and as the leader, before any request."""
 
 import subprocess
 import sys
 
-CORE = ("manager", "consensus", "state", "api.routes")
-
-#: Modules of optional features, which load at their first use.
-OPTIONAL = {"api.routes.container_gate"}
+import pytest
 
 SCRIPT = """
-import sys, swarmlet.daemon, swarmlet.node.manager_modules
-from swarmlet.api.routing import LazyHandlers
-from swarmlet.runtime.lazy import LazyModule
-values = [v for n, m in sys.modules.items() if n.startswith("swarmlet") for v in vars(m).values()]
-names = {v.__name__ for v in values if type(v) is LazyModule}
-names |= {v._module for v in values if type(v) is LazyHandlers}
-print(*names - set(sys.modules))
+import sys, trio
+from swarmlet.node.manager_role import load_manager
+print(*sys.modules)
+trio.run(load_manager)
+print(*sys.modules)
+import swarmlet.manager.leader, swarmlet.features.stacks.leader, swarmlet.features.releases.leader
+import swarmlet.features.placement.leader, swarmlet.features.schedules.leader
+print(*sys.modules)
+"""
+
+START = """
+from swarmlet.runtime import small_imports
+with small_imports.skip_unused_imports(), small_imports.drop_documentation():
+    import swarmlet.daemon
+"""
+
+LIBRARIES = "ast bz2 dis gzip lzma pickle platform structlog.stdlib tokenize tomllib trio._dtls"
+
+#: Modules that no node loads before their first use.
+OF_FEATURES = """
+agent.logs.container_log agent.logs.files api.core.filters api.core.shapes api.routes.containers
+api.routes.networks api.routes.services control.canaries control.job_runs control.migrator
+control.preemption control.rebalancer control.stacks.rollback control.volumes.settings
+net.kernel.firewall node.metrics
+"""
+
+#: Modules that only the leader needs.
+OF_THE_LEADER = """
+control.forwarding control.orchestrator control.scheduler control.updater manager.dispatcher
+manager.leader model.service_labels model.templates
 """
 
 
-def test_manager_imports_every_lazy_module_of_the_core():
-    done = subprocess.run(
-        [sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=True
-    )
-    lazy = {name.removeprefix("swarmlet.") for name in done.stdout.split()}
-    assert "features.volumes.leader" in lazy
-    missing = {name for name in lazy - OPTIONAL if name.startswith(CORE)}
-    assert not missing, "add these to node/manager_modules.py, or to OPTIONAL"
+@pytest.fixture(scope="module")
+def loaded():
+    """The names of the loaded modules, by role."""
+    command = [sys.executable, "-c", START + SCRIPT]
+    lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    modules = ({name.removeprefix("swarmlet.") for name in line.split()} for line in lines)
+    return dict(zip(("worker", "follower", "leader"), modules, strict=True))
+
+
+@pytest.mark.parametrize("role", ["worker", "follower", "leader"])
+def test_unused_libraries_and_features_are_not_imported(loaded, role):
+    assert not loaded[role] & {*LIBRARIES.split(), *OF_FEATURES.split()}
+
+
+def test_follower_imports_nothing_of_the_leader(loaded):
+    assert not loaded["follower"] & set(OF_THE_LEADER.split())
+    assert {"control.scheduler", "manager.dispatcher"} <= loaded["leader"]
+
+
+def test_follower_has_all_code_that_applies_the_log():
+    """An import that fails while a command is applied would stop the manager."""
+    script = """
+import sys, swarmlet.state.fsm
+print(*(name for name in sys.modules if name == "swarmlet.runtime.lazy"))"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    assert not done.stdout.strip(), "the modules of the state must not use a LazyModule"
