@@ -58,7 +58,7 @@ configs: {{page: {{file: ./page}}}}
 """,
     "slots": f"""
 services:
-  shard: {{{IDLE}, volumes: ["data:/data"], deploy: {{replicas: 2}}}}
+  shard: {{{IDLE}, volumes: ["data:/data"], deploy: {{replicas: 4}}}}
 volumes: {{data: {{name: "shard-{{{{.Task.Slot}}}}"}}}}
 """,
     "agents": f"""
@@ -95,6 +95,10 @@ class Lab:
         assert not (check and done.returncode), done.stdout + done.stderr
         return done
 
+    def deploy_to_swarm(self, name, check=True):
+        words = ("deploy", "--resolve-image", "never", "-c", str(self.folder / f"{name}.yml"), name)
+        return self.hosts.engine("m1", "stack", *words, check=check)
+
     def containers(self, service):
         """The running containers of a service, on either side, with their hosts."""
         label = f"label=com.docker.swarm.service.name={service}"
@@ -127,7 +131,7 @@ class Lab:
 
     def check_data(self):
         slots = self.execute("slots_shard", "sh", "-c", "cat /data/*")
-        assert sorted(slots) == ["shard-1", "shard-2"]
+        assert sorted(slots) == ["shard-1", "shard-2", "shard-3", "shard-4"]
         assert self.execute("agents_agent", "cat", "/data/host") == ["m1", "w1"]
         [digest] = self.execute("web_site", "sha256sum", "/run/secrets/key")
         assert digest.split()[0] == hashlib.sha256(SECRET).hexdigest()
@@ -155,13 +159,19 @@ def lab(hosts, tmp_path_factory):
     (folder / "key").write_bytes(SECRET)
     (folder / "page").write_text("hello")
     for name, text in STACKS.items():
-        (folder / f"{name}.yml").write_text(f'version: "3.8"{text}')
-        file = str(folder / f"{name}.yml")
-        hosts.engine("m1", "stack", "deploy", "--resolve-image", "never", "-c", file, name)
+        file, whole = folder / f"{name}.yml", f'version: "3.8"{text}'
+        file.write_text(whole.replace("replicas: 4", "replicas: 2"))
+        lab.deploy_to_swarm(name)
+        file.write_text(whole)
     job = ("--name", "migrate", "--mode", "replicated-job", "--no-resolve-image", "-d")
     hosts.engine("m1", "service", "create", *job, BUSYBOX, "true")
     for service, count in {"slots_shard": 2, "agents_agent": 2, "web_site": 1}.items():
         eventually(lambda s=service, c=count: len(lab.containers(s)) == c, f"{service} runs")
+    # Three slots on one node and one on the other, which the Swarm would not choose by itself.
+    hosts.engine("m1", "node", "update", "--availability", "pause", "m1")
+    hosts.engine("m1", "service", "scale", "-d", "slots_shard=4")
+    eventually(lambda: len(lab.containers("slots_shard")) == 4, "all slots run")
+    hosts.engine("m1", "node", "update", "--availability", "active", "m1")
     lab.sql("create table t as select generate_series(1, 5000) id")
     for host in ("m1", "w1"):
         (lab.volume(host, "agents_state") / "host").write_text(host)
@@ -222,6 +232,8 @@ def test_import_to_other_machines_and_the_way_back_keep_all_rows(lab):
     lab.check_data()
     assert lab.names(lab.swarm) == before[0]
     assert not cluster.get("/services")
+    assert {node["Spec"]["Availability"] for node in lab.swarm.get("/nodes")} == {"active"}
+    assert hosts.engine("m1", "stack", "services", "-q", "db").stdout
 
 
 def test_import_on_the_same_machines_ends_with_leaving_the_swarm(lab):
@@ -232,6 +244,13 @@ def test_import_on_the_same_machines_ends_with_leaving_the_swarm(lab):
     lab.run_import("m1")
     running = lab.containers("db_pg")
     lab.wait_page("w1")
+
+    assert "name conflicts" in lab.deploy_to_swarm("db", check=False).stderr
+    for words in ("rollback db_pg", "scale db_pg=2", "update --force --no-resolve-image db_pg"):
+        hosts.engine("m1", "service", *words.split(), "-d")
+        placement = lab.swarm.get("/services/db_pg")["Spec"]["TaskTemplate"]["Placement"]
+        assert placement["Constraints"] == ["node.id==stopped-by-swarmlet-import"], words
+
     lab.run_import("m1", "--finish")
 
     assert lab.swarm.get("/info")["Swarm"]["LocalNodeState"] == "inactive"

@@ -147,18 +147,20 @@ def _import(stack: ExitStack, sides: "ImportSides", limit: float | None, how: Js
     app.note(f"services that the cluster has taken over: {len(sides.store.record.done)}")
     if any(not transfer.copies for transfer in sides.store.record.transfers):
         app.warn(
-            "until --finish, docker on these machines still deploys to the Swarm, which would "
-            "start each service a second time on the same data; deploy only to the cluster"
+            "until --finish, docker on these machines still reaches the Swarm, where the imported "
+            "stacks fail to deploy but a new service can mount their data; deploy to the cluster"
         )
     app.note("the same command with --undo goes back; with --finish, it ends the import for good")
 
 
 def _undo(stack: ExitStack, sides: "ImportSides", limit: float | None, how: Json) -> None:
     from swarmlet.cli.swarm_import import ending
+    from swarmlet.cli.swarm_import.restart import resume_nodes
 
     data = "without what they wrote in the cluster" if how["old_data"] else "with their new data"
     question = f"The imported services are removed, and start in the Swarm {data}."
     sides.app.confirm(question, assume_yes=how["yes"])
+    resume_nodes(sides)  # a killed run may have left some paused, and they accept no task
     sides.connect_swarm(stack, writes=True)
     sides.connect_cluster(stack)
     ending.undo(sides, limit, old_data=how["old_data"])

@@ -3,16 +3,15 @@
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from functools import partial
 
-from swarmlet.cli.common.polling import POLL, retry_on_conflict
+from swarmlet.cli.common.polling import POLL
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.stack.idempotent import remove_if_present
-from swarmlet.cli.swarm_import import services
+from swarmlet.cli.swarm_import import restart, services
 from swarmlet.cli.swarm_import.copying import MachineFolder, copy_folder
-from swarmlet.cli.swarm_import.core.data import is_service_path, mount_source
+from swarmlet.cli.swarm_import.core.data import is_service_path
 from swarmlet.cli.swarm_import.core.facts import DataPlace, DataTransfer, ImportRecord
-from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, only_on
+from swarmlet.cli.swarm_import.core.swarm import SwarmState
 from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster, read_swarm
 from swarmlet.client.api import Json, RemoteError, quote_segment
 
@@ -107,45 +106,6 @@ def _remove_services(sides: ImportSides, limit: float | None) -> None:
     services.wait_for_stop(sides.app, count, "the cluster", limit)
 
 
-def _restart(sides: ImportSides, swarm: SwarmState, service: SwarmService) -> None:
-    """Restart a stopped service of the Swarm, which must first be led to the nodes of its data."""
-    app, client = sides.app, sides.swarm
-
-    def write(spec: Json, count: int) -> None:
-        scaled = service.marked(spec | {"Mode": {"Replicated": {"Replicas": count}}})
-        services.update_service(client, service.id, lambda _: scaled)
-
-    nodes, any_node = [node_id for _, node_id in service.places], swarm.nodes[swarm.manager_id]
-    sources = [m["Source"] for m in service.mounts if mount_source(service, m, any_node, 1)]
-    is_per_slot = any(".Task.Slot" in source for source in sources)
-    counts = [len(nodes)] if sources and nodes and service.replicas else []
-    home = sides.store.record.return_nodes.get(service.name)
-    if home and service.replicas and set(nodes) != {home}:
-        # No task ran at the import, or --volume has chosen the data of another node.
-        nodes, counts, is_per_slot = [home], [service.replicas], False
-    if counts and is_per_slot:
-        # Swarm spreads tasks, so one more task goes to the one more node that is allowed.
-        counts = list(range(1, len(nodes) + 1))
-        write(service.stopped_spec(), 0)
-        services.wait_for_stop(app, partial(_count_wanted, sides, service), "the Swarm", None)
-    for count in counts:
-        write(only_on(service.spec, nodes[:count], swarm.nodes), count)
-        placed = [n for _, n in services.wait_for_nodes(app, client, service.id, count)]
-        if placed != nodes[:count] if is_per_slot else len(placed) < count:
-            write(service.stopped_spec(), service.replicas)
-            raise CliError(
-                f"the Swarm does not put the tasks of {service.name} at their data",
-                why=f"it is on {', '.join(map(swarm.name_of, nodes))}; they stay stopped",
-                advice="make these nodes ready and active, and run the command again",
-            )
-    services.update_service(client, service.id, lambda _: service.spec)
-
-
-def _count_wanted(sides: ImportSides, service: SwarmService) -> int:
-    tasks = services.list_tasks(sides.swarm, service.id)
-    return sum(task["DesiredState"] in {"running", "ready"} for task in tasks)
-
-
 def _wait_until_running(sides: ImportSides, names: set[str], limit: float | None) -> None:
     app, start = sides.app, sides.app.monotonic()
     while names:
@@ -179,6 +139,13 @@ def _begin_undo(sides: ImportSides, *, old_data: bool) -> None:
     """Record where the services return, and warn of the data that does not go with them."""
     record = sides.store.record
     record.return_nodes = {} if old_data else _return_nodes(record.transfers) | record.return_nodes
+    swarm = read_swarm(sides.swarm)
+    if not record.is_undoing:  # later runs lack the transfers that are complete
+        record.slot_nodes = {
+            service.name: restart.slot_nodes(swarm, service, record.transfers, old_data=old_data)
+            for service in swarm.services
+            if service.is_stopped and restart.has_data_per_slot(swarm, service)
+        }
     for title in () if old_data else _left_behind(sides):
         sides.app.warn(f"{title} is not copied back: the import did not fill it; it stays there")
     record.is_undoing = True
@@ -212,7 +179,7 @@ def undo(sides: ImportSides, limit: float | None, *, old_data: bool) -> None:
     stopped = [service for service in swarm.services if service.is_stopped]
     for service in stopped:
         try:
-            _restart(sides, swarm, service)
+            restart.restart_service(sides, swarm, service)
         except CliError as error:
             failures.append(error)
     if failures:
@@ -263,13 +230,7 @@ def require_complete(sides: ImportSides, swarm: SwarmState) -> None:
 
 def _demote(sides: ImportSides, node_id: str) -> None:
     client, path = sides.swarm, f"/nodes/{node_id}"
-
-    def update() -> None:
-        node = client.get(path)
-        version = {"version": str(node["Version"]["Index"])}
-        client.post(f"{path}/update", node["Spec"] | {"Role": "worker"}, version)
-
-    retry_on_conflict(update)
+    services.update_node(client, node_id, {"Role": "worker"})
     for _ in range(300):
         with suppress(RemoteError):  # the Swarm may have to elect a leader
             if not client.get(path).get("ManagerStatus"):

@@ -24,6 +24,17 @@ def update_service(client: Client, ident: str, change: Callable[[Json], Json]) -
     retry_on_conflict(update)
 
 
+def update_node(client: Client, ident: str, fields: Json) -> None:
+    """Change fields of a node's spec, unless the node was removed."""
+
+    def update() -> None:
+        if node := client.find(f"/nodes/{ident}"):
+            version = {"version": str(node["Version"]["Index"])}
+            client.post(f"/nodes/{ident}/update", node["Spec"] | fields, version)
+
+    retry_on_conflict(update)
+
+
 def list_tasks(client: Client, ident: str) -> list[Json]:
     """The tasks of a service."""
     return list(client.get("/tasks", encode_filters(service=[ident])))
@@ -31,7 +42,8 @@ def list_tasks(client: Client, ident: str) -> list[Json]:
 
 def stop_in_swarm(app: App, client: Client, idents: Collection[str], limit: float | None) -> None:
     """Stop services of the Swarm, and wait until no node that is up runs one of their tasks."""
-    for ident in idents:
+    # The second update replaces the previous spec, which ``docker service rollback`` would start.
+    for ident in (*idents, *idents):
         update_service(
             client,
             ident,

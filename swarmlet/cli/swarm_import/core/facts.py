@@ -77,6 +77,10 @@ class ImportRecord(msgspec.Struct, kw_only=True):
     copies_back: bool = False
     #: The Swarm's node on which the way back restarts a service, because its data is there.
     return_nodes: dict[str, str] = {}
+    #: The same for each slot of a service that has a volume per slot; "" for a slot without data.
+    slot_nodes: dict[str, list[str]] = {}
+    #: The Swarm's nodes that the way back has paused, and must make active again.
+    paused: set[str] = set()
 
 
 class ClusterState(NamedTuple):

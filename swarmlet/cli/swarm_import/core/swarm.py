@@ -5,6 +5,8 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
+from swarmlet.model.naming import STACK_LABEL
+
 Json = Any
 
 #: Label of the temporary objects of an import.
@@ -81,7 +83,8 @@ class SwarmService(NamedTuple):
             and task["Status"]["State"] in {"starting", "running"}
         ]
         if saved := (spec.get("Labels") or {}).pop(STOPPED_LABEL, ""):
-            constraints, update, spec["Mode"], places = json.loads(saved)
+            constraints, update, spec["Mode"], stack, places = json.loads(saved)
+            spec["Labels"] |= {STACK_LABEL: stack} if stack else {}
             spec = with_constraints(spec, constraints)
             spec.pop("UpdateConfig", None)
             spec |= {"UpdateConfig": update} if update else {}
@@ -132,9 +135,14 @@ class SwarmService(NamedTuple):
         return has_slots and not self.places and condition in {"none", "on-failure"}
 
     def marked(self, spec: Json) -> Json:
-        """A changed spec with the label from which :meth:`parse` restores the service's own."""
+        """A changed spec with the label from which :meth:`parse` restores the service's own.
+
+        The spec lacks the stack's label. So ``docker stack deploy`` cannot replace it and start
+        the service: it tries to create the service, and fails at the name.
+        """
+        labels = dict(self.spec.get("Labels") or {})
         own = [constraints_of(self.spec), self.spec.get("UpdateConfig"), self.spec["Mode"]]
-        labels = (spec.get("Labels") or {}) | {STOPPED_LABEL: json.dumps([*own, self.places])}
+        labels[STOPPED_LABEL] = json.dumps([*own, labels.pop(STACK_LABEL, ""), self.places])
         return spec | {"Labels": labels, "UpdateConfig": _AT_ONCE}
 
     def stopped_spec(self) -> Json:

@@ -69,6 +69,60 @@ def test_undo_restarts_a_service_on_the_node_of_its_data(
     assert list(map(constraints_of, sides.specs)) == [[f"node.id!={excluded}"], []]
 
 
+@pytest.mark.parametrize(
+    ("ran_on", "taken_from", "old_data", "expected"),
+    [
+        ({1: "a", 2: "b", 3: "b"}, "abb", False, "abb"),
+        ({1: "b", 3: "a"}, "bba", False, "bba"),
+        ({}, "aba", False, "aba"),
+        ({1: "a", 2: "a", 3: "b"}, "bab", False, "bab"),
+        ({1: "a", 3: "b"}, "bbb", True, "abb"),
+    ],
+)
+def test_undo_leaves_each_slot_only_the_node_of_its_volume(
+    sides, monkeypatch, ran_on, taken_from, old_data, expected
+):
+    db = service(source="d{{.Task.Slot}}", mode={"Replicated": {"Replicas": 3}})
+    db = db._replace(is_stopped=True, places=tuple(ran_on.items()))
+    places = [DataPlace(name, f"d{slot}") for slot, name in enumerate(taken_from, 1)]
+    sides.store.record.transfers = [
+        DataTransfer(source=place, target=place, copies=False, pins=True, services=("db",))
+        for place in places
+    ]
+    availability, chosen = dict.fromkeys("ab", "active"), []
+
+    def schedule(*_):
+        excluded = {text.removeprefix("node.id!=") for text in constraints_of(sides.specs[-1])}
+        paused = {name for name in "ab" if availability[name] == "pause"}
+        assert paused == sides.store.record.paused
+        assert excluded.isdisjoint(chosen)
+        [name] = {"a", "b"} - excluded - paused
+        chosen.append(name)
+        return list(enumerate(chosen, 1))
+
+    def update_node(_, name, fields):
+        availability[name] = fields["Availability"]
+
+    monkeypatch.setattr(ending, "read_swarm", lambda _: swarm(db))
+    monkeypatch.setattr(services, "wait_for_nodes", schedule)
+    monkeypatch.setattr(services, "update_node", update_node)
+    sides.swarm.get.return_value = [node("a"), node("b")]
+
+    ending.undo(sides, None, old_data=old_data)
+
+    assert "".join(chosen) == expected
+    assert set(availability.values()) == {"active"}
+
+
+def test_undo_first_resumes_the_nodes_that_a_killed_run_has_paused(sides, monkeypatch):
+    sides.store.record.paused = {"a"}
+    sides.connect_swarm.side_effect = CliError("no connection")
+    monkeypatch.setattr(services, "update_node", update_node := Mock())
+    with pytest.raises(CliError, match="no connection"):
+        command._undo(Mock(), sides, None, {"old_data": False, "yes": True})
+    update_node.assert_called_once_with(sides.swarm, "a", {"Availability": "active"})
+
+
 def test_undo_changes_nothing_while_the_swarm_writes_to_the_volume(sides):
     sides.old["a"] = machine("a", task("data"))
     with pytest.raises(CliError, match="still writes to volume data on a"):

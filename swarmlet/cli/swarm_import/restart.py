@@ -1,0 +1,127 @@
+"""Restarts the Swarm's services on the way back, with each task on the node of its data."""
+
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
+
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.swarm_import import services
+from swarmlet.cli.swarm_import.core.data import mount_source
+from swarmlet.cli.swarm_import.core.facts import DataTransfer
+from swarmlet.cli.swarm_import.core.swarm import Json, SwarmService, SwarmState, only_on
+from swarmlet.cli.swarm_import.survey import ImportSides
+
+
+def _data_mounts(swarm: SwarmState, service: SwarmService) -> list[Json]:
+    any_node = swarm.nodes[swarm.manager_id]
+    return [mount for mount in service.mounts if mount_source(service, mount, any_node, 1)]
+
+
+def has_data_per_slot(swarm: SwarmState, service: SwarmService) -> bool:
+    """Whether the name of a volume or path of a service depends on the task's slot."""
+    return any(".Task.Slot" in mount["Source"] for mount in _data_mounts(swarm, service))
+
+
+def slot_nodes(
+    swarm: SwarmState, service: SwarmService, transfers: Iterable[DataTransfer], *, old_data: bool
+) -> list[str]:
+    """The Swarm's node with the data of each slot; "" for a slot without data.
+
+    New data returns to the node from which it was taken. Old data is where the slot's task ran.
+    """
+    holders = {t.source.name: t.source.node_id for t in transfers if t.pins}
+    any_node, places, nodes = swarm.nodes[swarm.manager_id], dict(service.places), []
+    for slot in range(1, service.replicas + 1):
+        names = (mount_source(service, mount, any_node, slot) for mount in service.mounts)
+        taken_from = next((holders[name] for name in names if name in holders), "")
+        ran_on = places.get(slot, "")
+        nodes.append((ran_on or taken_from) if old_data else (taken_from or ran_on))
+    return nodes
+
+
+def restart_service(sides: ImportSides, swarm: SwarmState, service: SwarmService) -> None:
+    """Restart a stopped service. Raises CliError, and leaves it stopped, if a task has no node."""
+    record, nodes = sides.store.record, [node_id for _, node_id in service.places]
+    if service.name in record.slot_nodes:
+        nodes = record.slot_nodes[service.name]
+        is_placed = _start_slots(sides, swarm, service, nodes)
+    else:
+        count = len(nodes) if service.replicas and _data_mounts(swarm, service) else 0
+        home = record.return_nodes.get(service.name)
+        if home and service.replicas and set(nodes) != {home}:
+            # No task ran at the import, or --volume has chosen the data of another node.
+            nodes, count = [home], service.replicas
+        spec = only_on(service.spec, nodes, swarm.nodes)
+        is_placed = not count or len(_start(sides, service, spec, count)) >= count
+    if not is_placed:
+        _write(sides, service, service.stopped_spec(), service.replicas)
+        names = ", ".join(sorted(map(swarm.name_of, set(nodes) - {""})))
+        raise CliError(
+            f"the Swarm does not put the tasks of {service.name} at their data",
+            why=f"it is on {names}; they stay stopped",
+            advice="make these nodes ready and active, and run the command again",
+        )
+    services.update_service(sides.swarm, service.id, lambda _: service.spec)
+
+
+def _write(sides: ImportSides, service: SwarmService, spec: Json, count: int) -> None:
+    scaled = service.marked(spec | {"Mode": {"Replicated": {"Replicas": count}}})
+    services.update_service(sides.swarm, service.id, lambda _: scaled)
+
+
+def _start(sides: ImportSides, service: SwarmService, spec: Json, count: int) -> dict[int, str]:
+    """Run ``count`` tasks of a spec. Returns the node of each slot that gets one."""
+    _write(sides, service, spec, count)
+    return dict(services.wait_for_nodes(sides.app, sides.swarm, service.id, count))
+
+
+def _start_slots(
+    sides: ImportSides, swarm: SwarmState, service: SwarmService, nodes: Sequence[str]
+) -> bool:
+    """Start one slot after the other on its node. Returns whether all have their nodes.
+
+    A constraint against the nodes of earlier slots would stop their tasks. So these are paused.
+    """
+
+    def count_wanted() -> int:
+        tasks = services.list_tasks(sides.swarm, service.id)
+        return sum(task["DesiredState"] in {"running", "ready"} for task in tasks)
+
+    _write(sides, service, service.stopped_spec(), 0)
+    services.wait_for_stop(sides.app, count_wanted, "the Swarm", None)
+    placed: dict[int, str] = {}
+    for slot, node_id in enumerate(nodes, 1):
+        if node_id:
+            earlier = set(placed.values())
+            with _paused(sides, earlier - {node_id}):
+                spec = only_on(service.spec, earlier | {node_id}, swarm.nodes)
+                placed = _start(sides, service, spec, slot)
+            if placed.get(slot) != node_id:
+                return False
+        elif any(nodes[slot:]):
+            placed = _start(sides, service, service.spec, slot)
+    return True
+
+
+@contextmanager
+def _paused(sides: ImportSides, node_ids: set[str]) -> Generator[None]:
+    """Keep new tasks from nodes of the Swarm. Their running tasks stay."""
+    nodes = sides.swarm.get("/nodes")
+    active = {node["ID"] for node in nodes if node["Spec"]["Availability"] == "active"} & node_ids
+    try:
+        if active:
+            sides.store.record.paused |= active
+            sides.store.save()
+        for node_id in sorted(active):
+            services.update_node(sides.swarm, node_id, {"Availability": "pause"})
+        yield
+    finally:
+        resume_nodes(sides)
+
+
+def resume_nodes(sides: ImportSides) -> None:
+    """Make the Swarm's nodes active that the way back has paused."""
+    if paused := sides.store.record.paused:
+        for node_id in sorted(paused):
+            services.update_node(sides.swarm, node_id, {"Availability": "active"})
+        paused.clear()
+        sides.store.save()
