@@ -115,12 +115,12 @@ class PolicyDependants:
 
 
 def keep_closed_host(view: StoreView, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
-    """An admin's spec with the closed host that the service has as part of a deployer's stack.
+    """An admin's spec with the closed host of a deployer's stack, unless the service is open now.
 
     The stack's file lacks that label, so an admin's deployment of it would open the host.
     """
-    stack = stack_of(spec)
-    if old is None or not closes_host(old.spec.labels) or not has_deployer(view, stack):
+    stack, is_open = stack_of(spec), old is not None and not closes_host(old.spec.labels)
+    if is_open or not has_deployer(view, stack):
         return spec
     return spec if grants_of(view, stack).of(OPEN_HOST) else with_closed_host(spec)
 

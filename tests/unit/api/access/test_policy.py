@@ -513,3 +513,12 @@ async def test_an_admins_update_keeps_the_closed_host_of_a_deployers_service(
     assert shop.web.spec.labels.get("swarmlet.policy.host") == expected
     labels = [spec["Labels"].get("swarmlet.policy.host") for spec in planned["Services"]]
     assert labels == [expected] * is_deployed
+
+
+@pytest.mark.parametrize(("deployers", "expected"), [([DEPLOYER], "closed"), ([], None)])
+async def test_an_admins_new_service_gets_the_closed_host_of_a_deployers_stack(
+    shop, monkeypatch, deployers, expected
+):
+    monkeypatch.setattr("swarmlet.control.client_rights._deployers", lambda _: deployers)
+    await shop.write(shop_json(), as_admin=True)
+    assert shop.web.spec.labels.get("swarmlet.policy.host") == expected
