@@ -20,6 +20,7 @@ from swarmlet.client.dial import (
     DaemonAddress,
     DaemonTimeout,
     DaemonUnreachable,
+    ManagerGone,
     NoneReachable,
     SocketDenied,
     SshAddress,
@@ -290,17 +291,19 @@ class Client:
                 close_connection(connection)  # readable while idle: the daemon has closed it
         return None
 
-    def _connect_any(self, connect: Callable[[DaemonAddress, float], T]) -> T:
-        """Connect to the first daemon that answers. Raises DaemonUnreachable if none does."""
+    def _connect_any(self, connect: Callable[..., T]) -> T:
+        """Connect to the first manager that answers, or else to another daemon that does.
+
+        Raises DaemonUnreachable if none does.
+        """
         failed: dict[DaemonAddress, DaemonUnreachable] = {}
         addresses = dict.fromkeys((self.path, *self.others))
         for address in addresses:
             dial_timeout = SSH_DIAL_TIMEOUT if isinstance(address, SshAddress) else DIAL_TIMEOUT
             last = len(failed) == len(addresses) - 1
+            timeout = self.timeout if last else min(self.timeout, dial_timeout)
             try:
-                connection = connect(
-                    address, self.timeout if last else min(self.timeout, dial_timeout)
-                )
+                connection = connect(address, timeout, needs_manager=len(addresses) > 1)
             except DaemonUnreachable as error:
                 failed[address] = error
                 if len(addresses) == 1:
@@ -309,6 +312,9 @@ class Client:
             self.others = tuple(addresses)
             self.path = address
             return connection
+        if other := next((a for a, e in failed.items() if isinstance(e, ManagerGone)), None):
+            self.path, self.others = other, ()
+            return connect(other, self.timeout)
         raise NoneReachable(failed)
 
     def connection_errors(self) -> AbstractContextManager[None]:

@@ -13,6 +13,8 @@ from typing import IO, TYPE_CHECKING, Final
 from swarmlet.client.dial import (
     DaemonAddress,
     DaemonUnreachable,
+    ManagerGone,
+    SocketDenied,
     SshAddress,
     TlsAddress,
     connection_errors,
@@ -49,9 +51,10 @@ class _SshConnection(http.client.HTTPConnection):
     As in Docker, ssh has no terminal: ^C does not end it, and it cannot prompt.
     """
 
-    def __init__(self, address: SshAddress, timeout: float) -> None:
+    def __init__(self, address: SshAddress, timeout: float, *, needs_manager: bool) -> None:
         super().__init__("swarmlet", timeout=timeout)
         self._address = address
+        self._needs_manager = needs_manager
         self._ssh: subprocess.Popen[bytes] | None = None
         self._stderr: IO[bytes] | None = None
 
@@ -75,17 +78,25 @@ class _SshConnection(http.client.HTTPConnection):
         try:
             self.request("HEAD", "/_ping")
             _skip_login_output(self.sock)
-            self.getresponse().read()
+            response = self.getresponse()
+            response.read()
             if self.sock is None:
                 raise ConnectionResetError  # the daemon closed the connection
         except http.client.HTTPException as exc:
-            raise DaemonUnreachable(
-                self._address, self._last_error() or failure_reason(exc)
-            ) from exc
+            raise self._unreachable(self._last_error() or failure_reason(exc)) from exc
         except OSError as exc:
             if not (reason := self._last_error()):
                 raise
-            raise DaemonUnreachable(self._address, reason) from exc
+            raise self._unreachable(reason) from exc
+        if self._needs_manager and response.getheader("Swarm") in {"active/worker", "inactive"}:
+            raise ManagerGone(self._address)
+
+    def _unreachable(self, reason: str) -> DaemonUnreachable:
+        error = DaemonUnreachable(self._address, reason)
+        if reason == SocketDenied.why:
+            with_sudo = self._address._replace(sudo=True)
+            error.advice = f"use the host '{with_sudo}', or add the user to the socket's group"
+        return error
 
     def _last_error(self) -> str:
         """Return ssh's last error line, or the ``why:`` line of an error of the remote swarmlet."""
@@ -137,8 +148,13 @@ def _skip_login_output(sock: socket.socket) -> None:
         sock.recv(1)
 
 
-def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
-    """Connect to a daemon. Raises the errors of :func:`connection_errors`."""
+def dial(
+    address: DaemonAddress, timeout: float, *, needs_manager: bool = False
+) -> http.client.HTTPConnection:
+    """Connect to a daemon. Raises the errors of :func:`connection_errors`.
+
+    With ``needs_manager``, another node behind ssh raises ManagerGone. Only managers serve TLS.
+    """
     connection: http.client.HTTPConnection
     with connection_errors(address, timeout):
         match address:
@@ -147,7 +163,7 @@ def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
                     address.host, address.port, timeout=timeout, context=address.context()
                 )
             case SshAddress():
-                connection = _SshConnection(address, timeout)
+                connection = _SshConnection(address, timeout, needs_manager=needs_manager)
             case _:
                 connection = _UnixConnection(address, timeout)
         try:
@@ -161,11 +177,11 @@ def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
 
 
 def dial_duplex(
-    address: DaemonAddress, timeout: float
+    address: DaemonAddress, timeout: float, *, needs_manager: bool = False
 ) -> tuple[http.client.HTTPConnection, DuplexStream]:
     """Connect to a daemon for an HTTP upgrade; return the connection and its two-way stream."""
     if not isinstance(address, TlsAddress):
-        connection = dial(address, timeout)
+        connection = dial(address, timeout, needs_manager=needs_manager)
         duplex = DuplexStream(connection.sock)
     else:
         connection = http.client.HTTPConnection(address.host, address.port, timeout=timeout)

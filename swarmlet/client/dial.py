@@ -135,6 +135,13 @@ class ResponseInterrupted(DaemonUnreachable):
         self.advice = "swarmlet node ls shows whether the node is up, and still a manager"
 
 
+class ManagerGone(DaemonUnreachable):
+    """One of several addresses has a daemon that was demoted, or has left the cluster."""
+
+    def __init__(self, address: DaemonAddress) -> None:
+        super().__init__(address, "it is not a manager")
+
+
 class NoneReachable(DaemonUnreachable):
     """None of several managers answers."""
 
@@ -149,14 +156,12 @@ class SocketDenied(NotAllowed):
     """The daemon's socket exists, but this user may not open it."""
 
     code = "socket-denied"
+    why = "only root and the socket's group can open it, as it gives full control of the node"
 
     def __init__(self, path: Path) -> None:
         super().__init__(
             f"you are not allowed to open {path}",
             advice="run the command with sudo, or as a member of the socket's group",
-        )
-        self.why = (
-            "only root and the socket's group can open it, as it gives full control of the node"
         )
 
 

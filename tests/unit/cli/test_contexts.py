@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import stat
 import sys
 from http.client import HTTPConnection
@@ -11,9 +12,9 @@ import pytest
 import trustme
 from swarmlet.cli import contexts
 from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, select_context
-from swarmlet.cli.errors import BadValue
+from swarmlet.cli.errors import BadValue, render_error
 from swarmlet.client.api import Client, SshAddress, TlsAddress
-from swarmlet.client.dial import DEFAULT_SOCKET
+from swarmlet.client.dial import DEFAULT_SOCKET, SocketDenied
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces, Upgraded, serve
@@ -307,6 +308,30 @@ def test_errors_of_ssh_and_of_the_remote_side_are_shown(anywhere, tmp_path, ssh,
     assert "ssh me@lab-1 swarmlet version" in refused.err
     monkeypatch.setenv("PATH", "/none")
     assert "there is no ssh on this machine" in _over_ssh(anywhere, tmp_path, "service", "ls").err
+
+
+@pytest.mark.parametrize("state", ["active/worker", "inactive"])
+def test_a_context_passes_over_a_host_that_is_no_longer_a_manager(
+    anywhere, lab, ssh, tmp_path, state
+):
+    former = FakeApi()
+    former.headers["Swarm"] = state
+    former.on("HEAD /_ping", None)
+    former.refuse("GET /services", 503, "This node is not a swarm manager.")
+    hosts = {name: f"ssh://{name}{tmp_path}/{name}.sock" for name in ("former", "lab", "down")}
+    anywhere("context", "create", "with", hosts["former"], hosts["lab"])
+    anywhere("context", "create", "without", hosts["former"], hosts["down"])
+    with serve(former, tmp_path / "former.sock"):
+        assert (
+            anywhere("--context", "with", "service", "ls", "--format", "{{.Name}}").out == "lab\n"
+        )
+        assert "not a swarm manager" in anywhere("--context", "without", "service", "ls").err
+
+
+def test_a_remote_user_who_may_not_open_the_socket_gets_the_host_with_sudo(anywhere, ssh, tmp_path):
+    denied = render_error(SocketDenied(DEFAULT_SOCKET), color=False)
+    (tmp_path / "bin/swarmlet").write_text(f"#!/bin/sh\necho {shlex.quote(denied)} >&2; exit 7")
+    assert "'ssh://lab-1?sudo'" in anywhere("-H", "ssh://lab-1", "service", "ls").err
 
 
 def test_doctor_fix_refuses_a_remote_host(anywhere, lab, ssh, tmp_path):
