@@ -35,6 +35,9 @@ _UP_WITHIN: Final = 15.0
 #: Seconds between two checks. A node must pass two in a row, with the same daemon process.
 _PAUSE: Final = 1.5
 
+_UNCHANGED: Final = "No node was upgraded."
+_CONTINUE: Final = "Repeat the command to continue."
+
 
 def upgrade_cluster(
     app: App, destinations: Sequence[str], skip: Sequence[str], passphrase_file: str | None
@@ -57,7 +60,10 @@ def upgrade_cluster(
             if pending:
                 _back_up(app, passphrase, passphrase_file, machines[pending[-1].id].url)
         except SwarmletError as error:
-            error.outcome = "No node was upgraded."
+            error.outcome = _UNCHANGED
+            raise
+        except KeyboardInterrupt:
+            app.warn(f"{_UNCHANGED} {_CONTINUE}")
             raise
         RollingUpgrade(app, machines).run(pending)
     others = f" Skipped: {', '.join(skip)}." if skip else ""
@@ -154,6 +160,12 @@ def _back_up(app: App, passphrase: str, passphrase_file: str | None, host: str) 
     app.note(f"   if the cluster is lost (docs/recovery.md): {shlex.join(restore)}")
 
 
+def _describe_stop(remaining: Sequence[ClusterNode]) -> str:
+    stop = f"The upgrade stopped at {remaining[0].hostname}."
+    names = ", ".join(node.hostname for node in remaining[1:])
+    return f"{stop} Not upgraded: {names}." if names else stop
+
+
 class RollingUpgrade:
     """Restarts daemons with the new version, and stops at the first node that is not well."""
 
@@ -172,14 +184,10 @@ class RollingUpgrade:
                 is_last = sum(bool(node.manager_address) for node in remaining) == 1
                 self._upgrade(remaining[0], nodes, has_one_manager_left=is_last)
             except SwarmletError as error:
-                names = ", ".join(node.hostname for node in remaining[1:])
-                error.outcome = " ".join(
-                    filter(None, [
-                        f"The upgrade stopped at {remaining[0].hostname}.",
-                        names and f"Not upgraded: {names}.",
-                        error.outcome,
-                    ])
-                )  # fmt: skip
+                error.outcome = f"{_describe_stop(remaining)} {error.outcome}".rstrip()
+                raise
+            except KeyboardInterrupt:
+                self._app.warn(f"{_describe_stop(remaining)} {_CONTINUE}")
                 raise
             del remaining[0]
         self._wait_for_all_nodes()

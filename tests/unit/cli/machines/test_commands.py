@@ -99,6 +99,27 @@ def test_upgrade_stops_at_the_first_node_that_is_not_well(cli, api):
     second.request.assert_not_called()
 
 
+@pytest.mark.parametrize(
+    ("step", "state"),
+    [
+        ("_check", "No node was upgraded."),
+        ("RollingUpgrade._upgrade", "The upgrade stopped at wrk-1. Not upgraded: wrk-2."),
+    ],
+)
+def test_interrupted_upgrade_names_its_state_and_the_way_on(cli, api, monkeypatch, step, state):
+    nodes = [swarm.node(name) for name in ("wrk-1", "wrk-2")]
+    api.on("GET /nodes", nodes)
+    machines = {node["ID"]: _machine(cli, node["ID"], NodeFacts()) for node in nodes}
+    monkeypatch.setattr(NodeFinder, "find", lambda *_: machines)
+    monkeypatch.setattr(Machine, "url", "ssh://a")
+    monkeypatch.setattr(rolling_upgrade, "_check", Mock())
+    monkeypatch.setattr(rolling_upgrade, "_back_up", Mock())
+    monkeypatch.setattr(f"{rolling_upgrade.__name__}.{step}", Mock(side_effect=KeyboardInterrupt))
+    result = cli("upgrade")
+    assert result.status == 130
+    assert f"{state} Repeat the command to continue." in result.err
+
+
 def test_repeated_upgrade_stops_at_a_problem_that_only_upgraded_nodes_have(cli):
     checks = (HostCheckResult("peers", PROBLEM, "no peer"),)
     upgraded = _machine(cli, "a", NodeFacts(node_id="1", is_current=True, checks=checks))
