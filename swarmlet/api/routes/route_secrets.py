@@ -11,7 +11,7 @@ from swarmlet.model.acme_settings import EAB_SECRET
 from swarmlet.model.deployments import stack_of
 from swarmlet.model.http_routes import TLS, TLS_SECRET, declared_routes, label_name
 from swarmlet.model.objects import Secret
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ClusterSpec, ServiceSpec
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.runtime.lazy import LazyModule
 from swarmlet.security import ca
@@ -65,6 +65,16 @@ def _require_valid(bundle: "pem_bundles.PemBundle", hosts: Collection[str], now:
         raise pem_bundles.BundleError(f"its certificate expired at {format_time(end)}")
     if start > now + TOLERANCE:
         raise pem_bundles.BundleError(f"its certificate is not valid before {format_time(start)}")
+
+
+def require_binding_secret(view: StoreView, old: ClusterSpec, new: ClusterSpec) -> None:
+    """Refuse a new name of the ACME account's binding that no secret has. Raises InvalidInput."""
+    name = EAB_SECRET.read(new.labels)
+    if name and name != EAB_SECRET.read(old.labels) and not view.secrets.names.owner(name):
+        raise InvalidInput(
+            f"{EAB_SECRET.flag}: there is no secret '{name}'",
+            advice=f"create it first, with KEY_ID:HMAC_KEY: swarmlet secret create {name} FILE",
+        )
 
 
 def require_no_binding(view: StoreView, secret: Secret) -> None:

@@ -23,10 +23,12 @@ from swarmlet.state.commands import PutCluster
 
 if TYPE_CHECKING:
     from swarmlet.api.core import shapes
+    from swarmlet.api.routes import route_secrets
     from swarmlet.control import connectivity
     from swarmlet.manager import proposer
     from swarmlet.model.validate import network, specs
 else:
+    route_secrets = LazyModule("swarmlet.api.routes.route_secrets")
     connectivity = LazyModule("swarmlet.control.connectivity")
     proposer = LazyModule("swarmlet.manager.proposer")
     network = LazyModule("swarmlet.model.validate.network")
@@ -172,6 +174,7 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     kept = {name: text for name, text in cluster.spec.labels.items() if name in _KEPT_LABELS}
     spec = replace(spec, labels=kept | spec.labels)
     connectivity.require_encryptable(view, encryption_of(spec.labels))
+    route_secrets.require_binding_secret(view, cluster.spec, spec)
     named_spec = replace(spec, name=spec.name or "default")
     rotate = call.checked_flag("rotateManagerUnlockKey")
     changed = replace(

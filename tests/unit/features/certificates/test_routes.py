@@ -134,3 +134,14 @@ async def test_secret_of_the_account_binding_cannot_be_removed(api, backend):
         PutCluster(cluster=replace(cluster, spec=settings), expect=cluster.version)
     )
     assert "--acme-eab-secret" in (await ask(api, "DELETE", "/secrets/site")).message
+
+
+async def test_secret_of_the_account_binding_must_exist(api, backend):
+    async def set_binding():
+        version = (await ask(api, "GET", "/swarm")).json["Version"]["Index"]
+        spec = {"Labels": {"swarmlet.acme.eab-secret": "site"}}
+        return await ask(api, "POST", f"/swarm/update?version={version}", spec)
+
+    assert "--acme-eab-secret: there is no secret" in (await set_binding()).message
+    await create_secret(api, backend)
+    assert (await set_binding()).status == 200
