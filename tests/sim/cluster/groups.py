@@ -5,7 +5,7 @@ from swarmlet.model.objects import TaskState
 from swarmlet.model.sidecars import OF
 
 from tests.sim.cluster.engine import joined_container, service_of
-from tests.sim.cluster.users import SECOND, service_spec
+from tests.sim.cluster.users import SECOND, change_service, service_spec
 
 MAIN = "vpn"
 SIDECARS = ("app", "shipper")
@@ -61,22 +61,12 @@ class GroupUser:
         return spec | {"Mode": {"Global": {}}} if rng.random() < 0.2 else spec
 
     async def _change(self, service: dict) -> None:
-        rng, spec = self.world.rng, service["Spec"]
-        path = f"/services/{service['ID']}/update?version={service['Version']['Index']}"
-        action = rng.choice(("scale", "update", "update", "break", "roll back", "remove"))
-        self.world.note(None, action, service=spec["Name"])
-        if action == "remove":
-            await self.world.call("DELETE", f"/services/{service['ID']}")
-            return
-        if action == "scale" and "Replicated" in spec["Mode"]:
-            spec["Mode"]["Replicated"]["Replicas"] = rng.randint(0, 3)
-        elif action == "roll back":
-            path += "&rollback=previous"
-        else:
-            image = "crashes:1" if action == "break" else f"serves:{rng.randint(1, 3)}"
-            spec["TaskTemplate"]["ContainerSpec"]["Image"] = image
-            spec["TaskTemplate"]["Resources"] = _reserving(rng.choice(CPUS))
-        await self.world.call("POST", path, spec)
+        actions = ("scale", "update", "update", "break", "roll back", "remove")
+        action = self.world.rng.choice(actions)
+        await change_service(self.world, service, action, 3, self._choose_reservation)
+
+    def _choose_reservation(self, spec: dict) -> None:
+        spec["TaskTemplate"]["Resources"] = _reserving(self.world.rng.choice(CPUS))
 
     def _disturb_container(self, name: str) -> None:
         """Kill a container on its engine, or restart it there."""

@@ -33,6 +33,26 @@ def _is_refusal(error: str) -> bool:
     return has_no_leader or "out of sequence" in error
 
 
+async def change_service(world, service: dict, action: str, max_replicas: int, *edits) -> None:
+    """Apply an action to a service. Each of ``edits`` changes the spec that has a new image."""
+    rng, spec = world.rng, service["Spec"]
+    path = f"/services/{service['ID']}/update?version={service['Version']['Index']}"
+    world.note(None, action, service=spec["Name"])
+    if action == "remove":
+        await world.call("DELETE", f"/services/{service['ID']}")
+        return
+    if action == "scale" and "Replicated" in spec["Mode"]:
+        spec["Mode"]["Replicated"]["Replicas"] = rng.randint(0, max_replicas)
+    elif action == "roll back":
+        path += "&rollback=previous"
+    else:
+        image = "crashes:1" if action == "break" else f"serves:{rng.randint(1, 3)}"
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = image
+        for edit in edits:
+            edit(spec)
+    await world.call("POST", path, spec)
+
+
 class Writers:
     """Clients that write and read the label of a config, and create secrets."""
 
@@ -143,23 +163,10 @@ class Deployer:
         return spec | {"Mode": {"Global": {}}} if rng.random() < 0.2 else spec
 
     async def _change(self, service: dict) -> None:
-        rng, spec = self.world.rng, service["Spec"]
-        path = f"/services/{service['ID']}/update?version={service['Version']['Index']}"
-        action = rng.choice(("scale", "update", "break", "roll back", "remove"))
-        self.world.note(None, action, service=spec["Name"])
-        if action == "remove":
-            await self.world.call("DELETE", f"/services/{service['ID']}")
-            return
-        if action == "scale" and "Replicated" in spec["Mode"]:
-            spec["Mode"]["Replicated"]["Replicas"] = rng.randint(0, 4)
-        elif action == "roll back":
-            path += "&rollback=previous"
-        else:
-            image = "crashes:1" if action == "break" else f"serves:{rng.randint(1, 3)}"
-            spec["TaskTemplate"]["ContainerSpec"]["Image"] = image
-            self._choose_route(spec)
-            self._choose_policy(spec)
-        await self.world.call("POST", path, spec)
+        action = self.world.rng.choice(("scale", "update", "break", "roll back", "remove"))
+        await change_service(
+            self.world, service, action, 4, self._choose_route, self._choose_policy
+        )
 
     def _choose_route(self, spec: dict) -> None:
         """In runs with routes, let the services compete for a few names."""
