@@ -5,7 +5,7 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.cluster.daemon_ports import PortsNotApplied, set_ports
+from swarmlet.cli.cluster.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import STACK, list_options
@@ -67,7 +67,7 @@ def _create_link(app: App, rights: Json) -> Json:
         raise
     if not link["Port"]:
         try:
-            set_ports(app, {WEB.label.name: WEB.default_addr}, app.note)
+            set_ports(app, with_switches(app, {}, {WEB: True}), app.note)
         except PortsNotApplied as failure:  # the page is most needed while a manager is down
             app.warn(f"{failure.message}: {failure.why}")
     return link

@@ -95,8 +95,13 @@ WEB_ADDR: Final = Label(
     "swarmlet.web-addr", partial(_parse_address, WEB_PORT), "--web-addr", "ADDR:PORT",
     "Turn on the web page at this interface or port.", (Place.CLUSTER,),
 )  # fmt: skip
+WEB_LAST_ADDR: Final = Label(
+    "swarmlet.web-last-addr", partial(_parse_address, WEB_PORT),
+    help="Set by the cluster while the web page is off: the address at which it returns.",
+    places=(Place.CLUSTER,),
+)  # fmt: skip
 
-GROUP: Final = LabelGroup((API_ADDR, API_NAMES, METRICS_ADDR, WEB_ADDR))
+GROUP: Final = LabelGroup((API_ADDR, API_NAMES, METRICS_ADDR, WEB_ADDR, WEB_LAST_ADDR))
 
 
 class DaemonPort(NamedTuple):
@@ -124,6 +129,13 @@ METRICS: Final = DaemonPort(
 )
 WEB: Final = DaemonPort("web", WEB_ADDR, "web_addr", f":{WEB_PORT}", WEB_PORT, managers_only=True)
 PORTS: Final = (API, METRICS, WEB)
+
+
+def address_when_on(port: DaemonPort, labels: Mapping[str, str]) -> str:
+    """The address at which a port is turned on: one that was chosen earlier, or the default."""
+    last = labels.get(WEB_LAST_ADDR.name, OFF) if port is WEB else OFF
+    chosen = (labels.get(port.label.name, OFF), last)
+    return next((address for address in chosen if address != OFF), port.default_addr)
 
 
 def select_labels(labels: Mapping[str, str]) -> dict[str, str]:

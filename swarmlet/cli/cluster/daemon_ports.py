@@ -10,7 +10,16 @@ from swarmlet.cli.app import App
 from swarmlet.cli.errors import CliError, UsageError
 from swarmlet.client.api import Json, RemoteError, TlsAddress
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.model.daemon_ports import API, API_NAMES, METRICS, OFF, PORTS, WEB, DaemonPort
+from swarmlet.model.daemon_ports import (
+    API,
+    API_NAMES,
+    METRICS,
+    OFF,
+    PORTS,
+    WEB,
+    DaemonPort,
+    address_when_on,
+)
 from swarmlet.model.paths import name_some
 
 _PATH: Final = "/swarmlet/daemon-ports"
@@ -39,9 +48,9 @@ def with_switches(
             if enabled == (labels[name] in {"", OFF}):
                 switch = f"--{'' if enabled else 'no-'}{port.name}"
                 raise UsageError(f"{switch} contradicts {port.label.flag}", advice="give only one")
-        elif enabled:  # an address that was chosen earlier stays
-            stored = (app.client.get("/swarm")["Spec"].get("Labels") or {}).get(name, OFF)
-            labels[name] = port.default_addr if stored == OFF else stored
+        elif enabled:
+            stored = app.client.get("/swarm")["Spec"].get("Labels") or {}
+            labels[name] = address_when_on(port, stored)
         else:
             labels[name] = OFF
     return labels

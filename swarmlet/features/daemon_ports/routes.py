@@ -59,6 +59,10 @@ async def update_ports(call: ApiCall) -> ApiResponse:
 async def _write(call: ApiCall, changes: dict[str, str]) -> None:
     await fresh_view(call)
     cluster = require_cluster(call.backend)
+    if (address := changes.get(daemon_ports.WEB_ADDR.name)) is not None:
+        last = daemon_ports.address_when_on(daemon_ports.WEB, cluster.spec.labels)
+        is_kept = address == daemon_ports.OFF and last != daemon_ports.WEB.default_addr
+        changes = changes | {daemon_ports.WEB_LAST_ADDR.name: last if is_kept else ""}
     merged = cluster.spec.labels | changes
     labels = {name: text for name, text in merged.items() if text or name not in changes}
     spec = replace(cluster.spec, labels=labels)

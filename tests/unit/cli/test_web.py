@@ -15,6 +15,7 @@ def serve(api, *managers, role="admin", **link) -> list:
     """Script a cluster. Returns the list of the settings that are sent to it."""
     report, settings = {"web": {"Setting": ":9378", "Nodes": managers}}, []
     api.on("POST /swarmlet/web-sessions/create", LINK | link)
+    api.on("GET /swarm", {"Spec": {}})
     api.on("GET /swarmlet/whoami", {"Role": role})
     api.on("GET /info", {"Swarm": {"NodeID": "m1"}})
     api.on("GET /swarmlet/daemon-ports", report)
@@ -47,6 +48,15 @@ def test_a_manager_whose_port_is_taken_is_named_and_left_out(cli, api):
     assert settings == [{"Labels": {"swarmlet.web-addr": ":9378"}}]
     assert (result.status, result.out) == (0, "https://10.0.0.2:9378/#a.b\n")
     assert "m1: port in use" in result.err
+
+
+@pytest.mark.parametrize("words", [("web",), ("update", "--web")])
+def test_the_page_returns_at_the_address_that_it_had(cli, api, words):
+    settings = serve(api, manager("m1", "127.0.0.1:9378"), Port=0)
+    labels = {"swarmlet.web-addr": "off", "swarmlet.web-last-addr": "127.0.0.1"}
+    api.on("GET /swarm", {"Spec": {"Labels": labels}})
+    assert cli(*words).status == 0
+    assert settings == [{"Labels": {"swarmlet.web-addr": "127.0.0.1"}}]
 
 
 def test_no_link_is_printed_if_no_manager_serves_the_page(cli, api):

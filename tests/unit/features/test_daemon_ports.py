@@ -38,3 +38,11 @@ async def test_a_bad_setting_changes_nothing(api, backend, labels):
     index = backend.view().index
     assert (await ask(api, "POST", PATH, {"Labels": labels})).status == 400
     assert backend.view().index == index
+
+
+async def test_the_address_of_the_web_page_is_stored_while_the_page_is_off(api, backend):
+    stored = []
+    for address in ("127.0.0.1", "off", "off", ""):
+        await ask(api, "POST", PATH, {"Labels": {"swarmlet.web-addr": address}})
+        stored.append(backend.store.cluster.spec.labels.get("swarmlet.web-last-addr"))
+    assert stored == [None, "127.0.0.1", "127.0.0.1", None]
