@@ -147,6 +147,10 @@ class Backend(Protocol):
         """The client for calls to other nodes. Raises Unavailable outside a cluster."""
         ...
 
+    def own_id(self) -> str:
+        """This node's ID; "" outside a cluster."""
+        ...
+
     def local_state(self) -> LocalState:
         """This node's membership state and role."""
         ...

@@ -9,6 +9,8 @@ from typing import Final, NamedTuple
 
 import trio
 
+from swarmlet.api.http.unix_stream import UnixStream
+
 #: Process, user and group of a unix socket's peer (struct ucred, unix(7)).
 _CREDENTIALS: Final = struct.Struct("=iII")
 
@@ -45,9 +47,9 @@ async def identify_local_user(stream: trio.abc.Stream) -> tuple[str, str, int]:
 
 def _process(stream: trio.abc.Stream) -> _Process | None:
     """The process that opened a unix socket; None for any other stream."""
-    if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
+    if type(stream) is not UnixStream:
         return None
-    credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    credentials = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     pid, uid, _ = _CREDENTIALS.unpack(credentials)
     try:
         fd = os.open(f"/proc/{pid}/loginuid", os.O_RDONLY)  # a file object costs four times as much

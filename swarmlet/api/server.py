@@ -120,8 +120,11 @@ class Api:
             await self._respond(exchange, error_response(exc))
 
     async def _dispatch_unwrapped(self, exchange: Exchange, caller: Caller) -> None:
-        with unwrap_errors():
+        try:
             await self._dispatch(exchange, caller)
+        except BaseExceptionGroup:
+            with unwrap_errors():
+                raise
 
     async def _dispatch(self, exchange: Exchange, caller: Caller) -> None:
         path, _, query = exchange.request.target.partition(b"?")
@@ -284,12 +287,10 @@ class Api:
     async def _respond(self, exchange: Exchange, response: ApiResponse) -> None:
         await self.http.gate.wait()
         body = response.encode_body()
-        header_names = {name.lower() for name, _ in response.headers}
-        default_headers = [
-            header for header in self._default_headers if header[0].lower() not in header_names
-        ]
-        node_id = self._backend.local_state().node_id
-        if node_id:
+        default_headers = self._default_headers.copy()
+        if header_names := {name.lower() for name, _ in response.headers}:
+            default_headers = [h for h in default_headers if h[0].lower() not in header_names]
+        if node_id := self._backend.own_id():
             default_headers.append((b"Swarmlet-Node", node_id.encode()))
         if body and b"content-type" not in header_names:
             default_headers.append((b"Content-Type", b"application/json"))

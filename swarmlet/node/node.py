@@ -96,11 +96,17 @@ class LocalNode:
         """Calls to other nodes. Raises Unavailable outside a cluster."""
         return self._membership_state.member().nodes
 
+    def own_id(self) -> str:
+        """This node's ID; "" outside a cluster."""
+        state = self._membership_state
+        if state.locked is not None:
+            return state.locked.node_id
+        return state.membership.identity.node_id if state.membership else ""
+
     def local_state(self) -> LocalState:
         """This node's membership state, role and known managers."""
         if self._membership_state.locked is not None:
-            node_id = self._membership_state.locked.node_id
-            return LocalState(state="locked", node_id=node_id, error=messages.LOCKED)
+            return LocalState(state="locked", node_id=self.own_id(), error=messages.LOCKED)
         membership = self._membership_state.membership
         if membership is None:
             return LocalState(state="inactive")

@@ -19,6 +19,9 @@ SECOND = Nanos(1_000_000_000)
 #: A wall clock has jumped if it gains or loses more than this against a monotonic one.
 JUMP = SECOND
 
+_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_MICROSECOND = dt.timedelta(microseconds=1)
+
 
 class WallClock(Protocol):
     """A function that returns the current wall-clock time."""
@@ -42,11 +45,7 @@ class Rng(Protocol):
 
 def wall_clock() -> Instant:
     """Return the system's wall-clock time. No other code reads it."""
-    now = dt.datetime.now(dt.UTC)
-    epoch = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-    delta = now - epoch
-    micros = (delta.days * 86_400 + delta.seconds) * 1_000_000 + delta.microseconds
-    return Instant(micros * 1_000)
+    return Instant((dt.datetime.now(dt.UTC) - _EPOCH) // _MICROSECOND * 1_000)
 
 
 class SteadyClock:

@@ -324,6 +324,9 @@ class FakeBackend:
             raise Unavailable(messages.NOT_IN_SWARM)
         return self.node_calls
 
+    def own_id(self) -> str:
+        return self.local_state().node_id
+
     def local_state(self) -> LocalState:
         return self._local
 

@@ -124,7 +124,7 @@ def _normalize_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> d
         }
     fields, folded_names = _fields(struct)
     normalized: dict[str, Json] = {}
-    for key in sorted(raw, key=lambda key: key in fields):  # the exact spelling comes last and wins
+    for key in sorted(raw, key=fields.__contains__):  # the exact spelling comes last and wins
         name = key if key in fields else folded_names.get(key.casefold())
         if name is not None and raw[key] is not None:
             value = _normalize(raw[key], fields[name], depth + 1)
@@ -155,6 +155,8 @@ def _alternatives(kind: inspect.Type) -> tuple[inspect.Type, ...]:
 
 
 def _struct(kind: inspect.Type) -> inspect.StructType | None:
+    if isinstance(kind, inspect.StructType):
+        return kind
     return next((t for t in _alternatives(kind) if isinstance(t, inspect.StructType)), None)
 
 

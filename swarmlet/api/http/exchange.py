@@ -1,6 +1,5 @@
 """One HTTP request and its response, as handlers see them."""
 
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -15,6 +14,7 @@ from swarmlet.api.http.plain import (
     parse_plain_head,
     plain_response_head,
 )
+from swarmlet.api.http.unix_stream import UnixStream
 from swarmlet.engine.connection import CHUNK, PushbackStream, RawHeaders
 from swarmlet.errors import InvalidInput
 
@@ -27,6 +27,8 @@ _HEAD_LINES: Final = 1000
 
 #: Headers that announce a body.
 _FRAMING: Final = frozenset({b"content-length", b"transfer-encoding"})
+
+_BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 
 class ClientGone(Exception):
@@ -54,7 +56,7 @@ def client_errors() -> Iterator[None]:
     """Turn the errors of a broken client connection into ClientGone."""
     try:
         yield
-    except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:
+    except _BROKEN as exc:
         raise ClientGone from exc
 
 
@@ -68,7 +70,7 @@ class HttpConnection:
     def __init__(self, stream: trio.abc.HalfCloseableStream, *, header_bytes: int) -> None:
         self.stream = stream
         self.hijacked = False
-        self._socket = stream.socket if isinstance(stream, trio.SocketStream) else None
+        self._local = stream if type(stream) is UnixStream else None
         self._header_bytes = header_bytes
         self._http: h11.Connection | None = None
         #: Until h11 takes over: the bytes from the request's start on, its head, and its progress.
@@ -107,27 +109,17 @@ class HttpConnection:
         if self._http and self._http.they_are_waiting_for_100_continue:
             await self.send(h11.InformationalResponse(status_code=100, headers=[]))
         try:
-            data = None
-            if self._socket and self._socket.fileno() >= 0:  # half the cost of receive_some
-                await trio.lowlevel.wait_readable(self._socket.fileno())
-                data = self._read_nowait()
-            if data is None:
-                data = bytes(await self.stream.receive_some(CHUNK))
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:
+            data = bytes(await self.stream.receive_some(CHUNK))
+        except _BROKEN as exc:
             raise ClientGone from exc
         return self._buffer(data)
 
     def receive_nowait(self) -> None:
         """Buffer the bytes that have already arrived, if the stream allows that."""
-        if data := self._read_nowait():
-            self._buffer(data)
-
-    def _read_nowait(self) -> bytes | None:
         try:
-            return os.read(self._socket.fileno(), CHUNK) if self._socket else None
-        except BlockingIOError:
-            return None
-        except OSError as exc:
+            if self._local and (data := self._local.receive_nowait()):
+                self._buffer(data)
+        except _BROKEN as exc:
             raise ClientGone from exc
 
     def _buffer(self, data: bytes) -> bool:
@@ -211,9 +203,9 @@ class HttpConnection:
     def write_nowait(self, data: bytes) -> bytes:
         """Send the raw bytes that the socket takes at once, and return the rest."""
         try:
-            return data[os.write(self._socket.fileno(), data) :] if self._socket else data
-        except OSError:  # a full buffer, or an error that the next write reports
-            return data
+            return data[self._local.send_nowait(data) :] if self._local else data
+        except _BROKEN as exc:
+            raise ClientGone from exc
 
     async def write(self, data: bytes) -> None:
         """Send raw bytes to the client, bypassing h11."""
@@ -232,11 +224,11 @@ class HttpConnection:
 
     async def aclose(self, seconds: float) -> None:
         """Close the stream. TLS may wait for the client, for at most ``seconds``."""
-        if self._socket:
-            self._socket.close()
+        if self._local:
+            self._local.close()
             return
         with trio.move_on_after(seconds, shield=True):
-            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            with suppress(*_BROKEN):
                 await self.stream.aclose()
 
 

@@ -7,7 +7,7 @@ accepts no new connections or requests, and running requests get a deadline.
 
 import errno
 from collections.abc import Awaitable, Callable
-from typing import Final, NoReturn
+from typing import Final, NoReturn, TypeVar
 
 import h11
 import msgspec
@@ -25,6 +25,8 @@ from swarmlet.api.http.exchange import (
 from swarmlet.runtime.pacing import RoundGate
 
 _log: Final = structlog.get_logger("swarmlet.api")
+
+_Stream = TypeVar("_Stream", bound=trio.abc.HalfCloseableStream)
 
 HttpHandler = Callable[[Exchange], Awaitable[None]]
 
@@ -120,8 +122,8 @@ class HttpServer:
 
     async def serve(
         self,
-        listener: trio.abc.Listener[trio.SocketStream],
-        connection: Callable[[trio.SocketStream], Awaitable[None]] | None = None,
+        listener: trio.abc.Listener[_Stream],
+        connection: Callable[[_Stream], Awaitable[None]] | None = None,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
@@ -141,8 +143,8 @@ class HttpServer:
 
     async def _accept(
         self,
-        listener: trio.abc.Listener[trio.SocketStream],
-        connection: Callable[[trio.SocketStream], Awaitable[None]],
+        listener: trio.abc.Listener[_Stream],
+        connection: Callable[[_Stream], Awaitable[None]],
         connections: trio.Nursery,
     ) -> NoReturn:
         """Accept connections, and start a task for each.

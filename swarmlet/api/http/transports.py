@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from swarmlet.api.http.unix_stream import UnixStream
 from swarmlet.engine.connection import CHUNK
 from swarmlet.errors import FailedPrecondition
 
@@ -34,7 +35,7 @@ _GROUP: Final = "docker"
 _ACCEPTED_AT_ONCE: Final = 16
 
 
-class UnixListener(trio.abc.Listener[trio.SocketStream]):
+class UnixListener(trio.abc.Listener[UnixStream]):
     """Accepts waiting connections together, so that their writes can share a commit.
 
     ``trio.SocketListener`` accepts one in each turn of the event loop.
@@ -47,15 +48,17 @@ class UnixListener(trio.abc.Listener[trio.SocketStream]):
         self._backlog.register(sock, select.POLLIN)
         self._remaining = 0
 
-    async def accept(self) -> trio.SocketStream:
+    async def accept(self) -> UnixStream:
         """Accept a connection. Yields to the event loop only before the first of a group."""
         while True:
             if not (self._remaining and self._backlog.poll(0)):
                 await trio.lowlevel.wait_readable(self._socket)
                 self._remaining = _ACCEPTED_AT_ONCE
             self._remaining -= 1
-            with suppress(BlockingIOError, ConnectionAbortedError):
-                return trio.SocketStream(trio.socket.from_stdlib_socket(self._socket.accept()[0]))
+            try:
+                return UnixStream(self._socket.accept()[0])
+            except (BlockingIOError, ConnectionAbortedError):
+                continue
 
     def close(self) -> None:
         """Close the socket."""
