@@ -49,7 +49,7 @@ from swarmlet.rpc.core.messages import (
 )
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.clock import Nanos, Rng, Seconds
-from swarmlet.runtime.polling import coarse_deadline
+from swarmlet.runtime.polling import check_early, coarse_deadline
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import FORMAT
 
@@ -584,6 +584,7 @@ class AgentSession:
             self._beat_timer = trio.move_on_at(trio.current_time() + _seconds(self._period))
             if not self._cluster_size or await self._wait_beat_needed():
                 await channel.reply(Heartbeat())
+            check_early(min(_seconds(self._period), _seconds(HEARTBEAT)))
             with self._beat_timer:
                 await trio.sleep_forever()
 

@@ -10,18 +10,18 @@ import trio
 from swarmlet.runtime.clock import next_tick
 from swarmlet.runtime.wakeup import Wakeup
 
-#: Shorter delays (seconds) are kept exactly.
-_COARSE_FROM: Final = 5.0
+#: Longer delays end at a multiple of this many seconds; shorter ones are kept exactly.
+_COARSE_STEP: Final = 5.0
 
 
 def coarse_deadline(delay: float) -> float:
-    """The deadline ``delay`` from now; long delays end on whole seconds, to batch timers."""
+    """The deadline ``delay`` from now; a long delay ends up to 5 s earlier, to batch timers."""
     deadline = trio.current_time() + delay
-    return deadline // 1 if delay >= _COARSE_FROM else deadline
+    return deadline - deadline % _COARSE_STEP if delay >= _COARSE_STEP else deadline
 
 
 async def poll_until(condition: Callable[[], object], *, period: float) -> None:
-    """Check a condition at each multiple of ``period`` after now, until it is true.
+    """Check a condition at or before each multiple of ``period`` after now, until it is true.
 
     One task checks all conditions, so each must be quick and change nothing. An error in a
     condition is raised to its caller.
@@ -36,6 +36,15 @@ async def poll_until(condition: Callable[[], object], *, period: float) -> None:
             return
 
 
+def check_early(seconds: float) -> None:
+    """Check the conditions that are due within this time, unless their period is shorter.
+
+    A task that wakes at this interval anyway calls it, which saves the wake-ups for those checks.
+    """
+    if poller := _poller.get(None):
+        poller.check(ahead=seconds)
+
+
 @dataclass(eq=False, slots=True)
 class _Poll:
     condition: Callable[[], object]
@@ -43,10 +52,10 @@ class _Poll:
     due: float
     done: trio.Event = field(default_factory=trio.Event)
 
-    def check(self, now: float) -> float:
+    def check(self, now: float, ahead: float) -> float:
         """Check the condition if that is due, and return when it is due next."""
-        if self.due <= now:
-            self.due = next_tick(now, self.period)
+        if self.due <= now + (ahead if ahead <= self.period else 0):
+            self.due = next_tick(max(now, self.due), self.period)
             try:
                 if self.condition():
                     self.done.set()
@@ -59,6 +68,7 @@ class _Poller:
     def __init__(self) -> None:
         self._polls: list[_Poll] = []
         self._added = Wakeup()
+        self._timer = trio.CancelScope()
 
     async def wait(self, poll: _Poll) -> None:
         self._polls.append(poll)
@@ -68,12 +78,17 @@ class _Poller:
         finally:
             self._polls.remove(poll)
 
+    def check(self, ahead: float = 0.0) -> None:
+        now = trio.current_time()
+        dues = [poll.check(now, ahead) for poll in self._polls]
+        self._timer.deadline = min(dues, default=math.inf)
+
     async def run(self) -> None:
         while True:
-            now = trio.current_time()
-            due = min([poll.check(now) for poll in self._polls], default=math.inf)
+            self._timer = trio.CancelScope()
+            self.check()
             self._added.clear()
-            await self._added.wait_until(due)
+            await self._added.wait_within(self._timer)
 
 
 _poller: Final = trio.lowlevel.RunVar[_Poller | None]("poller")

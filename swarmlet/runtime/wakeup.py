@@ -54,10 +54,14 @@ class Wakeup:
 
         This is cheaper than a cancel scope around :meth:`wait`, because it raises no exception.
         """
+        await self.wait_within(trio.CancelScope(deadline=deadline))
+
+    async def wait_within(self, timer: trio.CancelScope) -> None:
+        """Like :meth:`wait_until`, with the deadline of a new scope that other tasks may move."""
         if self._is_set:
             await trio.lowlevel.checkpoint()
             return
-        with trio.CancelScope(deadline=deadline):
+        with timer:
             await self._sleep(Abort.FAILED)
         await trio.lowlevel.checkpoint_if_cancelled()  # by a scope of the caller
 

@@ -19,6 +19,7 @@ from swarmlet.model.paths import NETWORK_VERSION, PeerPath, path_between
 from swarmlet.net.kernel.ping import SMALL, answering_tcp, ping_peers
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.runtime.clock import Rng, Seconds, next_tick
+from swarmlet.runtime.polling import coarse_deadline
 
 # --- which nodes are silent ---------------------------------------------------------------------
 
@@ -116,7 +117,7 @@ class PeerMonitor:
                 replies = await self._probe_peers(None)
                 self._on_change(history.record_round(replies))
                 pause = IDLE_ROUND * max(1, len(replies) / PEERS_PER_IDLE_ROUND)
-                next_round = trio.current_time() + pause - ROUND / 2  # the tick before is due
+                next_round = coarse_deadline(pause) - ROUND / 2  # the tick before is due
             elif doubted := history.doubted():
                 replies = await self._probe_peers(doubted)
                 self._on_change(history.record_round(replies, is_partial=True))

@@ -30,6 +30,13 @@ _IP_MTU_DISCOVER: Final = 10
 _IP_PMTUDISC_PROBE: Final = 3
 
 _LARGEST: Final = 65_535
+_RAW: Final = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+
+#: Seconds between the pings of two groups of nodes, so that their replies fit the socket's buffer.
+_BURST_PAUSE: Final = 0.01
+
+#: Packets to read before other tasks may run.
+_READ_BATCH: Final = 256
 
 
 class PingResults(NamedTuple):
@@ -49,7 +56,7 @@ async def ping_peers(
     They leave by ``device``. Replies may use another one while the cluster changes its encryption.
     """
     try:
-        sock = trio.socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
+        sock = socket.socket(socket.AF_INET, _RAW, socket.IPPROTO_ICMP)
     except OSError:  # no permission or no free descriptor, so nothing is known about the peers
         untried = dict.fromkeys(addresses, Connectivity.UNTRIED)
         return PingResults(untried, untried)
@@ -90,9 +97,9 @@ async def answering_tcp(addresses: Sequence[str], port: int, *, device: str) -> 
 
 
 class _Pinger:
-    """Pings many addresses through one raw socket."""
+    """Pings many addresses through one raw socket, which must not block."""
 
-    def __init__(self, sock: trio.socket.SocketType, *, mtu: int, ident: int, tries: int) -> None:
+    def __init__(self, sock: socket.socket, *, mtu: int, ident: int, tries: int) -> None:
         self._tries = tries
         self._socket = sock
         self._mtu = mtu
@@ -100,46 +107,45 @@ class _Pinger:
         self._replies: dict[str, Connectivity] = {}
         self._requests_seen: dict[str, Connectivity] = {}
         self._refused: set[str] = set()
-        self._full: dict[str, trio.Event] = {}
-        self._limit = trio.Semaphore(MAX_CONCURRENT)
+        self._unanswered: dict[str, int] = {}
 
     async def ping_all(self, addresses: Sequence[str]) -> PingResults:
         self._replies = dict.fromkeys(addresses, Connectivity.NONE)
         self._requests_seen = dict.fromkeys(addresses, Connectivity.NONE)
-        self._full = {address: trio.Event() for address in addresses}
-        async with trio.open_nursery() as listening:
-            listening.start_soon(self._listen)
-            async with trio.open_nursery() as senders:
-                for number, address in enumerate(addresses):
-                    await self._limit.acquire()  # a thousand new tasks at once stall the loop
-                    senders.start_soon(self._ping, address, number & 0xFFFF)
-            listening.cancel_scope.cancel()
+        self._unanswered = {address: number & 0xFFFF for number, address in enumerate(addresses)}
+        for _ in range(self._tries):
+            await self._send_all()
+            with trio.move_on_after(ANSWER_WITHIN):
+                while self._unanswered:
+                    await trio.lowlevel.wait_readable(self._socket)
+                    self._receive()
+            self._receive()  # after a stall of this process, the replies may be waiting
+            if not self._unanswered:
+                break
         return PingResults(self._replies, self._requests_seen, frozenset(self._refused))
 
-    async def _ping(self, address: str, number: int) -> None:
-        try:
-            for _ in range(self._tries):
-                for size in dict.fromkeys((SMALL, self._mtu)):
-                    await self._send(address, number, size)
-                with trio.move_on_after(ANSWER_WITHIN):
-                    await self._full[address].wait()
-                    return
-        finally:
-            self._limit.release()
+    async def _send_all(self) -> None:
+        for count, (address, number) in enumerate(list(self._unanswered.items()), 1):
+            for size in dict.fromkeys((SMALL, self._mtu)):
+                self._send(address, number, size)
+            if count % MAX_CONCURRENT == 0:
+                await trio.sleep(_BURST_PAUSE)
+                self._receive()
 
-    async def _send(self, address: str, number: int, size: int) -> None:
-        packet = icmp.echo_request(self._ident, number, size=size)
+    def _send(self, address: str, number: int, size: int) -> None:
         try:
-            await self._socket.sendto(packet, (address, 0))
+            self._socket.sendto(icmp.echo_request(self._ident, number, size=size), (address, 0))
         except PermissionError:
             self._refused.add(address)
         except OSError:
-            return  # no route, or too large for our own link
+            return  # no route, a full queue, or too large for our own link
 
-    async def _listen(self) -> None:
-        while True:
+    def _receive(self) -> None:
+        for _ in range(_READ_BATCH):
             try:
-                packet, (address, _) = await self._socket.recvfrom(_LARGEST)
+                packet, (address, _) = self._socket.recvfrom(_LARGEST)
+            except BlockingIOError:
+                return
             except OSError:
                 continue  # an error caused by an earlier packet
             echo = icmp.parse_echo(packet)
@@ -151,7 +157,7 @@ class _Pinger:
                 full = echo.size >= self._mtu
                 _record(self._replies, address, full=full)
                 if full:
-                    self._full[address].set()
+                    self._unanswered.pop(address, None)
 
 
 def _record(results: dict[str, Connectivity], address: str, *, full: bool) -> None:

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 import trio
 import trio.testing
-from swarmlet.runtime.polling import coarse_deadline, poll_until
+from swarmlet.runtime.polling import check_early, coarse_deadline, poll_until
 
 
 async def test_each_condition_is_checked_at_its_own_period(autojump_clock):
@@ -46,6 +46,23 @@ async def test_an_error_in_a_polled_condition_reaches_only_its_waiter(autojump_c
     assert trio.current_time() == 2
 
 
-async def test_coarse_deadline_rounds_only_long_delays_to_whole_seconds(autojump_clock):
-    await trio.sleep(0.25)
-    assert (coarse_deadline(0.5), coarse_deadline(5)) == (0.75, 5)
+async def test_early_checks_replace_those_of_the_timer_until_they_stop(autojump_clock):
+    checks = {0.5: [], 1: [], 2: []}
+
+    async def wait(period):
+        await poll_until(lambda: checks[period].append(trio.current_time()), period=period)
+
+    async with trio.open_nursery() as nursery:
+        for period in checks:
+            nursery.start_soon(wait, period)
+        for time in (0.25, 1.25, 2.25):
+            await trio.sleep_until(time)
+            check_early(1)
+        await trio.sleep_until(4.25)
+        nursery.cancel_scope.cancel()
+    assert checks == {0.5: [n / 2 for n in range(1, 9)], 1: [0.25, 1.25, 2.25, 4], 2: [1.25, 4]}
+
+
+async def test_coarse_deadline_rounds_only_long_delays_down_to_five_seconds(autojump_clock):
+    await trio.sleep(3.25)
+    assert [coarse_deadline(delay) for delay in (0.5, 5, 20)] == [3.75, 5, 20]

@@ -2,6 +2,7 @@
 
 import errno
 import random
+import socket
 
 import pytest
 import trio
@@ -139,7 +140,7 @@ async def test_probing_without_free_file_descriptors_gives_no_results(monkeypatc
     def none_left(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(trio.socket, "socket", none_left)
+    monkeypatch.setattr(socket, "socket", none_left)
     peers = {"p": PeerRecord(id="p", number=2, addr="192.0.2.2")}
     assert await probe_peers(ForwardingTables(me=1, peers=peers), random.Random(1)) == {}
 
