@@ -23,6 +23,7 @@ from swarmlet.consensus.core.entries import MAX_COMMAND_BYTES, Proposal
 from swarmlet.consensus.core.messages import (
     FrameReader,
     ProtocolError,
+    RaftHeartbeat,
     RaftMessage,
     RemovalRejected,
     encode_frame,
@@ -178,6 +179,10 @@ class SyncObjConsensus:
     def watch_leadership(self) -> AsyncGenerator[Leadership, None]:
         """Yield the current leadership, then each change."""
         return self._leadership.watch()
+
+    async def wait_leadership_change(self, deadline: float) -> None:
+        """Wait until the leadership changes, or until the deadline."""
+        await self._leadership.wait_change(deadline)
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
         """A context that is cancelled once ``leader`` no longer leads."""
@@ -376,17 +381,20 @@ class SyncObjConsensus:
         return bool(self._core.wal.forks)
 
     async def _loop(self, nursery: trio.Nursery) -> NoReturn:
-        core, batch_due = self._core, math.inf
+        core, batch_due, is_idle = self._core, math.inf, False
         while True:
             was_woken = await self._rounds.wait_for_work(min(core.next_deadline, batch_due))
-            self._transport.set_peers(core.contact_ids(), nursery)
             self._read_inbox()
             now = self._round_started = trio.current_time()
+            if is_idle and not was_woken and self._send_idle_heartbeats(now):
+                continue
+            self._transport.set_peers(core.contact_ids(), nursery)
             batch_due = self._submit_batches(now)
             done = core.round(now)
-            self._overdue.deadline = core.next_deadline + self.settings.heartbeat / 2
+            self._reset_overdue()
             is_busy = was_woken or done.jobs or self._rounds.has_waiters
-            self._transport.set_polling(enabled=not is_busy and core.is_idle_leader(now))
+            is_idle = not is_busy and core.is_idle_leader(now)
+            self._transport.set_polling(enabled=is_idle)
             self._round_count += 1
             self._send(done.now)
             self._settle(done)
@@ -396,6 +404,17 @@ class SyncObjConsensus:
                 await self._sync(done.jobs)
             self._send(done.later)
             self._notify_waiters()
+
+    def _send_idle_heartbeats(self, now: float) -> bool:
+        """Send heartbeats instead of running a round, if that is enough; return whether it is."""
+        if self._rounds.has_waiters or not (heartbeats := self._core.idle_heartbeats(now)):
+            return False
+        self._reset_overdue()
+        self._send(heartbeats)
+        return True
+
+    def _reset_overdue(self) -> None:
+        self._overdue.deadline = self._core.next_deadline + self.settings.heartbeat / 2
 
     def _read_inbox(self) -> None:
         now = trio.current_time()
@@ -510,11 +529,18 @@ class SyncObjConsensus:
             self._transport.send(peer, message)
 
     async def _receive(self, peer: str, message: RaftMessage) -> None:
+        core = self._core
+        is_quiet = self._rounds.is_asleep and not self._inbox and core.leader_id == peer
+        if is_quiet and isinstance(message, RaftHeartbeat):
+            self._send(core.answer_heartbeat(peer, message, trio.current_time()))
+            self._rounds.postpone(core.next_deadline)
+            self._reset_overdue()
+            return
         while len(self._inbox) >= INBOX:
             self._rounds.wake()
             await self._inbox_emptied.park()
         self._inbox.append((peer, message))
-        if self._rounds.has_waiters or self._core.is_urgent(message):
+        if self._rounds.has_waiters or core.is_urgent(message):
             self._rounds.wake()
 
     def _stream_changed(self, peer: str) -> None:

@@ -151,6 +151,10 @@ class Consensus(Protocol):
         """Yield the current leadership, then each change; intermediate ones may be skipped."""
         ...
 
+    async def wait_leadership_change(self, deadline: float) -> None:
+        """Wait until the leadership changes, or until the deadline."""
+        ...
+
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
         """A context that is cancelled, without an error, once ``leader`` no longer leads."""
         ...
@@ -219,8 +223,8 @@ class Consensus(Protocol):
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Raft's timeouts in seconds and limits in bytes. All members should have the same."""
 
-    #: A member starts a pre-vote after ``election_min`` to ``election_max`` without a leader. The
-    #: minimum must be several heartbeats; the spread must exceed a round trip.
+    #: A member starts a pre-vote after ``election_min`` to ``election_max`` without a leader; its
+    #: first one near the minimum. That must be several heartbeats; the spread, over a round trip.
     election_min: float = 0.76
     election_max: float = 1.05
     #: A leader that no majority answered for this long steps down. At most ``election_max``: longer

@@ -151,12 +151,17 @@ def _fail(waiters: Iterable[Waiter], failure: SwarmletError) -> None:
 # the member still leads: otherwise the condition may never hold, or hold in another leader's term.
 
 
+#: Seconds by which the loop wakes after a deadline: the core acts only on those that have passed.
+_PAST: Final = 1e-6
+
+
 class RoundNotifier:
     """Wakes the Raft loop when callers have work for it, and the callers after each round."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._work = Wakeup()
+        self._timer: trio.CancelScope | None = None
         self._round_done = trio.lowlevel.ParkingLot()
         self._stopped: SwarmletError | None = None
 
@@ -171,13 +176,27 @@ class RoundNotifier:
         if core.applied_index < core.commit or deadline < trio.current_time():
             await trio.lowlevel.checkpoint()
         else:
-            await self._work.wait_until(deadline + 1e-6)
+            self._timer = trio.CancelScope(deadline=deadline + _PAST)
+            try:
+                await self._work.wait_within(self._timer)
+            finally:
+                self._timer = None
             if self._work.is_set():
                 await trio.lowlevel.checkpoint()  # what arrived at the same time shares the round
         if not self._work.is_set():
             return False
         self._work.clear()
         return True
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the Raft loop waits for its deadline, and has no work."""
+        return self._timer is not None and not self._work.is_set()
+
+    def postpone(self, deadline: float) -> None:
+        """Move the deadline of the sleeping Raft loop, without waking it."""
+        if self._timer is not None:
+            self._timer.deadline = deadline + _PAST
 
     def notify_round(self) -> None:
         """Wake all tasks that wait for the end of a round."""
@@ -347,6 +366,10 @@ class LeadershipNotifier:
                 yield
             finally:
                 del self._leader_scopes[scope]
+
+    async def wait_change(self, deadline: float) -> None:
+        """Wait until the leadership changes, or until the deadline."""
+        await self._changed.wait_until(deadline)
 
     async def watch(self) -> AsyncGenerator[Leadership, None]:
         """Yield the current leadership, then each change."""

@@ -39,8 +39,8 @@ PeerDialer = Callable[[str], Awaitable[Stream]]
 #: The limit on bytes queued for one stream; further frames are dropped. Raft's windows are smaller.
 OUTBOX_BYTES: Final = 32 << 20
 
-#: Seconds between a dialer's pings; a stream that is silent for ``SILENCE`` is closed. After a
-#: partition has healed, TCP alone would back off for many seconds.
+#: Seconds between a dialer's pings; twice as many if no message shares their write. A stream that
+#: is silent for ``SILENCE`` is closed: after a partition, TCP alone backs off for many seconds.
 PING_EVERY: Final = 1.0
 SILENCE: Final = 4.0
 DIAL_TIMEOUT: Final = 3.0
@@ -48,9 +48,6 @@ DIAL_TIMEOUT: Final = 3.0
 ANSWER: Final = 1.0
 #: Seconds between dial attempts, plus a random part of up to the same length.
 REDIAL_AFTER: Final = 0.1
-
-#: Seconds by which a ping may be early, to share the write of a message.
-_PING_EARLY: Final = PING_EVERY / 2
 
 #: The limit on TLS records read from one stream in one poll, so that no peer blocks the loop.
 _POLLED_RECORDS: Final = 64
@@ -81,16 +78,19 @@ class _PeerConnection:
         """Send a ping whenever one is due and was not sent with a message, until cancelled."""
         while True:
             self.put(self._next_ping())
-            await poll_until(lambda: trio.current_time() >= self._ping_due, period=PING_EVERY)
+            await poll_until(self._is_ping_overdue, period=PING_EVERY)
+
+    def _is_ping_overdue(self) -> bool:
+        return trio.current_time() >= self._ping_due + PING_EVERY
 
     def _next_ping(self) -> bytes:
-        self._ping_due = next_tick(trio.current_time() + _PING_EARLY, PING_EVERY)
+        self._ping_due = next_tick(trio.current_time(), PING_EVERY)
         return _PING
 
     def send(self, message: RaftMessage) -> None:
-        """Send a message, and in the same write a ping that is due soon."""
+        """Send a message, and in the same write a ping that is due."""
         frame = encode_frame(message)
-        if trio.current_time() + _PING_EARLY >= self._ping_due:
+        if trio.current_time() >= self._ping_due:
             frame += self._next_ping()
         self.put(frame)
 

@@ -116,7 +116,7 @@ LEADER_SILENT_AFTER: Final = 4.5
 # Seconds for the local replica to apply a committed entry before it counts as lagging.
 FOLLOWS_WITHIN: Final = 1.7
 
-# Seconds between retries while there is no leader.
+# Seconds between retries, unless the leadership changes earlier.
 RETRY: Final = 0.05
 
 # Attempts of a write that conflicts with concurrent writes; one writer wins each round.
@@ -251,8 +251,8 @@ class Proposer:
         self._missed_index = max(self._missed_index, index)
 
     async def _pause(self, started_at: float, *, proposed: bool = False) -> None:
-        """Sleep before a retry. Raises NoQuorum if a quorum is missing longer than an election."""
-        await trio.sleep(RETRY)
+        """Wait before a retry. Raises NoQuorum if a quorum is missing longer than an election."""
+        await self._consensus.wait_leadership_change(trio.current_time() + RETRY)
         missing = self._missing_quorum(proposed=proposed)
         if missing is not None and trio.current_time() >= started_at + NO_QUORUM_AFTER:
             raise missing

@@ -78,6 +78,9 @@ class MemoryConsensus:
         """Yield the present leadership, then each change."""
         return self._leadership.watch()
 
+    async def wait_leadership_change(self, deadline: float) -> None:
+        await trio.sleep_until(deadline)
+
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
         """Cancel the block when ``leader`` stops leading."""
         return self._leadership.while_led_by(leader)

@@ -102,7 +102,7 @@ class ChunkAck(_Message, frozen=True, tag="chunk-ack"):
 
 
 class RaftHeartbeat(_Message, frozen=True, tag="beat"):
-    """A heartbeat without a log index, which the leader sends while its disk or loop is slow."""
+    """A heartbeat without a log index, from a leader that is idle, or whose rounds are slow."""
 
     term: int
     sent: float

@@ -108,6 +108,13 @@ UNDIALLED_SECONDS: Final = 0.7
 #: run at different rates, and for members of the first release, whose minimum is 0.65 s.
 LEASE_PART: Final = 0.75
 
+#: The part of the election timeouts' spread that applies right after a leader's message. Pre-votes
+#: that cross are decided by name, so the first attempt needs little randomness.
+FIRST_SPREAD: Final = 0.1
+
+#: An idle leader runs a whole round at each multiple of this many heartbeats.
+BEATS_PER_ROUND: Final = 4
+
 #: The number of entries by which a learner may lag when it becomes a voter.
 MAX_LEARNER_LAG: Final = 10
 
@@ -233,7 +240,8 @@ class RaftCore(SyncObjAdapter):
         self._timeout_now_sent_at = NEVER
         self._resend = False
         self._read_requested = False
-        self._first_to_answer: list[RaftPeer] = []  # since the last heartbeat
+        self._first_to_answer: list[RaftPeer] = []  # since the last round with heartbeats
+        self._idle_round_due = NEVER
         # The attempts of an undialable leader to hand over, and when the next one is due.
         self._step_down_count = 0
         self._step_down_at = NEVER
@@ -433,6 +441,13 @@ class RaftCore(SyncObjAdapter):
         """The member that leads, if one is known."""
         return None if self.leader_peer is None else self.leader_peer.id
 
+    def election_timeout(self) -> float:
+        """Return a random election timeout; right after a leader's message, one of the shortest."""
+        timeout, shortest = super().election_timeout(), self.settings.election_min
+        if self.leader_peer is None or self._leader_contact_at != self.now:
+            return timeout
+        return shortest + FIRST_SPREAD * (timeout - shortest)
+
     def _campaign_if_due(self) -> None:
         if self.role == LEADER:
             if self.deadline < self.now:
@@ -466,6 +481,8 @@ class RaftCore(SyncObjAdapter):
         granted = granted and not self._has_precedence(peer, m)
         if granted:  # let the candidate go first: fewer split votes
             self.deadline = max(self.deadline, self.now + self.settings.election_min / 2)
+            if peer.id < self.me:  # of two pre-votes that cross, only one becomes a campaign
+                self._pre_votes = None
         self._emit(peer, PreVoteReply(m.term, granted=granted, current=self.term))
 
     def _may_vote(self) -> bool:
@@ -560,6 +577,7 @@ class RaftCore(SyncObjAdapter):
     def replicate_all(self) -> None:
         """Send a heartbeat, or pending entries, to every voter and learner."""
         self.heartbeat_due = next_tick(self.now, self.settings.heartbeat)
+        self._idle_round_due = next_tick(self.now, BEATS_PER_ROUND * self.settings.heartbeat)
         self._read_requested, self._first_to_answer = False, []
         for progress in self._progress.values():
             if progress.transfer is not None:
@@ -573,6 +591,21 @@ class RaftCore(SyncObjAdapter):
             return []
         beat = RaftHeartbeat(self.term, now)
         return [(peer.id, beat) for peer in self.voters | self.learners]
+
+    def idle_heartbeats(self, now: float) -> list[OutgoingMessage]:
+        """Return heartbeats that replace a leader's due round; none if the round has other work."""
+        period = self.settings.heartbeat
+        is_round_due = now >= self._idle_round_due or self._out or self._resend
+        if is_round_due or not self.is_idle_leader(now):
+            return []
+        self.heartbeat_due = next_tick(now, period)
+        return self.heartbeats(now)
+
+    def answer_heartbeat(self, source: str, m: RaftHeartbeat, now: float) -> list[OutgoingMessage]:
+        """Process a heartbeat between two rounds. Its answers need no round and no disk work."""
+        self.deliver(source, m, now)
+        answers, self._out = self._out, []
+        return answers
 
     def _replicate(self, peers: Iterable[RaftPeer], *, beat: bool) -> None:
         for peer in sorted(peers):

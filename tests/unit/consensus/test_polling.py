@@ -1,5 +1,6 @@
 """A leader that is idle or late polls its streams: real TLS sockets, in virtual time."""
 
+import math
 from unittest import mock
 
 import pytest
@@ -52,8 +53,29 @@ async def test_pings_are_sent_with_messages_if_possible_and_otherwise_alone(
     for ends, put in puts.items():
         writes = [list(FrameReader().feed(call.args[0])) for call in put.call_args_list]
         sizes = [len(messages) for messages in writes if Ping() in messages]
-        assert len(sizes) in {10, 11}
+        assert len(sizes) in ({10, 11} if leader in ends else {5, 6})
         assert set(sizes) == {2 if leader in ends else 1}
+
+
+async def test_idle_members_run_one_round_a_second_and_keep_their_leader(cluster, autojump_clock):
+    before = {member: member.statistics() for member in cluster.members.values()}
+    await trio.sleep(20)
+    for member, old in before.items():
+        assert 19 <= member.statistics().rounds - old.rounds <= 21
+        assert member.statistics().term == old.term
+
+
+async def test_follower_that_forgot_an_idle_leader_follows_it_with_the_next_heartbeat(
+    cluster, autojump_clock
+):
+    leader, member = await cluster.leader(), cluster.members[follower(cluster)]
+    for _ in range(4):  # before each of the heartbeats between two rounds
+        member._core.deadline = -math.inf
+        member._rounds.wake()
+        await trio.sleep(0.001)
+        assert member.leadership.leader is None
+        await trio.sleep(LAN.heartbeat + 0.01)
+        assert member.leadership.leader == leader.leadership.leader
 
 
 @pytest.mark.parametrize(
