@@ -51,7 +51,7 @@ from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.clock import Nanos, Rng, Seconds
 from swarmlet.runtime.polling import check_early, coarse_deadline
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state.commands import FORMAT
+from swarmlet.state import formats
 
 log = structlog.get_logger()
 
@@ -439,7 +439,7 @@ class AgentSession:
                 addr=self._node.advertised_ip(),
                 source=stream.local_host if isinstance(stream, TlsStream) else "",
                 swarmlet_version=__version__,
-                reads=FORMAT,
+                reads=formats.NEWEST,
                 instance=self._node.instance,
                 resumed=self._resumed,
                 copy=self._copy,

@@ -40,22 +40,17 @@ from swarmlet.model.specs import NodeSpec
 from swarmlet.obs.audit_entry import MAX_FIELDS, AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
 from swarmlet.runtime.lazy import LazyModule
-from swarmlet.state.commands import (
-    AnyCommand,
-    PutCluster,
-    PutConfig,
-    PutNetwork,
-    PutSecret,
-    PutService,
-)
 
 if TYPE_CHECKING:
     from swarmlet.api.core import shapes
+    from swarmlet.state import commands as state_commands
     from swarmlet.state import lookup
+    from swarmlet.state.commands import AnyCommand
     from swarmlet.state.store import StoreView
 else:
     lookup = LazyModule("swarmlet.state.lookup")
     shapes = LazyModule("swarmlet.api.core.shapes")
+    state_commands = LazyModule("swarmlet.state.commands")
 
 RequestHandler = Callable[[Exchange, Caller], Awaitable[None]]
 
@@ -121,15 +116,15 @@ class AuditedRequest:
     def _note_command(self, command: AnyCommand) -> None:
         view = self._backend.view()
         match self.entry.action.partition(".")[0], command:
-            case "secret", PutSecret(secret=secret):
+            case "secret", state_commands.PutSecret(secret=secret):
                 self._note_object(view.secrets.get(secret.id), secret.spec)
-            case "service", PutService(service=service):
+            case "service", state_commands.PutService(service=service):
                 self._note_object(view.service(service.id), service.spec)
-            case "config", PutConfig(config=config):
+            case "config", state_commands.PutConfig(config=config):
                 self._note_object(view.configs.get(config.id), config.spec)
-            case "network", PutNetwork(network=network):
+            case "network", state_commands.PutNetwork(network=network):
                 self._note_object(view.network(network.id), network.spec)
-            case "swarm", PutCluster(cluster=cluster) if view.cluster:
+            case "swarm", state_commands.PutCluster(cluster=cluster) if view.cluster:
                 self._note_fields(_cluster_fields(view.cluster, cluster))
 
     def _note_object(self, old: Any, spec: Any) -> None:  # noqa: ANN401 - any stored object

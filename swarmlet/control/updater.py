@@ -26,11 +26,11 @@ from swarmlet.model.defaults import (
     UpdatePolicy,
     progress_timeout,
     restart_policy,
-    rollback_config,
     update_policy,
 )
 from swarmlet.model.http_routes import has_routes, with_routes_of
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
+from swarmlet.model.rollback_defaults import rollback_config
 from swarmlet.model.scaling import is_asleep
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec

@@ -9,7 +9,6 @@ import msgspec
 
 from swarmlet.model import basic_labels
 from swarmlet.model.basic_labels import DEFAULT_DRAIN, DRAIN, ON_CHANGE, RERUN
-from swarmlet.model.proxies import is_behind_proxy
 from swarmlet.model.specs import (
     ClusterSpec,
     ContainerSpec,
@@ -107,14 +106,6 @@ def update_policy(config: UpdateConfig | None) -> UpdatePolicy:
         max_failure_ratio=update.max_failure_ratio,
         start_first=update.order == "start-first",
     )
-
-
-def rollback_config(spec: ServiceSpec) -> UpdateConfig | None:
-    """A service's rollback settings. Behind a proxy, the default inherits start-first."""
-    inherits = spec.rollback_config is None and update_policy(spec.update_config).start_first
-    if inherits and is_behind_proxy(spec):
-        return UpdateConfig(parallelism=1, order="start-first")
-    return spec.rollback_config
 
 
 def drain_period(container: ContainerSpec) -> Nanos:

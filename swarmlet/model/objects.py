@@ -608,6 +608,15 @@ class Config(StoreObject, frozen=True, kw_only=True, gc=False):
         return f"Config({self.id}, {self.spec.name}, {len(self.data)} bytes)"
 
 
+class ContainerReport(msgspec.Struct, frozen=True, gc=False):
+    """The state of an attached container in its node's engine."""
+
+    id: str
+    container_id: str
+    name: str
+    running: bool
+
+
 class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):
     """A plain container in attachable networks, on the engine of one node.
 

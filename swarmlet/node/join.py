@@ -33,7 +33,7 @@ from swarmlet.runtime.clock import Instant, WallClock
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.security.tls import joining_context
-from swarmlet.state.commands import FORMAT
+from swarmlet.state import formats
 
 #: Timeout in seconds for a join through one manager, including the commit.
 JOIN_TIMEOUT = 10.0
@@ -200,7 +200,7 @@ async def _join_via(
         csr=ca.signing_request(key),
         addr=addr,
         availability=availability,
-        reads=FORMAT,
+        reads=formats.NEWEST,
     )
     async with await dial(target, joining_context(None), name=ca.MANAGER_NAME) as stream:
         authority = await _trusted_ca(stream, target, token)

@@ -21,12 +21,15 @@ from swarmlet.rpc.calls import AnnounceAddressRequest, CheckRequest
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import next_tick
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import RateLimiter
 from swarmlet.runtime.polling import poll_until
-from swarmlet.state.commands import PutNode
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
+    from swarmlet.state import commands
+else:
+    commands = LazyModule("swarmlet.state.commands")
 
 log = structlog.get_logger()
 
@@ -128,7 +131,7 @@ class ManagerAddresses:
         node = manager.replica.view.node(self._node_file.node_id)
         if node is None or not node.manager_addr:
             return  # it was demoted meanwhile
-        command = PutNode(node=replace(node, manager_addr=addr), expect=node.version)
+        command = commands.PutNode(node=replace(node, manager_addr=addr), expect=node.version)
         await manager.proposer.propose(command)
         log.info("address-announced", before=node.manager_addr, now=addr)
 

@@ -39,7 +39,7 @@ from swarmlet.runtime.lazy import LazyModule, RestartNeeded, load
 from swarmlet.runtime.polling import coarse_deadline, poll_until
 from swarmlet.runtime.small_imports import drop_documentation, skip_unused_imports
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state.commands import FORMAT, AnyCommand
+from swarmlet.state import formats
 
 if TYPE_CHECKING:
     from swarmlet.consensus import driver
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
     from swarmlet.node import autolock, manager_modules
     from swarmlet.node.autolock import AutolockManager
+    from swarmlet.state.commands import AnyCommand
 else:
     manager_modules = LazyModule("swarmlet.node.manager_modules")
     driver = LazyModule("swarmlet.consensus.driver")
@@ -136,7 +137,7 @@ class RoleManager:
             elif self._renewer.identity.role is Role.MANAGER:
                 manager = await self._start(nursery, bootstrap=bool(founding))
                 if founding:
-                    await manager.proposer.adopt_format(FORMAT)
+                    await manager.proposer.adopt_format(formats.NEWEST)
                     await manager.proposer.propose(*founding)
             else:
                 await self._match_role(nursery)  # a demotion may have been interrupted
@@ -475,7 +476,7 @@ class RoleManager:
     def _join_request(self) -> JoinRaftRequest:
         position = self._node_file.last_leader.position
         return JoinRaftRequest(
-            addr=self._node_file.file.advertise_addr, reads=FORMAT, position=position
+            addr=self._node_file.file.advertise_addr, reads=formats.NEWEST, position=position
         )
 
     async def _renew_expired_certificate(self, manager: Manager) -> None:

@@ -6,7 +6,7 @@ It owns the node's transport, identity and agent, and the manager role (:mod:`.m
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 import trio
@@ -45,7 +45,9 @@ from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security.identity import Identity
-from swarmlet.state.commands import AnyCommand
+
+if TYPE_CHECKING:
+    from swarmlet.state.commands import AnyCommand
 
 log = structlog.get_logger()
 
@@ -172,7 +174,7 @@ class Membership:
     async def run(
         self,
         *,
-        founding: Sequence[AnyCommand] = (),
+        founding: "Sequence[AnyCommand]" = (),
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run the node's listener, agent, manager and features until cancelled.

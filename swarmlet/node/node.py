@@ -38,12 +38,12 @@ from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.clock import Instant, Rng, WallClock
 from swarmlet.runtime.lazy import LazyModule
-from swarmlet.state.commands import AnyCommand
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
     from swarmlet.manager.replica import EventLog
     from swarmlet.node import facts, metrics
+    from swarmlet.state.commands import AnyCommand
     from swarmlet.state.store import ChangeSet, StoreView
 else:
     facts = LazyModule("swarmlet.node.facts")

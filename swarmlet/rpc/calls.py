@@ -14,14 +14,13 @@ from swarmlet.errors import NotSupported, SwarmletError, first_error
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.lineage import LeaderPosition
-from swarmlet.model.objects import AttachedContainer
+from swarmlet.model.objects import AttachedContainer, ContainerReport
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import Availability, Role, ServiceSpec
 from swarmlet.rpc.channel import MAX_REASON, UNREADABLE, Channel, ConnectionLost, SendQueue
 from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import Instant
-from swarmlet.state.commands import ContainerReport
 from swarmlet.state.formats import FIRST
 
 #: Concurrent calls per connection; further requests stay unread.

@@ -108,6 +108,9 @@ def drop_documentation() -> Iterator[None]:
     finally:
         sys.meta_path.remove(hook)
         hook.strip_finished_modules()
+        if linecache := sys.modules.get("linecache"):
+            linecache.clearcache()  # the source of the methods that attrs generates
+        sys.path_importer_cache.clear()  # the listings of all folders with modules
 
 
 def drop_later_documentation() -> None:

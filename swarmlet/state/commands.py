@@ -23,6 +23,7 @@ from swarmlet.model.objects import (
     Author,
     Cluster,
     Config,
+    ContainerReport,
     Eviction,
     Network,
     Node,
@@ -43,7 +44,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 
 #: The newest format of commands and snapshots that this version reads.
-FORMAT: Final = formats.V0_3
+FORMAT: Final = formats.NEWEST
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=True):
@@ -353,15 +354,6 @@ class DetachContainers(Command, frozen=True, kw_only=True):
     node_id: str
     ids: tuple[str, ...]
     network_id: str = ""
-
-
-class ContainerReport(msgspec.Struct, frozen=True, gc=False):
-    """The state of an attached container in its node's engine."""
-
-    id: str
-    container_id: str
-    name: str
-    running: bool
 
 
 class ReportContainers(Command, frozen=True, kw_only=True):

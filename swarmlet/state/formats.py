@@ -39,6 +39,8 @@ V0_2: Final = 6
 #: nodes, IPv6 publish addresses and client limits. Volume groups have stamps and a background
 #: operation, and only one group at a time uses a backup repository.
 V0_3: Final = 7
+#: The newest format that this version reads.
+NEWEST: Final = V0_3
 
 #: The format that added each field of a stored object, if that is not the first format.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {

@@ -19,7 +19,7 @@ HOSTS = (1, 1)
 OPTIONS = PlaygroundOptions(daemon=(sys.executable, "-m", "tests.e2e.reporting_daemon", "daemon"))
 
 LIBRARIES = {"acme", "josepy", "requests", "OpenSSL", "jinja2", "wsproto", "prometheus_client"}
-LIBRARIES |= {"click", "rich", "asyncio", "http.client"}
+LIBRARIES |= {"click", "rich", "asyncio", "http.client", "pickle", "lzma", "trio._dtls"}
 
 #: Modules and packages of swarmlet that must not be loaded, each with its exceptions.
 UNUSED = {
@@ -29,8 +29,11 @@ UNUSED = {
     "client": (),
     "api.routes.container_gate": (),
     "control.certificates": {"status"},
+    "control.migrator": (),
     "control.notifications": (),
     "control.policy_reports": (),
+    "control.preemption": (),
+    "control.rebalancer": (),
     "control.release_analysis": (),
     "control.request_analysis": (),
     "control.stack_policy": {"denials", "ownership"},
@@ -69,7 +72,7 @@ OF_MANAGERS = {
     "consensus": (),
     "control": (),
     "manager": {"leader_task"},
-    "state": {"commands", "formats", "ipam"},
+    "state": {"formats", "ipam"},
 }
 
 #: The packages and modules that must have no timer in an idle cluster.

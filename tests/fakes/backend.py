@@ -28,7 +28,7 @@ from swarmlet.api.backend import (
 from swarmlet.api.core import messages
 from swarmlet.control import forwarding, orchestrator, roles, updater
 from swarmlet.engine.connection import unix_connector
-from swarmlet.engine.core.attachments import ATTACHED_LABEL
+from swarmlet.engine.core.convert import ATTACHED_LABEL
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter

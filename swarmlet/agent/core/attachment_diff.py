@@ -4,13 +4,15 @@ The engine decides which containers exist, and the managers decide each containe
 """
 
 from collections.abc import Container, Iterable, Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from swarmlet.engine.core.attachments import PlainContainer
 from swarmlet.model.forwarding import TaskRecord
-from swarmlet.state.commands import ContainerReport
+from swarmlet.model.objects import ContainerReport
+
+if TYPE_CHECKING:
+    from swarmlet.engine.core.attachments import PlainContainer
 
 #: The length of an ID in the cluster. A prefix of the engine's longer ID is just as random.
 _IDENT: Final = 25
@@ -40,7 +42,7 @@ class AttachmentDiff(msgspec.Struct, frozen=True, kw_only=True):
 
 def diff_attachments(
     attached: Mapping[str, TaskRecord],
-    containers: Iterable[PlainContainer],
+    containers: "Iterable[PlainContainer]",
     networks: Mapping[str, str],
     *,
     busy: Container[str],

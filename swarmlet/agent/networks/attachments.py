@@ -8,7 +8,7 @@ comparison runs after an engine event, after a gap in the event stream, and when
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 import structlog
 import trio
@@ -22,9 +22,7 @@ from swarmlet.agent.core.attachment_diff import (
 )
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.engine.client import ContainerEvent, Engine
-from swarmlet.engine.core import attachments
-from swarmlet.engine.core.attachments import ATTACHED_LABEL, PlainContainer
-from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL
 from swarmlet.engine.core.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import (
     EngineError,
@@ -49,7 +47,14 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
+
+if TYPE_CHECKING:
+    from swarmlet.engine.core import attachments
+    from swarmlet.engine.core.attachments import PlainContainer
+else:
+    attachments = LazyModule("swarmlet.engine.core.attachments")
 
 log = structlog.get_logger(__name__)
 
@@ -330,7 +335,7 @@ class AttachmentManager:
         if local_diff.intruders:
             await self._disconnect(diff(await self._fetch_records()).intruders)
 
-    async def _list_containers(self) -> list[PlainContainer]:
+    async def _list_containers(self) -> "list[PlainContainer]":
         """List the engine's plain containers, and inspect those with recent events.
 
         The engine sends an exit event before its list shows the exit; an inspection waits for it.
@@ -347,7 +352,7 @@ class AttachmentManager:
             for container in containers
         ]
 
-    async def _inspect(self, container: PlainContainer) -> PlainContainer:
+    async def _inspect(self, container: "PlainContainer") -> "PlainContainer":
         try:
             return attachments.with_inspection(
                 container, await self._engine.inspect(container.container_id)

@@ -30,6 +30,7 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
+from swarmlet.model.rollback_defaults import rollback_config
 from swarmlet.model.specs import (
     ClusterSpec,
     EndpointSpec,
@@ -293,7 +294,7 @@ def _fill(document: Json, spec: ServiceSpec) -> None:
     template["RestartPolicy"] = policy | ({"Window": restart.window} if restart.window else {})
     if not spec.is_job:  # they may not have these
         document["UpdateConfig"] = _full_update(spec.update_config)
-        document["RollbackConfig"] = _full_update(defaults.rollback_config(spec))
+        document["RollbackConfig"] = _full_update(rollback_config(spec))
 
 
 def _full_update(update: UpdateConfig | None) -> Json:

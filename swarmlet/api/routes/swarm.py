@@ -19,7 +19,6 @@ from swarmlet.model.objects import Cluster
 from swarmlet.model.specs import Availability, ClusterSpec, EncryptionConfig
 from swarmlet.runtime.lazy import LazyModule
 from swarmlet.security import ca_rotation, keyring
-from swarmlet.state.commands import PutCluster
 
 if TYPE_CHECKING:
     from swarmlet.api.core import shapes
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from swarmlet.control import connectivity
     from swarmlet.manager import proposer
     from swarmlet.model.validate import network, specs
+    from swarmlet.state import commands
 else:
     route_secrets = LazyModule("swarmlet.api.routes.route_secrets")
     connectivity = LazyModule("swarmlet.control.connectivity")
@@ -34,6 +34,7 @@ else:
     network = LazyModule("swarmlet.model.validate.network")
     specs = LazyModule("swarmlet.model.validate.specs")
     shapes = LazyModule("swarmlet.api.core.shapes")
+    commands = LazyModule("swarmlet.state.commands")
 
 # The labels that stay if an update of the cluster omits them.
 _KEPT_LABELS: Final = frozenset(label.name for label in (LABEL, *daemon_ports.GROUP.labels))
@@ -182,7 +183,7 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
         unlock_key=keyring.unlock_key_for(spec, cluster.unlock_key, rotate=rotate),
     )
     if _settings(changed) != _settings(cluster):
-        await call.backend.propose(PutCluster(cluster=changed, expect=cluster.version))
+        await call.backend.propose(commands.PutCluster(cluster=changed, expect=cluster.version))
 
 
 async def get_unlock_key(call: ApiCall) -> ApiResponse:

@@ -9,10 +9,11 @@ from swarmlet.control.stack_policy.denials import Denial, Denials, StackScope, g
 from swarmlet.model import grant_kinds as kinds
 from swarmlet.model import release
 from swarmlet.model.constraints import node_matches
-from swarmlet.model.defaults import rollback_config, update_policy
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.deployments import stack_of
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import parse_cpus, parse_size
+from swarmlet.model.rollback_defaults import rollback_config
 from swarmlet.model.scaling import replica_range
 from swarmlet.model.schedules import schedule_policy
 from swarmlet.model.sidecars import main_name

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.engine.core import versions
-from swarmlet.engine.core.convert import TASK_LABEL, mount_too_new
+from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL, mount_too_new
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import ApiFeature, ApiVersion
 from swarmlet.model.forwarding import ServiceRecord
@@ -20,9 +20,6 @@ Json = Any
 
 
 # --- attachments --------------------------------------------------------------------------------
-
-#: The identifier of the container in the cluster.
-ATTACHED_LABEL: Final = "swarmlet.attached"
 
 #: The name servers that a user set; the container itself queries the node's resolver.
 DNS_LABEL: Final = "swarmlet.dns"

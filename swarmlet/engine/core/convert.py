@@ -31,6 +31,9 @@ Json = dict[str, Any]
 #: for clients, but so do the containers of a real Swarm, which must never be touched.
 TASK_LABEL: Final = "swarmlet.task"
 
+#: Marks a plain container with attachments; its value is its identifier in the cluster.
+ATTACHED_LABEL: Final = "swarmlet.attached"
+
 _SWARM_PREFIX: Final = "com.docker.swarm."
 
 #: The ID of the service that a task's container belongs to.

@@ -10,12 +10,13 @@ from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.model.notifications import DeliveryResult, Notification
 from swarmlet.rpc.nodes import NodeMethod
 from swarmlet.runtime.lazy import LazyModule
-from swarmlet.state.commands import RecordDelivery
 
 if TYPE_CHECKING:
     from swarmlet.features.notifications import sender
+    from swarmlet.state import commands
 else:
     sender = LazyModule("swarmlet.features.notifications.sender")
+    commands = LazyModule("swarmlet.state.commands")
 
 TEST_RECEIVER: Final = NodeMethod[str, DeliveryResult]("test-receiver", str, DeliveryResult)
 
@@ -46,6 +47,6 @@ class ReceiverTester(NodePart):
         result = await sender.send_message(view, receiver, Notification(at=self._context.now()))
         if (error := "" if result.ok else result.answer) != receiver.error:
             with suppress(SwarmletError):
-                command = RecordDelivery(name=name, expect=receiver.version, error=error)
+                command = commands.RecordDelivery(name=name, expect=receiver.version, error=error)
                 await manager.proposer.propose(command)
         return result

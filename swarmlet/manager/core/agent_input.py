@@ -13,17 +13,11 @@ from msgspec.structs import replace
 
 from swarmlet.errors import InvalidInput
 from swarmlet.model.ids import ENGINE_ID
-from swarmlet.model.objects import AttachedContainer, NodeDescription, TaskStatus
+from swarmlet.model.objects import AttachedContainer, ContainerReport, NodeDescription, TaskStatus
 from swarmlet.rpc.channel import UNREADABLE
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import AgentMessage, Hello, StatusReport
-from swarmlet.state.commands import (
-    AttachContainer,
-    ContainerReport,
-    ReportContainers,
-    ReportTasks,
-    TaskReport,
-)
+from swarmlet.state.commands import AttachContainer, ReportContainers, ReportTasks, TaskReport
 from swarmlet.state.store import StoreView
 
 # Size limits in bytes for each text of a status, and for a whole node description.

@@ -6,7 +6,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed
 from swarmlet.manager.attachments import AttachmentHandler
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
-from swarmlet.model.objects import AttachedContainer, Network
+from swarmlet.model.objects import AttachedContainer, ContainerReport, Network
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
     AttachRequest,
@@ -19,7 +19,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.core.messages import ForwardingUpdate
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.state.commands import ContainerReport, DeleteNode, PutNetwork
+from swarmlet.state.commands import DeleteNode, PutNetwork
 
 from tests.unit.manager.rig import Agent, Rig
 

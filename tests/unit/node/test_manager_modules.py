@@ -29,13 +29,13 @@ OF_FEATURES = """
 agent.logs.container_log agent.logs.files api.core.filters api.core.shapes api.routes.containers
 api.routes.networks api.routes.services control.canaries control.job_runs control.migrator
 control.preemption control.rebalancer control.stacks.rollback control.volumes.settings
-net.kernel.firewall node.metrics
+engine.core.attachments net.kernel.firewall node.metrics
 """
 
 #: Modules that only the leader needs.
 OF_THE_LEADER = """
 control.forwarding control.orchestrator control.scheduler control.updater manager.dispatcher
-manager.leader model.service_labels model.templates
+manager.leader model.proxies model.service_labels model.templates
 """
 
 

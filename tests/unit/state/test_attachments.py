@@ -2,11 +2,10 @@
 
 import pytest
 from swarmlet.model.forwarding import Attachment
-from swarmlet.model.objects import AttachedContainer
+from swarmlet.model.objects import AttachedContainer, ContainerReport
 from swarmlet.state import attachments
 from swarmlet.state.commands import (
     AttachContainer,
-    ContainerReport,
     DeleteNetwork,
     DeleteNode,
     DetachContainers,

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.control import forwarding
 from swarmlet.engine.client import Engine
-from swarmlet.engine.core.attachments import ATTACHED_LABEL, DNS_LABEL
-from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.attachments import DNS_LABEL
+from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL
 from swarmlet.engine.core.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import EngineError, EngineUnavailable, FailedPrecondition, Unavailable
 from swarmlet.model.forwarding import Attachment, ForwardingTables

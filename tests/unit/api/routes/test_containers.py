@@ -9,8 +9,7 @@ import trio
 from swarmlet.api.backend import LocalState
 from swarmlet.api.core import messages
 from swarmlet.api.server import Api
-from swarmlet.engine.core.attachments import ATTACHED_LABEL
-from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL
+from swarmlet.engine.core.convert import ATTACHED_LABEL, SERVICE_LABEL, TASK_LABEL
 from swarmlet.model.objects import AttachedContainer, Service
 from swarmlet.model.specs import (
     ContainerSpec,

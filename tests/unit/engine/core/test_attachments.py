@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 from swarmlet.engine.core import attachments
-from swarmlet.engine.core.attachments import ATTACHED_LABEL, DNS_LABEL, PlainContainer
-from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.attachments import DNS_LABEL, PlainContainer
+from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL
 from swarmlet.engine.core.networks import Endpoint
 
 Json = Any
