@@ -46,6 +46,7 @@ from swarmlet.obs import log as logs
 from swarmlet.runtime import clock, garbage, lazy, small_imports
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.lazy import LazyModule, UpgradeGuard
+from swarmlet.security import key_process
 
 if TYPE_CHECKING:
     from swarmlet.api import tcp_server
@@ -314,6 +315,7 @@ def serve(configured: LoadedConfig, settings: DaemonConfig) -> None:
     log_settings(configured)
     sys.meta_path.insert(0, UpgradeGuard(Path(settings.state_dir, SOURCES)))
     small_imports.drop_later_documentation()
+    key_process.enabled = True
     garbage.configure()
     # Only systemd sets this directory, and only systemd restarts the daemon.
     directory = os.environ.get("RUNTIME_DIRECTORY")

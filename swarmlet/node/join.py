@@ -1,5 +1,6 @@
 """The client side of a join: find a manager, verify its CA, and get a certificate."""
 
+import ssl
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -30,7 +31,7 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import dial
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.clock import Instant, WallClock
-from swarmlet.security import ca, tokens
+from swarmlet.security import ca, key_operations, key_process, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.security.tls import joining_context
 from swarmlet.state import formats
@@ -194,18 +195,26 @@ async def _join_via(
     now: WallClock,
     joiner: Joiner | None,
 ) -> JoinResult:
-    key = ca.new_key()
-    request = JoinClusterRequest(
-        token=str(token),
-        csr=ca.signing_request(key),
-        addr=addr,
-        availability=availability,
-        reads=formats.NEWEST,
-    )
     async with await dial(target, joining_context(None), name=ca.MANAGER_NAME) as stream:
         authority = await _trusted_ca(stream, target, token)
         # The handshake has proved that the other side holds the key of this certificate.
-        if ca.certifies_manager(authority, stream.peer_certificate, now()):
+        peer = ssl.DER_cert_to_PEM_cert(stream.peer_certificate)
+        key, csr, is_manager = await key_process.run(
+            tuple[str, str, bool],
+            key_operations.prepare_join,
+            authority,
+            peer,
+            ca.MANAGER_NAME,
+            now(),
+        )
+        request = JoinClusterRequest(
+            token=str(token),
+            csr=csr.encode(),
+            addr=addr,
+            availability=availability,
+            reads=formats.NEWEST,
+        )
+        if is_manager:
             verified = stream
         else:  # TLS also follows a cross certificate, and gives the reason of a refusal
             verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
@@ -224,7 +233,7 @@ async def _join_via(
         node_id=answer.node_id,
         role=answer.role,
         cluster_id=answer.cluster_id,
-        key=key.decode(),
+        key=key,
         cert=answer.cert,
         ca=answer.ca or authority,
     )

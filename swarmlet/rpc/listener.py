@@ -25,7 +25,8 @@ from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import Instant
 from swarmlet.security import dates
-from swarmlet.security.ca import not_after, subject_of
+from swarmlet.security.ca import subject_of
+from swarmlet.security.certificate_fields import CertificateFields
 from swarmlet.security.tls import AlpnProtocol, NodeContext
 
 log = structlog.get_logger()
@@ -153,10 +154,10 @@ async def _dispatch(
 
 
 def _subject(stream: TlsStream, host: str, context: ssl.SSLContext) -> RemoteNode:
-    der = stream.peer_certificate
-    if not der:
+    if not stream.verified_peer:
         return RemoteNode("", None, "", host)
-    subject, end = subject_of(der), not_after(der)
+    fields = CertificateFields.of(stream.verified_peer)
+    subject, end = subject_of(fields), fields.end
     cutoff = clock.wall_clock()
     if isinstance(context, NodeContext) and context.own_dates is not None:
         cutoff = dates.expiry_cutoff(context.own_dates, cutoff)

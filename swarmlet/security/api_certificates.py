@@ -4,16 +4,16 @@ The cluster's CA issues both, but their organizational units name no role, so th
 refuses them. The API accepts only the clients on its list, so it refuses nodes.
 """
 
+from __future__ import annotations
+
 import ipaddress
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from cryptography import x509
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-
 from swarmlet.model.objects import ApiClient, Cluster, RootCa
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import ca
+from swarmlet.security.library import oid, x509
 
 CLIENT_UNIT: Final = "swarm-client"
 API_UNIT: Final = "swarm-api"
@@ -42,7 +42,7 @@ def issue_client(
         CLIENT_UNIT,
         name,
         names=(),
-        uses=(ExtendedKeyUsageOID.CLIENT_AUTH,),
+        uses=(oid.ExtendedKeyUsageOID.CLIENT_AUTH,),
     )
     return ca.sign(cluster.issuer, csr_pem, profile, now=now, lifetime=lifetime)
 
@@ -80,7 +80,7 @@ def server_pair(
         API_UNIT,
         API_UNIT,
         names=[_general_name(host) for host in dict.fromkeys(hosts)],
-        uses=(ExtendedKeyUsageOID.SERVER_AUTH,),
+        uses=(oid.ExtendedKeyUsageOID.SERVER_AUTH,),
     )
     request = ca.signing_request(key)
     return KeyPair(
@@ -103,12 +103,14 @@ def serial_of_pem(cert_pem: str) -> str:
 def common_name(cert_der: bytes) -> str:
     """The name of the client or the ID of the node in a verified certificate."""
     subject = x509.load_der_x509_certificate(cert_der).subject
-    return "".join(str(name.value) for name in subject.get_attributes_for_oid(NameOID.COMMON_NAME))
+    return "".join(
+        str(name.value) for name in subject.get_attributes_for_oid(oid.NameOID.COMMON_NAME)
+    )
 
 
 def serial_of_client(cert_der: bytes) -> str:
     """The serial number of a verified certificate; "" if it is not an API client's."""
     cert = x509.load_der_x509_certificate(cert_der)
-    units = cert.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+    units = cert.subject.get_attributes_for_oid(oid.NameOID.ORGANIZATIONAL_UNIT_NAME)
     is_client = [unit.value for unit in units] == [CLIENT_UNIT]
     return f"{cert.serial_number:x}" if is_client else ""

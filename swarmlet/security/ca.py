@@ -4,26 +4,29 @@ ECDSA P-256 throughout. A node certificate names its holder in the subject, as s
 is the cluster, ``OU`` the role (``swarm-manager`` or ``swarm-worker``), ``CN`` the node. Role and
 node are also its DNS names, so that TLS itself verifies the peer's role or identity. If the CA
 replaced another, its cross certificate follows the node's (:mod:`.ca_rotation`).
+
+Subjects, dates and digests are read without ``cryptography``. All other functions load it, and may
+raise RestartNeeded (:mod:`.library`).
 """
+
+from __future__ import annotations
 
 import datetime as dt
 import functools
 import hashlib
+import ssl
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import msgspec
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.x509 import verification
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.objects import Credentials, RootCa
 from swarmlet.model.specs import Role
 from swarmlet.runtime.clock import Instant, Nanos
+from swarmlet.security import key_operations, library
+from swarmlet.security.certificate_fields import CertificateFields, first_der, read_fields
+from swarmlet.security.library import ec, hashes, oid, rsa, serialization, x509
 from swarmlet.security.tokens import digest_of
 
 #: The root outlives any cluster (swarmkit's figure).
@@ -32,11 +35,8 @@ ROOT_LIFE: Final = dt.timedelta(days=20 * 365)
 #: Certificates begin to be valid a little in the past: clocks differ.
 BACKDATE: Final = dt.timedelta(hours=1)
 
-#: The key types allowed for an operator's CA; swarmlet's own keys are ECDSA.
-SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
-
-#: In the subject of a certificate whose dates no second clock has confirmed (:mod:`.dates`).
-_PROVISIONAL: Final = x509.NameAttribute(NameOID.DN_QUALIFIER, "provisional")
+#: The DN qualifier of a certificate whose dates no second clock has confirmed (:mod:`.dates`).
+_PROVISIONAL: Final = "provisional"
 
 _BEGIN: Final = "-----BEGIN CERTIFICATE-----"
 
@@ -57,28 +57,26 @@ def _time(now: Instant) -> dt.datetime:
     return dt.datetime.fromtimestamp(now / 1e9, dt.UTC)
 
 
-def _name(organization: str, unit: str, common: str) -> x509.Name:
+def _name(organization: str, unit: str, common: str, qualifier: str = "") -> x509.Name:
     parts = [
-        (NameOID.ORGANIZATION_NAME, organization),
-        (NameOID.ORGANIZATIONAL_UNIT_NAME, unit),
-        (NameOID.COMMON_NAME, common),
+        (oid.NameOID.ORGANIZATION_NAME, organization),
+        (oid.NameOID.ORGANIZATIONAL_UNIT_NAME, unit),
+        (oid.NameOID.COMMON_NAME, common),
+        (oid.NameOID.DN_QUALIFIER, qualifier),
     ]
-    return x509.Name([x509.NameAttribute(oid, value) for oid, value in parts if value])
+    return x509.Name([x509.NameAttribute(kind, value) for kind, value in parts if value])
 
 
 def new_key() -> bytes:
     """Generate an ECDSA P-256 private key, as PEM."""
-    return ec.generate_private_key(ec.SECP256R1()).private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
-    )
+    library.load()
+    return key_operations.new_key().encode()
 
 
-def load_key(pem: bytes) -> SigningKey:
+def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey:
     """Parse a PEM private key. Raises Damaged if it is neither ECDSA nor RSA."""
     key = serialization.load_pem_private_key(pem, None)
-    if not isinstance(key, SigningKey):
+    if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise Damaged("the private key is neither an ECDSA nor an RSA key")
     return key
 
@@ -170,9 +168,7 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 def digest(ca_pem: str) -> str:
     """The digest of a CA certificate as join tokens carry it."""
     try:
-        der = x509.load_pem_x509_certificate(ca_pem.encode()).public_bytes(
-            serialization.Encoding.DER
-        )
+        der = first_der(ca_pem)
     except ValueError as exc:
         raise InvalidInput("the certificate authority cannot be read") from exc
     return digest_of(hashlib.sha256(der).digest())
@@ -180,19 +176,7 @@ def digest(ca_pem: str) -> str:
 
 def first_certificate(pem: str) -> str:
     """The first certificate of a PEM text, without any surrounding text."""
-    return as_pem(x509.load_pem_x509_certificate(pem.encode()))
-
-
-def certifies_manager(ca_pem: str, cert_der: bytes, now: Instant) -> bool:
-    """Whether a certificate is a manager's, is valid now, and was signed by this CA itself."""
-    store = verification.Store([x509.load_pem_x509_certificate(ca_pem.encode())])
-    policy = verification.PolicyBuilder().store(store).time(_time(now))
-    try:
-        cert = x509.load_der_x509_certificate(cert_der)
-        policy.build_server_verifier(x509.DNSName(MANAGER_NAME)).verify(cert, [])
-        return _subject(cert.subject).role is Role.MANAGER
-    except (ValueError, InvalidInput, x509.InvalidVersion, verification.VerificationError):
-        return False
+    return ssl.DER_cert_to_PEM_cert(first_der(pem))
 
 
 def credentials(trusted: str, chain: str) -> Credentials:
@@ -203,12 +187,8 @@ def credentials(trusted: str, chain: str) -> Credentials:
 
 def signing_request(key_pem: bytes) -> bytes:
     """Create a certificate signing request without names: the CA sets those."""
-    return (
-        x509.CertificateSigningRequestBuilder()
-        .subject_name(x509.Name([]))
-        .sign(load_key(key_pem), hashes.SHA256())
-        .public_bytes(serialization.Encoding.PEM)
-    )
+    library.load()
+    return key_operations.signing_request(key_pem.decode()).encode()
 
 
 @functools.lru_cache(maxsize=16)  # a join reads its request before and after its commit
@@ -251,14 +231,16 @@ def issue(
         unit,
         subject.node_id,
         names=(x509.DNSName(unit), x509.DNSName(subject.node_id)),
-        uses=(ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH),
+        uses=(oid.ExtendedKeyUsageOID.SERVER_AUTH, oid.ExtendedKeyUsageOID.CLIENT_AUTH),
         provisional=provisional,
     )
     return sign(root, csr_pem, profile, now=now, lifetime=lifetime)
 
 
 @functools.lru_cache(maxsize=1)
-def _load_issuer(root: RootCa) -> tuple[x509.Name, x509.AuthorityKeyIdentifier, SigningKey]:
+def _load_issuer(
+    root: RootCa,
+) -> tuple[x509.Name, x509.AuthorityKeyIdentifier, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey]:
     cert = x509.load_pem_x509_certificate(root.cert.encode())
     return cert.subject, _issued_by(cert), load_key(root.key.encode())
 
@@ -273,10 +255,10 @@ def sign(
     csr = load_request(csr_pem)
     issuer, key_identifier, key = _load_issuer(root)
     start = _time(now)
-    name = _name(profile.organization, profile.unit, profile.common)
+    qualifier = _PROVISIONAL if profile.provisional else ""
     builder = (
         x509.CertificateBuilder()
-        .subject_name(x509.Name([*name, _PROVISIONAL]) if profile.provisional else name)
+        .subject_name(_name(profile.organization, profile.unit, profile.common, qualifier))
         .issuer_name(issuer)
         .public_key(csr.public_key())
         .serial_number(x509.random_serial_number())
@@ -293,58 +275,31 @@ def sign(
     return as_pem(builder.sign(key, hashes.SHA256())) + root.cross
 
 
-def subject_of(cert_der: bytes) -> CertificateSubject:
-    """The subject of a verified certificate. Raises InvalidInput if it is not a node's."""
-    return _subject(x509.load_der_x509_certificate(cert_der).subject)
-
-
-def not_after(cert_der: bytes) -> Instant:
-    """The expiry time of a certificate."""
-    end = x509.load_der_x509_certificate(cert_der).not_valid_after_utc
-    return Instant(int(end.timestamp()) * 10**9)
+def subject_of(fields: CertificateFields) -> CertificateSubject:
+    """The subject of a certificate. Raises InvalidInput if it is not a node's."""
+    subject, roles = fields.subject, {unit: role for role, unit in _OU.items()}
+    role = roles.get(subject.get("organizationalUnitName", ""))
+    if role is None:
+        raise InvalidInput("the certificate is not that of a node")
+    return CertificateSubject(
+        subject.get("commonName", ""), role, subject.get("organizationName", "")
+    )
 
 
 def subject_of_pem(cert_pem: str) -> CertificateSubject:
     """The subject of a node's PEM certificate. Raises ValueError if it cannot be parsed."""
-    return _subject(x509.load_pem_x509_certificate(cert_pem.encode()).subject)
-
-
-def subject_of_pair(key_pem: str, cert_pem: str) -> CertificateSubject:
-    """The subject of a PEM certificate. Raises ValueError also for a bad or mismatched key."""
-    subject = subject_of_pem(cert_pem)
-    try:
-        key = serialization.load_pem_private_key(key_pem.encode(), None).public_key()
-    except (TypeError, UnsupportedAlgorithm) as exc:
-        raise ValueError(f"its key cannot be read: {exc}") from exc
-    if key != x509.load_pem_x509_certificate(cert_pem.encode()).public_key():
-        raise ValueError("its key is not that of its certificate")
-    return subject
-
-
-def _subject(name: x509.Name) -> CertificateSubject:
-    def attribute(oid: x509.ObjectIdentifier) -> str:
-        values = name.get_attributes_for_oid(oid)
-        return str(values[0].value) if values else ""
-
-    roles = {unit: role for role, unit in _OU.items()}
-    role = roles.get(attribute(NameOID.ORGANIZATIONAL_UNIT_NAME))
-    if role is None:
-        raise InvalidInput("the certificate is not that of a node")
-    return CertificateSubject(
-        attribute(NameOID.COMMON_NAME), role, attribute(NameOID.ORGANIZATION_NAME)
-    )
+    return subject_of(read_fields(cert_pem))
 
 
 def validity(cert_pem: str) -> tuple[Instant, Instant]:
     """The start and the end of a certificate's validity."""
-    cert = x509.load_pem_x509_certificate(cert_pem.encode())
-    start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
-    return Instant(int(start.timestamp()) * 10**9), Instant(int(end.timestamp()) * 10**9)
+    fields = read_fields(cert_pem)
+    return fields.start, fields.end
 
 
 def is_provisional(cert_pem: str) -> bool:
     """Whether a certificate is marked as dated by one clock that no other node confirmed."""
-    return _PROVISIONAL in x509.load_pem_x509_certificate(cert_pem.encode()).subject
+    return read_fields(cert_pem).subject.get("dnQualifier") == _PROVISIONAL
 
 
 def issuer_info(ca_pem: str) -> tuple[bytes, bytes]:

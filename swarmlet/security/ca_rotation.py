@@ -5,14 +5,14 @@ its cross certificate (the new key, signed by the old root), so that old and new
 everywhere. When all nodes have a new one, they trust the new root. See docs/design/security.md.
 """
 
+from __future__ import annotations
+
 import ssl
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from msgspec.structs import replace
 
 from swarmlet.errors import Damaged, InvalidInput
@@ -22,6 +22,7 @@ from swarmlet.model.specs import CaConfig, ClusterSpec, Role
 from swarmlet.runtime.clock import Instant, Nanos, Rng
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import IdentityFiles
+from swarmlet.security.library import exceptions, x509
 from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 
 # --- rotation -----------------------------------------------------------------------------------
@@ -123,7 +124,7 @@ def _read(config: CaConfig) -> RootCa:
     try:
         cert = x509.load_pem_x509_certificate(config.signing_ca_cert.encode())
         key = ca.load_key(config.signing_ca_key.encode())
-    except (ValueError, TypeError, UnsupportedAlgorithm, Damaged) as exc:
+    except (ValueError, TypeError, exceptions.UnsupportedAlgorithm, Damaged) as exc:
         raise InvalidInput(
             f"the CA certificate or its key cannot be read: {exc}",
             advice=f"give both as PEM, the key unencrypted; {_CA_HINT}",
@@ -139,7 +140,7 @@ def _root_problem(cert: x509.Certificate, now: Instant, node_cert_lifetime: Nano
         cert.verify_directly_issued_by(cert)
         constraints = cert.extensions.get_extension_for_class(x509.BasicConstraints).value
         cert.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
-    except (ValueError, TypeError, InvalidSignature):
+    except (ValueError, TypeError, exceptions.InvalidSignature):
         return "is not signed by itself: only a root can be the cluster's CA"
     except x509.ExtensionNotFound as exc:
         return f"lacks an extension that a CA needs: {exc}"

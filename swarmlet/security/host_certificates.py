@@ -3,22 +3,20 @@
 This CA is not that of the nodes, so a browser that trusts it trusts no node's certificate.
 """
 
+from __future__ import annotations
+
 import base64
 import datetime as dt
 import hashlib
 import json
 from typing import Final
 
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-
 from swarmlet.model.certificates import DAY, CertificateIssuers, IssuedCertificate
 from swarmlet.model.objects import Cluster, RootCa
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.security import ca
+from swarmlet.security.library import ec, hashes, oid, serialization, x509
 
 #: The lifetime of the own CA's certificates. With its backdating, one stays below the 825 days
 #: that Apple's systems accept.
@@ -69,7 +67,7 @@ def sign_host(
         "",
         host if len(host) <= _MAX_COMMON_NAME else "",
         names=(x509.DNSName(host),),
-        uses=(ExtendedKeyUsageOID.SERVER_AUTH,),
+        uses=(oid.ExtendedKeyUsageOID.SERVER_AUTH,),
     )
     chain = ca.sign(
         root, ca.signing_request(key), profile, now=Instant(start), lifetime=Nanos(end - start)
@@ -104,8 +102,8 @@ def describe(source: str, key: str, chain: str) -> IssuedCertificate:
 def _issuer_name(certificate: x509.Certificate) -> str:
     parts = (
         str(attribute.value)
-        for oid in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME)
-        for attribute in certificate.issuer.get_attributes_for_oid(oid)
+        for kind in (oid.NameOID.ORGANIZATION_NAME, oid.NameOID.COMMON_NAME)
+        for attribute in certificate.issuer.get_attributes_for_oid(kind)
     )
     return one_line(" ".join(parts))[:100] or "an unnamed CA"
 

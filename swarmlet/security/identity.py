@@ -4,18 +4,21 @@ Key and certificate are one file, replaced atomically, so that they always match
 sealed there while its cluster has autolock on (:mod:`swarmlet.security.keyring`).
 """
 
+from __future__ import annotations
+
+import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
-from cryptography.hazmat.primitives import serialization
 
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.specs import Role
 from swarmlet.runtime import durable
 from swarmlet.security import ca
+from swarmlet.security.library import serialization
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -52,11 +55,32 @@ class IdentityFiles:
             key, mark, rest = self.node.read_text().partition("-----BEGIN CERTIFICATE-----")
             cert = mark + rest
             key = "" if locked else _decrypt_key(key, self.passwords())
-            subject = ca.subject_of_pem(cert) if locked else ca.subject_of_pair(key, cert)
+            subject = ca.subject_of_pem(cert)
+            if not locked:
+                self._check_key()
         with identity_errors(self.ca):
             authority = self.ca.read_text()
-            ca.digest(authority)
+            ca.validity(authority)
         return Identity(subject.node_id, subject.role, subject.cluster_id, key, cert, authority)
+
+    def _check_key(self) -> None:
+        """Raise ValueError if the private key is damaged, or belongs to another certificate."""
+        try:
+            self.load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        except ssl.SSLError as exc:
+            if exc.reason == "KEY_VALUES_MISMATCH":
+                raise ValueError("its key is not that of its certificate") from exc
+            raise ValueError(f"its key or certificate is damaged: {exc}") from exc
+
+    def load_into(self, context: ssl.SSLContext) -> None:
+        """Load the key and the certificate into a TLS context. Raises SSLError."""
+        # While the unlock key changes, the file may still be sealed with the previous password.
+        *others, last = self.passwords()
+        for password in others:
+            with suppress(ssl.SSLError):
+                context.load_cert_chain(self.node, password=password)
+                return
+        context.load_cert_chain(self.node, password=last)
 
     @property
     def password(self) -> str:

@@ -10,14 +10,19 @@ import base64
 import binascii
 import os
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from swarmlet.errors import JOIN_ANEW, Damaged, InvalidInput, NotAllowed
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime import durable
-from swarmlet.security.sealed import KEY_BYTES, open_blob, seal_blob
+from swarmlet.runtime.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from swarmlet.security import sealed
+else:  # a manager loads it at its start, with its log
+    sealed = LazyModule("swarmlet.security.sealed")
 
 #: The prefix of unlock keys, as in swarmkit.
 PREFIX: Final = "SWMKEY-1-"
@@ -46,7 +51,7 @@ def unlock_key_for(spec: ClusterSpec, present: str = "", *, rotate: bool = False
     """The unlock key that a cluster's spec requires: the current one, a new one, or none ("")."""
     if spec.encryption_config is None or not spec.encryption_config.auto_lock_managers:
         return ""
-    return present if present and not rotate else _format_key(os.urandom(KEY_BYTES))
+    return present if present and not rotate else _format_key(os.urandom(sealed.KEY_BYTES))
 
 
 def _format_key(key: bytes) -> str:
@@ -60,7 +65,7 @@ def _parse(unlock_key: str) -> bytes:
         key = base64.b64decode(text.removeprefix(PREFIX) + "=", validate=True)
     except (binascii.Error, ValueError):
         key = b""
-    if not text.startswith(PREFIX) or len(key) != KEY_BYTES:
+    if not text.startswith(PREFIX) or len(key) != sealed.KEY_BYTES:
         raise InvalidInput(
             "invalid key string: an unlock key has the form SWMKEY-1-<43 characters>",
             advice="copy the whole key that swarmlet unlock-key shows on a manager that is not "
@@ -98,7 +103,7 @@ class Keyring:
         """Open a sealed file. Raises InvalidInput, WrongUnlockKey, or Damaged."""
         key, raw = _parse(unlock_key), self._read()
         try:
-            plaintext = open_blob(key, raw.removeprefix(_SEALED), context=_SEALED)
+            plaintext = sealed.open_blob(key, raw.removeprefix(_SEALED), context=_SEALED)
         except Damaged:
             raise WrongUnlockKey from None
         self._keys, self.unlock_key = self._decode(plaintext), _format_key(key)
@@ -109,8 +114,8 @@ class Keyring:
             return
         raw = self._read()
         if not raw:  # durable before anything is sealed with them
-            self._save(_KeyringContents(EncryptionKeys(os.urandom(KEY_BYTES))), "")
-        elif len(raw) == KEY_BYTES:  # of versions before autolock
+            self._save(_KeyringContents(EncryptionKeys(os.urandom(sealed.KEY_BYTES))), "")
+        elif len(raw) == sealed.KEY_BYTES:  # of versions before autolock
             self._keys = _KeyringContents(EncryptionKeys(raw))
         else:
             self._keys = self._decode(raw.removeprefix(_OPEN))
@@ -138,8 +143,8 @@ class Keyring:
         The caller must then reseal the other files and call :meth:`finish_rotation`.
         """
         assert self.previous_keys is None, "one change at a time"
-        password = os.urandom(KEY_BYTES).hex() if unlock_key else ""
-        fresh = EncryptionKeys(os.urandom(KEY_BYTES), password)
+        password = os.urandom(sealed.KEY_BYTES).hex() if unlock_key else ""
+        fresh = EncryptionKeys(os.urandom(sealed.KEY_BYTES), password)
         self._save(_KeyringContents(fresh, self.keys), unlock_key)
 
     def finish_rotation(self) -> None:
@@ -159,7 +164,7 @@ class Keyring:
             return b""
         if self.path.stat().st_mode & 0o077:
             self.path.chmod(durable.OWNER_ONLY)
-        if len(raw) != KEY_BYTES and not raw.startswith((_OPEN, _SEALED)):
+        if len(raw) != sealed.KEY_BYTES and not raw.startswith((_OPEN, _SEALED)):
             raise self._damaged_error()
         return raw
 
@@ -179,7 +184,7 @@ class Keyring:
     def _save(self, keys: _KeyringContents, unlock_key: str) -> None:
         plaintext = msgspec.msgpack.encode(keys)
         if unlock_key:
-            raw = _SEALED + seal_blob(_parse(unlock_key), plaintext, context=_SEALED)
+            raw = _SEALED + sealed.seal_blob(_parse(unlock_key), plaintext, context=_SEALED)
         else:
             raw = _OPEN + plaintext
         durable.save_file(self.path, raw)

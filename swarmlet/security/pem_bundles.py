@@ -4,24 +4,19 @@ The blocks may have any order, line ends and surrounding text. Keys and signatur
 refuses at the distributions' security level are refused here, before a proxy loads them.
 """
 
+from __future__ import annotations
+
 import codecs
 import re
 from collections.abc import Sequence
-from typing import Final, NamedTuple
-
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
-from cryptography.x509.oid import (
-    AuthorityInformationAccessOID,
-    ExtendedKeyUsageOID,
-    PublicKeyAlgorithmOID,
-)
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.security import ca
+from swarmlet.security.library import ec, exceptions, oid, rsa, serialization, x509
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
 #: The most bytes of a key with its chain, as they are stored.
 MAX_BUNDLE: Final = 32 * 1024
@@ -30,11 +25,11 @@ MAX_BLOCKS: Final = 200
 _RSA_BITS: Final = range(2048, 8192 + 1)
 _CURVES: Final = frozenset({"secp256r1", "secp384r1", "secp521r1"})
 _KEY_TYPES: Final = frozenset(
-    {PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5, PublicKeyAlgorithmOID.EC_PUBLIC_KEY}
+    {oid.PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5, oid.PublicKeyAlgorithmOID.EC_PUBLIC_KEY}
 )
 _GOOD_KEYS: Final = "use RSA with 2048 to 8192 bits, or ECDSA with P-256, P-384 or P-521"
 _JOIN: Final = "put both into one secret: cat privkey.pem fullchain.pem"
-_UNREADABLE: Final = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion)
+_UNREADABLE: Final = (ValueError, TypeError, exceptions.UnsupportedAlgorithm, x509.InvalidVersion)
 _BAD_EXTENSIONS: Final = (x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 _BLOCK: Final = re.compile(
     r"-----BEGIN ([A-Z0-9 ]{1,40})-----((?:(?!-----).)*)-----END \1-----", re.DOTALL
@@ -152,7 +147,7 @@ def _chain(
 def _missing_issuer(leaf: x509.Certificate, certificates: Sequence[x509.Certificate]) -> str:
     """Public CAs put their intermediate's URL into a leaf. Without one, a root may have signed."""
     has_url = any(
-        entry.access_method == AuthorityInformationAccessOID.CA_ISSUERS
+        entry.access_method == oid.AuthorityInformationAccessOID.CA_ISSUERS
         for extension in leaf.extensions
         if isinstance(extension.value, x509.AuthorityInformationAccess)
         for entry in extension.value
@@ -174,7 +169,10 @@ def _require_strong(certificate: x509.Certificate) -> None:
 
 def _server_names(leaf: x509.Certificate) -> tuple[str, ...]:
     names: list[str] = []
-    servers = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
+    servers = {
+        oid.ExtendedKeyUsageOID.SERVER_AUTH,
+        oid.ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE,
+    }
     for extension in leaf.extensions:
         value = extension.value
         if isinstance(value, x509.SubjectAlternativeName):

@@ -9,7 +9,6 @@ certificate still allows its own renewal (docs/design/security.md).
 import enum
 import os
 import ssl
-from contextlib import suppress
 from typing import Final
 
 from swarmlet.security.dates import CertificateDates
@@ -38,14 +37,7 @@ class NodeContext(ssl.SSLContext):
 
     def load_identity(self, files: IdentityFiles) -> None:
         """Load this node's certificate and key, and trust its CA."""
-        # While the unlock key changes, the file may still be sealed with the previous password.
-        *others, last = files.passwords()
-        for password in others:
-            with suppress(ssl.SSLError):
-                self.load_cert_chain(files.node, password=password)
-                break
-        else:
-            self.load_cert_chain(files.node, password=last)
+        files.load_into(self)
         self.load_verify_locations(files.ca)
         self.verify_flags |= _AT_ANY_TIME
         self.own_dates = CertificateDates.of(files.node.read_text())

@@ -131,6 +131,15 @@ def test_worker_loads_nothing_of_a_manager(used):
     assert "swarmlet.consensus.driver" in fetch_report(used, "m1")["modules"]
 
 
+def cryptography_modules(cluster, host):
+    return {name for name in fetch_report(cluster, host)["modules"] if "cryptography" in name}
+
+
+def test_worker_holds_no_cryptography_after_its_join(used):
+    assert not cryptography_modules(used, "w1")
+    assert "cryptography.x509" in cryptography_modules(used, "m1")
+
+
 @pytest.mark.parametrize("host", ["m1", "w1"])
 def test_no_unused_feature_keeps_a_timer(used, host):
     def is_idle():
@@ -139,3 +148,11 @@ def test_no_unused_feature_keeps_a_timer(used, host):
         return not any(place.startswith(WITHOUT_TIMERS) for place in timers)
 
     eventually(is_idle, f"no feature has a timer on {host}; its log lists the timers")
+
+
+def test_worker_holds_no_cryptography_after_a_restart_and_a_renewal(used):
+    used.bounce_daemon("w1")
+    used.wait_all_ready("m1", "w1")
+    used.swarmlet("m1", "ca", "--rotate")
+    assert "certificate-renewed" in used.log("w1")
+    assert not cryptography_modules(used, "w1")

@@ -3,7 +3,6 @@
 The private keys are in one file that only its owner may read. Only public keys leave the node.
 """
 
-import base64
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -11,7 +10,6 @@ from typing import Final
 import msgspec
 import structlog
 import trio
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from swarmlet.agent.core import key_rotation
 from swarmlet.agent.core.key_rotation import RotationSchedule, RotationStep, TunnelKeyring
@@ -23,6 +21,8 @@ from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.facts import LocalTunnel
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import Seconds, WallClock
+from swarmlet.runtime.lazy import RestartNeeded
+from swarmlet.security import key_operations, key_process
 
 log = structlog.get_logger(__name__)
 
@@ -56,6 +56,8 @@ class TunnelKeyManager:
         self._clock = clock
         self._schedule = pace or RotationSchedule()
         self._ring: TunnelKeyring | None = None
+        #: The public key of each private key in use.
+        self._public_keys: dict[str, str] = {}
         self._last_error = ""
         self._stopped = False
         self._tables = tables
@@ -68,7 +70,7 @@ class TunnelKeyManager:
         ring = self._ring
         if ring is None:
             return None
-        first, second = (public_key(key) if key else "" for key in ring.lanes)
+        first, second = (self._public_keys[key] if key else "" for key in ring.lanes)
         return TunnelKeys(lanes=(first, second), lane=ring.lane)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -111,7 +113,7 @@ class TunnelKeyManager:
                     log.warning("tunnel-keys-not-rotated", reason=self.problem)
                 return
             case RotationStep.MAKE:
-                ring = key_rotation.with_new_key(ring, new_key(), now)
+                ring = key_rotation.with_new_key(ring, await self._new_key(), now)
                 log.info("tunnel-key-created", lane=ring.idle_lane)
             case RotationStep.SWITCH:
                 ring = key_rotation.with_lane_switched(ring, now)
@@ -123,32 +125,44 @@ class TunnelKeyManager:
 
     def discard_keys(self) -> None:
         """Delete the keys and stop rotating them, when the node leaves."""
-        self._stopped, self._ring = True, None
+        self._stopped, self._ring, self._public_keys = True, None, {}
         self._file.unlink(missing_ok=True)
 
     async def _try_start(self) -> None:
         error = await self._forwarder.encryption_unsupported_reason()
         if not error:
             try:
-                saved = self._load()
-                await self._use(saved or self._new_ring(), is_saved=saved is not None)
-            except DiskFailed as exc:
+                saved = await self._load()
+                await self._use(saved or await self._new_ring(), is_saved=saved is not None)
+            except (DiskFailed, RestartNeeded) as exc:
                 error = exc.message
         if error and error != self._last_error:
             log.info("encryption-unavailable", reason=error)
             self._forwarder.set_tunnel(None, {}, error)
         self._last_error = error
 
-    def _new_ring(self) -> TunnelKeyring:
-        return TunnelKeyring(lanes=(new_key(), ""), since=self._clock())
+    async def _new_key(self) -> str:
+        private, public = await key_process.run(tuple[str, str], key_operations.new_tunnel_key)
+        self._public_keys[private] = public
+        return private
 
-    def _load(self) -> TunnelKeyring | None:
+    async def _derive_public_key(self, private: str) -> None:
+        """Store the public key of a saved key. Raises ValueError for an invalid key."""
+        public = await key_process.run(str, key_operations.public_tunnel_key, private)
+        if not public:
+            raise ValueError("a key is not a WireGuard key")
+        self._public_keys[private] = public
+
+    async def _new_ring(self) -> TunnelKeyring:
+        return TunnelKeyring(lanes=(await self._new_key(), ""), since=self._clock())
+
+    async def _load(self) -> TunnelKeyring | None:
         """Read the saved keys; None if the file is missing or damaged, which means new keys."""
         try:
             ring = msgspec.json.decode(self._file.read_bytes(), type=TunnelKeyring)
             if ring.lane in {0, 1} and ring.lanes[ring.lane]:
                 for key in filter(None, ring.lanes):
-                    public_key(key)
+                    await self._derive_public_key(key)
                 return ring
         except FileNotFoundError:
             return None
@@ -169,22 +183,9 @@ class TunnelKeyManager:
             self._file.unlink(missing_ok=True)
             return
         self._ring = ring
+        self._public_keys = {key: self._public_keys[key] for key in ring.lanes if key}
         public = self.public
         assert public is not None
         private = dict(zip(public.lanes, ring.lanes, strict=True))
         self._forwarder.set_tunnel(LocalTunnel(public, warming=ring.coming), private)
         self._changed()
-
-
-# Curve25519 keys in WireGuard's format: base64 of the raw bytes.
-
-
-def new_key() -> str:
-    """Generate a WireGuard private key."""
-    return base64.b64encode(X25519PrivateKey.generate().private_bytes_raw()).decode()
-
-
-def public_key(private: str) -> str:
-    """Derive the public key from a private key. Raises ValueError for an invalid key."""
-    key = X25519PrivateKey.from_private_bytes(base64.b64decode(private, validate=True))
-    return base64.b64encode(key.public_key().public_bytes_raw()).decode()

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.backend import LocalState, ManagerHealth
+from swarmlet.errors import Unavailable
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import Attachment, RouteRecord
 from swarmlet.model.naming import STACK_LABEL
@@ -119,7 +120,7 @@ def _tls_info(trusted: str, issuer: str) -> Json:
     document = {"TrustRoot": trusted} if trusted else {}
     try:
         subject, key = issuer_info(issuer)
-    except ValueError:
+    except (ValueError, Unavailable):  # the latter after an upgrade, until the restart
         return document
     return {
         **document,

@@ -23,8 +23,8 @@ GIVES_UP_AFTER = UNACKNOWLEDGED_FOR / 1000
 
 class Handshake(NamedTuple):
     protocol: str
-    client_certificate: bytes
-    server_certificate: bytes
+    client_certificate: tuple[bytes, dict]
+    server_certificate: tuple[bytes, dict]
     client_error: ssl.SSLError | None
     server_error: ssl.SSLError | None
 
@@ -43,9 +43,13 @@ def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext, name: str) -> Ha
         except ssl.SSLError as exc:
             errors[side] = exc.with_traceback(None)
             break
-    shown = ends[0].getpeercert(binary_form=True) if not errors[0] else b""
-    given = ends[1].getpeercert(binary_form=True) if not any(errors) else b""
-    return Handshake(ends[0].selected_alpn_protocol() or "", given or b"", shown or b"", *errors)
+    shown = _peer_of(ends[0]) if not errors[0] else (b"", {})
+    given = _peer_of(ends[1]) if not any(errors) else (b"", {})
+    return Handshake(ends[0].selected_alpn_protocol() or "", given, shown, *errors)
+
+
+def _peer_of(end: ssl.SSLObject) -> tuple[bytes, dict]:
+    return end.getpeercert(binary_form=True) or b"", end.getpeercert() or {}
 
 
 class Stream(TlsStream):
@@ -56,7 +60,7 @@ class Stream(TlsStream):
     def __init__(self, network: "Network", process, *, is_client: bool) -> None:
         self.network, self.process, self.is_client = network, process, is_client
         self.peer: Stream = self
-        self.protocol, self.peer_certificate = "", b""
+        self.protocol, self.peer_certificate, self.verified_peer = "", b"", {}
         self.note = None
         self.is_closed = False
         self._number = next(network.numbers)
@@ -87,7 +91,7 @@ class Stream(TlsStream):
             self.close()
             raise
         self.protocol = done.protocol
-        self.peer_certificate = (
+        self.peer_certificate, self.verified_peer = (
             done.server_certificate if self.is_client else done.client_certificate
         )
 

@@ -19,7 +19,6 @@ from swarmlet.agent.core.key_rotation import (
     with_new_key,
     without_old_key,
 )
-from swarmlet.agent.networks import tunnel_keys
 from swarmlet.agent.networks.tunnel_keys import FILE, IDLE_POLL, TunnelKeyManager
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability
@@ -27,11 +26,12 @@ from swarmlet.model.tunnels import TunnelKeys, is_key
 from swarmlet.net.plan.facts import LocalTunnel
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
+from swarmlet.security.key_operations import new_tunnel_key, public_tunnel_key
 
 SCHEDULE = RotationSchedule()
 HOUR = Nanos(3600 * SECOND)
 START = Instant(1_000_000 * SECOND)
-OLD, NEW = tunnel_keys.new_key(), tunnel_keys.new_key()
+OLD, NEW = new_tunnel_key()[0], new_tunnel_key()[0]
 RING = TunnelKeyring(lanes=(OLD, ""), since=START)
 
 
@@ -211,7 +211,7 @@ async def test_only_public_keys_are_announced(rig, nursery):
     assert own is not None
     assert rig.announced == [own.keys] == [key_manager.public]
     (secret,) = filter(None, private.values())
-    assert tunnel_keys.public_key(secret) == own.keys.lanes[0]
+    assert public_tunnel_key(secret) == own.keys.lanes[0]
     assert is_key(own.keys.lanes[0])
     path = rig.directory / FILE
     assert secret in path.read_text()
