@@ -65,26 +65,26 @@ class _DeferredNodeVisitor:
 
 
 def _defer(name: str) -> ModuleType:
-    """A stand-in for a module of :data:`_DEFERRED`."""
+    """A stand-in for a module, with the names that :data:`_DEFERRED` lists for it."""
     module = _DeferredModule(name)
 
     def call(attribute: str, /, *args: object, **options: object) -> object:
         return module.__getattr__(attribute)(*args, **options)  # type: ignore[operator]
 
-    vars(module).update({attribute: partial(call, attribute) for attribute in _DEFERRED[name]})
+    vars(module).update({callee: partial(call, callee) for callee in _DEFERRED.get(name, ())})
     if name == "ast":
         vars(module)["NodeVisitor"] = _DeferredNodeVisitor
     return module
 
 
 @contextmanager
-def skip_unused_imports(*, hide: bool = True) -> Iterator[None]:
+def skip_unused_imports(*also_deferred: str, hide: bool = True) -> Iterator[None]:
     """Hide or defer these modules within the block. Later imports get the real ones.
 
     Without ``hide`` modules are only deferred, which does not disturb imports in other threads.
     """
     hidden = dict.fromkeys(_OPTIONAL if hide else ())
-    stand_ins = hidden | {name: _defer(name) for name in _DEFERRED}
+    stand_ins = hidden | {name: _defer(name) for name in (*_DEFERRED, *also_deferred)}
     for name, stand_in in stand_ins.items():
         sys.modules.setdefault(name, stand_in)  # type: ignore[arg-type]
     try:

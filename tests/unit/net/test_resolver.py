@@ -18,12 +18,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.net import resolver
 from swarmlet.net.detached import files as process_files
 from swarmlet.net.detached import supervisor as process_supervisor
 from swarmlet.net.detached.files import ProcessRecord
 from swarmlet.net.detached.process import READY
 from swarmlet.net.dns import files
+from swarmlet.net.dns import main as resolver
 from swarmlet.net.dns import supervisor as dns_supervisor
 from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable
 from swarmlet.net.dns.supervisor import ResolverSupervisor
@@ -139,6 +139,14 @@ async def process(directory: Path, *more: str) -> AsyncIterator[trio.Process]:
 def write(directory: Path, data: NameTable | bytes) -> None:
     raw = data if isinstance(data, bytes) else files.encode_table(data)
     process_files.replace(directory / TABLE, raw)
+
+
+async def test_the_process_does_not_load_tls(tmp_path):
+    write(tmp_path, NameTable(tables=large_service(1, nodes=1)))
+    async with process(tmp_path) as running:
+        mapped = await trio.Path(f"/proc/{running.pid}/maps").read_text()
+    assert "msgspec" in mapped
+    assert "/_ssl." not in mapped
 
 
 def test_a_large_table_is_read_back():
