@@ -9,6 +9,8 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import Final
 
+from swarmlet.runtime.line_tables import without_columns
+
 #: Optional for structlog and for msgspec, which catch the ImportError.
 _OPTIONAL: Final = ("rich", "greenlet", "structlog.twisted", "typing_extensions")
 
@@ -26,7 +28,11 @@ _DEFERRED: Final[Mapping[str, tuple[str, ...]]] = {
     "msgspec._json_schema": ("schema", "schema_components"),
     "pickle": ("PicklingError",),  # structlog
     "platform": (),  # attrs, uuid
+    "pysyncobj.encryptor": ("HAS_CRYPTO", "getEncryptor"),
     "pysyncobj.pickle": ("dumps", "loads", "to_bytes"),
+    "pysyncobj.tcp_connection": ("CONNECTION_STATE", "TcpConnection"),
+    "pysyncobj.tcp_server": ("TcpServer",),
+    "pysyncobj.utility": ("TcpUtility",),
     "structlog.stdlib": (),
     "structlog.testing": ("ReturnLogger", "ReturnLoggerFactory"),
     "structlog.threadlocal": (),
@@ -37,6 +43,9 @@ _DEFERRED: Final[Mapping[str, tuple[str, ...]]] = {
 
 #: Deferred modules from which a library reads one value as it is imported. They are dropped again.
 _READ_ONCE: Final = ("dis", "platform")
+
+#: ``inspect.CO_COROUTINE``.
+_COROUTINE: Final = 0x80
 
 #: Imports between two passes over the new modules.
 _STRIP_EVERY: Final = 20
@@ -97,7 +106,7 @@ def skip_unused_imports(*also_deferred: str, hide: bool = True) -> Iterator[None
 
 @contextmanager
 def drop_documentation() -> Iterator[None]:
-    """Drop docstrings and the annotations of functions from all modules, as the block imports them.
+    """Drop docstrings, annotations and column numbers from all modules, as the block imports them.
 
     ``python -OO`` would need its own compiled files, also of the standard library.
     """
@@ -152,10 +161,8 @@ class _DocumentationHook:
 def _strip(member: object, module: str) -> None:
     """Strip a function, or a class of this module with its methods."""
     if type(member) is FunctionType:
-        code = member.__code__
-        if member.__doc__ and code.co_consts and code.co_consts[0] is member.__doc__:
-            member.__code__ = code.replace(co_consts=(None, *code.co_consts[1:]))
-        member.__doc__ = member.__annotations__ = None  # type: ignore[assignment]
+        if member.__module__ == module:  # not again in each module that imports it
+            _strip_function(member)
         _strip(getattr(member, "__wrapped__", None), module)
     elif type(member) is classmethod or type(member) is staticmethod:
         _strip(member.__func__, module)
@@ -166,4 +173,21 @@ def _strip(member: object, module: str) -> None:
         with suppress(TypeError, AttributeError):  # the class is immutable
             member.__doc__ = None
         for attribute in list(vars(member).values()):
-            _strip(attribute, "")
+            if not isinstance(attribute, type):
+                _strip(attribute, module)
+
+
+def _strip_function(function: FunctionType) -> None:
+    code = function.__code__
+    if not code.co_filename.startswith("<frozen"):  # such code is part of the interpreter's file
+        constants = code.co_consts
+        if function.__doc__ and constants and constants[0] is function.__doc__:
+            constants = (None, *constants[1:])
+        if not code.co_flags & _COROUTINE:  # trio names its tasks after these
+            function.__qualname__ = function.__name__
+        function.__code__ = code.replace(
+            co_consts=constants,
+            co_linetable=without_columns(code),
+            co_qualname=function.__qualname__,
+        )
+    function.__doc__ = function.__annotations__ = None  # type: ignore[assignment]
