@@ -38,7 +38,7 @@ from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 #: Changes that follow each other within this time (seconds) go out together (swarmkit: 100 ms).
-FLUSH_DELAY: Final = 0.005
+FLUSH_DELAY: Final = 0.002
 
 # Spacing of a node's messages with new or removed tasks: seconds per node of a large cluster, and
 # the maximum. The scheduler cycles through the nodes, so each task would need its own message.

@@ -150,6 +150,11 @@ class Forwarder:
         return await self._compute(build_plan, self._tables, self._facts, self._plan)
 
     @property
+    def may_get_ports(self) -> bool:
+        """Whether a container can join one of our bridges: one exists, or a task has an address."""
+        return bool(self._bridges or self._tables.tasks)
+
+    @property
     def failure(self) -> str:
         """Why the latest records are not applied, or ""."""
         return self._logger.failure
@@ -577,7 +582,8 @@ class Forwarder:
         changes = await self._compute(diff_links, observed.links, new.links)
         await self._encryption.ensure_tunnels(self._kernel, changes, planned=facts)
         await self._kernel.apply(changes)
-        full_reload = not in_sync or listings is not None
+        may_have_flows = bool(old.tables.tasks or tables.tasks or new.limits)
+        full_reload = not in_sync or (listings is not None and may_have_flows)
         if listings is None:
             commands = await self._compute(diff_tables, old.rules, new.rules)
         else:

@@ -70,8 +70,9 @@ class PortOwnerResolver:
                 async with self._engine.events(actions=("start",)) as events:
                     retry.reset()
                     async for event in events:
-                        self._started.add(event.container_id)
-                        self._wake.set()
+                        if self._forwarder.may_get_ports:
+                            self._started.add(event.container_id)
+                            self._wake.set()
             except SwarmletError:
                 await retry.wait()
 

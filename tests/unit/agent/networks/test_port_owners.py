@@ -24,6 +24,8 @@ OWNER = PortOwner("10.9.1.5", MAC)
 class FakeForwarder:
     """A forwarder that records the port owners that it gets, with their namespaces."""
 
+    may_get_ports = True
+
     def __init__(self) -> None:
         self.ports: Mapping[str, BridgePort] = {}
         self.identified: list[tuple[int, Mapping[str, PortOwner]]] = []
@@ -88,6 +90,15 @@ async def test_a_containers_port_is_identified_when_it_starts(rig):
     }  # fmt: skip
     rig.fake._emit("start", container)
     await eventually(lambda: rig.forwarder.identified == [(own_namespace(), {"sl-net1": OWNER})])
+
+
+async def test_no_container_is_inspected_on_a_node_without_networks(rig, monkeypatch):
+    answers = [True, False]
+    monkeypatch.setattr(FakeForwarder, "may_get_ports", property(lambda _: answers.pop()))
+    for name in ("early", "web"):
+        rig.fake._emit("start", rig.container(name))
+    await eventually(lambda: bool(rig.forwarder.identified))
+    assert rig.fake.count("GET /containers/early/json") == 0
 
 
 async def test_the_owner_of_an_unknown_port_is_searched_until_it_is_found(rig, monkeypatch):
