@@ -1,7 +1,7 @@
 """Compare swarmlet with Docker Swarm and Nomad: a table on stdout, progress on stderr.
 
 The systems run in turns on the same playground of three managers and two workers, which boots
-with empty disks for each turn. It needs root, and takes about ten minutes on two cores.
+with empty disks for each turn. It needs root, and takes about 15 minutes on two cores.
 """
 
 import argparse
@@ -52,9 +52,7 @@ class Comparison:
 
     def turn(self, kind: type[System], hosts: Hosts, steps: Sequence[str]) -> None:
         """Measure one system. The turn ends early only if its cluster cannot be formed."""
-        # A peer has no line for ports, and its idle step has timed a start of 50 already.
-        skipped = {"ports", "start-50"} if "idle" in steps else {"ports"}
-        remaining = [step for step in steps if kind is Swarmlet or step not in skipped]
+        remaining = [step for step in steps if kind is Swarmlet or step != "ports"]
         while remaining:
             step = None
             try:

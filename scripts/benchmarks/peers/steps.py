@@ -35,7 +35,9 @@ MANY: Final = 50
 #: Seconds for the work of the previous measurement to end.
 PAUSE: Final = 1.0
 SETTLE_SECONDS: Final = 8.0
-IDLE_SECONDS: Final = 20.0
+
+#: Long enough for the work that idle nodes do once a minute.
+IDLE_SECONDS: Final = 60.0
 
 _names = (f"bench{number}" for number in itertools.count(1))
 
@@ -219,14 +221,14 @@ class Step(NamedTuple):
 
 #: In the order of a turn. Faults come last, and memory is read before the writes add to it.
 STEPS: Final = {
-    f"start-{FEW}": Step(partial(start, FEW), 3),
+    f"start-{FEW}": Step(partial(start, FEW), 5),
     "idle": Step(idle, 1),
-    f"start-{MANY}": Step(partial(start, MANY), 1),
+    f"start-{MANY}": Step(partial(start, MANY), 3),
     "command": Step(command, 15),
     "list": Step(lists, 3),
     "update": Step(update, 1),
     "ports": Step(ports, 10),
-    "writes": Step(writes, 3),
+    "writes": Step(writes, 9),
     "lost-worker": Step(lost_worker, 1),
-    "lost-leader": Step(lost_leader, 3),
+    "lost-leader": Step(lost_leader, 7),
 }
