@@ -30,7 +30,6 @@ _IP_MTU_DISCOVER: Final = 10
 _IP_PMTUDISC_PROBE: Final = 3
 
 _LARGEST: Final = 65_535
-_RAW: Final = socket.SOCK_RAW | socket.SOCK_NONBLOCK
 
 #: Seconds between the pings of two groups of nodes, so that their replies fit the socket's buffer.
 _BURST_PAUSE: Final = 0.01
@@ -56,7 +55,8 @@ async def ping_peers(
     They leave by ``device``. Replies may use another one while the cluster changes its encryption.
     """
     try:
-        sock = socket.socket(socket.AF_INET, _RAW, socket.IPPROTO_ICMP)
+        kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+        sock = socket.socket(socket.AF_INET, kind, socket.IPPROTO_ICMP)
     except OSError:  # no permission or no free descriptor, so nothing is known about the peers
         untried = dict.fromkeys(addresses, Connectivity.UNTRIED)
         return PingResults(untried, untried)
