@@ -246,6 +246,7 @@ class Kernel:
 
     failure = ""
     engine_has_rules, engine_rules_gone = True, False
+    may_get_ports = True
 
     def __init__(self, _directory: Path) -> None:
         self.tables = None

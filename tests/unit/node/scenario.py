@@ -22,7 +22,7 @@ def scenario(*roles):
             world = World(0, tmp_path, seconds=0, nodes=1 + len(roles))
             with simulated_edges(world), replaced(world.volumes.replacements()):
                 trio.run(_run, world, roles, script, clock=world.clock)
-            assert world.checks.failure is None
+            assert world.checks.failure is None, world.checks.failure
 
         return test
 

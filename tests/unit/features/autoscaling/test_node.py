@@ -29,7 +29,7 @@ def reports_on(network, node_id, leader="m2"):
 
 @pytest.fixture
 async def network(nursery, monkeypatch):
-    monkeypatch.setattr("swarmlet.features.autoscaling.node.scaling_policy", lambda _: True)
+    monkeypatch.setattr("swarmlet.model.scaling.scaling_policy", lambda _: True)
     network = NodeNetwork(nursery, "m1", "m2", "m3")
     reports_on(network, "m2")
     reports_on(network, "m3")
