@@ -46,7 +46,7 @@ from swarmlet.obs import log as logs
 from swarmlet.runtime import clock, garbage, lazy, small_imports
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.lazy import LazyModule, UpgradeGuard
-from swarmlet.security import key_process
+from swarmlet.security import key_process, library
 
 if TYPE_CHECKING:
     from swarmlet.api import tcp_server
@@ -233,6 +233,7 @@ async def serve_clients(
     api: Api, node: LocalNode, limits: HttpLimits, listeners: list[trio.SocketListener]
 ) -> None:
     """Serve the API to clients with a certificate, until cancelled."""
+    library.load()  # by the first handshake, an upgrade may have replaced it
     remote = tcp_server.RemoteApi(
         api.handle, node, hosts=node.ports.api_hosts, limits=limits, auditor=api.auditor
     )
@@ -241,6 +242,7 @@ async def serve_clients(
 
 async def serve_web(api: Api, node: LocalNode, listeners: list[trio.SocketListener]) -> None:
     """Serve the web page, until cancelled."""
+    library.load()  # as for the API
     await lazy.load(web_server)
     await web_server.serve(api.handle, node, node.ports.api_hosts, listeners)
 

@@ -4,6 +4,7 @@ import errno
 import os
 import resource
 import subprocess
+import sys
 import time
 from pathlib import Path
 from unittest import mock
@@ -111,3 +112,30 @@ def test_exhausted_machine_resources_are_not_reported_as_bugs(error, lack):
     assert exhausted is not None
     assert lack in exhausted.message
     assert daemon.exhausted_resource(ExceptionGroup("", [RuntimeError("a bug"), OSError()])) is None
+
+
+OPEN_PORT = """
+import sys
+from unittest import mock
+import trio
+from swarmlet import daemon
+from swarmlet.api.http.http1 import HttpLimits
+from swarmlet.security import library
+
+async def open_port(serve, *arguments):
+    assert not library.is_loaded()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve, mock.Mock(), mock.Mock(), *arguments, [])
+        nursery.cancel_scope.cancel()
+
+trio.run(open_port, {})
+print(library.is_loaded())
+"""
+
+
+@pytest.mark.parametrize("server", ["daemon.serve_clients, HttpLimits()", "daemon.serve_web"])
+def test_port_with_tls_loads_x509_before_its_first_client(server):
+    """After an upgrade of ``cryptography``, it could no longer be loaded for a handshake."""
+    command = [sys.executable, "-c", OPEN_PORT.format(server)]
+    checkout = Path(daemon.__file__).parents[1]
+    assert subprocess.check_output(command, cwd=checkout, text=True) == "True\n"
