@@ -1,5 +1,6 @@
 """Registers a ``stack deploy`` with the cluster, reports its progress, and explains failures."""
 
+import re
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -7,18 +8,23 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
+from swarmlet.cli.service.convergence import TaskProblem
+from swarmlet.cli.service.wait import failure_log_tail
 from swarmlet.cli.stack import rollback
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.history import stack_path
 from swarmlet.client.api import Json, RemoteError
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.paths import name_first
+from swarmlet.runtime.plain_text import one_line
 
 #: Seconds between heartbeats while services are being sent. The leader tolerates three periods.
 HEARTBEAT: Final = 10.0
 
 #: The maximum number of services that an error names; the others are counted.
 _MAX_NAMES: Final = 20
+
+_FAILED_TASK: Final = re.compile(r"early termination of task ([^\s:]+)")
 
 
 class RecordedDeployment:
@@ -32,6 +38,7 @@ class RecordedDeployment:
         self.stack = stack
         self.atomic = atomic
         self._is_applying = True
+        self._recorded_failure: DidNotConverge | None = None
         self._reported_at = app.monotonic()
 
     @property
@@ -74,7 +81,8 @@ class RecordedDeployment:
             self._report("applying")
         record = self._fetch() if self.atomic else None
         if record is not None and record["State"] == "failed":
-            raise DidNotConverge(record["Message"])
+            self._recorded_failure = DidNotConverge(record["Message"])
+            raise self._recorded_failure
         if record is not None and record["State"] == "superseded":
             raise DidNotConverge(f"somebody else changed {self.stack} during this deployment")
 
@@ -137,6 +145,8 @@ class RecordedDeployment:
                 self._app.note(f"not all services were sent; repeat the command{undo}")
             raise
         except SwarmletError as error:
+            if error is self._recorded_failure:
+                self._print_failed_log(error)
             record = self._fetch() or {}
             may_go_on = is_default_timeout and not self._is_applying and record.get("InRelease")
             if self.atomic and may_go_on and isinstance(error, DidNotConverge):
@@ -147,10 +157,17 @@ class RecordedDeployment:
             if self.atomic and record.get("State") == "failed" and isinstance(error, RemoteError):
                 # The cluster was first: its rollback removed a service, or refused a write.
                 cause = DidNotConverge(record["Message"])
+                self._print_failed_log(cause)
                 self._explain(cause)
                 raise cause from error
             self._explain(error)
             raise
+
+    def _print_failed_log(self, error: SwarmletError) -> None:
+        """Print the end of the log of a task whose failure the cluster saw before this client."""
+        tasks = [TaskProblem("", "", "", task_id=t) for t in _FAILED_TASK.findall(error.message)]
+        for line in failure_log_tail(self._app, tasks):
+            self._app.note(one_line(line))
 
     def _explain(self, error: SwarmletError) -> None:
         try:

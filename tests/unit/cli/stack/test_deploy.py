@@ -407,16 +407,36 @@ def test_deploy_waits_for_dependencies_before_their_dependents(api, cli):
     ]
 
 
+def _serve_log(api, task, text):
+    api.on(f"GET /tasks/{task['ID']}", task)
+    line = f"2026-01-01T00:00:00Z com.docker.swarm.task.id={task['ID']} {text}\n".encode()
+    api.on(f"GET /tasks/{task['ID']}/logs", Pieces([b"\2\0\0\0" + len(line).to_bytes(4) + line]))
+
+
+def test_failure_that_the_cluster_saw_first_shows_the_log_of_its_task(api, cli):
+    web, db = _member("web", "nginx:1.28"), _member("db", "postgres:17")
+    _running(api, web, db)
+    bad = swarm.task(db, 1, "failed", number=7)
+    _serve_log(api, bad, "no space left")
+    reason = f"update paused due to failure or early termination of task {bad['ID']}: exit (1)"
+    path = "/swarmlet/stacks/shop/deployments"
+    api.on(f"POST {path}", {"ID": "d"})
+    api.on(f"POST {path}/d", {})
+    api.on(f"GET {path}/d", {"State": "failed", "Version": 2, "Message": reason})
+    api.refuse(f"GET {path}", 500, "the rollback is no part of this test")
+    words = ("--atomic", "--resolve-image", "never", "-c", "-", "shop")
+    result = cli("stack", "deploy", *words, stdin=ORDERED)
+    assert result.status == 9
+    assert "  | no space left" in result.err.splitlines()
+
+
 def test_failed_dependency_shows_its_log_and_leaves_dependents_unchanged(api, cli):
     web, db = _member("web", "nginx:1.28"), _member("db", "postgres:17")
     db["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "none"}
     _running(api, web, db)
     bad = swarm.task(db, 1, "failed", err="task: non-zero exit (1)")
     api.on("GET /tasks", lambda r: [bad] if r.filters.get("service") == [db["ID"]] else [])
-    api.on(f"GET /tasks/{bad['ID']}", bad)
-    line = f"2026-01-01T00:00:00Z com.docker.swarm.task.id={bad['ID']} no space left\n".encode()
-    frame = b"\2\0\0\0" + len(line).to_bytes(4) + line
-    api.on(f"GET /tasks/{bad['ID']}/logs", Pieces([frame]))
+    _serve_log(api, bad, "no space left")
     text = ORDERED.replace('17"}', '17", deploy: {restart_policy: {condition: none}}}')
     result = cli("stack", "deploy", "--resolve-image", "never", "-c", "-", "shop", stdin=text)
     assert result.status == 9
