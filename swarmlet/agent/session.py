@@ -68,11 +68,16 @@ SPREAD_PER_NODE: Final = 0.004
 #: The longest spread in heartbeats: the last agent must be back before a new leader misses it.
 MAX_SPREAD: Final = 0.8
 
-#: Seconds for which a report of only transient states is delayed. Most containers run by then, and
-#: each report costs all managers a commit.
-GATHER: Final = 1.0
+#: Seconds per node of a large cluster, and in total, for which a report of only transient states is
+#: delayed. The leader's cost depends on the number of messages, not of statuses.
+GATHER_PER_NODE: Final = 0.001
+MAX_GATHER: Final = 0.5
 
-#: No decision of the leader waits for one of these states.
+#: The minimum of that delay: most containers are created by then.
+MIN_GATHER: Final = 0.1
+
+#: No step waits for these states. But after the loss of a node, STARTING shows that a task may have
+#: written data, so it must not be delayed for long.
 _TRANSIENT: Final = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
 
 #: Timeout in seconds for a goodbye to get a session, and again for the leader to close it.
@@ -106,6 +111,8 @@ class StatusReporter:
         self._pending: dict[str, TaskStatus] = {}
         self._sent: dict[int, dict[str, TaskStatus]] = {}
         self._seq = 0
+        #: Seconds for which transient statuses wait for others.
+        self.delay = 0.0
         self._urgent = Wakeup()
         self._wake = Wakeup()
         self._has_capacity = Wakeup()
@@ -136,7 +143,9 @@ class StatusReporter:
         while len(self._sent) >= REPORT_WINDOW:
             await self._has_capacity.wait()
         await self._wake.wait()
-        await self._urgent.wait_until(trio.current_time() + GATHER)
+        if self.delay:
+            with trio.move_on_after(self.delay):
+                await self._urgent.wait()
         batch = dict(list(self._pending.items())[:MAX_REPORT])
         for task_id in batch:
             del self._pending[task_id]
@@ -561,6 +570,8 @@ class AgentSession:
             self._beat_timer.deadline = min(self._beat_timer.deadline, soon)
         self._period = settings.heartbeat
         self._role, self._cluster_size = settings.role, settings.cluster_size
+        delay = GATHER_PER_NODE * settings.cluster_size
+        self._reporter.delay = min(max(delay, MIN_GATHER), MAX_GATHER)
         self._node.on_settings(settings)
 
     async def _confirm(self, channel: Channel[ManagerMessage], seq: int) -> None:

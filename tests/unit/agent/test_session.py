@@ -402,10 +402,11 @@ async def test_managers_and_nodes_of_small_clusters_reconnect_at_once(size, role
 
 @pytest.mark.parametrize(
     ("state", "sent_after"),
-    [(TaskState.STARTING, 1.0), (TaskState.RUNNING, 0.1), (TaskState.FAILED, 0.1)],
+    [(TaskState.STARTING, 0.5), (TaskState.RUNNING, 0.1), (TaskState.FAILED, 0.1)],
 )
 async def test_only_transient_statuses_are_delayed_for_batching(state, sent_after, autojump_clock):
     reporter, status = StatusReporter(), TaskStatus(state=state, at=0)
+    reporter.delay = 0.5
 
     async def progress() -> None:
         reporter.put("t", TaskStatus(state=TaskState.PREPARING, at=0))
