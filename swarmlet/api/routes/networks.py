@@ -39,13 +39,12 @@ from swarmlet.model.validate.specs import raise_problems
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state.commands import DeleteNetwork, PutNetwork
 
 if TYPE_CHECKING:
     from swarmlet.api.access import policy
     from swarmlet.control import subnets
     from swarmlet.control.stack_policy import denials
-    from swarmlet.state import deployments, lookup
+    from swarmlet.state import commands, deployments, lookup
     from swarmlet.state import ingress as ingress_state
     from swarmlet.state.store import StoreView
 else:
@@ -53,6 +52,7 @@ else:
     policy = LazyModule("swarmlet.api.access.policy")
     subnets = LazyModule("swarmlet.control.subnets")
     denials = LazyModule("swarmlet.control.stack_policy.denials")
+    commands = LazyModule("swarmlet.state.commands")
     deployments = LazyModule("swarmlet.state.deployments")
     lookup = LazyModule("swarmlet.state.lookup")
 
@@ -285,7 +285,9 @@ async def create_network(call: ApiCall) -> ApiResponse | None:
     await _require_unused_name(call, spec.name)
     network = Network(id=call.backend.new_id(), spec=replace(spec, driver="overlay", scope="swarm"))
     await call.backend.propose(
-        PutNetwork(network=network, avoid=subnets.reserved_subnets(call.unfiltered.view(), spec))
+        commands.PutNetwork(
+            network=network, avoid=subnets.reserved_subnets(call.unfiltered.view(), spec)
+        )
     )
     return ApiResponse({"Id": network.id, "Warning": "; ".join(warnings)}, 201)
 
@@ -327,7 +329,7 @@ async def remove_network(call: ApiCall) -> ApiResponse | None:
         return None
     for ident in ingress_state.removed_together(call.backend.view(), network.id):
         await _wait_stopped(call, ident)
-    await call.backend.propose(DeleteNetwork(id=network.id))
+    await call.backend.propose(commands.DeleteNetwork(id=network.id))
     return ApiResponse(status=204)
 
 
@@ -377,7 +379,7 @@ async def prune_networks(call: ApiCall) -> ApiResponse | None:
     for network in _prunable(call, view, criteria) if view else []:
         await _wait_stopped(call, network.id)
         try:
-            await call.backend.propose(DeleteNetwork(id=network.id))
+            await call.backend.propose(commands.DeleteNetwork(id=network.id))
         except (FailedPrecondition, NotFound):
             continue  # it came into use, or was removed, meanwhile
         removed.append(network.spec.name)
