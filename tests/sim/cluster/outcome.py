@@ -94,6 +94,8 @@ def _service_problem(world) -> str:
             wanted = sum(service_of(container) == main for _, container in running)
         if own != [image] * wanted:
             return f"{spec.name} should run {wanted} times {image}, and runs {own}"
+        if service.release and not wanted:
+            continue  # a release that was scaled to zero waits for a replica
         if (status := service.update_status) and status.state.in_progress:
             return f"the update of {spec.name} does not end: {status}"
     return ""
