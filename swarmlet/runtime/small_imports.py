@@ -74,7 +74,7 @@ class _DeferredNodeVisitor:
 
 
 def _defer(name: str) -> ModuleType:
-    """A stand-in for a module, with the names that :data:`_DEFERRED` lists for it."""
+    """Create a placeholder for a module, which imports the real one at its first use."""
     module = _DeferredModule(name)
 
     def call(attribute: str, /, *args: object, **options: object) -> object:

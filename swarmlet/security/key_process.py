@@ -29,7 +29,7 @@ enabled = False
 
 
 async def run(result: type[T], operation: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """Return ``operation(*arguments)``, which has the type ``result``. Raises RestartNeeded."""
+    """Run a key operation, in a child unless ``cryptography`` is loaded. Raises RestartNeeded."""
     if enabled and not library.is_loaded():
         request = msgspec.json.encode((list(map(str, sys.path)), operation.__name__, arguments))
         try:
@@ -41,7 +41,7 @@ async def run(result: type[T], operation: Callable[[*Arguments], T], *arguments:
 
 
 async def _run_child(request: bytes) -> bytes:
-    """Run the program and return its output. Raises OSError."""
+    """Run a key operation in a child process, and return its JSON result. Raises OSError."""
     with trio.move_on_after(TIMEOUT):
         child = await trio.run_process(
             PROGRAM,

@@ -55,7 +55,7 @@ def _log_once(reason: str) -> None:
 
 
 def _is_replaced() -> bool:
-    """Whether the library's core is loaded, but the files on disk are of another version."""
+    """Whether an upgrade has replaced ``cryptography`` since this process imported a part of it."""
     about = sys.modules.get("cryptography.__about__")
     if about is None:
         return False

@@ -593,7 +593,7 @@ class RaftCore(SyncObjAdapter):
         return [(peer.id, beat) for peer in self.voters | self.learners]
 
     def idle_heartbeats(self, now: float) -> list[OutgoingMessage]:
-        """Return heartbeats that replace a leader's due round; none if the round has other work."""
+        """Return an idle leader's heartbeats; none if a whole round of Raft must run instead."""
         period = self.settings.heartbeat
         is_round_due = now >= self._idle_round_due or self._out or self._resend
         if is_round_due or not self.is_idle_leader(now):

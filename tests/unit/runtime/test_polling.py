@@ -63,6 +63,6 @@ async def test_early_checks_replace_those_of_the_timer_until_they_stop(autojump_
     assert checks == {0.5: [n / 2 for n in range(1, 9)], 1: [0.25, 1.25, 2.25, 4], 2: [1.25, 4]}
 
 
-async def test_coarse_deadline_rounds_only_long_delays_down_to_five_seconds(autojump_clock):
+async def test_only_long_delays_end_early_at_a_multiple_of_five_seconds(autojump_clock):
     await trio.sleep(3.25)
     assert [coarse_deadline(delay) for delay in (0.5, 5, 20)] == [3.75, 5, 20]

@@ -90,7 +90,7 @@ def test_manager_loads_x509_to_sign_unless_the_library_was_replaced(suffix, outp
 
 
 @pytest.mark.parametrize("days", [0, 5, 31, 59, 200, 340, 30_000])
-def test_openssl_and_the_library_read_the_same_dates(days):
+def test_ssl_and_cryptography_read_the_same_certificate_dates(days):
     pem = certificate(Role.WORKER, now=Instant(days * 86_400 * SECOND))
     cert = library.x509.load_pem_x509_certificate(pem.encode())
     dates = cert.not_valid_before_utc, cert.not_valid_after_utc
