@@ -32,6 +32,9 @@ _CERTIFICATE_REUSE: Final = 600.0
 # Seconds between checks for connections whose client was revoked or has other rights.
 _REVOCATION_INTERVAL: Final = 0.25
 
+# Seconds in which a write that has arrived is still answered after its client lost its rights.
+_ANSWER_WITHIN: Final = 10.0
+
 
 class _ServerCertificate(msgspec.Struct, frozen=True):
     """The current server certificate's TLS context, its CA, and when to replace it (trio time)."""
@@ -48,6 +51,22 @@ class _ClientConnection(msgspec.Struct):
     caller: Caller
     scope: trio.CancelScope
     grants: frozenset[tuple[str, str, str]] = frozenset()
+    running: Exchange | None = None
+
+    def end(self) -> None:
+        """Close it, but answer a write first: that write may be what took the client's rights."""
+        exchange = self.running
+        if exchange and _is_whole_write(exchange):
+            exchange.closing = True
+            self.scope.deadline = min(self.scope.deadline, trio.current_time() + _ANSWER_WITHIN)
+        else:
+            self.scope.cancel()
+
+
+def _is_whole_write(exchange: Exchange) -> bool:
+    """Whether a request changes something, has arrived in full, and has a single answer."""
+    has_arrived = exchange.buffered_body is not None or not exchange.request.has_body
+    return exchange.request.method != "GET" and has_arrived and not exchange.is_streaming
 
 
 class RemoteApi:
@@ -101,7 +120,7 @@ class RemoteApi:
         for connection in self._connections.values():
             caller = self._caller(connection.serial, connection.caller.address)
             if caller != connection.caller or connection.grants - self._grants(connection.caller):
-                connection.scope.cancel()
+                connection.end()
 
     def _end_after_moves(self) -> None:
         """Close the connections of clients that no longer see a service: it has another stack."""
@@ -187,7 +206,11 @@ class RemoteApi:
         connection.caller, connection.grants = caller, self._grants(caller)
         if caller.stacks and not self._stacks:
             self._stacks = self._service_stacks()
-        await self._handler(exchange, caller)
+        connection.running = exchange
+        try:
+            await self._handler(exchange, caller)
+        finally:
+            connection.running = None
 
     async def _refuse_stranger(self, exchange: Exchange) -> None:
         await self._refuse(*self._strangers[exchange.connection], exchange)

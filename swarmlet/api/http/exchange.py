@@ -287,6 +287,8 @@ class Exchange:
     ) -> None:
         self.request = request
         self.started = False
+        #: Whether the response is a stream, or the handler has taken the connection.
+        self.is_streaming = False
         #: The status of the response once it has started, and the latest chunk of its body.
         self.status = 0
         self.last_chunk = b""
@@ -367,6 +369,7 @@ class Exchange:
 
     async def start(self, status: int, headers: RawHeaders) -> None:
         """Send the status and headers of a streamed response."""
+        self.is_streaming = True
         await self._connection.send(self._head(status, headers))
 
     async def send(self, data: bytes) -> None:
@@ -395,7 +398,7 @@ class Exchange:
         Use 101 only if the client asked to upgrade. The request's body must have been read.
         """
         self.started, self.status = True, status
-        self._connection.hijacked = True
+        self.is_streaming = self._connection.hijacked = True
         first = self._connection.buffered
         if status == 101:
             head = self._connection.http.send(

@@ -177,6 +177,36 @@ async def test_creating_and_revoking_clients_retries_on_conflict(rig):
     assert cluster.api_clients == ()
 
 
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [("DELETE", "laptop", None), ("POST", "laptop/update", {"Role": "viewer"})],
+)
+async def test_a_client_that_takes_away_its_own_rights_gets_the_answer(rig, method, path, body):
+    """The answer waits until the server has closed the client's other connection."""
+    certs = await rig.enroll("laptop")
+    idle, propose = await rig.connect(certs), rig.backend.propose
+    assert (await HttpClient(idle).ask("GET", "/_ping")).status == 200
+
+    async def propose_slowly(*commands):
+        await propose(*commands)
+        assert await read_all(idle) == b""
+
+    rig.backend.propose = propose_slowly
+    writing = await rig.connect(certs)
+    assert (await HttpClient(writing).ask(method, f"/swarmlet/clients/{path}", body)).status < 300
+    assert await read_all(writing) == b""
+
+
+async def test_a_revoked_client_cannot_finish_a_write_whose_body_it_held_back(rig, monkeypatch):
+    monkeypatch.setattr("swarmlet.api.tcp_server._ANSWER_WITHIN", 1e9)
+    connection = await rig.connect(await rig.enroll("laptop"))
+    head = b"POST /services/create HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
+    await connection.send_all(head + b"Content-Length: 9\r\n\r\n")
+    assert (await connection.receive_some()).startswith(b"HTTP/1.1 100")
+    await ask(rig.api, "DELETE", "/swarmlet/clients/laptop")
+    assert await read_all(connection) == b""
+
+
 async def test_a_revoked_client_is_refused_and_its_connections_end(rig):
     certs = await rig.enroll("laptop")
     connection = await rig.connect(certs)
