@@ -1,0 +1,21 @@
+from pathlib import Path
+
+import pytest
+from swarmlet.features.volumes.node import files
+
+from tests.fakes.restic import create_repository
+
+
+@pytest.fixture(autouse=True)
+def _quick_repositories(monkeypatch):
+    """Replace ``restic init``, which the tests with engines run. All other commands are real."""
+    run = files.run
+
+    async def run_or_create(*argv, **options):
+        if argv != ("restic", "init"):
+            return await run(*argv, **options)
+        settings = options["env"]
+        create_repository(Path(settings["RESTIC_REPOSITORY"]), settings["RESTIC_PASSWORD"])
+        return b""
+
+    monkeypatch.setattr(files, "run", run_or_create)
