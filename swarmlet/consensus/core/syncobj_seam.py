@@ -70,7 +70,7 @@ class RaftPeer(int, Node):  # type: ignore[misc]  # the library has no types
     Sets of integers iterate in the same order in every process, and are faster to search.
     """
 
-    id: str = ""  # pyright: ignore[reportIncompatibleMethodOverride]
+    id: str = ""
 
     def __new__(cls, name: str) -> Self:
         """Return the peer with this name."""

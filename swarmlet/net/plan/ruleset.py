@@ -88,7 +88,7 @@ class NftSet(msgspec.Struct, frozen=True):
 
 def key_text(key: object) -> str:
     """A set's key as ``nft -j list`` has it: its parts, joined by dots and without quotes."""
-    return " . ".join(map(str, key)) if isinstance(key, tuple) else str(key)  # pyright: ignore[reportUnknownArgumentType]
+    return " . ".join(map(str, key)) if isinstance(key, tuple) else str(key)
 
 
 def _pair(key: str, value: str) -> str:
