@@ -10,7 +10,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -26,8 +25,13 @@ from swarmlet.errors import SwarmletError
 from swarmlet.playground import cgroups
 from swarmlet.playground.playground import Playground
 
+from tests import forking
+
 #: Default timeout in seconds for a condition; generous, because machines may be slow.
 PATIENCE: Final = float(os.environ.get("SWARMLET_TEST_PATIENCE", "45"))
+
+#: Timeout in seconds for a command.
+LONGEST_COMMAND: Final = 120
 
 #: An image that every host of a playground has.
 IMAGE: Final = "busybox:lab"
@@ -99,8 +103,7 @@ class Cluster:
         self, host: str, *words: str, check: bool = True, stdin: str | None = None
     ) -> Done:
         """Run our command line on a host's socket."""
-        argv = [sys.executable, "-m", "swarmlet", "-H", f"unix://{self._spot(host).socket}"]
-        return _run([*argv, *words], check, stdin)
+        return swarmlet("-H", f"unix://{self._spot(host).socket}", *words, check=check, stdin=stdin)
 
     def client(self, host: str, *, timeout: float = 30.0) -> Client:
         """A client of a host's API."""
@@ -397,6 +400,13 @@ class Cluster:
 
     # -- faults ----------------------------------------------------------------------------------
 
+    def revive(self) -> None:
+        """Connect and start all hosts, and wait until they are ready."""
+        self.playground.heal()
+        if off := [host.name for host in self.playground.status() if host.state != "running"]:
+            self.playground.start(*off)
+        self.wait_connected()
+
     def bounce_daemon(self, host: str, *, kill: bool = False) -> None:
         """Stop a daemon and start it again."""
         self.playground.stop_daemon(host, kill=kill)
@@ -451,12 +461,19 @@ def _is_running(task: Json) -> bool:
     return bool(task["DesiredState"] == task["Status"]["State"] == "running")
 
 
+def swarmlet(*words: str, check: bool = True, stdin: str | None = None) -> Done:
+    """Run our command line."""
+    client = "tests.e2e.forked_client"
+    return _checked(forking.run(client, *words, stdin=stdin or "", timeout=LONGEST_COMMAND), check)
+
+
 def _run(argv: list[str], check: bool, stdin: str | None = None) -> Done:
-    done = subprocess.run(
-        argv, capture_output=True, text=True, check=False, input=stdin or "", timeout=120
-    )
+    options = {"capture_output": True, "text": True, "timeout": LONGEST_COMMAND}
+    return _checked(subprocess.run(argv, check=False, input=stdin or "", **options), check)
+
+
+def _checked(done: Done, check: bool) -> Done:
     if check and done.returncode != 0:
-        raise AssertionError(
-            f"{argv[3:]}: exit status {done.returncode}\n{done.stdout}{done.stderr}"
-        )
+        status = f"{done.args}: exit status {done.returncode}"
+        raise AssertionError(f"{status}\n{done.stdout}{done.stderr}")
     return done

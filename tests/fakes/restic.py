@@ -1,8 +1,8 @@
 """A restic repository that opens quickly.
 
-``restic init`` makes a key whose password takes as long to try as this machine can afford, and every
-later command pays that again. The repository here is restic's own format (its manual, "References",
-"Keys, Encryption and MAC"), with the cheapest key that restic accepts.
+``restic init`` makes a key that takes half a second to derive from its password, and every later
+command pays that again. This repository has restic's format (its manual, "Keys, Encryption and
+MAC"), with the cheapest key that restic accepts.
 """
 
 import hashlib

@@ -1,37 +1,17 @@
 """Starts a forwarder in a network namespace, and sends it commands."""
 
-import atexit
-import contextlib
-import functools
 import io
-import os
-import select
 import shutil
-import signal
 import socket
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-ROOT = Path(__file__).parents[2]
+from tests.forking import Forked
 
 PATIENCE = 20.0
-
-
-@functools.cache
-def fork_server() -> socket.socket:
-    """The connection to :mod:`tests.netns.driver`, which ends with this process."""
-    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    with theirs:
-        command = [sys.executable, "-m", "tests.netns.driver"]
-        process = subprocess.Popen(command, stdin=theirs, stdout=theirs, cwd=ROOT)
-    atexit.register(process.wait, PATIENCE)
-    atexit.register(ours.close)
-    return ours
 
 
 class Driven:
@@ -42,19 +22,12 @@ class Driven:
         self.options = options
         self.directory = Path(tempfile.mkdtemp(prefix="swl-netns-"))
         self._channel: io.BufferedRWPair | None = None
-        self._pidfd = -1
 
     def start(self) -> None:
-        request = msgspec.json.encode([str(self.directory), *self.options])
         ours, theirs = socket.socketpair()
-        with (
-            ours,
-            theirs,
-            Path(self.path).open() as space,
-            (self.directory / "log").open("a") as log,
-        ):
-            socket.send_fds(fork_server(), [request], [f.fileno() for f in (space, theirs, log)])
-            _, (self._pidfd,), _, _ = socket.recv_fds(fork_server(), 16, 1)
+        arguments = (self.path, str(self.directory), *self.options)
+        with ours, theirs, (self.directory / "log").open("a") as log:
+            self._process = Forked("tests.netns.driver", *arguments, streams=(theirs, theirs, log))
             self._channel = ours.makefile("rwb")
 
     def order(self, name: str, value: Any = None) -> Any:
@@ -71,12 +44,9 @@ class Driven:
     def kill(self) -> None:
         if self._channel is None:
             return
-        with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
-        ended = select.poll()
-        ended.register(self._pidfd)
-        assert ended.poll(PATIENCE * 1000)
-        os.close(self._pidfd)
+        with self._process:
+            self._process.kill()
+            self._process.wait(PATIENCE)
         self._channel.close()
         self._channel = None
 

@@ -1,14 +1,7 @@
-"""Forwarders in processes of their own, driven by lines of JSON (:mod:`tests.netns.driven`).
-
-This program forks one for each request, because the imports cost more than most tests.
-"""
+"""Forwarders in processes of their own, driven by lines of JSON (:mod:`tests.netns.driven`)."""
 
 import ctypes
-import gc
 import math
-import os
-import signal
-import socket
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -27,6 +20,8 @@ from swarmlet.net.plan.facts import PortOwner
 from swarmlet.obs import log
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, wall_clock
 
+from tests.forking import join_namespace
+
 #: Timeout in seconds for applying records, retries included.
 PATIENCE = 15.0
 #: A rotation step is always due, but a new key is not used before the peers have it.
@@ -35,7 +30,7 @@ FAST_ROTATION = RotationSchedule(
 )
 
 # linux/sched.h, linux/mount.h
-CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
+CLONE_NEWNS = 0x20000
 MS_BIND, MS_REC, MS_PRIVATE = 0x1000, 0x4000, 0x40000
 
 
@@ -142,39 +137,13 @@ async def serve(directory: Path, options: list[str]) -> None:
         nursery.cancel_scope.cancel()
 
 
-def enter(namespace: int, directory: Path) -> None:
-    """Join a network namespace, with a private /run/wireguard: all hosts use the same names."""
-    libc, sockets = ctypes.CDLL(None), directory / "wireguard"
+def main(namespace: str, directory: str, *options: str) -> None:
+    """Serve in a network namespace, with a private /run/wireguard: all hosts use the same names."""
+    libc, sockets = ctypes.CDLL(None), Path(directory, "wireguard")
     for path in (sockets, Path("/run/wireguard")):
         path.mkdir(exist_ok=True)
-    assert libc.setns(namespace, CLONE_NEWNET) == 0
+    join_namespace(namespace)
     assert libc.unshare(CLONE_NEWNS) == 0
     assert libc.mount(None, b"/", None, ctypes.c_ulong(MS_REC | MS_PRIVATE), None) == 0
     assert libc.mount(bytes(sockets), b"/run/wireguard", None, ctypes.c_ulong(MS_BIND), None) == 0
-
-
-def main() -> None:
-    """Fork until the socket on standard input closes. Each child answers with its pidfd."""
-    requests = socket.socket(fileno=os.dup(0))
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    gc.freeze()
-    while True:
-        request, descriptors, _, _ = socket.recv_fds(requests, 4096, 3)
-        if not request:
-            return
-        if os.fork() == 0:
-            break
-        for descriptor in descriptors:
-            os.close(descriptor)
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    namespace, orders, errors = descriptors
-    for number, descriptor in enumerate((orders, orders, errors)):
-        os.dup2(descriptor, number)
-    with requests:
-        socket.send_fds(requests, [b"pidfd"], [os.pidfd_open(os.getpid())])
-    directory, *options = msgspec.json.decode(request)
-    enter(namespace, Path(directory))
-    trio.run(serve, Path(directory), options)
-
-
-main()
+    trio.run(serve, Path(directory), list(options))
