@@ -11,6 +11,7 @@ import swarmlet.manager.leader  # noqa: F401 - a mock clock would not wait for t
 import trio
 from hypothesis import HealthCheck, settings
 
+from tests.e2e.sharing import sharers_of
 from tests.skips import pytest_sessionfinish  # noqa: F401 (a hook)
 
 _QUIET = (HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much)
@@ -37,16 +38,25 @@ gc.set_threshold(20_000)
 
 #: Modules that take long. They start first, so that all processes end at about the same time.
 LONGEST = (
-    "tests/docker/test_api_with_docker_cli.py",
-    "tests/docker/test_worker.py",
-    "tests/e2e/test_chaos.py",
     "tests/e2e/test_failures.py",
-    "tests/e2e/test_leave.py",
+    "tests/e2e/test_viewer_socket.py",
+    "tests/e2e/test_updates.py",
+    "tests/e2e/test_stack.py",
     "tests/e2e/test_membership.py",
-    "tests/e2e/test_volumes.py",
-    "tests/netns/test_change.py",
-    "tests/netns/test_changes_add_up.py",
+    "tests/e2e/test_leave.py",
+    "tests/e2e/test_tutorial.py",
+    "tests/e2e/test_setup.py",
+    "tests/e2e/test_events.py",
+    "tests/e2e/test_schedules.py",
+    "tests/e2e/test_audit.py",
+    "tests/e2e/test_chaos.py",
     "tests/netns/test_encrypted.py",
+    "tests/e2e/test_swarm_import.py",
+    "tests/netns/test_change.py",
+    "tests/e2e/test_releases.py",
+    "tests/e2e/test_services.py",
+    "tests/docker/test_worker.py",
+    "tests/netns/test_changes_add_up.py",
     "tests/unit/net/test_resolver.py",
     "tests/unit/tui/test_terminal.py",
 )
@@ -68,9 +78,18 @@ def pytest_collection():
         return (yield)
 
 
-@pytest.hookimpl(trylast=True)
+@pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(items):
-    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
+    """Give each module to one process, with those that share its cluster; the longest go first."""
+    places = {}
+    for item in items:
+        path = item.nodeid.partition("::")[0]
+        sharers = sharers_of(path)
+        item.add_marker(pytest.mark.xdist_group(sharers[0].replace("/", "-")))
+        rank = LONGEST.index(sharers[0]) if sharers[0] in LONGEST else len(LONGEST)
+        places[item] = (rank, sharers[0], sharers.index(path))
+    yield
+    items.sort(key=places.get)
 
 
 def pytest_collection_finish():

@@ -17,6 +17,8 @@ from swarmlet.playground import machine, provision
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed
+from tests.e2e.quick_playground import QuickPlayground
+from tests.e2e.sharing import SharedCluster, sharers_of
 
 _numbers = itertools.count()
 
@@ -70,17 +72,22 @@ def engines_of(which: str) -> dict[str, str]:
     return dict.fromkeys(("m1", "w1"), f"{folder}/dockerd")
 
 
+def _create(managers: int, workers: int, options: PlaygroundOptions) -> Playground:
+    options = replace(options, engine_args=options.engine_args or NO_SECCOMP)
+    if options.daemon == provision.DAEMON and os.environ.get("SWARMLET_TEST_LAG"):
+        options = replace(options, daemon=LAGGING_DAEMON)
+    return QuickPlayground.create(
+        unique_name(), managers=managers, workers=workers, options=options
+    )
+
+
 def _maker(stack: ExitStack) -> MakePlayground:
     def make(
         *, managers: int = 3, workers: int = 2, options: PlaygroundOptions | None = None
     ) -> Playground:
-        options = options or PlaygroundOptions()
-        options = replace(options, engine_args=options.engine_args or NO_SECCOMP)
-        if options.daemon == provision.DAEMON and os.environ.get("SWARMLET_TEST_LAG"):
-            options = replace(options, daemon=LAGGING_DAEMON)
-        return stack.enter_context(
-            Playground.up(unique_name(), managers=managers, workers=workers, options=options)
-        )
+        playground = _create(managers, workers, options or PlaygroundOptions())
+        stack.callback(playground.down)
+        return playground
 
     return make
 
@@ -99,18 +106,40 @@ def make_shared_playground(capable):
         yield _maker(stack)
 
 
+@pytest.fixture(scope="session")
+def handed_on():
+    """The cluster that a module has left for the next one, by the modules that share it."""
+    clusters = {}
+    yield clusters
+    for cluster in clusters.values():
+        cluster.playground.down()
+
+
 @pytest.fixture(scope="module")
-def hosts(request, make_shared_playground):
-    """A cluster for all tests of a module.
+def hosts(request, make_shared_playground, handed_on):
+    """A cluster for all tests of a module, and for the modules that share it (``sharing.py``).
 
     The module's ``HOSTS`` gives the numbers of managers and workers, and its optional ``OPTIONS``
     the other playground options.
     """
-    managers, workers = request.module.HOSTS
-    options = getattr(request.module, "OPTIONS", None)
-    playground = make_shared_playground(managers=managers, workers=workers, options=options)
-    with diagnosed(playground):
-        yield Cluster(playground)
+    path, (managers, workers) = request.node.nodeid, request.module.HOSTS
+    sharers = sharers_of(path)
+    if sharers == (path,):
+        options = getattr(request.module, "OPTIONS", None)
+        cluster = Cluster(
+            make_shared_playground(managers=managers, workers=workers, options=options)
+        )
+    elif cluster := handed_on.get(sharers):
+        assert (len(cluster.managers), len(cluster.hosts)) == (managers, managers + workers)
+        cluster.clear()
+    else:
+        cluster = handed_on[sharers] = SharedCluster(
+            _create(managers, workers, PlaygroundOptions())
+        )
+    with diagnosed(cluster.playground):
+        yield cluster
+    if path == sharers[-1] and sharers in handed_on:
+        handed_on.pop(sharers).playground.down()
 
 
 @pytest.fixture

@@ -6,19 +6,14 @@ from functools import partial
 
 import pytest
 
-from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
+from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
-HOSTS = ("m1", "m2", "w1")
+#: Managers and workers of its playground.
+HOSTS = (3, 2)
 
-
-@pytest.fixture(scope="module")
-def hosts(make_shared_playground):
-    """A leader, two followers and two workers."""
-    playground = make_shared_playground(managers=3, workers=2)
-    with diagnosed(playground):
-        yield Cluster(playground)
+OWNERS = ("m1", "m2", "w1")
 
 
 @pytest.fixture
@@ -83,18 +78,18 @@ def wait_reaches(cluster: Cluster, host: str, asker: str, *targets: str) -> None
 
 
 def test_containers_on_any_node_reach_each_other_by_all_their_names(cluster):
-    for host in HOSTS:
+    for host in OWNERS:
         run(cluster, host, f"box-{host}", "--network-alias", f"alias-{host}", "-h", f"host-{host}")
-    addresses = {host: address(cluster, host, f"box-{host}") for host in HOSTS}
-    assert len(set(addresses.values())) == len(HOSTS)
-    assert attached(cluster) == {f"box-{host}": addresses[host] for host in HOSTS}
+    addresses = {host: address(cluster, host, f"box-{host}") for host in OWNERS}
+    assert len(set(addresses.values())) == len(OWNERS)
+    assert attached(cluster) == {f"box-{host}": addresses[host] for host in OWNERS}
     ids = {
         host: cluster.docker(host, "inspect", "-f", "{{.Id}}", f"box-{host}").stdout[:12]
-        for host in HOSTS
+        for host in OWNERS
     }
     names = {
         name: addresses[host]
-        for host in HOSTS
+        for host in OWNERS
         for name in (f"box-{host}", f"alias-{host}", f"host-{host}", ids[host])
     }
 
@@ -102,7 +97,7 @@ def test_containers_on_any_node_reach_each_other_by_all_their_names(cluster):
         assert finds(cluster, host, f"box-{host}", *names).split() == list(names.values())
         return True
 
-    for host in HOSTS:
+    for host in OWNERS:
         eventually(partial(knows_all, host), f"on {host} all names are known")
         wait_reaches(cluster, host, f"box-{host}", *addresses.values())
     words = ("exec", "box-m2", "nslookup", addresses["w1"])
@@ -153,7 +148,7 @@ def test_a_requested_address_must_be_free_and_in_the_subnet(cluster):
     ).stdout.rpartition(".")[0]
     run(cluster, "m1", "box", "--ip", f"{subnet}.77")
     assert attached(cluster) == {"box": f"{subnet}.77"}
-    for host in HOSTS:
+    for host in OWNERS:
         taken = refused(host, "--ip", f"{subnet}.77")
         assert f"address {subnet}.77 of network ov is in use by container box on node m1" in taken
     assert f"its gateway {subnet}.1" in refused("w1", "--ip", f"{subnet}.1")
@@ -165,7 +160,7 @@ def test_a_requested_address_must_be_free_and_in_the_subnet(cluster):
 
 
 def test_a_network_that_is_not_attachable_is_refused_with_dockers_message(cluster):
-    for host in HOSTS:
+    for host in OWNERS:
         words = ("run", "--rm", "--network", "ingress", IMAGE, "true")
         refused = cluster.docker(host, *words, check=False)
         assert "network ingress not manually attachable" in refused.stderr

@@ -6,10 +6,13 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import Cluster, eventually
 from tests.e2e.test_overlay import HEALTHY, SERVER, Visitor, answer_of
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
+
+#: Managers and workers of its playground.
+HOSTS = (1, 2)
 
 PORT: Final = 8090
 
@@ -17,21 +20,10 @@ PORT: Final = 8090
 ROW: Final = 40
 
 
-@pytest.fixture(scope="module")
-def hosts(make_shared_playground):
-    """A manager and two workers."""
-    playground = make_shared_playground(managers=1, workers=2)
-    with diagnosed(playground):
-        yield Cluster(playground)
-
-
 @pytest.fixture
 def cluster(hosts):
     """A cluster with a web server task on each host, all of which are serving."""
-    off = [host.name for host in hosts.playground.status() if host.state != "running"]
-    if off:
-        hosts.playground.start(*off)
-    hosts.wait_all_ready()
+    hosts.revive()
     hosts.remove_all()
     hosts.create("web", "--mode=global", f"--publish={PORT}:80", *HEALTHY, command=SERVER)
     hosts.wait_running("web", 3)

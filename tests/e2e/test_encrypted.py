@@ -10,7 +10,7 @@ from typing import Final, Self
 
 import pytest
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import Cluster, eventually
 from tests.e2e.test_overlay import SERVER, answer_of, servers
 
 pytestmark = [
@@ -22,15 +22,16 @@ pytestmark = [
     ),
 ]
 
+#: Managers and workers of its playground.
+HOSTS = (1, 1)
+
 ETH_P_ALL: Final = 3
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground):
-    """A manager and a worker."""
-    playground = make_shared_playground(managers=1, workers=1)
-    with diagnosed(playground):
-        yield Cluster(playground)
+def cluster(hosts):
+    """The module's cluster, without a clean-up between its tests."""
+    return hosts
 
 
 class Wire:

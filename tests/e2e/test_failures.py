@@ -28,17 +28,9 @@ AT_ONCE = 5.0
 @pytest.fixture
 def cluster(hosts):
     """The module's cluster with all hosts running, connected and ready, and no services."""
-    revive(hosts)
+    hosts.revive()
     hosts.remove_all()
     return hosts
-
-
-def revive(cluster: Cluster) -> None:
-    cluster.playground.heal()
-    off = [host.name for host in cluster.playground.status() if host.state != "running"]
-    if off:
-        cluster.playground.start(*off)
-    cluster.wait_connected()
 
 
 def one_in_each_slot(cluster: Cluster, service: str, count: int) -> bool:

@@ -6,9 +6,12 @@ import pytest
 from swarmlet.cli.service.registry import auth_header
 
 from tests.e2e import registry
-from tests.e2e.cluster import FOREVER, Cluster, diagnosed, eventually, has_on_disk
+from tests.e2e.cluster import FOREVER, Cluster, eventually, has_on_disk
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
+
+#: Managers and workers of its playground.
+HOSTS = (1, 2)
 
 STACK = """\
 services:
@@ -20,11 +23,9 @@ services:
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground):
-    """One manager and two workers."""
-    playground = make_shared_playground(managers=1, workers=2)
-    with diagnosed(playground):
-        yield Cluster(playground)
+def cluster(hosts):
+    """The module's cluster, without a clean-up between its tests."""
+    return hosts
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ import sys
 import pytest
 from swarmlet.features.proxy.haproxy import find_haproxy
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import eventually
 from tests.e2e.https import Browser
 from tests.releases import TODAY
 
@@ -15,6 +15,9 @@ pytestmark = [
     pytest.mark.docker,
     pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
 ]
+
+#: Managers and workers of its playground.
+HOSTS = (1, 1)
 
 EXAMPLE = TODAY / "examples/https.yml"
 DEPLOY = ("stack", "deploy", "--detach", "--resolve-image=never", "-c")
@@ -39,30 +42,28 @@ def wait_for_line(cluster, text, *command):
 
 
 def test_reports_follow_the_example_through_a_swap_a_wrong_port_and_a_firewall(
-    make_playground, tmp_path
+    cluster, tmp_path, defer
 ):
-    playground = make_playground(managers=1, workers=1)
-    with diagnosed(playground):
-        cluster = Cluster(playground)
-        cluster.swarmlet("m1", *DEPLOY, str(EXAMPLE), "site")
-        wait_for_line(cluster, "runs as asked", "service", "why", "site_api")
-        assert Browser(cluster).get("w1", "site")[0] == "web"
-        row = routes(cluster)["https://site.localhost/api"]
-        assert [row[key] for key in ("Ready", "Nodes", "CertificateState")] == ["1", "2/2", "ready"]
+    cluster.swarmlet("m1", *DEPLOY, str(EXAMPLE), "site")
+    wait_for_line(cluster, "runs as asked", "service", "why", "site_api")
+    assert Browser(cluster).get("w1", "site")[0] == "web"
+    row = routes(cluster)["https://site.localhost/api"]
+    assert [row[key] for key in ("Ready", "Nodes", "CertificateState")] == ["1", "2/2", "ready"]
 
-        swapped = EXAMPLE.read_text().replace(" path: /api, strip-path: true,", "")
-        swapped = swapped.replace("port: 8080\n", "port: 81\n          path: /api\n")
-        (tmp_path / "swapped.yml").write_text(swapped)
-        tasks = cluster.swarmlet("m1", "stack", "ps", "-q", "site").stdout
-        cluster.swarmlet("m1", *DEPLOY, str(tmp_path / "swapped.yml"), "site")
-        eventually(lambda: Browser(cluster).get("w1", "site")[0] == "api", "the names are swapped")
-        why = wait_for_line(cluster, "no task accepts", "service", "why", "site_web")
-        assert "runs as asked" not in why
-        assert cluster.swarmlet("m1", "stack", "ps", "-q", "site").stdout == tasks
+    swapped = EXAMPLE.read_text().replace(" path: /api, strip-path: true,", "")
+    swapped = swapped.replace("port: 8080\n", "port: 81\n          path: /api\n")
+    (tmp_path / "swapped.yml").write_text(swapped)
+    tasks = cluster.swarmlet("m1", "stack", "ps", "-q", "site").stdout
+    cluster.swarmlet("m1", *DEPLOY, str(tmp_path / "swapped.yml"), "site")
+    eventually(lambda: Browser(cluster).get("w1", "site")[0] == "api", "the names are swapped")
+    why = wait_for_line(cluster, "no task accepts", "service", "why", "site_web")
+    assert "runs as asked" not in why
+    assert cluster.swarmlet("m1", "stack", "ps", "-q", "site").stdout == tasks
 
-        rule = ("INPUT", "-i", "eth0", "-p", "tcp", "--dport", "443", "-j", "DROP")
-        playground.run("w1", "iptables", "-A", *rule)
-        wait_for_line(cluster, "443/tcp are refused by iptables", "doctor", "--cluster")
+    rule = ("INPUT", "-i", "eth0", "-p", "tcp", "--dport", "443", "-j", "DROP")
+    cluster.playground.run("w1", "iptables", "-A", *rule)
+    defer(cluster.playground.run, "w1", "iptables", "-D", *rule)
+    wait_for_line(cluster, "443/tcp are refused by iptables", "doctor", "--cluster")
 
-        # The proxy must not count as a program that keeps routes from its own ports.
-        assert "haproxy" not in playground.run("m1", *LIST_LISTENERS).stdout
+    # The proxy must not count as a program that keeps routes from its own ports.
+    assert "haproxy" not in cluster.playground.run("m1", *LIST_LISTENERS).stdout

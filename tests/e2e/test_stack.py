@@ -10,9 +10,12 @@ from typing import Final
 import pytest
 from swarmlet.client.api import Client
 
-from tests.e2e.cluster import IMAGE, Cluster, Done, diagnosed, eventually
+from tests.e2e.cluster import IMAGE, Cluster, Done, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
+
+#: Managers and workers of its playground.
+HOSTS = (1, 2)
 
 STACK = """\
 services:
@@ -39,11 +42,9 @@ services:
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground):
-    """One manager and two workers."""
-    playground = make_shared_playground(managers=1, workers=2)
-    with diagnosed(playground):
-        yield Cluster(playground)
+def cluster(hosts):
+    """The module's cluster, without a clean-up between its tests."""
+    return hosts
 
 
 @pytest.fixture

@@ -14,9 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import IMAGE, PATIENCE, Cluster, diagnosed, eventually
+from tests.e2e.cluster import IMAGE, PATIENCE, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
+
+#: Managers and workers of its playground.
+HOSTS = (1, 1)
 
 SOCKET = "/var/run/docker.sock"
 PORT = 8080
@@ -121,44 +124,38 @@ def living(cluster: Cluster, name: str) -> set[str]:
     return {task["ID"] for task in cluster.tasks(name) if task["Status"]["State"] == "running"}
 
 
-def test_traefik_finds_services_also_after_the_daemon_was_replaced(make_playground, program):
-    playground = make_playground(managers=1, workers=1)
-    cluster = Cluster(playground)
-    with diagnosed(playground):
-        cluster.docker("m1", "network", "create", "-d", "overlay", "front")
-        run_traefik(cluster, program, "--providers.swarm.refreshseconds=1")
-        run_page(cluster, "one")
-        eventually(lambda: len(answers(cluster, "one")) == 2, "both tasks of one.example")
+def test_traefik_finds_services_also_after_the_daemon_was_replaced(cluster, program):
+    cluster.docker("m1", "network", "create", "-d", "overlay", "front")
+    run_traefik(cluster, program, "--providers.swarm.refreshseconds=1")
+    run_page(cluster, "one")
+    eventually(lambda: len(answers(cluster, "one")) == 2, "both tasks of one.example")
 
-        cluster.bounce_daemon("m1")
-        run_page(cluster, "two")
-        eventually(lambda: len(answers(cluster, "two")) == 2, "both tasks of two.example")
+    cluster.bounce_daemon("m1")
+    run_page(cluster, "two")
+    eventually(lambda: len(answers(cluster, "two")) == 2, "both tasks of two.example")
 
 
-def test_updates_and_a_scale_down_lose_no_request_behind_traefik(make_playground, program):
+def test_updates_and_a_scale_down_lose_no_request_behind_traefik(cluster, program):
     """Traefik polls at its default interval, and no service has a swarmlet label."""
-    playground = make_playground(managers=1, workers=1)
-    cluster = Cluster(playground)
     replicas = {"single": 1, "together": 2, "shrinks": 2, "vip": 1}
-    with diagnosed(playground):
-        cluster.docker("m1", "network", "create", "-d", "overlay", "front")
-        run_page(cluster, "single", *START_FIRST, replicas=1)
-        run_page(cluster, "together", *START_FIRST, "--update-parallelism=0")
-        run_page(cluster, "shrinks")
-        run_page(cluster, "vip", *START_FIRST, "--label=traefik.swarm.lbswarm=true", replicas=1)
-        old = {task["ID"] for name, n in replicas.items() for task in cluster.wait_running(name, n)}
-        run_traefik(cluster, program)
-        eventually(lambda: all(answers(cluster, name) for name in replicas), "all pages")
+    cluster.docker("m1", "network", "create", "-d", "overlay", "front")
+    run_page(cluster, "single", *START_FIRST, replicas=1)
+    run_page(cluster, "together", *START_FIRST, "--update-parallelism=0")
+    run_page(cluster, "shrinks")
+    run_page(cluster, "vip", *START_FIRST, "--label=traefik.swarm.lbswarm=true", replicas=1)
+    old = {task["ID"] for name, n in replicas.items() for task in cluster.wait_running(name, n)}
+    run_traefik(cluster, program)
+    eventually(lambda: all(answers(cluster, name) for name in replicas), "all pages")
 
-        with visited(cluster, replicas) as failures:
-            cluster.docker("m1", "service", "scale", "-d", "shrinks=1")
-            for name in ("single", "together", "vip"):
-                cluster.docker("m1", "service", "update", "-d", "--env-add=VERSION=2", name)
-            eventually(
-                lambda: sum(len(old & living(cluster, name)) for name in replicas) == 1,
-                "all old tasks but one of shrinks have stopped",
-                within=PATIENCE + 20,
-            )
-            for name, count in (replicas | {"shrinks": 1}).items():
-                assert len(answers(cluster, name)) == count, name
-        assert not failures
+    with visited(cluster, replicas) as failures:
+        cluster.docker("m1", "service", "scale", "-d", "shrinks=1")
+        for name in ("single", "together", "vip"):
+            cluster.docker("m1", "service", "update", "-d", "--env-add=VERSION=2", name)
+        eventually(
+            lambda: sum(len(old & living(cluster, name)) for name in replicas) == 1,
+            "all old tasks but one of shrinks have stopped",
+            within=PATIENCE + 20,
+        )
+        for name, count in (replicas | {"shrinks": 1}).items():
+            assert len(answers(cluster, name)) == count, name
+    assert not failures
