@@ -63,13 +63,13 @@ class Forked:
             signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
 
-def run(module, *arguments, stdin="", timeout):
+def run(module, *arguments, stdin="", environ=os.environ, timeout):
     """Run a program to its end, like ``subprocess.run`` with captured text."""
     with contextlib.ExitStack() as stack:
         streams = [stack.enter_context(tempfile.TemporaryFile("w+")) for _ in range(3)]
         streams[0].write(stdin)
         streams[0].seek(0)
-        program = stack.enter_context(Forked(module, *arguments, streams=streams))
+        program = stack.enter_context(Forked(module, *arguments, streams=streams, environ=environ))
         stack.callback(program.kill)
         status = program.wait(timeout)
         for stream in streams:

@@ -461,10 +461,10 @@ def _is_running(task: Json) -> bool:
     return bool(task["DesiredState"] == task["Status"]["State"] == "running")
 
 
-def swarmlet(*words: str, check: bool = True, stdin: str | None = None) -> Done:
+def swarmlet(*words: str, check: bool = True, stdin: str | None = None, environ=os.environ) -> Done:
     """Run our command line."""
-    client = "tests.e2e.forked_client"
-    return _checked(forking.run(client, *words, stdin=stdin or "", timeout=LONGEST_COMMAND), check)
+    options = {"stdin": stdin or "", "environ": environ, "timeout": LONGEST_COMMAND}
+    return _checked(forking.run("tests.e2e.forked_client", *words, **options), check)
 
 
 def _run(argv: list[str], check: bool, stdin: str | None = None) -> Done:

@@ -15,7 +15,7 @@ SHARING = (
     ("updates", "mesh", "attachable"),
     ("failures", "ca_rotation"),
     ("stack", "pinning", "sidecars", "dead_backends", "files"),
-    ("events", "exec", "logs", "access", "grants"),
+    ("events", "logs", "exec", "access"),
     ("schedules", "sleep", "autoscaling", "web", "autolock"),
     ("audit", "networks", "canary", "placement", "encrypted", "daemon_ports"),
     ("viewer_socket", "traefik", "routes", "volumes"),

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from swarmlet.client.api import Client, TlsAddress
 
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import Cluster, eventually, swarmlet
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -61,7 +61,9 @@ class RemoteUser:
         return run(self.environment, "docker", *words, status=status)
 
     def swarmlet(self, *words: str, status: int = 0) -> str:
-        return run(self.environment, sys.executable, "-m", "swarmlet", *words, status=status)
+        done = swarmlet(*words, check=False, environ=self.environment)
+        assert done.returncode == status, done
+        return done.stdout + done.stderr
 
 
 def run(environment: dict[str, str], *argv: str, status: int = 0, stdin: bytes = b"") -> str:
