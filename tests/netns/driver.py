@@ -102,6 +102,8 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
         case {"connections": addresses}:
             counts = await forwarder.connections(addresses)
             return {address: (count.open, count.busy) for address, count in counts.items()}
+        case {"half_closed": address}:
+            return (await forwarder.connections([address]))[address].half_closed
         case {"counters": _}:
             return await forwarder.counters()
         case {"held": _}:

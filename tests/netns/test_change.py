@@ -106,8 +106,11 @@ def test_an_idle_client_of_a_lost_node_is_reset(fresh):
         connect(client_space, ("10.10.9.200", 80)),
         connect(fresh.client, ("10.88.0.1", 8080)),
         connect(host, ("127.0.0.1", 8080)),
+        half_closed := connect(fresh.client, ("10.88.0.1", 8080)),
     ]
     assert {exchange(sock).split()[0] for sock in waiting} == {"web2"}
+    half_closed.shutdown(socket.SHUT_WR)
+    eventually(lambda: "CLOSE_WAIT" in host.run("cat", "/proc/net/nf_conntrack"))
     fresh.tables.peers["n2"] = fresh.peer(2, Reachability.LOST)
     fresh.change("web1", serving=True)
     for sock in waiting:
@@ -210,9 +213,14 @@ def test_connections_to_a_task_are_counted_at_its_node_as_open_and_as_busy(fresh
     eventually(in_use)
     assert node.order("connections", ["10.10.9.11"]) == {"10.10.9.11": [0, 0]}
     eventually(lambda: count() == [5, 0])
+    fresh.containers["web2"].server.newest.shutdown(socket.SHUT_WR)
+    eventually(lambda: count() == [4, 0])
+    for sock in ways[:-1]:
+        sock.shutdown(socket.SHUT_WR)
+    eventually(lambda: node.space.run("cat", "/proc/net/nf_conntrack").count("CLOSE_WAIT") == 5)
+    assert (count(), node.order("half_closed", "10.10.9.12")) == ([0, 0], 4)
     for sock in ways:
         sock.close()
-    eventually(lambda: count() == [0, 0])
 
 
 def test_a_continuously_used_connection_always_counts_as_busy(fresh):
@@ -391,6 +399,7 @@ def snapshot(space: Namespace) -> list[str]:
         space.run("ip", "-4", "route", "show", "table", "all"),
         space.run("ip", "-4", "neigh", "show", "nud", "permanent"),
         space.run("sysctl", "-a", "-r", r"^net\.ipv4\.(ip_forward|conf\.(all|default|eth0)\.)"),
+        space.sysctl("net/netfilter/nf_conntrack_tcp_timeout_close_wait"),
     ]
     # Handles, counters and life times are no state.
     return [re.sub(r"valid_lft \S+|preferred_lft \S+", "", part) for part in parts]

@@ -1,11 +1,12 @@
 """The traffic that must pass, and which backend answers it."""
 
+import re
 import socket
 import struct
 
 import pytest
 
-from tests.netns.rig import connect, exchange, tcp, udp
+from tests.netns.rig import connect, eventually, exchange, tcp, udp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -70,6 +71,37 @@ def test_connections_from_one_client_port_through_different_nodes_stay_separate(
         assert [exchange(sock) for sock in connections] == [f"far3 {CLIENT}"] * 3
     for sock in connections:
         sock.close()
+
+
+@pytest.mark.parametrize("first", ["client", "task"])
+def test_a_half_closed_connection_is_tracked_for_an_hour_on_each_node_of_its_way(lan, first):
+    task, neighbour = lan.containers["far3"], lan.containers["web1"].space
+    for space, to, nodes in (
+        (lan.client, ("10.88.0.1", 8081), (1, 3)),
+        (lan.client, ("10.88.0.3", 8081), (3,)),
+        (lan.hosts[1].space, ("127.0.0.1", 8081), (1,)),
+        (neighbour, ("10.10.9.201", 80), (1, 3)),
+        (neighbour, ("10.10.9.23", 80), (1, 3)),
+    ):
+        with connect(space, to) as client:
+            exchange(client)
+            server = task.server.newest
+            closing, other = (client, server) if first == "client" else (server, client)
+            closing.shutdown(socket.SHUT_WR)
+            assert other.recv(1) == b""
+            for node in nodes:
+                assert seconds_left(lan.hosts[node].space, client.getsockname()[1]) > 3000
+
+
+def seconds_left(host, client_port: int) -> int:
+    """The time until a host forgets a connection, once that is half-closed."""
+
+    def find():
+        flows = host.run("cat", "/proc/net/nf_conntrack")
+        return re.search(rf"(\d+) CLOSE_WAIT \S+ \S+ sport={client_port} ", flows)
+
+    eventually(find)
+    return int(find()[1])
 
 
 def test_a_port_answers_on_every_address_of_the_node(lan):

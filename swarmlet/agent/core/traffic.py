@@ -19,13 +19,18 @@ class TaskMeter:
         self._active_at = now
         self._history = deque([(now, counts.opened)])
 
-    def update(self, counts: PacketCounts, established: int, now: float) -> bool:
-        """Add a sample of packet counters; return whether the leader needs a new report."""
+    def update(
+        self, counts: PacketCounts, established: int, now: float, *, half_closed: int = 0
+    ) -> bool:
+        """Add a sample of packet counters; return whether the leader needs a new report.
+
+        A task with ``half_closed`` connections is not idle, since it may owe their answers.
+        """
         new = PacketCounts(*(a - b for a, b in zip(counts, self.counts, strict=True)))
         if min(new) < 0:  # the rules were loaded again
             new = counts
         before, self.counts = self.figures, counts
-        if any(new) or established or before.open:
+        if any(new) or established or half_closed or before.open:
             self._active_at = now
         opened = before.opened + new.opened
         self._history.append((now, opened))
@@ -39,4 +44,5 @@ class TaskMeter:
             failed=before.failed + new.failed,
             idle=now - self._active_at,
         )
-        return any(new) or (established, self.figures.rate) != (before.open, before.rate)
+        is_active = any(new) or half_closed > 0
+        return is_active or (established, self.figures.rate) != (before.open, before.rate)

@@ -111,8 +111,9 @@ class TrafficMonitor:
         now, changed = trio.current_time(), False
         self._meters = {t: self._meters.get(t) or TaskMeter(counts[t], now) for t in counts}
         for task, meter in self._meters.items():
-            established = sum(connections[a].open for a in tasks[task] if a in connections)
-            changed |= meter.update(counts[task], established, now)
+            own = [connections[address] for address in tasks[task] if address in connections]
+            established, half_closed = sum(c.open for c in own), sum(c.half_closed for c in own)
+            changed |= meter.update(counts[task], established, now, half_closed=half_closed)
         return changed
 
     def _is_quiet(self, task_id: str, counts: PacketCounts) -> bool:

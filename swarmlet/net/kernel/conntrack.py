@@ -127,12 +127,15 @@ def _is_in_set(sock: socket.socket, subject: bytes, address: str) -> bool:
     return False
 
 
-def dump_flows(sock: socket.socket, containing: bytes = b"") -> Iterator[dict[int, bytes]]:
-    """The attributes of each IPv4 flow whose message contains these bytes. Raises OSError."""
+def dump_flows(
+    sock: socket.socket, containing: Collection[bytes] = (b"",)
+) -> Iterator[dict[int, bytes]]:
+    """The attributes of each IPv4 flow whose message contains one of these. Raises OSError."""
     with suppress(OSError):
         if int(_FLOW_COUNT.read_bytes()) == 0:  # a dump visits every bucket even then
             return iter(())
-    return (dict(parse_attributes(body)) for body in dump(sock, _GET) if containing in body)
+    bodies = (body for body in dump(sock, _GET) if any(part in body for part in containing))
+    return (dict(parse_attributes(body)) for body in bodies)
 
 
 def dump(sock: socket.socket, kind: int, subject: bytes = b"") -> Iterator[bytes]:
@@ -245,8 +248,14 @@ _PROTOCOL_INFO: Final = 4
 _TIMEOUT: Final = 7
 _TCP: Final = 1
 _STATE: Final = 1
+_ORIGINAL_FLAGS: Final = 4
+_CLOSED_FIRST: Final = 0x04
 _ESTABLISHED: Final = 3
+_CLOSE_WAIT: Final = 5
 _TIME_WAIT: Final = 7
+
+#: A connection is in CLOSE_WAIT from the acknowledgement of either side's FIN until the other FIN.
+_OPEN_STATES: Final = (_ESTABLISHED, _CLOSE_WAIT)
 
 #: Seconds without a packet after which a connection counts as idle, not just slow.
 IDLE_AFTER: Final = 3
@@ -259,11 +268,16 @@ _TIMEOUT_FILES: Final = tuple(
 
 
 class ConnectionCounts(NamedTuple):
-    """Established connections to a task, how many of them are not idle, and their sources."""
+    """Established connections to a task, how many of them are not idle, and their sources.
+
+    ``half_closed`` are further connections, which the client has closed and the task has not. Such
+    a client may wait for an answer, or be gone.
+    """
 
     open: int = 0
     busy: int = 0
     clients: frozenset[str] = frozenset()
+    half_closed: int = 0
 
 
 async def count_connections(
@@ -276,33 +290,48 @@ async def count_connections(
 def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     by_packed = {socket.inet_aton(address): address for address in addresses}
     flows: dict[str, list[tuple[bytes, bool]]] = {address: [] for address in addresses}
+    half_closed = dict.fromkeys(addresses, 0)
     with conntrack_socket() as sock:
         # The remaining timeouts, in whole seconds, of connections that are not idle.
         fresh = {
             int(path.read_bytes()) - n for path in _TIMEOUT_FILES for n in range(IDLE_AFTER + 1)
         }
         # Most flows of a busy host are closed, and to parse one costs more than to search it.
-        for entry in dump_flows(sock, encode_attribute(_STATE, bytes([_ESTABLISHED]))):
+        states = [encode_attribute(_STATE, bytes([state])) for state in _OPEN_STATES]
+        for entry in dump_flows(sock, states):
             reply = _reply_addresses(entry)
             address = by_packed.get(reply.get(_IP_SOURCE, b""))
-            if address is not None and is_established(entry):
+            if address is not None and _tcp_state(entry) == _ESTABLISHED:
                 is_active = int.from_bytes(entry.get(_TIMEOUT, b""), "big") in fresh
                 flows[address].append((reply[_IP_DESTINATION], is_active))
+            elif address is not None and _awaits_answer(entry):
+                half_closed[address] += 1
     return {
         address: ConnectionCounts(
             open=len(found),
             busy=sum(is_active for _, is_active in found),
             clients=frozenset(socket.inet_ntoa(client) for client, _ in found),
+            half_closed=half_closed[address],
         )
         for address, found in flows.items()
     }
 
 
-def is_established(entry: dict[int, bytes]) -> bool:
-    """Whether a flow is an open TCP connection."""
-    return _tcp_state(entry) == _ESTABLISHED
+def is_open(entry: dict[int, bytes]) -> bool:
+    """Whether a flow is a TCP connection that is open in at least one direction."""
+    return _tcp_state(entry) in _OPEN_STATES
+
+
+def _awaits_answer(entry: dict[int, bytes]) -> bool:
+    return _tcp_state(entry) == _CLOSE_WAIT and bool(
+        _tcp_info(entry)[_ORIGINAL_FLAGS][0] & _CLOSED_FIRST
+    )
 
 
 def _tcp_state(entry: dict[int, bytes]) -> int:
+    return int.from_bytes(_tcp_info(entry).get(_STATE, b""), "big")
+
+
+def _tcp_info(entry: dict[int, bytes]) -> dict[int, bytes]:
     info = dict(parse_attributes(entry.get(_PROTOCOL_INFO, b"")))
-    return int.from_bytes(dict(parse_attributes(info.get(_TCP, b""))).get(_STATE, b""), "big")
+    return dict(parse_attributes(info.get(_TCP, b"")))

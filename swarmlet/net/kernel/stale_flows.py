@@ -25,7 +25,7 @@ from swarmlet.net.kernel.conntrack import (
     conntrack_socket,
     delete_flows,
     dump_flows,
-    is_established,
+    is_open,
     original_tuple,
     reply_source,
     set_members,
@@ -278,7 +278,7 @@ def _clients(tasks: Collection[str]) -> list[ConnectionTuple]:
         return [
             ConnectionTuple(*original_tuple(entry))
             for entry in dump_flows(sock)
-            if reply_source(entry) in packed_addresses and is_established(entry)
+            if reply_source(entry) in packed_addresses and is_open(entry)
         ]
 
 

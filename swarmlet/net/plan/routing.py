@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Iterable
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -149,9 +150,14 @@ def next_hops(topology: Topology) -> dict[str, dict[int, NextHop | None]]:
     return by_network
 
 
+#: Connection tracking forgets a silent half-closed connection after a minute by default. An hour
+#: does not endanger its table: when that is nearly full, the kernel evicts such entries.
+MINIMUM_SYSCTLS: Final = {"net/netfilter/nf_conntrack_tcp_timeout_close_wait": "3600"}
+
+
 def host_sysctls() -> dict[str, str]:
     """The host-wide sysctls that forwarding needs. They are restored when the node leaves."""
-    return {"net/ipv4/ip_forward": "1", "net/ipv4/conf/all/send_redirects": "0"}
+    return {"net/ipv4/ip_forward": "1", "net/ipv4/conf/all/send_redirects": "0"} | MINIMUM_SYSCTLS
 
 
 def _device_sysctls(device: str) -> dict[str, str]:

@@ -21,7 +21,7 @@ _UNSENT_BYTES: Final = 128 * 1024
 #: Idle seconds before TCP keepalive probes begin.
 _KEEPALIVE_AFTER: Final = 600
 
-#: The same for a peer that has finished sending; the kernel tracks such a connection for 60 s.
+#: The same for a peer that has finished sending; a firewall on its way may forget it after 60 s.
 _HALF_CLOSED_KEEPALIVE_AFTER: Final = 30
 
 #: The first byte of struct tcp_info after a reset or a timeout.

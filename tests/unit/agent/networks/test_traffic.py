@@ -20,7 +20,7 @@ ASLEEP = ServicePlan(
 class Node:
     def __init__(self):
         self.counts = {"a": PacketCounts(), "b": PacketCounts()}
-        self.open = self.reads = self.walks = 0
+        self.open = self.half_closed = self.reads = self.walks = 0
         self.notify = self.latest = None
         self.sent = []
         self.has_log = True
@@ -34,7 +34,7 @@ class Node:
 
     async def connections(self, addresses):
         self.walks += 1
-        return {"a": ConnectionCounts(self.open)}
+        return {"a": ConnectionCounts(self.open, half_closed=self.half_closed)}
 
     async def watch_held_packets(self, notify, on_listening):
         if not self.has_log:
@@ -101,6 +101,16 @@ async def test_open_connections_and_datagrams_keep_a_task_from_being_idle(node, 
     node.counts["a"] = PacketCounts(received=1)
     await trio.sleep(2)
     assert [report.tasks["task"] for report in node.sent[1:]] == [TaskTraffic()] * 2
+
+
+async def test_the_leader_hears_that_a_task_with_a_half_closed_client_is_not_idle(
+    node, autojump_clock
+):
+    node.half_closed = 1
+    await node.follow(AWAKE, 201)
+    node.sent.clear()
+    await trio.sleep(2)
+    assert [report.tasks["task"] for report in node.sent] == [TaskTraffic()]
 
 
 async def test_traffic_figures_are_withdrawn_if_the_counters_cannot_be_read(node, autojump_clock):
