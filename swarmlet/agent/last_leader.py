@@ -9,7 +9,7 @@ import trio
 
 from swarmlet.errors import DiskFailed, OlderLeader
 from swarmlet.model.lineage import LeaderPosition
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, fallback
 from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger()
@@ -74,12 +74,12 @@ class LastLeader:
 
     def _save(self, position: LeaderPosition | None) -> None:
         if self.path is not None:
-            durable.save_private_file(self.path, msgspec.json.encode(position))
+            fallback.save(self.path, msgspec.json.encode(position))
 
 
 def _load(path: Path) -> LeaderPosition | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=LeaderPosition)
+        return msgspec.json.decode(fallback.locate(path).read_bytes(), type=LeaderPosition)
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError) as exc:

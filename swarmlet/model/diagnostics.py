@@ -66,7 +66,8 @@ class NodeCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     engine's firewall rules. ``refusals`` are blocking chains of other programs, ``suspects`` chains
     that may block peers. ``mtu`` is the largest packet between nodes, ``encrypted_mtu`` in
     encrypted networks (0 without tunnels). ``began`` and ``ended`` use the node's clock; the caller
-    sets ``offset`` to how far that clock is ahead of its own.
+    sets ``offset`` to how far that clock is ahead of its own. ``unsaved`` is why the latest records
+    are not on disk.
     """
 
     began: Instant = Instant(0)
@@ -82,6 +83,7 @@ class NodeCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     refusals: tuple[FirewallBlock, ...] = ()
     suspects: tuple[str, ...] = ()
     engine: str = ""
+    unsaved: str = ""
     mtu: int = 0
     encrypted_mtu: int = 0
     data_port: int = DEFAULT_DATA_PORT

@@ -136,6 +136,7 @@ class Agent:
             tables=lambda: self.networking.tables,
         )
         self.networking.key_problem = lambda: self._keys.problem
+        self.networking.disconnected_for = self.session.disconnected_for
         self.volume_ledger = VolumeLedger(state.volumes)
         self.pauser = ContainerPauser(engine, self.volume_ledger)
         self.open_images: OpenImages = _no_image_store

@@ -29,7 +29,7 @@ from swarmlet.errors import JOIN_ANEW, Damaged
 from swarmlet.model.specs import Role
 from swarmlet.obs.audit_log import AuditLog
 from swarmlet.rpc.core.messages import Peer
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, fallback
 from swarmlet.security.identity import Identity, IdentityFiles, identity_errors
 from swarmlet.security.keyring import RESTORE_KEY, Keyring
 
@@ -258,6 +258,7 @@ class StateDir:
         shutil.rmtree(self.images, ignore_errors=True)
         shutil.rmtree(self.logs, ignore_errors=True)
         shutil.rmtree(self.proxy, ignore_errors=True)
+        shutil.rmtree(fallback.mirror(self.root), ignore_errors=True)
         (self.root / "acme-ca.pem").unlink(missing_ok=True)
         shutil.rmtree(self.audit_log.directory, ignore_errors=True)
         self._node.unlink(missing_ok=True)

@@ -129,7 +129,7 @@ class DnsPublisher:
 
 # --- controller ---------------------------------------------------------------------------------
 
-#: Seconds between writes, so that a burst of changes causes only a few.
+#: Seconds between writes and between prunes, so that a burst of changes causes only a few.
 SAVE_EVERY: Final = Seconds(0.5)
 
 #: Seconds between attempts to remove a deleted network that is still in use here.
@@ -191,6 +191,9 @@ class NetworkManager:
         self._silent: frozenset[int] = frozenset()
         #: Returns why the tunnel key cannot be rotated, or "".
         self.key_problem: Callable[[], str] = str
+        #: Returns the seconds since this node's last session with a leader; 0 during a session.
+        self.disconnected_for: Callable[[], float] = float
+        self._save_error = ""
         self.follower: RecordFollower | None = None
         self._routed = drain.RoutedServices()
         self._version = 1  # incremented with each change that must be saved
@@ -262,7 +265,8 @@ class NetworkManager:
                 nursery.start_soon(self._port_owners.run)
                 nursery.start_soon(self._dns.run)
                 nursery.start_soon(self._relay.run)
-                nursery.start_soon(self._follow_disk)
+                nursery.start_soon(self._keep_saved)
+                nursery.start_soon(self._keep_pruned)
                 task_status.started()
 
     async def leave(self) -> None:
@@ -306,8 +310,11 @@ class NetworkManager:
             problems=(
                 *report.problems,
                 *await self._relay.problems(fix=fix),
-                *filter(None, [self.key_problem()]),
+                *filter(
+                    None, [self.key_problem(), diagnostics.session_problem(self.disconnected_for())]
+                ),
             ),
+            unsaved=self._save_error,
             engine=self._bridges.firewall_problem(),
             unmade=self._bridges.failed_networks(self.tables.networks),
         )
@@ -449,17 +456,30 @@ class NetworkManager:
 
     # --- saving and pruning ---------------------------------------------------------------------
 
-    async def _follow_disk(self) -> None:
-        retry, saved_version, pending, last_error = Backoff(rng=self._rng), 0, False, ""
+    async def _keep_saved(self) -> None:
+        while True:
+            version = self._version
+            try:
+                await self._file.save(self.tables)
+                self._save_error = ""
+            except DiskFailed as exc:
+                if exc.message != self._save_error:
+                    log.warning("forwarding-records-not-saved", reason=exc.message)
+                self._save_error = exc.message
+            await trio.sleep(SAVE_EVERY)
+            with trio.move_on_after(TRY_AGAIN if self._save_error else math.inf):
+                while version == self._version:
+                    await self._updated.wait()
+
+    async def _keep_pruned(self) -> None:
+        retry, seen_version, pending, last_error = Backoff(rng=self._rng), 0, False, ""
         pruned_for, prune_at = set[str](), -math.inf
         while True:
             with trio.move_on_after(SWEEP_EVERY if pending else math.inf):
-                while saved_version == self._version:
+                while seen_version == self._version:
                     await self._updated.wait()
             version = self._version
             try:
-                if saved_version != version:
-                    await self._file.save(self.tables)
                 # Most changes concern only tasks, so one later prune can serve many of them.
                 networks, pending = set(self.tables.networks), True
                 if networks != pruned_for or trio.current_time() >= prune_at:
@@ -472,7 +492,7 @@ class NetworkManager:
                 last_error = exc.message
                 await retry.wait()
             else:
-                saved_version, last_error = version, ""
+                seen_version, last_error = version, ""
                 retry.reset()
                 await trio.sleep(SAVE_EVERY)
 

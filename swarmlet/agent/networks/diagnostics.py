@@ -26,6 +26,9 @@ REPAIRED_WITHIN: Final = Seconds(10.0)
 #: The most differences to list; a flushed table has thousands.
 MAX_LISTED: Final = 50
 
+#: Seconds without a session that a change of the leader does not explain.
+SESSION_GRACE: Final = Seconds(10.0)
+
 _NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
 
 
@@ -65,6 +68,16 @@ async def check_networking(
         encrypted_mtu=encrypted_device.mtu if encrypted_device else 0,
         data_port=tables.data_port,
         control_port=tables.control_port,
+    )
+
+
+def session_problem(disconnected_for: float) -> str:
+    """Why this node gets no changes of its records, or ""."""
+    if disconnected_for < SESSION_GRACE:
+        return ""
+    return (
+        "this node's names and rules may be out of date, because it reaches no leader; "
+        "sudo swarmlet doctor on it says why"
     )
 
 

@@ -14,7 +14,7 @@ from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables
 from swarmlet.net.dns.files import with_encoded_tasks
 from swarmlet.net.plan.planner import is_large
 from swarmlet.rpc.core.messages import ForwardingUpdate
-from swarmlet.runtime import durable
+from swarmlet.runtime import fallback
 from swarmlet.runtime.pacing import compute
 
 log = structlog.get_logger(__name__)
@@ -91,7 +91,7 @@ class ForwardingFile:
     def load(self) -> ForwardingTables:
         """Read the saved forwarding tables; empty ones if the file is missing or damaged."""
         try:
-            raw = self._path.read_bytes()
+            raw = fallback.locate(self._path).read_bytes()
             if raw[:1] == bytes([VERSION]):
                 return msgspec.msgpack.decode(raw[1:], type=ForwardingTables)
         except FileNotFoundError:
@@ -101,14 +101,14 @@ class ForwardingFile:
         return ForwardingTables()
 
     async def save(self, tables: ForwardingTables) -> None:
-        """Write the forwarding tables to disk. Raises DiskFailed."""
+        """Write the forwarding tables. Raises DiskFailed if they will not survive a boot."""
         async with self._write_lock:
             if is_large(tables):
                 tables = await compute(partial(with_encoded_tasks, tables), is_long=True)
             data = bytes([VERSION]) + msgspec.msgpack.encode(tables)
-            await trio.to_thread.run_sync(durable.save_private_file, self._path, data)
+            await trio.to_thread.run_sync(fallback.save, self._path, data)
 
     async def remove(self) -> None:
         """Delete the file, after any write in progress, which would recreate it."""
         async with self._write_lock:
-            self._path.unlink(missing_ok=True)
+            fallback.remove(self._path)

@@ -88,6 +88,7 @@ class TunnelKeyManager:
             try:
                 await self.rotate_if_due()
             except SwarmletError as exc:
+                self.problem = f"the tunnel key is not replaced: {exc.message}"
                 log.warning("tunnel-keys-not-rotated", reason=exc.message)
 
     async def rotate_if_due(self) -> None:

@@ -1,5 +1,6 @@
 """The tasks of this node, in memory and on disk, so that it can run them without managers."""
 
+import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +20,7 @@ from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc.core.messages import Assignment
-from swarmlet.runtime import durable
+from swarmlet.runtime import fallback
 from swarmlet.runtime.clock import Instant, Seconds
 from swarmlet.runtime.durable import TRY_AGAIN
 from swarmlet.runtime.wakeup import Wakeup
@@ -59,7 +60,7 @@ class TaskStorage:
     def load(self) -> list[StoredTask]:
         """Read the saved tasks; none if the file is missing or damaged."""
         try:
-            return _decode(self.path.read_bytes())
+            return _decode(fallback.locate(self.path).read_bytes())
         except FileNotFoundError:
             return []
         except (OSError, ValueError, msgspec.MsgspecError) as exc:
@@ -79,7 +80,7 @@ class TaskStorage:
         public = [
             replace(record, task=replace(record.task, registry_auth="")) for record in records
         ]
-        durable.save_private_file(self.path, bytes([VERSION]) + _ENCODER.encode(public))
+        fallback.save(self.path, bytes([VERSION]) + _ENCODER.encode(public))
 
 
 def _decode(raw: bytes) -> list[StoredTask]:
@@ -329,6 +330,7 @@ class TaskPersister:
         self._flush_requested = Wakeup()
         self._write_attempted = Wakeup()
         self._on_disk: dict[str, _PersistedState] = {}
+        self._retry_at = math.inf
 
     async def load(self) -> list[StoredTask]:
         """Read the tasks that the previous run of the daemon saved."""
@@ -361,9 +363,9 @@ class TaskPersister:
     async def run(self) -> NoReturn:
         """Save changes until cancelled. The caller must then :meth:`save` the last changes."""
         while True:
-            await self._dirty.wait()
-            saved = await self.save()
-            with trio.move_on_after(SAVE_EVERY if saved else TRY_AGAIN):
+            await self._dirty.wait_until(self._retry_at)
+            await self.save()
+            with trio.move_on_after(SAVE_EVERY):
                 await self._flush_requested.wait()
 
     async def save(self) -> bool:
@@ -375,13 +377,14 @@ class TaskPersister:
             await trio.to_thread.run_sync(self._storage.save, records)
         except DiskFailed as exc:
             # Running the tasks matters more than saving them.
-            log.warning("assignments-not-saved", reason=exc.message)
-            self._dirty.set()
+            if self._retry_at == math.inf:
+                log.warning("assignments-not-saved", reason=exc.message)
+            self._retry_at = trio.current_time() + TRY_AGAIN
         else:
             self._on_disk = {
                 k.task.task_id: _PersistedState(k.task.desired, k.seen_in, k.joined)
                 for k in records
             }
-            saved = True
+            saved, self._retry_at = True, math.inf
         self._write_attempted.notify()
         return saved

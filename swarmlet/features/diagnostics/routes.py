@@ -70,6 +70,7 @@ def _check_to_json(node_id: str, check: NodeCheck) -> Json:
         "Refusals": [{"Chain": r.chain, "Traffic": r.traffic.value} for r in check.refusals],
         "Suspects": check.suspects,
         "Engine": check.engine,
+        **({"Unsaved": check.unsaved} if check.unsaved else {}),
         "MTU": check.mtu,
         "DataPathPort": check.data_port,
         "ControlPort": check.control_port,

@@ -11,7 +11,7 @@ import structlog
 
 from swarmlet.features.proxy.core.messages import ProxyCertificates
 from swarmlet.features.proxy.core.plan import is_host_name
-from swarmlet.runtime import durable
+from swarmlet.runtime import fallback
 
 log = structlog.get_logger(__name__)
 
@@ -28,16 +28,18 @@ class CertificateFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._saved = self.usable = ProxyCertificates()
+        self.usable = ProxyCertificates()
+        self._saved: ProxyCertificates | None = self.usable
         self.refused: dict[str, str] = {}
 
     def load(self) -> None:
         """Read the file. One that is missing or damaged has no certificates."""
         try:
-            raw = self._path.read_bytes()
+            path = fallback.locate(self._path)
+            raw = path.read_bytes()
             if raw[:1] == bytes([VERSION]):
-                self._saved = msgspec.msgpack.decode(raw[1:], type=ProxyCertificates)
-                self.usable = self._saved
+                self.usable = msgspec.msgpack.decode(raw[1:], type=ProxyCertificates)
+                self._saved = self.usable if path == self._path else None
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError, ValueError) as exc:
@@ -59,7 +61,8 @@ class CertificateFile:
         self.usable, self.refused = ProxyCertificates(thumbprint=thumbprint, pems=pems), refused
         if self.usable != self._saved:
             data = bytes([VERSION]) + msgspec.msgpack.encode(self.usable)
-            durable.save_private_file(self._path, data)
+            self._saved = None
+            fallback.save(self._path, data)
             self._saved = self.usable
 
 

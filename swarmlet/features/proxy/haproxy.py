@@ -15,7 +15,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
@@ -26,7 +26,7 @@ from swarmlet.errors import DiskFailed, FailedPrecondition, Unavailable
 from swarmlet.features.proxy.core.config import CONFIG_FILE, JAIL, ProxyHost
 from swarmlet.model.http_routes import PROXY_PORTS
 from swarmlet.net.detached.files import short_socket_path
-from swarmlet.runtime import durable, packages
+from swarmlet.runtime import durable, fallback, packages
 
 #: Timeouts in seconds for an answer to commands, and for loading a configuration.
 ANSWER_TIMEOUT: Final = 10.0
@@ -43,9 +43,6 @@ _COMMANDS_PER_LINE: Final = 100
 _CONFIRMATIONS: Final = ("IP changed from", "no need to change", "nothing changed")
 
 _CONTROL_SOCKETS: Final = ("control-a.sock", "control-b.sock")
-#: The proxy's own folder, as seen from any folder with a link to its jail.
-_HOME: Final = f"{JAIL}/../"
-_MEMORY: Final = Path("/run")
 #: The number of this system call, on all architectures.
 _PIDFD_GETFD: Final = 438
 _PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
@@ -95,6 +92,11 @@ class HaProxy:
         self.running: RunningProxy | None = None
         self._written: dict[str, bytes] = {}
 
+    @property
+    def jail(self) -> Path:
+        """The root folder of the processes. It stays in memory once it had to be made there."""
+        return fallback.locate(self.directory / JAIL)
+
     async def load(self, files: Mapping[str, bytes]) -> RunningProxy:
         """Start a process with these files, in place of any running one. Raises SwarmletError.
 
@@ -102,14 +104,22 @@ class HaProxy:
         """
         program = find_haproxy()
         if program is None:
-            command = packages.install_command(["haproxy"], packages.detect_package_manager())
-            raise FailedPrecondition("HAProxy is not installed", advice=command)
+            advice = packages.install_command(["haproxy"], packages.detect_package_manager())
+            raise FailedPrecondition("HAProxy is not installed", advice=advice)
         with ExitStack() as cleanup:
-            folder = await trio.to_thread.run_sync(self._write_anywhere, files, cleanup)
             old = await self._find()
             control = next(name for name in _CONTROL_SOCKETS if old is None or name != old.control)
-            takeover = ("-x", _HOME + old.control, "-sf", str(old.pid)) if old else ()
-            await self._run([program, "-D", "-f", CONFIG_FILE, *takeover], folder, _HOME + control)
+            command = [program, "-D", "-f", CONFIG_FILE]
+            with durable.write_errors(self.directory):
+                if old is not None:
+                    old_socket = cleanup.enter_context(self._control_path(old.control))
+                    command += ["-x", old_socket, "-sf", str(old.pid)]
+                elif self.jail.parent == self.directory:
+                    await trio.to_thread.run_sync(fallback.write, self.jail, _make_jail)
+                folder = await trio.to_thread.run_sync(self._write_anywhere, files, cleanup)
+                path = await trio.to_thread.run_sync(fallback.socket_path, self.directory / control)
+                new_socket = cleanup.enter_context(short_socket_path(path))
+            await self._run(command, folder, new_socket)
         self.running = await self._identify(control)
         return self.running
 
@@ -132,26 +142,23 @@ class HaProxy:
             raise _start_failure(result.stdout.decode(errors="replace"), result.returncode)
 
     def _write_anywhere(self, files: Mapping[str, bytes], cleanup: ExitStack) -> Path:
-        """Write the files and return their folder, which is in memory if the disk is full."""
-        try:
-            self._write(files)
-        except DiskFailed:
-            if not (self.directory / JAIL).is_dir():
-                raise
-            with durable.write_errors(_MEMORY):
-                folder = Path(cleanup.enter_context(TemporaryDirectory("", "swarmlet-", _MEMORY)))
-                (folder / JAIL).symlink_to((self.directory / JAIL).absolute())
-                for name, data in files.items():
-                    (folder / name).write_bytes(data)
-            return folder
-        return self.directory
+        """Write the files and return their folder, on the disk or in memory. Raises OSError."""
+        if self.jail.parent == self.directory:
+            with suppress(DiskFailed):
+                self._write(files)
+                return self.directory
+        memory = fallback.mirror(self.directory)
+        durable.make_directory(memory)
+        folder = Path(cleanup.enter_context(TemporaryDirectory(dir=memory)))
+        (folder / JAIL).symlink_to(self.jail.absolute())
+        for name, data in files.items():
+            (folder / name).write_bytes(data)
+        return folder
 
     def _write(self, files: Mapping[str, bytes]) -> None:
         """Replace the files. They are not synced, since each daemon writes all of them anew."""
         durable.make_directory(self.directory)
         with durable.write_errors(self.directory):
-            (self.directory / JAIL).mkdir(exist_ok=True)
-            (self.directory / JAIL).chmod(0o711)
             written, self._written = self._written, {}
             present = {path.name for path in self.directory.iterdir() if path.is_file()}
             for name in present - files.keys():
@@ -204,12 +211,12 @@ class HaProxy:
         """Whether a process accepts clients, also one of an earlier daemon."""
         return await self._find() is not None
 
+    def _control_path(self, control: str) -> AbstractContextManager[str]:
+        return short_socket_path(fallback.locate(self.directory / control))
+
     async def _exchange(self, control: str, line: str) -> str:
         try:
-            with (
-                trio.fail_after(ANSWER_TIMEOUT),
-                short_socket_path(self.directory / control) as path,
-            ):
+            with trio.fail_after(ANSWER_TIMEOUT), self._control_path(control) as path:
                 async with await trio.open_unix_socket(path) as stream:
                     await stream.send_all(f"{line}\n".encode())
                     return b"".join([data async for data in stream]).decode(errors="replace")
@@ -229,14 +236,14 @@ class HaProxy:
 
         A peer with port 0 is a client.
         """
-        for pid in await trio.to_thread.run_sync(_jailed_processes, self.directory / JAIL):
+        for pid in await trio.to_thread.run_sync(_jailed_processes, self.jail):
             if self.running and pid != self.running.pid:
                 await trio.to_thread.run_sync(_shut_down, pid, peers)
 
     async def kill(self) -> None:
         """End all processes at once, also those that a reload has replaced."""
         self.running = None
-        for pid in await trio.to_thread.run_sync(_jailed_processes, self.directory / JAIL):
+        for pid in await trio.to_thread.run_sync(_jailed_processes, self.jail):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
             with trio.move_on_after(ANSWER_TIMEOUT):
@@ -277,6 +284,13 @@ def _shut_down(pid: int, peers: Collection[tuple[str, int]]) -> None:
                 )
                 if is_client or (address, port) in peers:
                     sock.shutdown(socket.SHUT_RDWR)
+
+
+def _make_jail(path: Path) -> None:
+    """Make a folder in which HAProxy can bind sockets. Raises OSError."""
+    path.mkdir(exist_ok=True)
+    path.chmod(0o711)
+    fallback.require_writable(path / "probe")
 
 
 def _jailed_processes(jail: Path) -> list[int]:

@@ -1,5 +1,6 @@
 """Starts this node's proxy with the cluster's first route. Until then nothing of it is loaded."""
 
+import os
 import shutil
 from typing import TYPE_CHECKING, Final
 
@@ -10,6 +11,7 @@ from swarmlet.features.proxy.core.messages import ProxyCertificates, ProxyStatus
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.nodes import NodeMethod
+from swarmlet.runtime import fallback
 from swarmlet.runtime.lazy import LazyModule, RestartNeeded
 from swarmlet.runtime.pacing import run_steps
 
@@ -46,11 +48,14 @@ class ProxyNode(NodePart):
     async def run(self) -> None:
         """Keep the proxy up to date from the first route on, or if this node ran it before."""
         with self._scope:
-            if self._directory.exists():
+            if self._has_files():
                 self._start()
             await self._needed.wait()
             async with self._running:
                 await self._load().run()
+
+    def _has_files(self) -> bool:
+        return any(map(os.path.exists, (self._directory, fallback.mirror(self._directory))))
 
     def _start(self) -> None:
         try:
@@ -93,7 +98,7 @@ class ProxyNode(NodePart):
         """End the proxy for good, and delete its files and keys."""
         self._scope.cancel()
         async with self._running:
-            if self._directory.exists():
+            if self._has_files():
                 await self._load().haproxy.kill()
                 shutil.rmtree(self._directory, ignore_errors=True)
 

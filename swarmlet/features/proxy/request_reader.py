@@ -8,7 +8,7 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.features.proxy.core.config import JAIL, LOG_SOCKET
+from swarmlet.features.proxy.core.config import LOG_SOCKET
 from swarmlet.features.proxy.core.plan import CANARIES, WAITING, PlannedRoute
 from swarmlet.features.proxy.core.request_meter import ProxyNames, RequestMeter
 from swarmlet.features.proxy.core.slots import RouteState, server_name
@@ -122,7 +122,7 @@ class RequestReader:
                 log.warning("requests-not-timed", reason=str(exc))
 
     async def _bind(self, sock: trio.socket.SocketType) -> None:
-        path = self._haproxy.directory / JAIL / LOG_SOCKET
+        path = self._haproxy.jail / LOG_SOCKET
         path.unlink(missing_ok=True)
         with short_socket_path(path) as short:
             await sock.bind(short)

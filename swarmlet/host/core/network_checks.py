@@ -22,6 +22,7 @@ FIREWALL: Final = "firewall"
 ENGINE: Final = "engine"
 CLOCKS: Final = "clock"
 CONTROL: Final = "control port"
+DISK: Final = "disk"
 VXLAN: Final = "vxlan"
 ENCRYPTED: Final = "encrypted networks"
 TUNNEL: Final = "tunnel"
@@ -164,10 +165,12 @@ def _node_findings(node: CheckTarget, report: Json, *, fixed: bool) -> Iterator[
             f"run systemctl restart docker on {node.name}; with live-restore, containers continue"
         )
         yield CheckResult(node.name, ENGINE, PROBLEM, engine_problem, hint)
-    if report["Resolver"]:
-        yield CheckResult(node.name, NAMES, PROBLEM, str(report["Resolver"]), fix)
-    else:
-        yield CheckResult(node.name, NAMES)
+    if unsaved := report.get("Unsaved"):
+        detail = f"after a boot without managers it would use older rules and names: {unsaved}"
+        hint = f"make room on that disk of {node.name}, or mount it writable again"
+        yield CheckResult(node.name, DISK, WARNING, detail, hint)
+    resolver = str(report["Resolver"])
+    yield CheckResult(node.name, NAMES, PROBLEM if resolver else OK, resolver, resolver and fix)
 
 
 #: The kinds of traffic that use swarmlet's devices: a description, then the devices.

@@ -1,6 +1,7 @@
 """The config file ("table") and pid file ("record") of the DNS resolver or the IPv6 relay.
 
-Neither is synced to disk, since both are worthless after a power cut.
+Neither is synced to disk, since both are worthless after a power cut. While the disk takes no
+writes, they are in memory (:mod:`swarmlet.runtime.fallback`).
 """
 
 import os
@@ -10,6 +11,8 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+
+from swarmlet.runtime import fallback
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
@@ -28,9 +31,12 @@ class ProcessRecord(msgspec.Struct, frozen=True):
 _RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 
 
-def replace(path: Path, data: bytes) -> None:
-    """Replace a file atomically and without fsync. Only its owner can read it."""
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+def replace(path: Path, data: bytes) -> Path:
+    """Replace a file atomically and without fsync; return where it is. Raises OSError."""
+    return fallback.write(path, lambda target: _replace(target, data))
+
+
+def _replace(path: Path, data: bytes) -> None:
     new = path.with_name(f"{path.name}.{os.getpid()}.new")
     try:
         fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -56,12 +62,20 @@ class WatchedFile:
     def changed(self) -> bool:
         """Whether the file has changed since the last call. A missing file counts as unchanged."""
         try:
-            stat = self.path.stat()
+            stat = fallback.locate(self.path).stat()
         except OSError:
             return False
         signature = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
         changed, self._signature = signature != self._signature, signature
         return changed
+
+    def read(self) -> bytes:
+        """The file's content. Raises OSError."""
+        return fallback.locate(self.path).read_bytes()
+
+    def exists(self) -> bool:
+        """Whether the file exists, also while it returns from memory to its disk."""
+        return fallback.locate(self.path).exists() or self.path.exists()
 
 
 def encode_record(record: ProcessRecord) -> bytes:
@@ -78,7 +92,7 @@ def this_process(version: str) -> ProcessRecord:
 def read_record(path: Path) -> ProcessRecord | None:
     """Read a process record from a file; None unless that process is still running."""
     try:
-        record = _RECORD_DECODER.decode(path.read_bytes())
+        record = _RECORD_DECODER.decode(fallback.locate(path).read_bytes())
         alive = record.boot == _boot() and record.started == _start_ticks(record.pid)
     except (OSError, ValueError, msgspec.MsgspecError):
         return None
@@ -100,9 +114,9 @@ def _boot() -> str:
 
 @contextmanager
 def short_socket_path(path: Path) -> Iterator[str]:
-    """Another path to a unix socket, within the limit of 107 bytes. Raises OSError."""
+    """A path of at most 107 bytes to a unix socket, also for other processes. Raises OSError."""
     descriptor = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
     try:
-        yield f"/proc/self/fd/{descriptor}/{path.name}"
+        yield f"/proc/{os.getpid()}/fd/{descriptor}/{path.name}"
     finally:
         os.close(descriptor)

@@ -10,19 +10,21 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.net.detached import files
+from swarmlet.runtime import fallback
 
 #: The message that is written to the ready descriptor.
 READY: Final = b"ready\n"
 
 
 def set_up(name: str) -> None:
-    """Set up logging under this name, ignore SIGHUP, and raise the limit of open files."""
+    """Log under this name, ignore SIGHUP and SIGIO, and raise the limit of open files."""
     logging.basicConfig(
         format=f"%(asctime)s %(levelname)-7s {name}[%(process)d] %(message)s",
         level=logging.INFO,
     )
     logging.raiseExceptions = False  # the log's reader may have exited
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.signal(signal.SIGIO, signal.SIG_IGN)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -34,20 +36,20 @@ class PidFile:
     def __init__(self, path: Path, version: str) -> None:
         self._path = path
         self._text = files.encode_record(files.this_process(version))
+        fallback.remove(path)  # or its former owner might, and thereby end our copy in memory
         files.replace(path, self._text)
 
     def is_owned(self) -> bool:
         """Whether the pid file still names this process."""
         try:
-            return self._path.read_bytes() == self._text
+            return fallback.locate(self._path).read_bytes() == self._text
         except OSError:
             return False
 
     def release(self) -> None:
         """Delete the pid file if it still names this process."""
         if self.is_owned():
-            with suppress(OSError):
-                self._path.unlink()
+            fallback.remove(self._path)
 
 
 def notify_ready(descriptors: Sequence[int]) -> None:

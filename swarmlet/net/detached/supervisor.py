@@ -24,6 +24,7 @@ import swarmlet
 from swarmlet.errors import DiskFailed
 from swarmlet.net.detached import files
 from swarmlet.net.detached.files import ProcessRecord
+from swarmlet.runtime import fallback
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.wakeup import Wakeup
 
@@ -69,7 +70,8 @@ class ProcessSupervisor(abc.ABC):
         self._files = trio.Lock()  # tables are written in the order in which they were published
         self._lifecycle_lock = trio.Lock()  # serialises starts and stops
         self._written = b""
-        if self.table.exists():  # left by an earlier daemon
+        self._write_error = ""
+        if fallback.locate(table).exists():  # left by an earlier daemon
             self._requested.set()
 
     @abc.abstractmethod
@@ -82,9 +84,13 @@ class ProcessSupervisor(abc.ABC):
             try:
                 await trio.to_thread.run_sync(files.replace, self.table, data)
             except OSError as exc:
-                message = f"the table for the {self._name} cannot be written to {self.table}: {exc}"
-                raise DiskFailed(message) from exc
-            self._written = data
+                self._written = b""
+                self._write_error = (
+                    f"the {self._name} gets no changes, because {self.table} cannot be written "
+                    f"({exc.strerror}), nor its copy in {fallback.MEMORY}; make room in either"
+                )
+                raise DiskFailed(self._write_error) from exc
+            self._written, self._write_error = data, ""
         self._requested.set()
 
     async def _wait_started(self) -> None:
@@ -120,8 +126,8 @@ class ProcessSupervisor(abc.ABC):
 
     async def problem(self) -> str:
         """Why no process of this version works; "" if one does, or if none is needed."""
-        if not self._requested.is_set():
-            return ""
+        if (problem := await self._table_problem()) or not self._requested.is_set():
+            return problem
         with self._open_process() as process:
             if process is None:
                 return f"the {self._name} does not run"
@@ -129,8 +135,28 @@ class ProcessSupervisor(abc.ABC):
                 return f"the running {self._name} has version {process.version}"
             return await self._health_problem(process.pid)
 
+    async def _table_problem(self) -> str:
+        """Why the process cannot read the latest table, or ""."""
+        async with self._files:
+            if not self._written:
+                return self._write_error
+            try:
+                if await trio.Path(fallback.locate(self.table)).read_bytes() == self._written:
+                    return ""
+                reason = "another program has changed it"
+            except OSError as exc:
+                reason = str(exc.strerror)
+        return f"the {self._name} cannot use its table {self.table}: {reason}"
+
     async def restart(self) -> None:
-        """Stop the process, and wait with a timeout for its replacement."""
+        """Write the table again, stop the process, and wait with a timeout for its replacement."""
+        async with self._files:
+            if data := self._written:
+                self._written = b""
+                with suppress(DiskFailed):
+                    await self._write(data)
+            if self._write_error:
+                return  # an old table is better than no process
         with self._open_process() as process:
             if process is not None:
                 await process.terminate()
@@ -142,12 +168,12 @@ class ProcessSupervisor(abc.ABC):
         """Stop the process and remove its config file. Writing a new one starts it again."""
         async with self._lifecycle_lock, self._files:
             self._requested.clear()
-            self._written = b""
-            self.table.unlink(missing_ok=True)
+            self._written, self._write_error = b"", ""
+            fallback.remove(self.table)
             with self._open_process() as process:
                 if process is not None:
                     await process.terminate()
-            self.record.unlink(missing_ok=True)
+            fallback.remove(self.record)
 
     async def _watch(self, process: "_Process") -> bool:
         """Wait until a process exits; return whether it ran for at least STABLE_UPTIME."""
@@ -235,11 +261,15 @@ class _Process:
         """Wait until the process has exited."""
         await trio.lowlevel.wait_readable(self._pidfd)
 
+    def send(self, number: signal.Signals) -> None:
+        """Send a signal, unless the process has exited."""
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self._pidfd, number)
+
     async def terminate(self) -> None:
         """Send SIGTERM, and SIGKILL after a timeout."""
         for number in (signal.SIGTERM, signal.SIGKILL):
-            with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, number)
+            self.send(number)
             with trio.move_on_after(EXIT_TIMEOUT):
                 await self.wait_ended()
                 return

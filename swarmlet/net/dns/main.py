@@ -15,7 +15,7 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +23,7 @@ import trio
 
 from swarmlet import __version__
 from swarmlet.net.detached import process
-from swarmlet.net.detached.files import WatchedFile
+from swarmlet.net.detached.files import WatchedFile, read_record
 from swarmlet.net.dns import files
 from swarmlet.net.dns.files import BadNameTable, NameTable
 from swarmlet.net.dns.server import DnsServer
@@ -92,9 +92,7 @@ async def _run(options: ResolverOptions) -> int:
             return 1
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
-            own_record = (
-                process.PidFile(options.record, options.version) if options.record else None
-            )
+            own_record = _take_over(options.record, options.version) if options.record else None
             process.notify_ready(options.ready_fd)
             log.info("resolver-ready version=%s", __version__)
             async with trio.open_nursery() as until_stopped:
@@ -109,6 +107,16 @@ async def _run(options: ResolverOptions) -> int:
     return 0
 
 
+def _take_over(record: Path, version: str) -> process.PidFile:
+    """Write the pid file, and end the former resolver: an older one sees no file in memory."""
+    predecessor = read_record(record)
+    own_record = process.PidFile(record, version)
+    if predecessor is not None:
+        with suppress(ProcessLookupError):
+            os.kill(predecessor.pid, signal.SIGTERM)
+    return own_record
+
+
 class NameTableWatcher:
     """Reads the name table whenever its file changes, and logs a damaged table once."""
 
@@ -121,7 +129,7 @@ class NameTableWatcher:
         if not self._file.changed():
             return None
         try:
-            return files.decode_table(self._file.path.read_bytes())
+            return files.decode_table(self._file.read())
         except (OSError, BadNameTable) as exc:
             log.warning(
                 "table-not-read file=%s reason=%s consequence=%s",

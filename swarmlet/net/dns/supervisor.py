@@ -3,6 +3,7 @@
 A new resolver listens on the same addresses before the old one exits, so no query is lost.
 """
 
+import signal
 import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,6 +16,7 @@ from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.detached.supervisor import ProcessSupervisor
 from swarmlet.net.dns import files
 from swarmlet.net.dns.files import PORT, RECORD, TABLE, NameTable
+from swarmlet.runtime import fallback
 from swarmlet.runtime.pacing import compute
 
 #: Timeout in seconds for the health check, which takes a millisecond.
@@ -57,6 +59,7 @@ class ResolverSupervisor(ProcessSupervisor):
         still start.
         """
         if not (self._requested.is_set() or listen or _expects_clients(tables)):
+            self._write_error = ""
             return
         servers_by_task = {task: tuple(servers) for task, servers in nameservers.items()}
         table = NameTable(
@@ -67,6 +70,10 @@ class ResolverSupervisor(ProcessSupervisor):
             data = await compute(lambda: files.encode_table(table), is_long=is_long)
             await self._write(data)
             self._listen = tuple(listen)
+        if fallback.locate(self.table) != self.table:  # the resolver watches only the disk
+            with self._open_process() as process:
+                if process is not None and process.version == self._version:
+                    process.send(signal.SIGIO)
         await self._wait_started()
 
     async def _health_problem(self, pid: int) -> str:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.net.detached import files
 from swarmlet.net.kernel import ip_forward, iptables, rtnetlink
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.iptables import IptablesChains
@@ -38,7 +39,8 @@ from swarmlet.net.plan.links import (
     Vxlan,
 )
 from swarmlet.net.plan.policy_rules import first_priority
-from swarmlet.net.plan.routing import host_sysctls
+from swarmlet.net.plan.routing import MINIMUM_SYSCTLS, host_sysctls
+from swarmlet.runtime import fallback
 from swarmlet.runtime.checkpoints import checkpoint, paced
 from swarmlet.runtime.pacing import compute
 
@@ -132,10 +134,10 @@ class Kernel:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
     def _forwards_for_us_alone(self) -> bool:
-        if self._saved_sysctls_path.exists() and not self._may_block_path.exists():
+        if _exists(self._saved_sysctls_path) and not _exists(self._may_block_path):
             return False  # it was a router before version 0.3, and the operator may rely on that
         was_off = "0" in (_settings([_FORWARD]).get(_FORWARD), self._saved_sysctls().get(_FORWARD))
-        return ip_forward.is_ours_alone(switched_on=was_off or self._switched_on_path.exists())
+        return ip_forward.is_ours_alone(switched_on=was_off or _exists(self._switched_on_path))
 
     async def read_bridges(self) -> BridgeState:
         """Read only our bridges and their ports."""
@@ -182,8 +184,8 @@ class Kernel:
         _raise(failures)
 
     def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
-        """Read sysctls. Those of missing devices are left out."""
-        return _settings(keys)
+        """Read sysctls for a comparison with the plan. Those of missing devices are left out."""
+        return _compared_settings(keys)
 
     def has_device(self, name: str) -> bool:
         """Whether a network device exists."""
@@ -195,10 +197,14 @@ class Kernel:
 
     def write_sysctls(self, sysctls: dict[str, str]) -> list[str]:
         """Write sysctls and save the original host-wide ones; return the failures."""
-        if host_keys := sysctls.keys() & host_sysctls().keys():
-            self._save_sysctls(sorted(host_keys))
-        if _FORWARD in sysctls and _settings([_FORWARD]).get(_FORWARD) == "0":
-            self._switched_on_path.touch()
+        try:
+            if host_keys := sysctls.keys() & host_sysctls().keys():
+                self._save_sysctls(sorted(host_keys))
+            if _FORWARD in sysctls and _settings([_FORWARD]).get(_FORWARD) == "0":
+                fallback.write(self._switched_on_path, Path.touch)
+        except OSError as exc:
+            places = f"{self._saved_sysctls_path.parent} ({exc.strerror}) or {fallback.MEMORY}"
+            return [f"the host's settings cannot be saved in {places}; make room in either"]
         return _write_settings(sysctls.items())
 
     async def restore_sysctls(self) -> None:
@@ -210,9 +216,8 @@ class Kernel:
         # Forwarding first, because the kernel changes other sysctls along with it.
         saved = sorted(self._saved_sysctls().items(), key=lambda item: item[0] != _FORWARD)
         _raise(_write_settings((k, v) for k, v in saved if _settings([k]).get(k) != v))
-        self._saved_sysctls_path.unlink(missing_ok=True)
-        self._switched_on_path.unlink(missing_ok=True)
-        self._may_block_path.unlink(missing_ok=True)
+        for path in (self._saved_sysctls_path, self._switched_on_path, self._may_block_path):
+            fallback.remove(path)
 
     async def _batch(
         self, program: str, commands: Sequence[LinkCommand], *, missing_ok: bool = False
@@ -244,18 +249,20 @@ class Kernel:
         new = _settings(keys)
         if new.keys() <= saved.keys():
             return
-        self._saved_sysctls_path.parent.mkdir(parents=True, exist_ok=True)
-        if not self._saved_sysctls_path.exists():
-            self._may_block_path.touch()
-        temporary = self._saved_sysctls_path.with_suffix(".new")
-        temporary.write_text(json.dumps(new | saved))
-        temporary.replace(self._saved_sysctls_path)
+        if not _exists(self._saved_sysctls_path):
+            fallback.write(self._may_block_path, Path.touch)
+        files.replace(self._saved_sysctls_path, json.dumps(new | saved).encode())
 
     def _saved_sysctls(self) -> dict[str, str]:
         try:
-            return msgspec.json.decode(self._saved_sysctls_path.read_bytes(), type=dict[str, str])
+            raw = fallback.locate(self._saved_sysctls_path).read_bytes()
+            return msgspec.json.decode(raw, type=dict[str, str])
         except (FileNotFoundError, ValueError, msgspec.MsgspecError):
             return {}
+
+
+def _exists(path: Path) -> bool:
+    return fallback.locate(path).exists()
 
 
 def _reports_only_missing(stderr: str) -> bool:
@@ -313,7 +320,7 @@ def _parse_state(
             },
             rules=dict(map(_rule, filter(_is_own_rule, rules))),
             routes=dict(map(_route, _drain(routes))),
-            sysctls=_settings(sysctls),
+            sysctls=_compared_settings(sysctls),
             accept=chains.accept,
             misplaced=chains.misplaced,
             hairpin=_hairpin(devices),
@@ -473,6 +480,14 @@ def _write_settings(sysctls: Iterable[tuple[str, str]]) -> list[str]:
         except OSError as exc:
             failures.append(f"{key}: {exc.strerror}")
     return failures
+
+
+def _compared_settings(keys: Iterable[str]) -> dict[str, str]:
+    """Read sysctls. One that exceeds its planned minimum counts as planned, and so stays."""
+    values = _settings(keys)
+    for key in values.keys() & MINIMUM_SYSCTLS.keys():
+        values[key] = min(values[key], MINIMUM_SYSCTLS[key], key=int)
+    return values
 
 
 def _settings(keys: Iterable[str]) -> dict[str, str]:

@@ -26,6 +26,7 @@ from swarmlet.net.detached.files import short_socket_path
 from swarmlet.net.plan.relay import RelayPort
 from swarmlet.net.relay import control
 from swarmlet.net.relay.server import RelayServer
+from swarmlet.runtime import fallback
 
 #: Seconds between checks of the table: while work is pending, and while idle.
 POLL_INTERVAL: Final = 1.0
@@ -44,16 +45,15 @@ class RelayProcess:
         self._selector = selectors.DefaultSelector()
         self._server = RelayServer(self._selector)
         self._table = files.WatchedFile(table)
-        self._directory = table.parent
+        self._socket_file = control.socket_file(table.parent)
 
     def start(self, record: Path) -> None:
         """Take the sockets of a running relay, and open the others."""
         if predecessor := files.read_record(record):
             self._take_over(predecessor.pid)
         self._read_table()
-        control.socket_file(self._directory).unlink(missing_ok=True)
         sock = control.new_socket()
-        with short_socket_path(control.socket_file(self._directory)) as address:
+        with short_socket_path(fallback.socket_path(self._socket_file)) as address:
             sock.bind(address)
         sock.listen()
         self._selector.register(sock, selectors.EVENT_READ, self._accept_request)
@@ -62,7 +62,7 @@ class RelayProcess:
         try:
             with (
                 control.new_socket() as sock,
-                short_socket_path(control.socket_file(self._directory)) as address,
+                short_socket_path(fallback.locate(self._socket_file)) as address,
             ):
                 sock.settimeout(HANDOVER_TIMEOUT)
                 sock.connect(address)
@@ -83,7 +83,7 @@ class RelayProcess:
                 if sock.fileno() >= 0:  # an earlier event may have closed it
                     key.data(sock, events)
             if time.monotonic() >= checked_at + pause:
-                if not self._table.path.exists():
+                if not self._table.exists():
                     return
                 self._read_table()
                 server.tidy()
@@ -93,7 +93,7 @@ class RelayProcess:
         if not self._table.changed():
             return
         try:
-            ports = msgspec.json.decode(self._table.path.read_bytes(), type=list[RelayPort])
+            ports = msgspec.json.decode(self._table.read(), type=list[RelayPort])
         except (OSError, msgspec.DecodeError) as exc:
             log.warning("table-not-read file=%s reason=%s", self._table.path, exc)
         else:

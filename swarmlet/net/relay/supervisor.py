@@ -19,6 +19,7 @@ from swarmlet.net.detached.supervisor import PUBLISH_TIMEOUT, ProcessSupervisor
 from swarmlet.net.kernel.monitor import watch_ipv6_addresses
 from swarmlet.net.plan.relay import RelayPort, relay_ports
 from swarmlet.net.relay import control
+from swarmlet.runtime import fallback
 from swarmlet.runtime.durable import TRY_AGAIN
 from swarmlet.runtime.wakeup import Wakeup
 
@@ -86,7 +87,7 @@ class RelaySupervisor(ProcessSupervisor):
             if now < self._stop_at:
                 await self._publish(msgspec.json.encode(ports))
                 return self._stop_at
-            if self._requested.is_set():
+            if self._requested.is_set() or self._write_error:
                 await self.stop()
         except (DiskFailed, OSError) as exc:
             log.warning("relay-not-updated", reason=str(exc))
@@ -103,7 +104,7 @@ class RelaySupervisor(ProcessSupervisor):
     async def stop(self) -> None:
         """End the relay, and remove its files."""
         await super().stop()
-        control.socket_file(self.table.parent).unlink(missing_ok=True)
+        fallback.remove(control.socket_file(self.table.parent))
 
     async def problems(self, *, fix: bool = False) -> tuple[str, ...]:
         """Why some IPv6 clients are not served. With ``fix``, a relay that hangs is replaced."""
@@ -123,7 +124,7 @@ class RelaySupervisor(ProcessSupervisor):
             suppress(OSError, msgspec.DecodeError),
             trio.move_on_after(ANSWER_TIMEOUT),
             trio.socket.from_stdlib_socket(control.new_socket()) as sock,
-            short_socket_path(control.socket_file(self.table.parent)) as address,
+            short_socket_path(fallback.locate(control.socket_file(self.table.parent))) as address,
         ):
             await sock.connect(address)
             await sock.send(control.REFRESH)

@@ -1,6 +1,7 @@
 """An agent stores the position of its last leader, and obeys no manager that ignores it."""
 
 import random
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -9,14 +10,15 @@ import pytest
 import trio
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.session import AgentSession, NodeRemoved
-from swarmlet.errors import DiskFailed, OlderLeader
+from swarmlet.errors import OlderLeader
 from swarmlet.model.defaults import HEARTBEAT
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import Channel
 from swarmlet.rpc.core.messages import AgentMessage, Hello, PositionUpdate, SessionRefused, Welcome
-from swarmlet.runtime import durable
+from swarmlet.runtime import fallback
 
+from tests.small_disk import unwritable
 from tests.unit.agent.test_session import MANAGER, FakeNode
 
 POSITION = LeaderPosition(epoch="e1", index=9, voters=("m",), signature=b"\xffsigned")
@@ -120,15 +122,13 @@ async def test_the_leaders_state_index_is_saved_at_once_only_if_it_comes_with_as
 async def test_the_leaders_state_index_is_saved_once_a_full_disk_has_room_again(
     file, monkeypatch, nursery, autojump_clock
 ):
-    def full(*_: object) -> None:
-        raise DiskFailed("full")
-
     last_leader = LastLeader(file)
     nursery.start_soon(last_leader.run)
-    with monkeypatch.context() as patch:
-        patch.setattr(durable, "save_file", full)
+    with unwritable(monkeypatch, file.parent):
         last_leader.record(LATER)
         await trio.sleep(60)
+    assert LastLeader(file).position == LATER
+    shutil.rmtree(fallback.MEMORY)  # a boot
     assert LastLeader(file).position == POSITION
     await trio.sleep(60)
     assert LastLeader(file).position == LATER

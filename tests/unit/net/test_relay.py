@@ -21,6 +21,7 @@ from swarmlet.net.relay.listeners import RelayListener
 from swarmlet.net.relay.server import RelayServer
 from swarmlet.net.relay.supervisor import RelaySupervisor
 
+from tests.small_disk import small_disk
 from tests.waiting import PATIENCE, eventually, eventually_async
 
 
@@ -162,6 +163,24 @@ async def test_relayed_clients_survive_a_daemon_restart_and_an_upgrade(directory
             with connection(task) as (_, newer):
                 assert newer.getpeername()[0] == source_address("::1")
     await eventually(lambda: not Path(f"/proc/{first.pid}/fd/0").exists())
+
+
+async def test_the_relay_follows_changes_and_upgrades_on_a_read_only_disk(directory, task, port):
+    with small_disk(directory) as disk:
+        async with daemon(directory, tables(port)) as relay:
+            assert await relay.problems() == ()
+        disk.fail("read-only")
+        async with daemon(directory, tables(port), version="2") as relay:
+            try:
+                with connection(task):
+                    assert await relay.problems() == ()
+                with socket.create_server(("::1", 0), family=socket.AF_INET6) as taken:
+                    await apply(relay, tables(other := taken.getsockname()[1]))
+                    assert any(f"[::1]:{other}/tcp" in text for text in await relay.problems())
+            finally:
+                record = files.read_record(relay.record)
+                await apply(relay, tables())
+        assert not await trio.Path(f"/proc/{record.pid}/fd/0").exists()
 
 
 async def test_a_killed_relay_resets_its_clients_and_is_replaced(directory, task, port):

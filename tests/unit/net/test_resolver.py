@@ -1,6 +1,7 @@
 """The resolver's process and its supervisor, with replaced and damaged tables and kills."""
 
 import contextlib
+import itertools
 import os
 import signal
 import socket
@@ -27,7 +28,9 @@ from swarmlet.net.dns import main as resolver
 from swarmlet.net.dns import supervisor as dns_supervisor
 from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable
 from swarmlet.net.dns.supervisor import ResolverSupervisor
+from swarmlet.runtime import fallback
 
+from tests.small_disk import FAULTS, small_disk
 from tests.unit.net import dns_lab
 from tests.unit.net.clusters import large_service, replicas
 from tests.unit.net.dns_lab import addresses, ask_udp, query, records, table
@@ -431,10 +434,83 @@ async def test_publish_times_out_if_the_resolver_cannot_start(
         assert trio.current_time() < 60
 
 
-async def test_an_unwritable_table_raises_disk_failed(tmp_path):
-    (tmp_path / "file").touch()
-    with pytest.raises(DiskFailed):
-        await publish(ResolverSupervisor(tmp_path / "file"), 2)
+async def test_names_follow_the_cluster_whatever_is_wrong_with_the_disk(tmp_path):
+    port, counts = dns_lab.free_port(), itertools.count(2)
+
+    async def follows() -> None:
+        await publish(supervisor, count := next(counts))
+        await until_backends(count, port)
+        assert await supervisor.problem() == ""
+
+    with small_disk(tmp_path) as disk:
+        async with supervised(tmp_path, port) as supervisor:
+            try:
+                await follows()
+                for fault in FAULTS:
+                    disk.fail(fault)
+                    await follows()
+                    disk.repair()
+                    await follows()
+                disk.fail("read-only")
+                await follows()
+                os.kill((first := await running(supervisor)).pid, signal.SIGKILL)
+                await running(supervisor, but=first.pid)
+                await follows()
+            finally:
+                await supervisor.stop()
+
+
+async def test_a_resolver_is_told_of_a_table_in_memory(tmp_path, monkeypatch):
+    """Otherwise it would find the table only at its next check, seconds later."""
+    monkeypatch.setattr(fallback, "MEMORY", tmp_path / "memory")
+    (tmp_path / TABLE).mkdir()
+    process_files.replace(
+        tmp_path / RECORD, process_files.encode_record(process_files.this_process("1"))
+    )
+    with trio.open_signal_receiver(signal.SIGIO) as signals, trio.fail_after(PATIENCE):
+        await publish(ResolverSupervisor(tmp_path, version="1"), 2)
+        assert await anext(signals) == signal.SIGIO
+
+
+@pytest.mark.parametrize("fault", ["full", "read-only"])
+def test_a_new_resolver_ends_one_that_sees_no_pid_file_in_memory(tmp_path, fault):
+    """Releases up to 0.3 read the disk only, and remove their pid file there if they can."""
+    record = tmp_path / RECORD
+    with small_disk(tmp_path) as disk, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as old:
+        own = process_files.this_process("0.3.0")
+        own = replace(own, pid=old.pid, started=process_files._start_ticks(old.pid))
+        record.write_bytes(process_files.encode_record(own))
+        with record.open("rb"):  # its room stays taken
+            disk.fail(fault)
+            pid_file = resolver._take_over(record, "new")
+        assert old.wait(PATIENCE) == -signal.SIGTERM
+        with contextlib.suppress(OSError):
+            record.unlink()
+        assert pid_file.is_owned()
+
+
+async def test_a_table_that_does_not_reach_the_resolver_is_a_problem_until_it_does(
+    directory, monkeypatch
+):
+    monkeypatch.setattr(fallback, "MEMORY", Path(os.devnull))
+    async with supervised(directory) as supervisor:
+        await publish(supervisor, 2)
+        first = await running(supervisor)
+        supervisor.table.unlink()
+        assert "cannot use its table" in await supervisor.problem()
+        supervisor.table.mkdir()
+        with pytest.raises(DiskFailed):
+            await publish(supervisor, 3)
+        await supervisor.restart()
+        assert alive(first)
+        assert "the resolver gets no changes" in await supervisor.problem()
+        supervisor.table.rmdir()
+        await publish(supervisor, 2)
+        assert await supervisor.problem() == ""
+        supervisor.table.write_bytes(b"rubbish")
+        assert "another program has changed it" in await supervisor.problem()
+        await supervisor.restart()
+        await eventually_async(lambda: is_healthy(supervisor))
 
 
 async def test_no_resolver_is_needed_before_the_cluster_uses_networks(tmp_path):

@@ -45,8 +45,9 @@ from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.fakes.fake_podman import FakePodman
 from tests.rig import task
+from tests.small_disk import unwritable
 from tests.unit.net.clusters import large_service
-from tests.waiting import eventually
+from tests.waiting import eventually, eventually_async
 
 NO_CHAIN = "No chain/target/match by that name"
 
@@ -537,6 +538,52 @@ async def test_a_node_without_managers_uses_its_saved_forwarding_records(fake, d
     async with a_node(fake, directory) as again:
         assert again.forwarder.tables.networks == {"net1": FRONT}
         assert again.forwarder.tables.me == 1
+
+
+async def test_a_daemon_that_starts_on_a_full_disk_uses_the_latest_records(
+    fake, directory, monkeypatch
+):
+    """Older ones could open what a policy has closed since."""
+    file = ForwardingFile(directory)
+    await file.save(ForwardingTables(me=1, networks={"net1": FRONT}))
+    with unwritable(monkeypatch, directory):
+        async with a_node(fake, directory) as node:
+            node.send_records(BACK)
+            await eventually(lambda: "net2" in file.load().networks)
+        async with a_node(fake, directory) as again:
+            assert again.forwarder.tables.networks == {"net2": BACK}
+
+
+async def test_a_node_with_a_full_disk_removes_deleted_networks(node, monkeypatch):
+    with unwritable(monkeypatch, node.directory):
+        node.send_records(FRONT)
+        await node.networking.prepare(attached((FRONT, "10.9.1.5")))
+        node.send_records()
+        await eventually(lambda: not node.engine.networks)
+
+
+async def test_a_network_check_names_a_full_disk_until_the_records_are_on_it(
+    fake, directory, monkeypatch
+):
+    monkeypatch.setattr(controller, "TRY_AGAIN", 0.01)
+
+    async def is_reported(expected: bool) -> bool:
+        return ("No space left" in (await node.networking.check()).unsaved) == expected
+
+    async with a_node(fake, directory) as node:
+        with unwritable(monkeypatch, directory):
+            node.send_records(FRONT)
+            await eventually_async(lambda: is_reported(expected=True))
+        await eventually_async(lambda: is_reported(expected=False))
+    assert b"front" in (directory / "forwarding").read_bytes()
+
+
+@pytest.mark.parametrize(("seconds", "is_problem"), [(0, False), (2, False), (60, True)])
+async def test_a_network_check_reports_a_node_that_gets_no_changes(node, seconds, is_problem):
+    node.send_records(FRONT)
+    node.networking.disconnected_for = lambda: seconds
+    problems = (await node.networking.check()).problems
+    assert any("reaches no leader" in text for text in problems) == is_problem == bool(problems)
 
 
 async def test_a_damaged_forwarding_file_is_treated_as_empty(fake, directory):

@@ -28,6 +28,8 @@ from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security.key_operations import new_tunnel_key, public_tunnel_key
 
+from tests.waiting import eventually
+
 SCHEDULE = RotationSchedule()
 HOUR = Nanos(3600 * SECOND)
 START = Instant(1_000_000 * SECOND)
@@ -256,6 +258,22 @@ async def test_a_key_rotation_announces_the_new_key_then_uses_it_then_deletes_th
     await rig.wait_announced(4)
     assert key_manager.public.lanes[0] == ""
     assert [keys.lane for keys in rig.announced if keys] == [0, 0, 1, 1]
+
+
+async def test_a_rotation_waits_for_a_full_disk_and_says_so(
+    rig, nursery, autojump_clock, monkeypatch
+):
+    """After a boot, the node could not use a key that it has announced."""
+    key_manager = rig.key_manager()
+    await nursery.start(key_manager.run)
+    with monkeypatch.context() as patch:
+        patch.setattr(durable, "save_private_file", mock.Mock(side_effect=DiskFailed("full")))
+        rig.now = Instant(START + 12 * HOUR)
+        await trio.sleep(IDLE_POLL)
+        await eventually(lambda: key_manager.problem, patience=3600)
+    assert (key_manager.problem, len(rig.announced)) == ("the tunnel key is not replaced: full", 1)
+    await rig.wait_announced(2)
+    assert key_manager.problem == ""
 
 
 async def test_a_node_that_cannot_encrypt_has_no_key_until_it_can(rig, nursery, autojump_clock):

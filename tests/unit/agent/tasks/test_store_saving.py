@@ -8,8 +8,10 @@ from swarmlet.agent.networks.controller import DnsPublisher
 from swarmlet.agent.tasks.store import StoredTask, TaskPersister, TaskStorage
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.runtime.durable import TRY_AGAIN
 
 from tests.rig import task
+from tests.small_disk import unwritable
 
 #: Seconds of a clock that jumps.
 HOUR = 3600
@@ -40,6 +42,21 @@ async def test_tasks_are_saved_once_a_full_disk_has_room(tmp_path, nursery, auto
     storage.room.set()
     await storage.saved.wait()
     assert len(storage.load()) == 1
+
+
+async def test_a_daemon_that_starts_on_a_full_disk_finds_the_latest_tasks(
+    tmp_path, nursery, autojump_clock, monkeypatch
+):
+    records = []
+    persister = TaskPersister(TaskStorage(tmp_path), lambda: records)
+    nursery.start_soon(persister.run)
+    with unwritable(monkeypatch, tmp_path):
+        for _ in range(2):
+            records.append(StoredTask(task=task()))
+            persister.mark_dirty()
+            await persister._write_attempted.wait()
+            assert TaskStorage(tmp_path).load() == records
+    assert trio.current_time() < TRY_AGAIN
 
 
 async def test_a_change_during_a_write_does_not_count_as_a_failed_save(tmp_path):

@@ -11,6 +11,7 @@ from swarmlet.errors import DiskFailed, Unavailable
 from swarmlet.features.proxy import controller, haproxy
 from swarmlet.model.forwarding import Reachability
 
+from tests.small_disk import small_disk
 from tests.unit.features.proxy.rig import NEEDS_HAPROXY
 from tests.waiting import eventually
 
@@ -185,28 +186,46 @@ async def test_https_returns_from_the_files_after_a_power_cut(rig):
     assert await rig.served_by("shop.test", tls=True) == "web.1"
 
 
-async def test_full_disk_stops_no_reload_and_no_restart(rig):
-    rig.directory.mkdir(exist_ok=True)
-    await trio.run_process(["mount", "-t", "tmpfs", "-o", "size=1m", "full", rig.directory])
-    try:
+@asynccontextmanager
+async def own_disk(rig):
+    with small_disk(rig.directory) as disk:
+        try:
+            yield disk
+        finally:
+            with trio.CancelScope(shield=True):
+                rig.stop_daemon()
+                await rig.controller.haproxy.kill()
+
+
+@pytest.mark.parametrize("fault", ["full", "read-only"])
+async def test_a_failing_disk_stops_no_reload_and_no_restart(rig, fault):
+    async with own_disk(rig) as disk:
         await rig.add_service("web", rig.route("shop.test"))
         await rig.settle()
-        with pytest.raises(OSError, match="No space"):
-            (rig.directory / "filler").write_bytes(bytes(2 << 20))
+        disk.fail(fault)
         async with under_load(rig, "shop.test"):
             await rig.add_service("api", rig.route("api.test", plain=False))
             with pytest.raises(DiskFailed):
                 await rig.certify("api.test")
             await rig.settle()
+            rig.start_daemon()
+            await rig.settle()
         before = pid(rig)
         os.kill(before, signal.SIGKILL)
         await eventually(lambda: pid(rig) not in (None, before))
         assert await rig.served_by("api.test", tls=True) == "api.1"
-    finally:
-        with trio.CancelScope(shield=True):
-            rig.stop_daemon()
-            await rig.controller.haproxy.kill()
-            await trio.run_process(["umount", "--lazy", rig.directory])
+
+
+async def test_a_proxy_that_began_on_a_disk_without_room_goes_on_when_there_is_room(rig):
+    async with own_disk(rig) as disk:
+        disk.fail("out of inodes")
+        await rig.add_service("web", rig.route("shop.test"))
+        await rig.settle()
+        async with under_load(rig, "shop.test"):
+            disk.repair()
+            await rig.add_service("api", rig.route("api.test"))
+            await rig.settle()
+        assert await rig.served_by("api.test") == "api.1"
 
 
 async def test_taken_port_is_reported_and_used_once_it_is_free(rig):

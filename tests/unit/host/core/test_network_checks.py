@@ -336,3 +336,11 @@ def test_advertise_addr_is_suggested_first_if_a_private_and_a_public_node_cannot
     control, data = problems(evaluate_network_checks([A, far], reports, {}))
     for finding in (control, data):
         assert "--advertise-addr" in finding.fix.partition("allow")[0]
+
+
+def test_records_that_are_not_on_disk_are_a_warning_with_the_node_and_the_way_out():
+    results = network_checks.evaluate_network_checks([A], {A.id: report(Unsaved="no space")}, {})
+    (warning,) = (result for result in results if result.result != network_checks.OK)
+    assert warning[:3] == ("a", "disk", "warning")
+    assert warning.detail.endswith(": no space")
+    assert warning.fix.startswith("make room on that disk of a")
