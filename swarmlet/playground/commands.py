@@ -13,14 +13,16 @@ _JOIN: Final = 'echo $$ > "$1" && shift && exec "$@"'
 
 #: Runs inside the host. It sets the hostname, a resolver that fails at once instead of using the
 #: machine's DNS, a private /run/containerd (shims' sockets go there, whatever the exec-root) and a
-#: private /run/wireguard (all hosts use the same tunnel names). Mounts are shared, as with systemd:
-#: containers may ask for /:/host:rslave.
+#: private /run/wireguard (all hosts use the same tunnel names) and /run/swarmlet-fallback (a boot
+#: empties it). Mounts are shared, as with systemd: containers may ask for /:/host:rslave.
 _ENTER: Final = """
 set -e
 mount --make-rshared /
 hostname "$1"; mount --bind "$2" /etc/resolv.conf
 mkdir -p /run/containerd; mount -t tmpfs -o mode=711 tmpfs /run/containerd
-mkdir -p /run/wireguard "$3"; mount --bind "$3" /run/wireguard
+for name in wireguard swarmlet-fallback; do
+  mkdir -p /run/$name "$3/$name"; mount --bind "$3/$name" /run/$name
+done
 if [ -n "$4" ]; then echo $$ > "$4"; fi
 shift 4; exec "$@"
 """
@@ -69,7 +71,7 @@ def nsenter_command(
     namespaces = ["nsenter", f"--net=/run/netns/{paths.netns}", "--"]
     namespaces += ["unshare", "--uts", "--mount", "--propagation", "slave", "--"]
     enter_script = ["sh", "-c", _ENTER, "sh", paths.name, str(layout.resolv_conf)]
-    enter_script += [f"{paths.run_dir}/wireguard", str(pidfile or "")]
+    enter_script += [str(paths.run_dir), str(pidfile or "")]
     return [*join_script, *namespaces, *enter_script, *command]
 
 
