@@ -6,6 +6,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import structlog
@@ -39,7 +40,7 @@ from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Hello
-from swarmlet.runtime import clock, pacing, polling
+from swarmlet.runtime import clock, fallback, pacing, polling
 
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.machine import PROCESS
@@ -139,6 +140,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         # The disk.
         (os, "fsync", partial(_sync, names=True)),
         (os, "fdatasync", partial(_sync, names=False)),
+        (fallback, "MEMORY", Path(os.devnull)),  # as if it were full too
         (disk, "FIRST_GROWTH", 4096),
         (disk, "FULL_GROWTH", 16_384),
         (
