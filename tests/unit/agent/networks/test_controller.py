@@ -573,6 +573,7 @@ async def test_a_network_check_names_a_full_disk_until_the_records_are_on_it(
     async with a_node(fake, directory) as node:
         with unwritable(monkeypatch, directory):
             node.send_records(FRONT)
+            await eventually(lambda: ForwardingFile(directory).load().networks)
             await eventually_async(lambda: is_reported(expected=True))
         await eventually_async(lambda: is_reported(expected=False))
     assert b"front" in (directory / "forwarding").read_bytes()

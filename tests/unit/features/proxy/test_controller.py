@@ -11,7 +11,7 @@ from swarmlet.errors import DiskFailed, Unavailable
 from swarmlet.features.proxy import controller, haproxy
 from swarmlet.model.forwarding import Reachability
 
-from tests.small_disk import small_disk
+from tests.small_disk import FAULTS, small_disk
 from tests.unit.features.proxy.rig import NEEDS_HAPROXY
 from tests.waiting import eventually
 
@@ -197,7 +197,7 @@ async def own_disk(rig):
                 await rig.controller.haproxy.kill()
 
 
-@pytest.mark.parametrize("fault", ["full", "read-only"])
+@pytest.mark.parametrize("fault", FAULTS)
 async def test_a_failing_disk_stops_no_reload_and_no_restart(rig, fault):
     async with own_disk(rig) as disk:
         await rig.add_service("web", rig.route("shop.test"))
