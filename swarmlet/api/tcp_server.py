@@ -23,22 +23,23 @@ from swarmlet.model.access import Caller, ClientRole
 from swarmlet.model.deployments import stack_of
 from swarmlet.model.grant_kinds import CPUS, MEMORY
 from swarmlet.model.objects import ApiClient, Cluster
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import api_certificates, tls
 from swarmlet.state.grants import grants_of
 
-# Seconds for which a server certificate is reused: the host's addresses may change.
-_CERTIFICATE_REUSE: Final = 600.0
+# How long a server certificate is reused: the host's addresses may change.
+_CERTIFICATE_REUSE: Final = 600 * SECOND
 
 # Seconds between checks for connections whose client was revoked or has other rights.
 _REVOCATION_INTERVAL: Final = 0.25
 
 
 class _ServerCertificate(msgspec.Struct, frozen=True):
-    """The current server certificate's TLS context, its CA, and when to replace it (trio time)."""
+    """The current server certificate's TLS context, its CA, and when it was issued."""
 
     context: ssl.SSLContext
     authority: str
-    until: float
+    issued_at: Instant
 
 
 class _ClientConnection(msgspec.Struct):
@@ -135,26 +136,29 @@ class RemoteApi:
             cluster = require_cluster(self._backend)
         except SwarmletError:
             return None  # this node is no manager
-        now = self._backend.now()
         if self._clients[0] is not cluster:
             valid = (
-                c for c in cluster.api_clients if api_certificates.is_authorized(c, cluster, now)
+                c
+                for c in cluster.api_clients
+                if not api_certificates.has_retired_issuer(c, cluster)
             )
             self._clients = cluster, {client.serial: client for client in valid}
         client = self._clients[1].get(serial)
-        if client is None or client.expires_at <= now:
+        if client is None or client.expires_at <= self._backend.now():
             return None
         return Caller(name=client.name, role=client.role, stacks=client.stacks, address=address)
 
     def _context(self) -> ssl.SSLContext:
         cluster = require_cluster(self._backend)
-        now, cached = trio.current_time(), self._certificate
-        if cached is None or cached.authority != cluster.root_ca.cert or cached.until < now:
-            pair = api_certificates.server_pair(cluster, self._hosts(), now=self._backend.now())
+        now, cached = self._backend.now(), self._certificate
+        if (
+            cached is None
+            or cached.authority != cluster.root_ca.cert
+            or abs(now - cached.issued_at) > _CERTIFICATE_REUSE
+        ):
+            pair = api_certificates.server_pair(cluster, self._hosts(), now=now)
             context = tls.api_context(pair.key, pair.cert, cluster.root_ca.cert)
-            cached = self._certificate = _ServerCertificate(
-                context, cluster.root_ca.cert, now + _CERTIFICATE_REUSE
-            )
+            cached = self._certificate = _ServerCertificate(context, cluster.root_ca.cert, now)
         return cached.context
 
     async def _serve(self, stream: ServerTlsStream) -> None:

@@ -7,6 +7,7 @@ import secrets
 from swarmlet.model.web_sessions import WebSession
 from swarmlet.runtime.clock import Instant
 from swarmlet.security.api_certificates import is_authorized
+from swarmlet.security.dates import TOLERANCE
 from swarmlet.state.store import StoreView
 
 
@@ -31,9 +32,11 @@ def matches(secret: str, stored_digest: str) -> bool:
 
 
 def valid_session(view: StoreView, session_id: str, now: Instant) -> WebSession | None:
-    """A link or a session, unless it or its client's certificate has become invalid."""
+    """A link or a session, unless it or its client's certificate is invalid at this time."""
     session, cluster = view.web_sessions.get(session_id), view.cluster
-    if session is None or cluster is None or session.expires_at <= now:
+    if session is None or cluster is None:
+        return None
+    if not session.created_at - TOLERANCE <= now < session.expires_at:
         return None
     return session if not session.client or is_authorized(session.client, cluster, now) else None
 

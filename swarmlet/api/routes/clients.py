@@ -93,7 +93,9 @@ async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
             f"client {body.name} already exists",
             advice=f"choose another name, or revoke it first: swarmlet client rm {body.name}",
         )
-    retained = [c for c in cluster.api_clients if c.expires_at > now and c not in same_name]
+    retained = [client for client in cluster.api_clients if client not in same_name]
+    if len(retained) >= _MAX_CLIENTS:  # not sooner: they may have expired only by a wrong clock
+        retained = [client for client in retained if client.expires_at > now]
     if len(retained) >= _MAX_CLIENTS:
         raise Unavailable(
             f"there are {_MAX_CLIENTS} clients already",

@@ -77,7 +77,7 @@ def next_step(
     ``settings`` is the digest of the ACME settings.
     """
     issuers = for_directory(issuers, row.source)
-    earliest = max(limited_until(row, issuers), _retry_at(row, settings, now))
+    earliest = max(present_limit(row, issuers, now), _retry_at(row, settings, now))
     if row.order is not None and row.order.directory == row.source:
         return AcmeStep(AcmeAction.CONTINUE, earliest)
     budget_at = issuers.budget_full_at - (ORDER_BURST - 1) * ORDER_INTERVAL
@@ -85,9 +85,16 @@ def next_step(
     served = row.served
     if served is None or served.source != row.source:
         return AcmeStep(AcmeAction.ORDER, earliest)
-    if max(now, served.check_at) < served.renew_at:
-        return AcmeStep(AcmeAction.CHECK_WINDOW, max(served.check_at, issuers.paused_until))
-    return AcmeStep(AcmeAction.RENEW, max(earliest, served.renew_at))
+    # Only a wrong clock makes a renewal fail before its time, or sets a time beyond these bounds.
+    renew_at = _renew_at(served, now)
+    has_failed = row.failure is not None and row.failure.directory == row.source
+    is_overdue = (
+        has_failed or renew_at != served.renew_at or served.check_at > now + 2 * WINDOW_CHECKS[-1]
+    )
+    check_at = 0 if is_overdue else served.check_at
+    if max(now, check_at) < renew_at:
+        return AcmeStep(AcmeAction.CHECK_WINDOW, max(check_at, paused_until(issuers, now)))
+    return AcmeStep(AcmeAction.RENEW, max(earliest, renew_at))
 
 
 def limited_until(row: HostCertificate, issuers: CertificateIssuers) -> int:
@@ -97,12 +104,30 @@ def limited_until(row: HostCertificate, issuers: CertificateIssuers) -> int:
     return max(own_limit, for_directory(issuers, row.source).paused_until)
 
 
+def present_limit(row: HostCertificate, issuers: CertificateIssuers, now: Instant) -> int:
+    """Like :func:`limited_until`, without the limits that a clock far ahead has dated."""
+    row = replace(row, failure=_past_failure(row, now))
+    return limited_until(row, replace(issuers, paused_until=paused_until(issuers, now)))
+
+
+def paused_until(issuers: CertificateIssuers, now: Instant) -> Instant:
+    """The end of the account's limit; 0 if a clock far ahead has dated it."""
+    return issuers.paused_until if issuers.paused_until <= now + MAX_LIMIT + HOUR else Instant(0)
+
+
+def _past_failure(row: HostCertificate, now: Instant) -> OrderFailure | None:
+    return row.failure if row.failure and row.failure.at <= now + HOUR else None
+
+
 def _retry_at(row: HostCertificate, settings: str, now: Instant) -> int:
-    failure = row.failure
-    if failure is None or failure.settings != settings:
-        return 0
-    is_from_a_fast_clock = failure.at > now + HOUR
-    return 0 if is_from_a_fast_clock else failure.retry_at
+    failure = _past_failure(row, now)
+    return failure.retry_at if failure and failure.settings == settings else 0
+
+
+def _renew_at(served: IssuedCertificate, now: Instant) -> Instant:
+    if served.renew_at > max(served.not_after, now + HOUR):
+        return with_renewal_time(served, served.not_before).renew_at
+    return served.renew_at
 
 
 def for_directory(issuers: CertificateIssuers, directory: str) -> CertificateIssuers:
@@ -119,7 +144,8 @@ def spend_budget(issuers: CertificateIssuers, directory: str, now: Instant) -> C
     """The issuers after one more order."""
     issuers = for_directory(issuers, directory)
     full_at = min(max(issuers.budget_full_at, now), now + ORDER_BURST * ORDER_INTERVAL)
-    return replace(issuers, budget_full_at=Instant(full_at + ORDER_INTERVAL), pause_reason="")
+    budget = Instant(full_at + ORDER_INTERVAL)
+    return replace(issuers, budget_full_at=budget, paused_until=Instant(0), pause_reason="")
 
 
 def concerns_all_names(problem: AcmeProblem, host: str) -> bool:
@@ -133,7 +159,7 @@ def paused(
 ) -> CertificateIssuers:
     """The issuers after a limit that concerns all names."""
     issuers = for_directory(issuers, directory)
-    until = Instant(max(issuers.paused_until, now + _limit(problem)))
+    until = Instant(max(paused_until(issuers, now), now + _limit(problem)))
     return replace(issuers, paused_until=until, pause_reason=problem.message)
 
 
@@ -206,17 +232,20 @@ def with_window(
 ) -> HostCertificate:
     """Update a certificate with the renewal time that its CA ``suggested`` (ARI).
 
-    A certificate is not renewed in its first hours, so a wrong window cannot cause a loop.
+    A certificate is not renewed in its first hours, so a wrong window cannot cause a loop. A
+    renewal that is not due has no failure.
     """
     if (served := row.served) is None:
         return row
     default, shortest, longest = WINDOW_CHECKS
     check_at = now + min(max(retry_after or default, shortest), longest)
-    renew_at: int = served.renew_at
+    renew_at: int = _renew_at(served, now)
     if suggested is not None:
         lifetime = served.not_after - served.not_before
         earliest = served.not_before + min(lifetime // 3, 2 * HOUR)
         renew_at = min(max(suggested, earliest), served.not_after - lifetime // 20)
+    if row.failure and row.failure.directory == row.source and now < renew_at:
+        row = replace(row, failure=None)
     return replace(
         row, served=replace(served, renew_at=Instant(renew_at), check_at=Instant(check_at))
     )

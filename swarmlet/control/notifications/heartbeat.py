@@ -15,7 +15,7 @@ def heartbeat_obstacle(view: StoreView, now: Instant) -> str:
     """Why a cluster with a quorum sends no heartbeats; "" if it sends them."""
     receivers = [r for r in view.receivers.values() if r.form is not ReceiverForm.HEARTBEAT]
     if receivers:
-        are_failing = all(r.error and now - r.failing_since >= MAX_FAILING for r in receivers)
+        are_failing = all(r.error and abs(now - r.failing_since) >= MAX_FAILING for r in receivers)
         return "no receiver accepts messages" if are_failing else ""
     for record in view.reported_problems.ordered().values():
         if not record.ended_at and not is_silenced(view, record.problem, now):

@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from swarmlet.control.notifications.redaction import without_secrets
 from swarmlet.control.problems.listing import object_exists
+from swarmlet.model.certificates import DAY
 from swarmlet.model.cluster_problems import ClusterProblem
-from swarmlet.model.notifications import MAX_ENTRIES, ReportedProblem
+from swarmlet.model.notifications import MAX_ENTRIES, MAX_SILENCE, ReportedProblem
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state.commands import ReportProblems
+from swarmlet.state.commands import PutSilence, ReportProblems
 from swarmlet.state.store import StoreView
 
 #: Seconds that a problem must last, and that an event waits for related events.
@@ -156,6 +157,15 @@ def is_silenced(view: StoreView, problem: ClusterProblem, now: Instant) -> bool:
     return any(
         silence.until > now and silence.covers(problem) for silence in view.silences.values()
     )
+
+
+def end_misdated_silences(view: StoreView, now: Instant) -> list[PutSilence]:
+    """End the silences that are longer than any can be: a clock far ahead has dated them."""
+    return [
+        PutSilence(silence=replace(silence, until=Instant(0)))
+        for silence in view.silences.ordered().values()
+        if silence.until > now + MAX_SILENCE + DAY
+    ]
 
 
 def _is_open(view: StoreView, ident: str) -> bool:

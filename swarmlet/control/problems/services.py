@@ -117,7 +117,7 @@ def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Insta
         is_undone = updater.is_automatic_rollback(service) and (
             task.spec_version != service.spec_version
         )
-        return not is_undone and now - task.ended_at < SLOW_START
+        return not is_undone and abs(now - task.ended_at) < SLOW_START
     return reason.cause is not SlotProblemCause.ENDED and not _awaits_volume(view, task)
 
 
@@ -141,7 +141,7 @@ def _slow_task(view: StoreView, service: Service, now: Instant) -> Task | None:
             is_starting = task.is_active and task.status.state < TaskState.RUNNING
             if (
                 is_starting
-                and now - task.created_at >= SLOW_START
+                and abs(now - task.created_at) >= SLOW_START
                 and not _awaits_volume(view, task)
             ):
                 return task
@@ -188,7 +188,7 @@ def _repeated_crashes(
             continue
         first, last = latest[0], latest[-1]
         gap = max(after.ended_at - before.ended_at for before, after in pairwise(latest))
-        if gap <= CRASH_GAP and now - last.ended_at < 2 * gap:
+        if gap <= CRASH_GAP and abs(now - last.ended_at) < 2 * gap:
             span = format_age(last.ended_at - first.ended_at)
             message = SlotProblem(SlotProblemCause.FAILING, last).message
             reason = f"a task failed {CRASHES} times within {span}; {message}"

@@ -337,7 +337,7 @@ class CertificateOrderer:
 
     async def _read_clock(self) -> None:
         """Read the CA's clock, without which a leader whose clock is behind would never renew."""
-        if self._rows.issuers.paused_until <= self.now():
+        if orders.paused_until(self._rows.issuers, self.now()) <= self.now():
             try:
                 await self._connect(self._rows.settings)
             except (AcmeFailed, SwarmletError):

@@ -91,7 +91,7 @@ async def _change(
         if row is None or not row.source:
             raise NotFound(f"no route with TLS has the name {host}", advice="see swarmlet route ls")
         new = edit(view, host, row)
-        until = orders.limited_until(row, view.certificate_issuers[THE_ISSUERS])
+        until = orders.present_limit(row, view.certificate_issuers[THE_ISSUERS], call.backend.now())
         if until > call.backend.now():
             raise FailedPrecondition(
                 f"the CA accepts no order for {host} before {format_time(until)}",

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 
 from swarmlet.control.notifications.heartbeat import heartbeat_obstacle
-from swarmlet.control.notifications.tracker import ProblemTracker
+from swarmlet.control.notifications.tracker import ProblemTracker, end_misdated_silences
 from swarmlet.errors import SwarmletError
 from swarmlet.features.notifications.sender import ReceiverSender
 from swarmlet.features.problems.node import ProblemFinder
@@ -60,5 +60,7 @@ class Notifier:
                 with suppress(SwarmletError):  # the next check decides again
                     if command := tracker.decide(view, problems, leader.now(), seconds):
                         await leader.proposer.propose(command)
+                    if ends := end_misdated_silences(leader.replica.view, leader.now()):
+                        await leader.proposer.propose(*ends)
                     self._checked_at = seconds
             await trio.sleep(CHECK_EVERY)

@@ -12,6 +12,7 @@ from swarmlet.errors import Unavailable
 from swarmlet.features.web.core.guards import is_known_host
 from swarmlet.model.certificates import DAY, THE_ISSUERS
 from swarmlet.security import api_certificates, host_certificates, tls
+from swarmlet.security.dates import TOLERANCE
 
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 
@@ -50,7 +51,7 @@ class WebCertificates:
         if issuers is None:
             raise Unavailable("the page has no certificate before the first swarmlet web")
         root, names, issued_at = self._issued
-        is_current = root == issuers.root.cert and 0 <= now + DAY - issued_at < 300 * DAY
+        is_current = root == issuers.root.cert and -TOLERANCE <= now - issued_at < 299 * DAY
         if self._context is None or not is_current or not names.issuperset(hosts):
             pair = api_certificates.server_pair(
                 cluster, hosts, now=now, root=issuers.root, lifetime=host_certificates.LIFETIME

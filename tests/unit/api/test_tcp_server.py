@@ -397,6 +397,18 @@ async def test_an_expired_client_is_refused(rig):
         await rig.call(certs, "GET", "/nodes")
 
 
+async def test_a_client_is_served_again_when_the_managers_clock_is_corrected(rig):
+    certs = await rig.enroll("ci")
+    rig.backend.now = lambda: Instant(wall_clock() + 4000 * 86_400 * SECOND)
+    trusting = TlsAddress("", 0, certs).context()
+    trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
+    stream = await rig.connect(certs, trusting)
+    await stream.send_all(PING)
+    assert not (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+    rig.backend.now = wall_clock
+    assert await rig.call(certs, "GET", "/nodes")
+
+
 UPGRADED = b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
 
 

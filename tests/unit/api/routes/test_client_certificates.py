@@ -30,16 +30,19 @@ async def test_a_new_client_does_not_replace_a_valid_one_of_its_name(api, backen
     assert backend.store.cluster.api_clients == before
 
 
-async def test_creating_a_client_drops_expired_certificates_and_its_own_from_an_earlier_ca(
-    api, backend
+async def test_creating_a_client_replaces_its_own_from_an_earlier_ca_and_expired_ones_for_room(
+    api, backend, monkeypatch
 ):
+    monkeypatch.setattr("swarmlet.api.routes.clients._MAX_CLIENTS", 2)
     await create(api, "ci")
     cluster = backend.store.cluster
     (client,) = cluster.api_clients
     invalid = (replace(client, roots=("earlier",)), replace(client, name="old", expires_at=0))
     backend.apply(PutCluster(cluster=replace(cluster, api_clients=invalid), expect=cluster.version))
     serial = (await create(api, "ci")).json["Serial"]
-    assert [client.serial for client in backend.store.cluster.api_clients] == [serial]
+    assert [c.serial for c in backend.store.cluster.api_clients] == [client.serial, serial]
+    await create(api, "new")
+    assert [client.name for client in backend.store.cluster.api_clients] == ["ci", "new"]
 
 
 async def test_revoking_a_mistyped_name_is_an_error(api):

@@ -265,6 +265,8 @@ def test_heartbeats_stop_only_if_a_problem_could_reach_nobody(world):
     assert heartbeat_obstacle(world.store, world.now) == ""
     world.pass_time(300)
     assert heartbeat_obstacle(world.store, world.now) == "no receiver accepts messages"
+    set_back = world.now - 86_400 * SECOND
+    assert heartbeat_obstacle(world.store, set_back) == "no receiver accepts messages"
     world.ok(DeleteReceiver(name="hook"))
     assert heartbeat_obstacle(world.store, world.now).startswith("node host-a is down")
     world.silence(SilenceScope.NODE, "a", 60)

@@ -4,7 +4,7 @@ from swarmlet.api.access.view import ScopedView
 from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.model.access import Caller, ClientRole
-from swarmlet.model.certificates import HostCertificate
+from swarmlet.model.certificates import DAY, HostCertificate
 from swarmlet.model.cluster_problems import DiskSpace
 from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.naming import STACK_LABEL
@@ -75,6 +75,26 @@ def test_a_start_without_an_error_is_a_problem_only_after_five_minutes(world):
     assert ids(world) == []
     world.pass_time(1)
     assert problems(world)[0].reason == "0 of 1 tasks run; a task is still preparing"
+
+
+def test_a_start_that_a_clock_far_ahead_dated_is_a_problem_after_its_correction(world):
+    world.fates["app:1"] = TaskState.PREPARING
+    world.service(a_service(replicas=1))
+    world.run()
+    world.now -= DAY
+    assert ids(world) == ["service-unhealthy/name-web"]
+
+
+def test_crashes_that_a_clock_far_ahead_dated_are_no_problem_after_its_correction(world):
+    world.service(a_service(replicas=1))
+    world.run()
+    for _ in range(3):
+        crash(world)
+        world.pass_time(100)
+        world.run()
+    assert ids(world) == ["service-unhealthy/name-web"]
+    world.now -= DAY
+    assert ids(world) == []
 
 
 def test_a_slow_update_is_no_problem(world):

@@ -4,6 +4,7 @@ import itertools
 
 import pytest
 import trio
+from msgspec.structs import replace
 from swarmlet.control.certificates import orders
 from swarmlet.control.certificates.orders import AcmeProblem
 from swarmlet.control.certificates.upkeep import put_command
@@ -178,6 +179,45 @@ async def test_renewal_uses_the_acme_server_clock_if_the_leader_clock_is_wrong(
     acme.elect()
     await trio.sleep(days * DAYS)
     assert acme.ca.issued() == {HOST: count}
+
+
+async def test_renewal_that_failed_under_a_wrong_clock_is_forgotten(acme, autojump_clock):
+    await acme.route(HOST)
+    ready = await acme.wait_state(HOST)
+    acme.ca.problems["read_directory"] = AcmeProblem("the CA's own certificate has expired")
+    acme.skew = 400 * DAY
+    acme.elect()
+    await eventually(lambda: "CA's own certificate" in acme.status(HOST).message)
+    acme.skew, acme.ca.problems = 0, {}
+    await trio.sleep(2 * DAYS)
+    assert (acme.status(HOST), acme.ca.issued()) == (ready, {HOST: 1})
+
+
+@pytest.mark.parametrize("message", [f"too many for {HOST}", "too many for the account"])
+async def test_limit_that_a_wrong_clock_dated_ends_with_its_correction(
+    acme, autojump_clock, message
+):
+    acme.ca.problems["read_directory"] = rate_limit(message, 48)
+    acme.skew = 400 * DAY
+    await acme.route(HOST)
+    await acme.wait_state(HOST, "failed")
+    acme.skew, acme.ca.problems = 0, {}
+    await trio.sleep(2 * DAYS)
+    assert (acme.status(HOST).state, acme.issuers.paused_until) == ("ready", 0)
+
+
+@pytest.mark.parametrize("field", ["renew_at", "check_at"])
+async def test_times_of_a_certificate_that_a_wrong_clock_set_are_corrected(
+    acme, autojump_clock, field
+):
+    await acme.route(HOST)
+    await acme.wait_state(HOST)
+    await trio.sleep(60)
+    row = acme.view.certificates[HOST]
+    served = replace(row.served, **{field: acme.now() + 400 * DAY})
+    await acme.proposer.propose(put_command(acme.view, HOST, replace(row, served=served)))
+    await trio.sleep(60)
+    assert getattr(acme.served(HOST), field) < acme.now() + 61 * DAY
 
 
 async def test_failed_validations_stay_below_the_limit_through_leaders_and_removals(

@@ -13,8 +13,14 @@ from swarmlet.features.notifications import webhook
 from swarmlet.features.notifications.leader import NotificationLeader
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.loops import feed_changes
-from swarmlet.model.notifications import DeliveryResult, NotificationReceiver
-from swarmlet.state.commands import FORMAT, AddReceiver, DeleteReceiver
+from swarmlet.model.notifications import (
+    MAX_SILENCE,
+    DeliveryResult,
+    NotificationReceiver,
+    Silence,
+    SilenceScope,
+)
+from swarmlet.state.commands import FORMAT, AddReceiver, DeleteReceiver, PutSilence
 
 from tests.fakes.nodes import feature_context, leader_context
 from tests.unit.features.notifications.test_forms import entry
@@ -95,6 +101,17 @@ async def test_nothing_is_sent_without_a_confirmed_quorum(leader, autojump_clock
         assert not leader.requests
     await trio.sleep(15)
     assert leader.requests.keys() == {"beat", "hook"}
+
+
+@pytest.mark.parametrize(("length", "stays"), [(MAX_SILENCE, True), (2 * MAX_SILENCE, False)])
+async def test_only_a_silence_from_a_clock_far_ahead_is_ended(
+    leader, autojump_clock, length, stays
+):
+    silence = Silence(scope=SilenceScope.CLUSTER, until=NOW + length)
+    await leader.proposer.propose(PutSilence(silence=silence))
+    await leader.add("hook")
+    await leader.report("a")
+    assert (bool(leader.replica.view.silences), not leader.requests) == (stays, stays)
 
 
 async def test_nothing_is_checked_without_a_receiver(leader, autojump_clock):

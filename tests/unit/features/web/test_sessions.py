@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.features.web.certificate import WebCertificates
 from swarmlet.model import viewer_socket
 from swarmlet.model.web_sessions import LINK_LIFETIME, MAX_SESSIONS, SESSION_LIFETIME
 from swarmlet.state.commands import STALE, PutCluster, PutWebSession
@@ -33,6 +34,27 @@ async def test_a_link_expires_after_a_minute(browser, backend):
     code = (await browser.link()).json["Code"]
     backend._time += LINK_LIFETIME
     assert (await browser.call("login", code=code)).status == 403
+
+
+async def test_a_link_and_a_session_from_a_clock_far_ahead_end_with_its_correction(
+    browser, backend
+):
+    backend._time += 100 * SESSION_LIFETIME
+    await browser.log_in()
+    code = (await browser.link()).json["Code"]
+    backend._time -= 100 * SESSION_LIFETIME
+    assert (await browser.call("session")).status == 401
+    assert (await browser.call("login", code=code)).status == 403
+
+
+async def test_the_pages_certificate_is_replaced_when_the_clock_is_set_back(browser, backend):
+    await browser.link()
+    certificates = WebCertificates(backend, tuple)
+    first = certificates.context()
+    backend._time -= LINK_LIFETIME
+    assert certificates.context() is first
+    backend._time -= SESSION_LIFETIME
+    assert certificates.context() is not first
 
 
 async def test_a_session_expires_and_the_next_link_deletes_it(browser, backend):
