@@ -8,7 +8,7 @@ import ipaddress
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 import trio
@@ -95,6 +95,9 @@ WRONG_TOKEN_PAUSE: Final = 0.5
 # A node without a first session is removed after one to two times this many seconds.
 JOIN_EXPIRY: Final = 600.0
 
+#: Seconds after a join from which a node without a session is removed if its machine has given up.
+FIRST_SESSION_WITHIN: Final = 30.0
+
 #: Seconds between two tries to remove the node of a failed join.
 UNDO_RETRY: Final = 1.0
 
@@ -107,6 +110,13 @@ JOINER_ANSWERS_WITHIN: Final = 2.5
 
 # Returns whether the daemon of a node (by ID) answers at an address.
 NodeProbe = Callable[[str, str], Awaitable[bool]]
+
+
+class _OpenJoin(NamedTuple):
+    """A join whose node has no session yet. ``addr`` is the machine's; "" if the join failed."""
+
+    answered_at: float
+    addr: str
 
 
 class MembershipServer:
@@ -133,9 +143,8 @@ class MembershipServer:
         self._rng = rng
         self.roles = RoleChanger(replica, consensus, proposer, now=now)
         self.lineage = LineageGuard(replica, consensus, barrier=proposer.barrier, now=now, rng=rng)
-        # The nodes of failed joins, each with the time until which its creation may still commit.
-        self._failed_joins: dict[str, float] = {}
-        self._join_failed = Wakeup()
+        self._open_joins: dict[str, _OpenJoin] = {}
+        self._join_answered = Wakeup()
 
     # Calls without a certificate (JOIN).
 
@@ -202,13 +211,14 @@ class MembershipServer:
         ca.load_request(request.csr)  # validated first, so that a bad request leaves no node behind
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()
-        node_id = ids.new_id(self._rng)
+        addr, node_id = complete_addr(request.addr, caller.host), ids.new_id(self._rng)
+        response = None
         try:
-            return await self._admit(node_id, role, request, caller)
-        except BaseException:  # also when the caller disconnects
-            self._failed_joins[node_id] = trio.current_time() + JOIN_EXPIRY
-            self._join_failed.set()
-            raise
+            response = await self._admit(node_id, role, request, caller)
+        finally:  # also when the caller disconnects
+            self._open_joins[node_id] = _OpenJoin(trio.current_time(), addr if response else "")
+            self._join_answered.set()
+        return response
 
     async def _admit(
         self, node_id: str, role: Role, request: JoinClusterRequest, caller: RemoteNode
@@ -241,15 +251,27 @@ class MembershipServer:
         )
 
     async def undo_failed_joins(self) -> None:
-        """Remove the nodes of joins that this manager did not complete, until cancelled."""
+        """Remove the nodes of joins that failed here or on their machine, until cancelled."""
         while True:
-            await self._join_failed.wait()
-            for node_id, deadline in list(self._failed_joins.items()):
-                if await self._remove_unused(node_id) or trio.current_time() > deadline:
-                    del self._failed_joins[node_id]
-            if not self._failed_joins:
-                self._join_failed.clear()
+            await self._join_answered.wait()
+            for node_id, join in list(self._open_joins.items()):
+                age = trio.current_time() - join.answered_at
+                if await self._close_join(node_id, join.addr, age) or age > JOIN_EXPIRY:
+                    del self._open_joins[node_id]
+            if not self._open_joins:
+                self._join_answered.clear()
             await trio.sleep(UNDO_RETRY)
+
+    async def _close_join(self, node_id: str, addr: str, age: float) -> bool:
+        """Remove the node if its join has failed. Returns whether the join is over either way."""
+        if addr:  # else it has failed here, though the node's creation may still commit
+            node = self._replica.view.node(node_id)
+            if node is None or not _is_unused(node):
+                return True
+            is_late = age >= FIRST_SESSION_WITHIN
+            if not is_late or not await _is_reached(addr) or await self.probe(node_id, addr):
+                return False
+        return await self._remove_unused(node_id)
 
     async def expire_joins(self) -> None:
         """Remove nodes that joined but never opened a session, until cancelled.
@@ -346,7 +368,7 @@ class MembershipServer:
         await self._proposer.barrier()
         node = self._node(node_id)
         is_new = self._now() - node.created_at < JOIN_EXPIRY * SECOND
-        if not is_new or roles.effective_role(node) is Role.MANAGER:
+        if not _is_unused(node) and (not is_new or roles.effective_role(node) is Role.MANAGER):
             raise NotAllowed("only a worker that has just joined can withdraw")
         protection.require_dispensable(self._replica.view, node_id)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
@@ -505,6 +527,20 @@ async def _answers_with(addr: str, nonce: bytes) -> bool:
     with trio.move_on_after(JOINER_ANSWERS_WITHIN), suppress(OSError, trio.BrokenResourceError):
         async with await trio.open_tcp_stream(host.strip("[]"), int(port)) as stream:
             return bool(nonce) and await stream.receive_some(len(nonce)) == nonce
+    return False
+
+
+async def _is_reached(addr: str) -> bool:
+    """Whether the machine at an address accepts or refuses a connection, rather than is silent."""
+    host, _, port = addr.rpartition(":")
+    with trio.move_on_after(JOINER_ANSWERS_WITHIN):
+        try:
+            await trio.aclose_forcefully(await trio.open_tcp_stream(host.strip("[]"), int(port)))
+        except OSError as exc:
+            cause = exc.__cause__ or exc
+            attempts = cause.exceptions if isinstance(cause, ExceptionGroup) else (cause,)
+            return all(isinstance(error, ConnectionRefusedError) for error in attempts)
+        return True
     return False
 
 

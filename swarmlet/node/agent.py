@@ -49,7 +49,6 @@ from swarmlet.rpc.calls import (
     CallRefused,
     CheckLeaveRequest,
     RpcResponse,
-    WithdrawRequest,
 )
 from swarmlet.rpc.core.messages import (
     Assignments,
@@ -242,17 +241,8 @@ class Agent:
             except SwarmletError as exc:
                 log.warning("volumes-not-checked", reason=exc.message)
 
-    async def withdraw(self) -> None:
-        """Ask the managers to remove this node after a failed join."""
-        try:
-            await self._call_managers(WithdrawRequest())
-        except SwarmletError as exc:
-            log.warning(
-                "failed-join-not-removed", reason=exc.message, advice="run swarmlet node rm"
-            )
-
     async def _call_managers(
-        self, request: AttachmentRpcRequest | CheckLeaveRequest | WithdrawRequest
+        self, request: AttachmentRpcRequest | CheckLeaveRequest
     ) -> RpcResponse:
         """Call a manager, the leader first. Raises the manager's refusal, or Unavailable."""
         leader = self.session.manager

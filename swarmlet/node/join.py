@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 import msgspec
+import structlog
 import trio
 
 from swarmlet.agent.last_leader import LastLeader
@@ -22,6 +23,7 @@ from swarmlet.rpc.calls import (
     JoinClusterResponse,
     NodeKnownRequest,
     NodeKnownResponse,
+    WithdrawRequest,
     call_on,
     call_once,
 )
@@ -33,8 +35,10 @@ from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.clock import Instant, WallClock
 from swarmlet.security import ca, key_operations, key_process, tokens
 from swarmlet.security.identity import Identity
-from swarmlet.security.tls import joining_context
+from swarmlet.security.tls import joining_context, unsaved_context
 from swarmlet.state import formats
+
+log = structlog.get_logger()
 
 #: Timeout in seconds for a join through one manager, including the commit.
 JOIN_TIMEOUT = 10.0
@@ -110,31 +114,43 @@ async def find_alive(managers: Sequence[str], authority: str) -> str:
     return alive_addr
 
 
-def check_clock_skew(cert: str, now: Instant) -> None:
-    """Raise JoinRefused if a new certificate is not valid by this machine's clock.
+def check_clock_skew(validity: tuple[Instant, Instant], now: Instant) -> None:
+    """Raise JoinRefused if a certificate with these dates is not valid by this machine's clock.
 
     Certificates are backdated by an hour, so clocks may differ by that much.
     """
-    leftover = "; then remove the node that this attempt left: swarmlet node ls, swarmlet node rm"
-    _require_valid(ca.validity(cert), now, leftover)
-
-
-def _require_valid(validity: tuple[Instant, Instant], now: Instant, more_advice: str = "") -> None:
     starts, ends = validity
     if not starts <= now < ends:
         relation = "more than an hour ahead of" if now < starts else "far behind"
         raise JoinRefused(
             f"the clock of the cluster's leader is {relation} the clock of this machine",
-            advice="correct the wrong clock (sudo swarmlet doctor --fix clock) and join again"
-            + more_advice,
+            advice="correct the wrong clock (sudo swarmlet doctor --fix clock) and join again",
         )
 
 
 class JoinResult(msgspec.Struct, frozen=True):
-    """The result of a join: the node's identity and the addresses of the managers."""
+    """The node's identity, the managers, and the address of the one that admitted it."""
 
     identity: Identity
     managers: tuple[Peer, ...]
+    admitted_at: str = ""
+
+
+async def withdraw(admission: JoinResult) -> None:
+    """Have a manager remove the node of a join that has failed here, also if it is cancelled."""
+    addrs = filter(None, (admission.admitted_at, *(peer.addr for peer in admission.managers)))
+    reason = "no manager answered in time"
+    with trio.move_on_after(JOIN_TIMEOUT, shield=True):
+        for addr in dict.fromkeys(addrs):
+            try:
+                context = unsaved_context(admission.identity)
+                stream = await dial(addr, context, name=ca.MANAGER_NAME, accept_expired=True)
+                await call_once(stream, WithdrawRequest(), peer=addr)
+            except (SwarmletError, OSError) as exc:
+                reason = str(exc)
+            else:
+                return
+    log.warning("failed-join-not-removed", reason=reason, advice="run swarmlet node rm")
 
 
 async def join_cluster(
@@ -160,7 +176,7 @@ async def join_cluster(
         target = addresses.join_host_port(*addresses.split_host_port(remote))
         try:
             with trio.fail_after(JOIN_TIMEOUT):
-                admission = await _join_via(
+                return await _join_via(
                     target, parsed, addr=addr, availability=availability, now=now, joiner=joiner
                 )
         except (ConnectionLost, RemoteProtocolError) as exc:
@@ -174,9 +190,6 @@ async def join_cluster(
                 failures.append(f"{target}: {exc.message}")
                 continue
             raise JoinRefused(exc.message, advice=exc.advice) from exc
-        else:
-            check_clock_skew(admission.identity.cert, now())
-            return admission
     raise JoinUnreachable(f"no manager answers: {'; '.join(failures)}", advice=advice)
 
 
@@ -220,11 +233,13 @@ async def _join_via(
             verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
         async with verified:
             if joiner and (check := await _request_join_check(verified, target, request, joiner)):
-                _require_valid(check.validity, now())
+                check_clock_skew(check.validity, now())
                 require_reachable(joiner, check, verified.local_host)
                 if not joiner.has_manager_setting:
                     await _require_manager_reached(target, check.managers, authority)
-            elif joiner:  # 0.1.0 closes the connection after an unknown request
+            elif joiner:  # a manager before 0.3: only its own certificate tells of its clock
+                check_clock_skew(ca.validity(peer), now())
+                # 0.1.0 closes the connection after an unknown request.
                 verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
             answer = await call_once(verified, request, peer=target)
     if not isinstance(answer, JoinClusterResponse):
@@ -237,7 +252,7 @@ async def _join_via(
         cert=answer.cert,
         ca=answer.ca or authority,
     )
-    return JoinResult(identity, answer.managers)
+    return JoinResult(identity, answer.managers, target)
 
 
 async def _request_join_check(

@@ -49,6 +49,7 @@ from swarmlet.rpc.core.messages import GoodbyeReason, Peer
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.polling import poll_until
+from swarmlet.security import ca
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey
 
@@ -202,6 +203,7 @@ class MembershipOperations:
             refuse_ipv6_address(file.advertise_addr, file.data_addr)
             no_tunnel = await WireGuard(CommandRunner()).unsupported_reason()
             self._state.mark_incomplete()
+            admission = None
             try:
                 async with join_checks.answering(file.listen_addr) as nonce:
                     admission = await join.join_cluster(
@@ -212,10 +214,13 @@ class MembershipOperations:
                         now=self._clock,
                         joiner=Joiner(file, nonce, no_tunnel, bool(self._config.managers)),
                     )
+                join.check_clock_skew(ca.validity(admission.identity.cert), self._clock())
                 self._save(admission.identity, replace(file, managers=admission.managers))
                 self._state.mark_complete()  # from here on others may count on this node
                 membership = await self._membership_state.start(admission.identity)
-            except SwarmletError:
+            except BaseException:
+                if admission is not None:
+                    await join.withdraw(admission)
                 self._state.wipe()  # else the next start of the daemon would try it again
                 raise
             with trio.move_on_after(JOIN_TIMEOUT) as scope:
@@ -229,16 +234,12 @@ class MembershipOperations:
                     "; sudo swarmlet doctor says more, and swarmlet leave ends the attempt",
                 )
             if failure := await membership.reachability.join_failure():
-                await self._withdraw(membership)
+                await membership.send_goodbye(GoodbyeReason.LEAVE)
+                await membership.agent.tear_down()
+                await join.withdraw(admission)
+                await self._membership_state.end()
+                log.warning("join-undone")
                 raise failure
-
-    async def _withdraw(self, membership: Membership) -> None:
-        """Undo a join on this machine, and remove the node from the cluster."""
-        await membership.send_goodbye(GoodbyeReason.LEAVE)
-        await membership.agent.tear_down()
-        await membership.agent.withdraw()
-        await self._membership_state.end()
-        log.warning("join-undone")
 
     async def leave(self, *, force: bool) -> None:
         """Leave the cluster: stop this node's tasks and delete its cluster state."""

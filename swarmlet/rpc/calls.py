@@ -264,7 +264,7 @@ class ProbeBackResponse(RpcBody, frozen=True, kw_only=True, tag="ProbedBack"):
 
 
 class WithdrawRequest(RpcBody, frozen=True, kw_only=True, tag="Withdraw"):
-    """Removes the calling node after a failed join (workers that have just joined)."""
+    """Removes the calling node after a failed join (new workers, and nodes without a session)."""
 
 
 class JoinRaftRequest(PositionedRequest, frozen=True, kw_only=True, tag="BecomeMember"):

@@ -12,7 +12,7 @@ import ssl
 from typing import Final
 
 from swarmlet.security.dates import CertificateDates
-from swarmlet.security.identity import IdentityFiles
+from swarmlet.security.identity import Identity, IdentityFiles
 
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for.
 _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
@@ -88,6 +88,15 @@ def joining_context(ca_pem: str | None) -> ssl.SSLContext:
     return context
 
 
+def unsaved_context(identity: Identity) -> ssl.SSLContext:
+    """The TLS context for calling a manager with an identity that is not on the disk."""
+    context = _dialling_context(AlpnProtocol.MANAGER)
+    _load_pair(context, identity.key.encode(), identity.cert)
+    context.load_verify_locations(cadata=identity.ca)
+    context.verify_flags |= _AT_ANY_TIME
+    return context
+
+
 def api_context(key: bytes, cert: str, ca_pem: str) -> ssl.SSLContext:
     """The TLS context of the API on TCP: clients must present a certificate of the cluster's CA.
 
@@ -107,8 +116,12 @@ def browser_context(key: bytes, cert: str) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
     context.set_alpn_protocols(["http/1.1"])
-    with os.fdopen(os.memfd_create("swarmlet-api"), "wb") as file:  # OpenSSL reads files only
+    _load_pair(context, key, cert)
+    return context
+
+
+def _load_pair(context: ssl.SSLContext, key: bytes, cert: str) -> None:
+    with os.fdopen(os.memfd_create("swarmlet-key"), "wb") as file:  # OpenSSL reads files only
         file.write(key + cert.encode())
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
-    return context

@@ -13,7 +13,7 @@ from swarmlet.errors import (
 )
 from swarmlet.manager import membership
 from swarmlet.manager.membership import complete_addr
-from swarmlet.model.objects import NodeState
+from swarmlet.model.objects import NodeDescription, NodeState
 from swarmlet.model.specs import Availability, Role
 from swarmlet.rpc.calls import (
     CaRequest,
@@ -402,9 +402,12 @@ async def test_a_full_cluster_refuses_a_join(noticed_by, rig, monkeypatch, autoj
     assert node_ids(rig) == {"m1", last.node_id}
 
 
-async def test_only_a_worker_that_has_just_joined_can_withdraw(rig, monkeypatch):
+async def test_only_a_new_worker_or_a_node_without_a_session_can_withdraw(rig, monkeypatch):
     for name in ("w1", "w2"):
         await rig.node(name)
+        change = NodeChange(id=name, description=NodeDescription(hostname=name))
+        await rig.proposer.propose(ChangeNodes(changes=(change,)))
+    await rig.node("m2", role=Role.MANAGER)
 
     async def withdraw(name: str, role: Role = Role.WORKER) -> None:
         await rig.members.handle_node_call(WithdrawRequest(), RemoteNode(name, role, "c1", "h"))
@@ -415,6 +418,7 @@ async def test_only_a_worker_that_has_just_joined_can_withdraw(rig, monkeypatch)
     monkeypatch.setattr("swarmlet.manager.membership.JOIN_EXPIRY", 0)
     with pytest.raises(NotAllowed):
         await withdraw("w2")
+    await withdraw("m2", Role.MANAGER)
     assert {node.id for node in rig.replica.view.nodes()} == {"m1", "w2"}
 
 

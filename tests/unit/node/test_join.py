@@ -130,12 +130,12 @@ async def test_expired_manager_certificate_is_not_mistaken_for_a_foreign_ca(tmp_
 
 def test_join_refuses_a_certificate_that_is_not_valid_by_the_local_clock():
     """Other nodes would close this node's connections without an explanation."""
-    cert = identity("w1", NEXT, NEXT).cert
-    join.check_clock_skew(cert, Instant(NOW - 3500 * SECOND))
+    dates = ca.validity(identity("w1", NEXT, NEXT).cert)
+    join.check_clock_skew(dates, Instant(NOW - 3500 * SECOND))
     with pytest.raises(join.JoinRefused, match="ahead of the clock of this machine"):
-        join.check_clock_skew(cert, Instant(NOW - 3700 * SECOND))
+        join.check_clock_skew(dates, Instant(NOW - 3700 * SECOND))
     with pytest.raises(join.JoinRefused, match="far behind the clock of this machine"):
-        join.check_clock_skew(cert, Instant(NOW + DAY))
+        join.check_clock_skew(dates, Instant(NOW + DAY))
 
 
 async def test_restored_cluster_cannot_report_the_removal_of_an_original_node(tmp_path):
@@ -234,7 +234,10 @@ async def test_a_refused_join_leaves_no_node(hours_behind, advertised, message, 
     assert len(rig.replica.view.nodes()) == 1
 
 
-async def test_join_continues_if_the_manager_disconnects_on_the_dry_run(tmp_path, nursery):
+@pytest.mark.parametrize(("behind", "outcome"), [(0, "has arrived"), (DAY, "clock")])
+async def test_join_without_a_dry_run_goes_on_unless_the_managers_certificate_has_not_begun(
+    behind, outcome, tmp_path, nursery
+):
     """Managers of 0.1.0 close the connection on an unknown request."""
     files = IdentityFiles(tmp_path)
     files.save(identity("m1", OLD, OLD))
@@ -253,12 +256,12 @@ async def test_join_continues_if_the_manager_disconnects_on_the_dry_run(tmp_path
 
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
-    with pytest.raises(join.JoinRefused, match="has arrived"):
+    with pytest.raises(join.JoinRefused, match=outcome):
         await join.join_cluster(
             [f"127.0.0.1:{listener.socket.getsockname()[1]}"],
             tokens.new_token(ca.digest(OLD.cert), Random(1)),
             addr="",
             availability=Availability.ACTIVE,
-            now=wall_clock,
+            now=lambda: Instant(wall_clock() - behind),
             joiner=Joiner(NodeFile(listen_addr="0.0.0.0:1", advertise_addr="127.0.0.1:1")),
         )

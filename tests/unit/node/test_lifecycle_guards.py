@@ -4,15 +4,21 @@ import json
 from unittest import mock
 
 import trio
-from swarmlet.errors import FailedPrecondition
+from swarmlet.api.backend import JoinRequest
+from swarmlet.errors import DiskFailed, FailedPrecondition, InvalidInput
+from swarmlet.manager.membership import FIRST_SESSION_WITHIN
 from swarmlet.model.encryption import LABEL
 from swarmlet.net.kernel.wireguard import WireGuard
-from swarmlet.node import addresses
+from swarmlet.node import addresses, lifecycle
 from swarmlet.node import join as joining
 from swarmlet.node.manager_role import NO_STATE
+from swarmlet.node.membership import Membership
 from swarmlet.node.reachability import ReachabilityProbe
+from swarmlet.node.transport import NodeTransport
+from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.security.identity import IdentityFiles
 
-from tests.sim.cluster.edges import returning
+from tests.sim.cluster.edges import PROCESS, returning
 from tests.sim.cluster.users import service_spec
 from tests.unit.node.scenario import SETTLED, join, local_state, scenario, start, update
 
@@ -114,10 +120,71 @@ async def test_a_join_that_times_out_returns_an_error_and_continues_in_the_backg
 
     with mock.patch.object(joining, "join_cluster", join_and_lose_the_network):
         assert "Timeout was reached before node joined" in (await join(other, manager)).body
+    await trio.sleep(2 * FIRST_SESSION_WITHIN)
     network.cuts.clear()
     network.changed()
     await trio.sleep(3 * SETTLED)
     assert (await manager.call("GET", f"/nodes/{other.node_id}")).body["Status"]["State"] == "ready"
+
+
+async def node_count(manager):
+    return len((await manager.call("GET", "/nodes")).body)
+
+
+@scenario("")
+async def test_a_join_that_fails_after_its_admission_changes_nothing(manager, other):
+    files = set(other.disk.root.rglob("*"))
+    long_ago = mock.patch.object(lifecycle, "ca", mock.Mock(validity=lambda _: (0, 1)))
+    for role in ("Worker", "Manager"):
+        for fault, message in (
+            (long_ago, "clock"),
+            (mock.patch.object(IdentityFiles, "save", side_effect=DiskFailed("full")), "full"),
+            (mock.patch.object(Membership, "run", side_effect=InvalidInput("taken")), "taken"),
+        ):
+            with fault:
+                assert message in (await join(other, manager, role)).body
+            assert (await node_count(manager), set(other.disk.root.rglob("*"))) == (1, files)
+    assert (await join(other, manager, "Manager")).ok
+
+
+@scenario("")
+async def test_a_join_that_is_cancelled_after_its_admission_changes_nothing(manager, other):
+    files = set(other.disk.root.rglob("*"))
+    token = (await manager.call("GET", "/swarm")).body["JoinTokens"]["Worker"]
+    request = JoinRequest(remote_addrs=(manager.address,), token=token)
+
+    async def give_up(*_, **__):
+        scope.cancel()
+        await trio.sleep_forever()
+
+    with mock.patch.object(Membership, "run", give_up), trio.CancelScope() as scope:
+        running = PROCESS.set(other.process)
+        await other.process.node.lifecycle.join(request)
+    PROCESS.reset(running)
+    assert (await node_count(manager), set(other.disk.root.rglob("*"))) == (1, files)
+
+
+@scenario("")
+async def test_the_manager_removes_a_node_whose_machine_has_given_up_silently(manager, other):
+    """Machines before 0.4 do not withdraw, and no machine can if the answer is lost."""
+    full = mock.patch.object(IdentityFiles, "save", side_effect=DiskFailed("full"))
+    for joins_again in (False, True):
+        with full, mock.patch.object(joining, "withdraw", returning(None)):
+            assert not (await join(other, manager, "Manager")).ok
+        assert await node_count(manager) == 2
+        assert not joins_again or (await join(other, manager)).ok
+        await trio.sleep(FIRST_SESSION_WITHIN + SETTLED)
+        assert await node_count(manager) == 1 + joins_again
+
+
+@scenario("")
+async def test_a_node_that_answers_is_not_removed_while_it_waits_for_its_first_session(
+    manager, other
+):
+    with mock.patch.object(NodeTransport, "dial_agent", side_effect=ConnectionLost("no")):
+        assert "Timeout was reached" in (await join(other, manager)).body
+        await trio.sleep(2 * FIRST_SESSION_WITHIN)
+    assert await node_count(manager) == 2
 
 
 @scenario("")

@@ -31,8 +31,8 @@ from swarmlet.model.specs import Role
 from swarmlet.node import bootstrap, join, lifecycle, transport
 from swarmlet.node.membership import REMOVAL_CHECK, Membership
 from swarmlet.node.node import LocalNode
-from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import wall_clock
+from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
 from swarmlet.security.keyring import Keyring, WrongUnlockKey
 from swarmlet.state import fsm, snapshot
@@ -113,8 +113,8 @@ async def test_init_and_join_need_an_empty_state_directory(tmp_path, enter):
 
 @pytest.mark.parametrize("step", [(IdentityFiles, "save"), (Membership, "run")])
 async def test_a_failed_init_join_or_restore_leaves_no_file(tmp_path, step, nursery, monkeypatch):
-    identity = Identity("n1", Role.WORKER, "c1", "key", "cert", "ca")
-    admitted = join.JoinResult(identity, (Peer("m", "h:1"),))
+    identity = Identity("n1", Role.WORKER, "c1", "key", ca.create_root(wall_clock()).cert, "ca")
+    admitted = join.JoinResult(identity, ())
     monkeypatch.setattr(join, "join_cluster", mock.AsyncMock(return_value=admitted))
     monkeypatch.setattr(transport, "check_port_free", mock.AsyncMock())
     monkeypatch.setattr(checks, "blocking_problems", lambda _: [])
