@@ -86,7 +86,7 @@ class Client:
 
     If the daemon at ``path`` does not answer, the ``others`` are tried, and the first that answers
     becomes ``path``. ``on_stale`` is called with the reason when a response may be outdated (no
-    quorum), and ``on_error`` with a problem that the node has in its cluster.
+    quorum), and ``on_error`` with a problem that the node has or that the request has caused.
     """
 
     def __init__(

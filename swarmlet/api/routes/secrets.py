@@ -31,9 +31,9 @@ from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
 
 if TYPE_CHECKING:
-    from swarmlet.control.volumes import user_requests
+    from swarmlet.control.volumes import protection
 else:
-    user_requests = LazyModule("swarmlet.control.volumes.user_requests")
+    protection = LazyModule("swarmlet.control.volumes.protection")
 
 _F = TypeVar("_F", Secret, Config)
 
@@ -118,14 +118,17 @@ class FileObjectRoutes(Generic[_F]):
         return ApiResponse()
 
     async def remove(self, call: ApiCall) -> ApiResponse:
-        """Remove a secret or config, unless it is in use."""
+        """Remove a secret or config, unless it is in use. Backups that need it cause a warning."""
         stored = self._find(view := await fresh_view(call), call.params["id"])
+        warning = b""
         if isinstance(stored, Secret):
-            user_requests.require_secret_unneeded(view, stored)
+            warning = protection.secret_removal_warning(view, stored).encode()
             require_no_binding(view, stored)
         _require_no_kept_task(view, stored)
         await call.backend.propose(self._delete(stored.id))
-        return ApiResponse(status=204)
+        # Docker's API has no body here. swarmlet's clients print the first header.
+        headers = [(b"Swarmlet-Error", warning), (b"Warning", b'299 swarmlet "%s"' % warning)]
+        return ApiResponse(status=204, headers=headers if warning else [])
 
 
 def _require_no_kept_task(view: StoreView, stored: Secret | Config) -> None:

@@ -34,12 +34,14 @@ from swarmlet.runtime.pacing import run_steps
 
 if TYPE_CHECKING:
     from swarmlet.api.core import shapes
+    from swarmlet.control.volumes import protection
     from swarmlet.model import label_places
     from swarmlet.obs import exposition
     from swarmlet.state.store import StoreView
 else:
     exposition = LazyModule("swarmlet.obs.exposition")
     shapes = LazyModule("swarmlet.api.core.shapes")
+    protection = LazyModule("swarmlet.control.volumes.protection")
     label_places = LazyModule("swarmlet.model.label_places")
 
 Json = dict[str, Any]
@@ -127,6 +129,7 @@ async def get_info(call: ApiCall) -> ApiResponse:
     if view is not None and view.cluster:
         warnings = [
             *shapes.raft_warnings(view.cluster.spec),
+            *islice(_missing_secrets(view), _MAX_LABEL_WARNINGS),
             *islice(_ignored_labels(view), _MAX_LABEL_WARNINGS),
         ]
         if warnings:
@@ -167,6 +170,12 @@ def _ignored_labels(view: StoreView) -> Iterator[str]:
     for owner, labels, place in owners:
         for name, reason in label_places.warnings(labels, place):
             yield f"WARNING: label {name} of {owner}: {reason}"
+
+
+def _missing_secrets(view: StoreView) -> Iterator[str]:
+    for service in view.services():
+        if missing := protection.missing_secret(view, service.spec.labels):
+            yield f"WARNING: service {service.spec.name}: {missing}"
 
 
 def _fallback_info(problem: str) -> Json:

@@ -111,6 +111,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
         count = count_of(len(stack_services), "service")
         data = ", and all their data" if how["volumes"] else ""
         question = f"This removes the stack {name} with {count} and all containers{data}."
+        secrets.warn_of_backup_secrets(app, files, stack_services)
         app.confirm(question, assume_yes=how["yes"])
         for service in stack_services:
             if idempotent.remove_if_present(

@@ -10,6 +10,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stack import idempotent
 from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
+from swarmlet.model import volume_labels
 from swarmlet.model.http_routes import TLS_SECRET, tls_secrets
 from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
@@ -107,8 +108,21 @@ def remove_files(app: App, files: Sequence[tuple[FileObjectKind, Json]]) -> None
             app.note(f"Removing {kind.noun} {obj['Spec']['Name']}")
 
 
+def warn_of_backup_secrets(
+    app: App, files: Sequence[tuple[FileObjectKind, Json]], services: Sequence[Json]
+) -> None:
+    """Warn of each secret among ``files`` that has the password of these services' backups."""
+    keys = {(s["Spec"].get("Labels") or {}).get(volume_labels.SECRET.name) for s in services}
+    for kind, obj in files:
+        if kind == SECRET and keys & {obj["ID"], obj["Spec"]["Name"]}:
+            app.warn(
+                f"the secret {obj['Spec']['Name']} is removed with the stack; "
+                "its backups cannot be restored without a copy of that password"
+            )
+
+
 def prune_files(app: App, stack: str, services: Sequence[Json]) -> None:
-    """Remove the versions of secrets and configs that neither a service nor a rollback needs."""
+    """Remove the versions of secrets and configs that no service, rollback or backup needs."""
     specs = [service.get(key) or {} for service in services for key in ("Spec", "PreviousSpec")]
     containers = [(spec.get("TaskTemplate") or {}).get("ContainerSpec") or {} for spec in specs]
     files = list_stack_files(app, stack)

@@ -18,8 +18,9 @@ from swarmlet.control.volumes import protection
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
 from swarmlet.model.deployments import stack_of
-from swarmlet.model.objects import Node, NodeState
+from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.specs import Availability, Role
+from swarmlet.model.volume_labels import is_local_volume
 from swarmlet.model.volumes import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
@@ -38,6 +39,7 @@ def find_problems(
     found += [problem for problem in measured if object_exists(view, problem)]
     for service in list(view.services()):
         found += yield from service_problems(view, service, now)
+        found += _early_volume_problems(view, service)
         yield None
     for stack in list(view.deployments):
         found += stack_rollbacks(view, stack, now)
@@ -61,7 +63,9 @@ def find_problems(
 def object_exists(view: StoreView, problem: ClusterProblem) -> bool:
     """Whether the view has the node, service, volume or host name that a problem is about."""
     if problem.kind is ProblemKind.VOLUME_UNPROTECTED:
-        return view.volumes.get(problem.object) is not None
+        service = view.service_by_name(problem.service)
+        is_awaited = service is not None and not view.volumes.related(service.id)
+        return is_awaited or view.volumes.get(problem.object) is not None
     if problem.kind is ProblemKind.CERTIFICATE_FAILED:
         return bool(view.routes.of_host(problem.object))
     if problem.service:
@@ -102,6 +106,15 @@ def _volume_problems(view: StoreView, group: VolumeGroup, now: Instant) -> Itera
         node_ids=node_ids,
         caused_by=tuple(map(ProblemKind.NODE_DOWN.id_for, causes)),
     )
+
+
+def _early_volume_problems(view: StoreView, service: Service) -> Iterator[ClusterProblem]:
+    """A missing backup secret of a service whose volumes no task has created yet."""
+    missing = protection.missing_secret(view, service.spec.labels)
+    if missing and not view.volumes.related(service.id):
+        problem = service_problem(ProblemKind.VOLUME_UNPROTECTED, service, missing)
+        for mount in filter(is_local_volume, service.spec.task_template.container.mounts):
+            yield replace(problem, id=problem.kind.id_for(mount.source), object=mount.source)
 
 
 def _certificate_problems(view: StoreView, host: str) -> Iterator[ClusterProblem]:

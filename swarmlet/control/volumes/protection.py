@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import volume_labels as labels
-from swarmlet.model.objects import TaskState
+from swarmlet.model.objects import Secret, TaskState
 from swarmlet.model.quantities import format_age, format_duration
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import OperationKind as Kind
@@ -138,14 +138,14 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
                 "use the tools of its storage",
             )
         return
+    if missing := missing_secret(view, group_labels):
+        yield Problem(missing)
     if group.candidates or group.incomplete:
         yield Problem(unavailable_note(view, group))
     if not group.primary or group.empty:
         return
     yield from _primary_problems(view, group)
     yield from _copy_problems(view, group, labels.COPIES.get(group_labels, 1) - 1)
-    if missing := missing_secret(view, group_labels):
-        yield Problem(missing)
     for result in group.results:
         if result.failures and (
             result.kind is not Kind.FAILOVER or settings.is_lost(view, group.primary)
@@ -174,6 +174,21 @@ def missing_secret(view: StoreView, group_labels: Mapping[str, str]) -> str:
     if secret and not (view.secrets.by_name(secret) or view.secrets.get(secret)):
         return f"backups fail until the secret that {labels.SECRET.name} names is created"
     return ""
+
+
+def secret_removal_warning(view: StoreView, secret: Secret) -> str:
+    """The warning that backups fail without a secret; "" if none needs it."""
+    keys = {secret.id, secret.spec.name}
+    names = sorted(
+        s.spec.name for s in view.services() if labels.SECRET.read(s.spec.labels) in keys
+    )
+    if not names:
+        return ""
+    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
+    return (
+        f"the backups of {', '.join(names[:_MAX_NAMED])}{more} fail until you create the secret "
+        f"{secret.spec.name} again with the same RESTIC_PASSWORD, or set {labels.SECRET.flag}"
+    )
 
 
 def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:

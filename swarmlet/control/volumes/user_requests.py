@@ -9,7 +9,7 @@ from swarmlet.control.volumes import grouping, operations, planner, protection, 
 from swarmlet.control.volumes.settings import is_lost, is_placed
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import volume_labels as labels
-from swarmlet.model.objects import Node, Secret, TaskState
+from swarmlet.model.objects import Node, TaskState
 from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTORED_LABEL, NodeVolume
 from swarmlet.model.volumes import (
     BackupSpec,
@@ -305,17 +305,6 @@ def require_unrelated(view: StoreView, name: str, node_id: str) -> None:
             f"node {node_name(view, node_id)} holds a copy of volume {name}, or awaits a cleanup",
             advice=f"lower the label {labels.COPIES.name}, or remove the volume without --node",
         )
-
-
-def require_secret_unneeded(view: StoreView, secret: Secret) -> None:
-    """Refuse to remove the password of a service's backups. Raises FailedPrecondition."""
-    for service in view.services():
-        if labels.SECRET.read(service.spec.labels) in {secret.id, secret.spec.name}:
-            name = service.spec.name
-            raise FailedPrecondition(
-                f"secret '{secret.spec.name}' opens the backups of service {name}",
-                advice=f"name another first: swarmlet service update --backup-secret NEW {name}",
-            )
 
 
 def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCommand]:

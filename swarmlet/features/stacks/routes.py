@@ -24,6 +24,7 @@ from swarmlet.model.http_routes import tls_secrets
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volume_labels import SECRET as BACKUP_SECRET
 from swarmlet.model.volume_labels import has_local_data, is_managed
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
@@ -124,8 +125,10 @@ def _differences(before: ServiceSpec | None, after: ServiceSpec | None) -> list[
 
 
 async def list_needed_files(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/stacks/{name}/files``: the secrets and configs of earlier versions."""
-    view, ids = await fresh_view(call), set[str]()
+    """``GET /swarmlet/stacks/{name}/files``: the secrets and configs of rollbacks and backups."""
+    view = await fresh_view(call)
+    keys = {BACKUP_SECRET.get(service.spec.labels, "") for service in view.services()}
+    ids = {secret.id for secret in view.secrets.all() if keys & {secret.id, secret.spec.name}}
     for spec in await run_steps(earlier_specs(view, call.params["name"])):
         container = spec.task_template.container
         ids.update(secret.secret_id for secret in container.secrets)

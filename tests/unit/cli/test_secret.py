@@ -150,3 +150,10 @@ def test_create_with_a_stack_sets_its_label_and_refuses_another(api, cli):
     assert cli(*create, stdin="x").status == 0
     [request] = api.sent("POST /secrets/create")
     assert request.body["Labels"] == {"com.docker.stack.namespace": "shop"}
+
+
+def test_secret_rm_prints_the_managers_warning_and_succeeds(api, cli):
+    api.on("DELETE /secrets/backup", (204, None))
+    api.headers["Swarmlet-Error"] = "the backups of db fail"
+    result = cli("secret", "rm", "backup")
+    assert (result.status, result.out, "backups of db fail" in result.err) == (0, "backup\n", True)

@@ -2,8 +2,10 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.control.volumes import operations, protection, user_requests
+from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.metrics import volume_metrics
 from swarmlet.model.objects import NodeState, TaskState
@@ -14,9 +16,10 @@ from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
+from swarmlet.state.commands import DeleteSecret
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.fakes.world import a_secret
+from tests.fakes.world import a_secret, result_of
 from tests.unit.control.test_volumes import deployed, move, notes, places
 
 COPIES = {"volumes_copies": "2"}
@@ -476,9 +479,30 @@ def test_a_scheduled_backup_verification_blocks_neither_other_volumes_nor_a_rest
     assert "restored on node" in world.group("d2").result(Kind.RESTORE).message
 
 
-def test_a_secret_that_backups_use_cannot_be_removed():
-    with pytest.raises(FailedPrecondition, match="opens the backups of service name-web"):
-        user_requests.require_secret_unneeded(backed_up().store, a_secret())
+def listed_reasons(world):
+    return [problem.reason for problem in result_of(find_problems(world.store, world.now))]
+
+
+def test_a_removed_backup_secret_is_a_problem_until_a_backup_uses_its_successor():
+    world = backed_up()
+    world.ok(DeleteSecret(id="id-key"))
+    assert "backups fail until the secret" in listed_reasons(world)[0]
+    wait(world, 3600)
+    assert world.group().result(Kind.BACKUP).failures
+    world.secrets(replace(a_secret(data=b"new"), id="successor"))
+    world.hanging = {Kind.BACKUP}
+    wait(world, 600)
+    assert secret_of(world.store, world.group().background.backup) == b"new"
+    world.hanging = set()
+    wait(world, 600)
+    assert listed_reasons(world) == []
+
+
+def test_a_missing_backup_secret_is_a_problem_before_the_first_task():
+    world = VolumeWorld()
+    world.service(with_volumes("web", "data", replicas=0, **BACKUPS))
+    world.rest()
+    assert "backups fail until the secret" in listed_reasons(world)[0]
 
 
 # --- what is shown --------------------------------------------------------------------------------

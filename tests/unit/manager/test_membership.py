@@ -13,7 +13,7 @@ from swarmlet.errors import (
 )
 from swarmlet.manager import membership
 from swarmlet.manager.membership import complete_addr
-from swarmlet.model.objects import NodeDescription, NodeState
+from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Role
 from swarmlet.rpc.calls import (
     CaRequest,
@@ -35,6 +35,7 @@ from swarmlet.security.dates import CertificateDates
 from swarmlet.state import allocator, formats
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
 
+from tests.fakes.world import a_node
 from tests.unit.manager.rig import NOW, Rig
 
 STRANGER = RemoteNode("", None, "", "10.0.0.9")
@@ -405,7 +406,7 @@ async def test_a_full_cluster_refuses_a_join(noticed_by, rig, monkeypatch, autoj
 async def test_only_a_new_worker_or_a_node_without_a_session_can_withdraw(rig, monkeypatch):
     for name in ("w1", "w2"):
         await rig.node(name)
-        change = NodeChange(id=name, description=NodeDescription(hostname=name))
+        change = NodeChange(id=name, description=a_node(name).description)
         await rig.proposer.propose(ChangeNodes(changes=(change,)))
     await rig.node("m2", role=Role.MANAGER)
 

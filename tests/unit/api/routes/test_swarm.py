@@ -14,6 +14,8 @@ from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.core import bodies, messages
 from swarmlet.api.server import Api
 from swarmlet.control.roles import role_change_pending
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import (
@@ -33,11 +35,14 @@ from swarmlet.state.commands import (
     ChangeNodes,
     NodeChange,
     PutCluster,
+    PutSecret,
     PutService,
     SetUpdateStatus,
 )
 
 from tests.fakes.backend import START, FakeBackend
+from tests.fakes.volumes import with_volumes
+from tests.fakes.world import a_secret
 from tests.unit.api.http_client import Reply, ask
 from tests.unit.net.clusters import keys
 
@@ -604,6 +609,15 @@ async def test_names_that_differ_only_in_letter_case_are_the_same(api, path, bod
     refused = await ask(api, "POST", path, {**body, "Name": "abC"})
     assert refused.status == 409
     assert "Abc already exists" in refused.message
+
+
+async def test_info_warns_while_the_secret_of_backups_is_missing(backend, tmp_path):
+    api = Api(backend, EngineHttpClient(unix_connector(tmp_path / "none.sock")))
+    service = with_volumes("db", "data", backup_to="/b", backup_secret="key")
+    backend.apply(PutService(service=service, expect=0))
+    assert "service name-db: backups fail until" in (await get(api, "/info"))["Warnings"][-1]
+    backend.apply(PutSecret(secret=a_secret("key"), expect=0))
+    assert "backups" not in str((await get(api, "/info"))["Warnings"])
 
 
 async def test_a_pids_reservation_is_warned_of(api):

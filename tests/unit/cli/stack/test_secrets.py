@@ -148,6 +148,15 @@ def test_stack_rm_removes_secrets_and_configs_after_the_services(api, cli, clust
     assert removed == ["services", "swarmlet", "secrets", "configs", "networks"]
 
 
+def test_stack_rm_warns_of_the_password_of_backups_before_it_asks(cli, cluster, file):
+    _deploy(cli, file)
+    assert "backups" not in cli("stack", "rm", "shop").err
+    name = cluster.names()[0]
+    cluster.services[0]["Spec"]["Labels"]["swarmlet.backup.secret"] = name
+    assert f"{name} is removed with the stack; its backups" in cli("stack", "rm", "shop").err
+    assert name in cluster.names()
+
+
 def test_stack_rm_tolerates_a_concurrent_removal(api, cli, cluster, file):
     _deploy(cli, file)
     secret, service = cluster.files["secrets"][0]["ID"], cluster.services[0]["ID"]

@@ -115,11 +115,16 @@ async def test_a_volume_name_that_is_no_folder_name_is_refused(cluster):
     assert "is no name of a volume" in (await cluster.remove(".work")).message
 
 
-async def test_the_secret_with_the_password_of_backups_is_not_removed(cluster):
-    cluster.world.secrets(a_secret("key"))
-    cluster.world.service(with_volumes("web", "data", backup_to="/b", backup_secret="key"))
-    assert "opens the backups" in (await ask(cluster.api, "DELETE", "/secrets/key")).message
-    assert cluster.world.store.secrets.get("id-key") is not None
+@pytest.mark.parametrize("key", ["key", "id-key"])
+async def test_the_secret_of_backups_is_never_pruned_and_its_removal_warns(cluster, key):
+    cluster.world.secrets(a_secret("key"), a_secret("other"))
+    cluster.world.service(with_volumes("web", "data", backup_to="/b", backup_secret=key))
+    assert (await ask(cluster.api, "GET", "/swarmlet/stacks/shop/files")).json == ["id-key"]
+    assert "warning" not in (await ask(cluster.api, "DELETE", "/secrets/other")).headers
+    removal = await ask(cluster.api, "DELETE", "/secrets/key")
+    assert (removal.status, cluster.world.store.secrets.get("id-key")) == (204, None)
+    assert removal.headers["swarmlet-error"].startswith("the backups of name-web fail until")
+    assert removal.headers["swarmlet-error"] in removal.headers["warning"]
 
 
 async def test_a_volume_removal_is_not_retried_on_the_node_that_the_volume_just_moved_to(cluster):
