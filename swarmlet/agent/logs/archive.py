@@ -67,6 +67,8 @@ class LogArchive:
         self._has_container = has_container
         self._clock = clock
         self._sizes: dict[str, int] = {}
+        #: When each task ended, in trio's time, so that a jump of the clock changes no log's age.
+        self._ended_at: dict[str, float] = {}
         self._gaps: dict[tuple[str, str, GapReason], LogGap] = {}
         self._has_unsaved_gaps = False
         self._lock = trio.Lock()
@@ -135,6 +137,8 @@ class LogArchive:
     def _index(self, record: "ArchivedLog", size: int) -> None:
         self.logs[record.origin.task_id] = record
         self._sizes[record.origin.task_id] = -(-size // _DISK_BLOCK) * _DISK_BLOCK
+        age = max(self._clock() - record.ended_at, 0) / SECOND
+        self._ended_at[record.origin.task_id] = trio.current_time() - age
 
     async def add(self, record: "ArchivedLog", size: int) -> None:
         """Enter a committed file, and delete logs until the limits hold, possibly this one."""
@@ -186,8 +190,8 @@ class LogArchive:
     async def _expire(self) -> None:
         async with self._lock:
             retention = self.settings.retention
-            oldest = self._clock() - retention
-            expired = [i for i, r in self.logs.items() if r.ended_at < oldest or not retention]
+            oldest = trio.current_time() - retention / SECOND
+            expired = [i for i, ended_at in self._ended_at.items() if ended_at <= oldest]
             await self._delete(expired, GapReason.EXPIRED if retention else GapReason.NOT_KEPT)
 
     async def make_room(self) -> bool:
@@ -241,7 +245,7 @@ class LogArchive:
     async def _delete(self, task_ids: list[str], reason: GapReason) -> None:
         for task_id in task_ids:
             record = self.logs.pop(task_id)
-            del self._sizes[task_id]
+            del self._sizes[task_id], self._ended_at[task_id]
             if not self._has_container(task_id) and (spans := _spans(record)):
                 first, last = min(span[0] for span in spans), max(span[1] for span in spans)
                 gap = LogGap(origin=record.origin, reason=reason, first=first, last=last)

@@ -4,6 +4,7 @@ import os
 import random
 import stat
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -16,7 +17,7 @@ from swarmlet.model.task_logs import GapReason
 from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.fake_engine import Dropped
-from tests.fakes.logging_node import at, logging_node
+from tests.fakes.logging_node import START, at, logging_node
 from tests.waiting import eventually
 
 KIB = 1024
@@ -154,11 +155,34 @@ async def test_logs_expire_and_their_times_are_recorded_across_a_restart(machine
     async with machine.daemon():
         old = await machine.run_and_remove("web", (1, "old"))
         new = await machine.run_and_remove("web", (100, "new"))
+    async with machine.daemon():
         machine.configure(retention=50 * SECOND)
         await eventually(lambda: not machine.archive.path(old.task_id).exists())
     async with machine.daemon():
         assert set(machine.archive.logs) == {new.task_id}
         assert [(gap.reason, gap.last) for gap in machine.archive.gaps] == [("expired", at(1))]
+
+
+@pytest.mark.parametrize(("ahead_at_end", "ahead_later"), [(0, 365), (365, 0)])
+async def test_a_log_is_kept_for_its_retention_whatever_the_clock_does(
+    tmp_path, nursery, autojump_clock, monkeypatch, ahead_at_end, ahead_later
+):
+    day, days_ahead = 86_400, ahead_at_end
+    monkeypatch.setattr(archive, "CHECK_INTERVAL", day)
+    monkeypatch.setattr(trio.to_thread, "run_sync", mock.AsyncMock(return_value=0))
+
+    def now():
+        return (START + int(trio.current_time()) + days_ahead * day) * SECOND
+
+    logs = archive.LogArchive(tmp_path / "logs", lambda _: False, clock=now)
+    nursery.start_soon(logs.run)
+    await logs.loaded.wait()
+    await logs.add(files.ArchivedLog(origin=mock.Mock(task_id="t"), ended_at=now()), 1)
+    days_ahead = ahead_later
+    await trio.sleep(6.5 * day)
+    assert list(logs.logs) == ["t"]
+    await trio.sleep(2 * day)
+    assert not logs.logs
 
 
 async def test_a_retention_of_zero_deletes_logs_and_reads_no_more(node):

@@ -193,9 +193,10 @@ async def test_a_bad_request_is_refused(api, web, query, status):
 
 async def test_expired_lines_are_reported_only_for_their_time(api, nodes):
     await nodes.one.run_and_remove("web", (1, "old"), (2, "old"))
-    await nodes.one.run_and_remove("web", (100, "new"))
-    nodes.one.configure(retention=50 * SECOND)
+    nodes.one.configure(retention=1)
     await eventually(lambda: nodes.one.archive.gaps)
+    nodes.one.configure(retention=3600 * SECOND)
+    await nodes.one.run_and_remove("web", (100, "new"))
     (notice,) = (await read(api, "service=web")).notices
     assert "web from 2026-01-01T00:00:01Z to 2026-01-01T00:00:02Z are missing" in notice
     for query in (f"since={START + 3}", f"until={START}", "last=1", "tail=0"):
