@@ -13,7 +13,7 @@ from tests.e2e.cluster import Cluster
 class Versions:
     """Tracks which of the ``packages``, ordered from oldest to current, each host runs.
 
-    Hosts begin with each in turn, so the oldest release founds the cluster.
+    The oldest release founds the cluster. The other hosts begin with each in turn, from today's.
     """
 
     def __init__(self, cluster: Cluster, packages: Sequence[Path]) -> None:
@@ -24,7 +24,7 @@ class Versions:
         #: Managers cannot be downgraded below a version that all of them have run at once.
         self._oldest_for_managers = 0
         for number, host in enumerate(cluster.hosts):
-            self._choose(host, number % len(packages))
+            self._choose(host, -number % len(packages))
 
     def install(self, cluster: Cluster, host: str, rng: random.Random) -> Broken:
         """Upgrade or downgrade a host as docs/operating.md allows. Roles must not change."""
