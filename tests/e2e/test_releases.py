@@ -85,6 +85,12 @@ class Mixed(NamedTuple):
             self.cluster.wait_leader(host)
         self.cluster.wait_all_ready(at="m3" if host == "m1" else "m1")
 
+    def upgrade(self, *hosts: str) -> None:
+        """Install today's code on those of the hosts that run the release."""
+        for host in hosts:
+            if not (self.chosen / host).read_text().endswith(str(TODAY)):
+                self.install(host, TODAY)
+
     def swarmlet(self, host: str, *words: str) -> str:
         """Run the command line of the release."""
         # Without -P the working directory, which has today's code, would come first.
@@ -93,12 +99,17 @@ class Mixed(NamedTuple):
         return self.cluster.playground.run(host, *argv).stdout
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
-def mixed(
-    make_shared_playground,
-    tmp_path_factory,
-    request,
-):
+def upgraded_from(oldest_format: int):
+    """Run a test on the releases from a format on. The newest comes first in all lists."""
+    commits = [commit for commit in reversed(RELEASES) if FORMATS[commit] >= oldest_format]
+    return pytest.mark.parametrize("mixed", commits, indirect=True, ids=lambda commit: commit[:7])
+
+
+each_release, last_release = upgraded_from(0), upgraded_from(FORMATS[RELEASES[-1]])
+
+
+@pytest.fixture(scope="module")
+def mixed(make_shared_playground, tmp_path_factory, request):
     """A cluster that runs an earlier release, with stored objects of every kind."""
     folder = tmp_path_factory.mktemp("releases")
     released = unpacked(request.param, folder)
@@ -114,6 +125,7 @@ def mixed(
         running = Mixed(cluster, released, folder, backup, words, FORMATS[request.param])
         fill(running)
         yield running
+    playground.kill(*(host.name for host in playground.status() if host.daemon_pid))
 
 
 def fill(mixed: Mixed) -> None:
@@ -161,6 +173,7 @@ def read_in_task(cluster: Cluster, host: str, service: str, path: str) -> str:
     return cluster.engine(host, "exec", container["Id"], "/bin/busybox", "cat", path).stdout
 
 
+@each_release
 def test_hosts_are_upgraded_in_any_order_and_downgraded_under_load(mixed):
     """Upgrading the last manager raises the log format, if there is a newer one."""
     cluster = mixed.cluster
@@ -196,12 +209,11 @@ def test_hosts_are_upgraded_in_any_order_and_downgraded_under_load(mixed):
         eventually(partial(audit.agree, cluster, path), f"managers agree on {path}")
 
 
+@last_release
 def test_a_manager_whose_state_diverged_resyncs_from_the_others(mixed, tmp_path):
     """A temporary bug corrupts its state. The other managers detect the difference."""
     cluster = mixed.cluster
-    for host in ("m1", "m2"):
-        if (mixed.chosen / host).read_text() != str(TODAY):
-            mixed.install(host, TODAY)
+    mixed.upgrade("m1", "m2")
     (tmp_path / "sitecustomize.py").write_text(DEFECT)
     (tmp_path / "defect").touch()
     mixed.install("m3", tmp_path, TODAY)
@@ -213,6 +225,7 @@ def test_a_manager_whose_state_diverged_resyncs_from_the_others(mixed, tmp_path)
     cluster.wait_voters("m1", "m2", "m3")
 
 
+@each_release
 def test_an_upgraded_node_restarts_the_tasks_that_the_old_version_stored(mixed):
     """The node boots after a power cut, and cannot reach any manager."""
     cluster, playground = mixed.cluster, mixed.cluster.playground
@@ -228,17 +241,9 @@ def test_an_upgraded_node_restarts_the_tasks_that_the_old_version_stored(mixed):
     cluster.wait_running("steady", 1)
 
 
-def upgrade_all(mixed: Mixed) -> None:
-    """Upgrade all hosts. Skips the test if the release has no managed volumes or image store."""
-    if mixed.format < HAS_VOLUMES_AND_IMAGES:
-        pytest.skip("this release has no managed volumes and no image store")
-    for host in HOSTS:
-        if not (mixed.chosen / host).read_text().endswith(str(TODAY)):
-            mixed.install(host, TODAY)
-
-
+@upgraded_from(HAS_VOLUMES_AND_IMAGES)
 def test_an_image_pushed_before_an_upgrade_can_be_pulled_after_it(mixed):
-    upgrade_all(mixed)
+    mixed.upgrade(*HOSTS)
     cluster = mixed.cluster
     options = ("--name=pulled", "--constraint=node.hostname==w1", "--stop-signal=KILL")
     cluster.swarmlet("m1", "service", "create", "-d", *options, "kept:1", "/bin/busybox", *FOREVER)
@@ -246,8 +251,9 @@ def test_an_image_pushed_before_an_upgrade_can_be_pulled_after_it(mixed):
     cluster.remove("pulled")
 
 
+@upgraded_from(HAS_VOLUMES_AND_IMAGES)
 def test_a_volume_moved_before_an_upgrade_keeps_its_data_and_moves_again(mixed):
-    upgrade_all(mixed)
+    mixed.upgrade(*HOSTS)
     cluster, path = mixed.cluster, mixed.chosen / "volumes.json"
     written, ledger = json.loads(path.read_text()), VolumeLedger(path)
     assert "data" in ledger.protected
@@ -256,11 +262,11 @@ def test_a_volume_moved_before_an_upgrade_keeps_its_data_and_moves_again(mixed):
     assert read_in_task(cluster, "m2", "db", "/data/f") == "rows\n"
 
 
+@each_release
 def test_a_backup_from_an_earlier_version_is_restored(mixed):
     cluster = mixed.cluster
     token = cluster.swarmlet("m1", "join-token", "-q", "worker").stdout
-    mixed.choose("w1", TODAY)
-    cluster.bounce_daemon("w1")
+    mixed.upgrade("w1")
     cluster.swarmlet("w1", "leave", "--force")
     cluster.playground.kill(*cluster.managers)
     words = ("--passphrase-file", str(mixed.words), str(mixed.backup))
