@@ -1,8 +1,11 @@
 """Earlier releases of swarmlet, taken from git: tests run them beside today's code."""
 
 import compileall
+import fcntl
 import shutil
 import subprocess
+import sys
+import tomllib
 import zipfile
 from io import BytesIO
 from pathlib import Path
@@ -14,27 +17,51 @@ import pytest
 FORMATS: Final = {
     "919ad5dd888de4f6229fb7be76f5ba1a28981075": 5,  # 0.1.0
     "50e569b3bc77c8a61231a218cfcbb9d1ae428f83": 6,  # 0.2.0
+    "2e0fdd0476159ef50edef1eda12dee7b1d71dbbd": 7,  # 0.3.0
 }
 RELEASES: Final = tuple(FORMATS)
 
 #: Where the code under test is.
 TODAY: Final = Path(__file__).parents[1]
 
+#: Releases are unpacked and compiled once, for all tests.
+_CACHE: Final = TODAY / ".pytest_cache" / "releases"
+
 
 def unpacked(commit: str, folder: Path) -> Path:
-    """Unpack a release's package and docs from git into a folder; returns its PYTHONPATH.
+    """Put a release's package and docs into a folder; returns its PYTHONPATH.
 
     It runs with the libraries of this environment, so the extra ``dev`` keeps those that only a
     release needs. Skips where the history is missing.
     """
+    _require_history(commit)
+    cached = _CACHE / f"{commit}-{sys.implementation.cache_tag}"
+    _CACHE.mkdir(parents=True, exist_ok=True)
+    with cached.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not cached.exists():
+            _unpack(commit, cached.with_suffix(".new")).rename(cached)
+    return shutil.copytree(cached, folder / commit[:7], dirs_exist_ok=True)
+
+
+def version_of(commit: str) -> str:
+    """The version of a release. Skips where the history is missing."""
+    _require_history(commit)
+    project = tomllib.loads(_git("show", f"{commit}:pyproject.toml").stdout.decode())
+    return project["project"]["version"]
+
+
+def _require_history(commit: str) -> None:
     if shutil.which("git") is None or _git("cat-file", "-e", f"{commit}^{{commit}}").returncode:
         pytest.skip(
             f"needs the git history: this checkout lacks the release {commit[:7]}; "
             "git fetch --unshallow completes a shallow clone"
         )
+
+
+def _unpack(commit: str, place: Path) -> Path:
     archive = _git("archive", "--format=zip", commit, "swarmlet", "README.md", "docs")
     assert archive.returncode == 0, archive.stderr.decode()
-    place = folder / commit[:7]
     with zipfile.ZipFile(BytesIO(archive.stdout)) as packed:
         packed.extractall(place)
     # Where Python writes no bytecode by itself, each start of a daemon would compile it all.

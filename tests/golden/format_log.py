@@ -5,6 +5,7 @@ It records random logs, and one of a cluster whose published services need many 
 
 import gzip
 import hashlib
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -48,7 +49,7 @@ def random_logs() -> list[Log]:
 
     @seed(FORMAT)
     @settings(
-        max_examples=40, database=None, deadline=None, suppress_health_check=list(HealthCheck)
+        max_examples=100, database=None, deadline=None, suppress_health_check=list(HealthCheck)
     )
     @given(st.lists(entries, min_size=20, max_size=24))
     def run(batches: list[tuple[Instant, tuple[AnyCommand, ...]]]) -> None:
@@ -105,6 +106,12 @@ def publishing() -> Log:
     return world.log
 
 
+def _parts(info: inspect.Type) -> list[inspect.Type]:
+    several = (*getattr(info, "types", ()), *getattr(info, "item_types", ()))
+    single = (getattr(info, name, None) for name in ("item_type", "key_type", "value_type"))
+    return [*several, *filter(None, single)]
+
+
 def _add_structs(info: inspect.Type, structs: dict[str, type[msgspec.Struct]]) -> None:
     """Add all struct types that a type can contain to ``structs``."""
     if isinstance(info, inspect.StructType):
@@ -113,9 +120,7 @@ def _add_structs(info: inspect.Type, structs: dict[str, type[msgspec.Struct]]) -
         structs[info.cls.__name__] = info.cls
         for field in info.fields:
             _add_structs(field.type, structs)
-    several = (*getattr(info, "types", ()), *getattr(info, "item_types", ()))
-    single = (getattr(info, name, None) for name in ("item_type", "key_type", "value_type"))
-    for inner in (*several, *filter(None, single)):
+    for inner in _parts(info):
         _add_structs(inner, structs)
 
 
@@ -127,9 +132,35 @@ def replicated_structs() -> dict[str, type[msgspec.Struct]]:
     return structs
 
 
+def _type_forms(info: inspect.Type, at: str) -> Iterator[str]:
+    is_struct = isinstance(info, inspect.StructType)
+    at += f" {info.cls.__name__ if is_struct else type(info).__name__}"
+    yield at
+    if isinstance(info, inspect.EnumType):
+        yield from (f"{at} {member.value}" for member in info.cls)
+    for inner in _parts(info):
+        yield from _type_forms(inner, at)
+
+
+def forms() -> set[str]:
+    """All that decides the bytes of commands and snapshots: tags, names, types and defaults."""
+    lines = set()
+    for name, struct in replicated_structs().items():
+        info, config = inspect.type_info(struct), struct.__struct_config__
+        lines.add(f"{name}: {info.tag=} {info.array_like=} {config.omit_defaults=}")
+        for number, field in enumerate(info.fields):
+            at = f"{name}.{number if info.array_like else field.encode_name}"
+            factory = field.default_factory
+            default = field.default if factory is msgspec.NODEFAULT else factory()
+            lines.add(at if field.required else f"{at} = {msgspec.json.encode(default).decode()}")
+            lines.update(_type_forms(field.type, at))
+    return lines
+
+
 if __name__ == "__main__":
     fields = {name: struct.__struct_fields__ for name, struct in replicated_structs().items()}
-    body = msgspec.msgpack.encode({"logs": [publishing(), *random_logs()], "fields": fields})
+    record = {"logs": [publishing(), *random_logs()], "fields": fields, "forms": sorted(forms())}
     path = Path(__file__).with_name(f"format-{FORMAT}.msgpack.gz")
-    path.write_bytes(gzip.compress(body, 9, mtime=0))
+    with path.open("xb") as file:  # the record of a released format never changes
+        file.write(gzip.compress(msgspec.msgpack.encode(record), 9, mtime=0))
     print(path, path.stat().st_size)  # noqa: T201

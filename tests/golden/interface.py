@@ -1,7 +1,7 @@
-"""Lists the public interface of a swarmlet version: ``python -P interface.py PAGES``.
+"""Lists the public interface of a swarmlet version: ``python -P interface.py PAGES...``.
 
-It describes the package on PYTHONPATH, so it must run with the code of every release. ``PAGES`` is
-the folder of the release whose README.md and docs/ decide which Python names count.
+It describes the package on PYTHONPATH, so it must run with the code of every release. ``PAGES`` are
+the folders of the releases whose README.md and docs/ decide which Python names count.
 """
 
 import ast
@@ -12,9 +12,10 @@ import re
 import sys
 from collections.abc import Iterator
 from functools import reduce
+from importlib.machinery import SourceFileLoader
 from operator import getitem
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 import click
@@ -102,10 +103,16 @@ def stack_keys(schema: Any, root: Any, path: str) -> Iterator[str]:
 
 
 def texts() -> set[str]:
-    """All string literals of the package."""
-    trees = (ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py"))
-    constants = (node for root in trees for node in ast.walk(root) if type(node) is ast.Constant)
-    return {node.value for node in constants if isinstance(node.value, str)}
+    """All string literals of the package, from its bytecode."""
+    found = set[str]()
+    constants = [SourceFileLoader("", str(path)).get_code("") for path in PACKAGE.rglob("*.py")]
+    while constants:
+        constant = constants.pop()
+        if isinstance(constant, str):
+            found.add(constant)
+        elif isinstance(constant, CodeType | tuple | frozenset):
+            constants += getattr(constant, "co_consts", constant)
+    return found
 
 
 def labels(loaded: dict[str, ModuleType], literals: set[str]) -> Iterator[str]:
@@ -158,7 +165,7 @@ def _callables(value: Any, path: str, attributes: set[str]) -> Iterator[str]:
             yield from _callables(getattr(result, name), f"{path}.{name}", attributes - {name})
 
 
-def describe(pages: Path) -> dict[str, list[str]]:
+def describe(folders: list[Path]) -> dict[str, list[str]]:
     loaded, literals = modules(), texts()
     schema = json.loads((PACKAGE / "stack/schema.json").read_text())
     parts = {
@@ -169,10 +176,10 @@ def describe(pages: Path) -> dict[str, list[str]]:
         "labels": labels(loaded, literals),
         "settings": [*DaemonConfig.__struct_fields__, *filter(VARIABLE.fullmatch, literals)],
         "metrics": metric_names(loaded),
-        "Python names": python_names(pages, loaded),
+        "Python names": (name for pages in folders for name in python_names(pages, loaded)),
     }
     return {"package": [str(PACKAGE)]} | {part: sorted({*names}) for part, names in parts.items()}
 
 
 if __name__ == "__main__":
-    json.dump(describe(Path(sys.argv[1])), sys.stdout)
+    json.dump(describe(list(map(Path, sys.argv[1:]))), sys.stdout)

@@ -2,7 +2,8 @@
 
 Managers of both apply them side by side. ``format-N.msgpack.gz`` was written by the last release of
 format N (:mod:`.format_log`). Its ``logs`` are batches, each with the digest of the resulting
-state; its ``fields`` are the field names of all replicated structs.
+state; its ``fields`` are the field names of all replicated structs; its ``forms``, from
+format 7 on, also have their types and defaults.
 """
 
 import gzip
@@ -13,15 +14,15 @@ import msgspec
 import pytest
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import decode
-from swarmlet.state.formats import SINCE
+from swarmlet.state.formats import NEWEST, SINCE
 from swarmlet.state.store import Store
 
-from tests.golden.format_log import digest, replicated_structs
+from tests.golden.format_log import digest, forms, replicated_structs
 from tests.releases import FORMATS
 
 Json = Any
 
-pytestmark = pytest.mark.parametrize("level", sorted(set(FORMATS.values())))
+LEVELS = sorted(set(FORMATS.values()))
 
 
 def recorded(level: int) -> Json:
@@ -29,6 +30,7 @@ def recorded(level: int) -> Json:
     return msgspec.msgpack.decode(gzip.decompress(path.read_bytes()))
 
 
+@pytest.mark.parametrize("level", LEVELS)
 def test_log_of_a_release_produces_the_same_state_bytes(level):
     for number, log in enumerate(recorded(level)["logs"]):
         store = Store()
@@ -37,6 +39,7 @@ def test_log_of_a_release_produces_the_same_state_bytes(level):
             assert digest(store, outcomes) == known, (number, index, decode(data))
 
 
+@pytest.mark.parametrize("level", LEVELS)
 def test_each_new_field_declares_the_format_that_added_it(level):
     """Otherwise new managers would store a field that old ones skip: see formats.SINCE."""
     known = replicated_structs()
@@ -46,3 +49,13 @@ def test_each_new_field_declares_the_format_that_added_it(level):
         since = {**SINCE, snapshot.Snapshot: tables}.get(known[name], {})
         newer = {field for field, came_with in since.items() if came_with > level}
         assert set(fields) | newer == set(known[name].__struct_fields__), name
+
+
+def test_no_form_of_the_last_released_format_is_changed_or_gone():
+    assert sorted(set(recorded(LEVELS[-1])["forms"]) - forms()) == []
+
+
+def test_a_new_command_field_or_value_begins_a_new_format():
+    """See docs/checklists/replicated-command.md."""
+    added = sorted(forms() - set(recorded(LEVELS[-1])["forms"]))
+    assert LEVELS[-1] < NEWEST or added == []

@@ -27,8 +27,8 @@ PARTS = {
 }
 
 
-def interface_of(code: Path, pages: Path) -> Interface:
-    argv = [sys.executable, "-P", interface.__file__, str(pages)]
+def interface_of(code: Path, *pages: Path) -> Interface:
+    argv = [sys.executable, "-P", interface.__file__, *pages]
     environ = os.environ | {"PYTHONPATH": str(code)}
     output = subprocess.run(argv, env=environ, stdout=subprocess.PIPE, check=True).stdout
     parts = {part: set(names) for part, names in json.loads(output).items()}
@@ -37,11 +37,20 @@ def interface_of(code: Path, pages: Path) -> Interface:
     return parts
 
 
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory) -> dict[str, Path]:
+    return {commit: unpacked(commit, tmp_path_factory.mktemp("release")) for commit in RELEASES}
+
+
+@pytest.fixture(scope="module")
+def current(packages) -> Interface:
+    return interface_of(TODAY, *packages.values())
+
+
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
-def interfaces(request, tmp_path_factory) -> tuple[Interface, Interface]:
+def interfaces(request, packages, current) -> tuple[Interface, Interface]:
     """The interface of a release, and the current one."""
-    released = unpacked(request.param, tmp_path_factory.mktemp("release"))
-    return interface_of(released, released), interface_of(TODAY, released)
+    return interface_of(packages[request.param], packages[request.param]), current
 
 
 @pytest.mark.parametrize("part", PARTS)

@@ -1,13 +1,12 @@
 """The wheel contains all of the package's files, and has the right version."""
 
-import runpy
 import tomllib
 from pathlib import Path
 
 import pytest
 from swarmlet import __version__
 
-from tests.releases import RELEASES, unpacked
+from tests.releases import RELEASES, version_of
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -26,7 +25,6 @@ def test_the_wheel_has_the_version_that_the_program_prints():
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-def test_no_earlier_release_has_this_version(commit, tmp_path):
+def test_no_earlier_release_has_this_version(commit):
     """The version is how pip, doctor and the DNS server's supervisor detect an upgrade."""
-    package = unpacked(commit, tmp_path) / "swarmlet"
-    assert runpy.run_path(str(package / "__init__.py"))["__version__"] != __version__
+    assert version_of(commit) != __version__

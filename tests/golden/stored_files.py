@@ -1,0 +1,171 @@
+"""Records the files that the last release stores: ``sudo python -m tests.golden.stored_files``.
+
+The release's daemons and its command line fill a playground with objects of every kind. The record
+has both state directories, a volume's stamp, a backup, and what the release's API said about them.
+All keys in it were made for this record.
+"""
+
+import io
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import tempfile
+from functools import partial
+from pathlib import Path
+
+import trustme
+from swarmlet.agent.volumes import stamps
+from swarmlet.playground.playground import Playground, PlaygroundOptions
+from swarmlet.runtime.clock import wall_clock
+
+from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
+from tests.fakes.images import image_blobs, oci_archive, tar_of
+from tests.releases import RELEASES, unpacked, version_of
+
+PASSPHRASE = "correct horse"
+SECRET = "sesame"
+#: The lines that a removed task has printed.
+LINES = ("first line", "second line")
+
+#: The requests whose answers follow from the replicated state alone.
+STATE_PATHS = (
+    *("/swarm", "/services", "/tasks", "/secrets", "/configs", "/networks/shop_default"),
+    *("/swarmlet/certificates", "/swarmlet/certificates/root", "/swarmlet/clients"),
+    *("/swarmlet/grants", "/swarmlet/images", "/swarmlet/jobs", "/swarmlet/notifications"),
+    *("/swarmlet/services/shop_web/history", "/swarmlet/stacks/shop/deployments"),
+    "/swarmlet/web-sessions",
+)
+
+STACK = """
+services:
+  web:
+    image: busybox:lab
+    command: [httpd, -f, -p, "80"]
+    stop_signal: SIGKILL
+    ports: ["8080:80"]
+    secrets: [word]
+    configs: [page]
+    deploy:
+      labels:
+        swarmlet.http.hosts: shop.test
+        swarmlet.http.port: "80"
+        swarmlet.http.tls: internal
+        version: "%d"
+  helper:
+    image: busybox:lab
+    command: [sleep, 1d]
+    stop_signal: SIGKILL
+    network_mode: service:web
+secrets:
+  word: {file: ./word}
+configs:
+  page: {content: hello}
+"""
+
+
+def record_of(version: str) -> Path:
+    return Path(__file__).with_name(f"stored-{version}.tar.xz")
+
+
+def run_client(code: Path, cluster: Cluster, *words: str, stdin: str = "") -> str:
+    socket = cluster.playground.layout.host("m1").socket
+    argv = [sys.executable, "-P", "-m", "swarmlet", "-H", f"unix://{socket}", *words]
+    environ = os.environ | {"PYTHONPATH": str(code), "HOME": str(code.parent)}
+    return subprocess.check_output(argv, env=environ, input=stdin, text=True, cwd=code.parent)
+
+
+def fill(cluster: Cluster, swarmlet, folder: Path) -> None:
+    def create(name: str, *words: str, command: tuple[str, ...] = FOREVER) -> None:
+        options = ("-d", "--no-resolve-image", "--name", name, *words)
+        swarmlet("service", "create", *options, IMAGE, *command)
+
+    # Nothing listens at this address of the playground's hosts, so orders and messages fail.
+    nowhere = "https://127.0.0.1:9/"
+    swarmlet("update", "--down-after=120s", "--remote-access", f"--acme-directory={nowhere}")
+    (folder / "word").write_text(SECRET)
+    for version in (1, 2):
+        (folder / "shop.yml").write_text(STACK % version)
+        swarmlet("stack", "deploy", "--resolve-image=never", "-c", "shop.yml", "shop")
+
+    pem = trustme.CA().issue_cert("own.test").private_key_and_cert_chain_pem.bytes()
+    swarmlet("secret", "create", "site", stdin=pem.decode())
+    for name, tls in (("own.test", "secret:site"), ("ordered.example.com", "auto")):
+        route = (f"--http-hosts={name}", "--http-port=80", f"--http-tls={tls}")
+        create(name.partition(".")[0], "--replicas=0", *route)
+    create("tidy", "--mode=replicated-job", "--schedule=0 4 1 1 *", command=("true",))
+    swarmlet("job", "run", "tidy")
+
+    on_worker = "--constraint=node.role==worker"
+    printer = ("sh", "-c", f"printf '%s\\n' {' '.join(map(repr, LINES))}; exec sleep 1d")
+    create("talker", on_worker, "--stop-signal=KILL", command=printer)
+    eventually(lambda: LINES[-1] in swarmlet("service", "logs", "talker"), "the task prints")
+    swarmlet("service", "rm", "talker")
+    logs = cluster.playground.layout.host("w1").state_dir / "logs"
+    eventually(lambda: any(logs.glob("*.log")), "its log is archived")
+
+    swarmlet("secret", "create", "backup", stdin="RESTIC_PASSWORD=one\n")
+    cluster.engine("w1", "volume", "create", "data")
+    backups = (f"--backup-to={folder / 'backups'}", "--backup-secret=backup")
+    create("db", "--mount=src=data,dst=/data", "--volume-copies=2", *backups)
+    cluster.wait_running("db", 1)
+    swarmlet("volume", "backup", "data")
+    eventually(lambda: "newest copy" in swarmlet("volume", "inspect", "data"), "it has a copy")
+
+    (folder / "image.tar").write_bytes(oci_archive(*image_blobs(tar_of({"word": b"pushed"}))))
+    swarmlet("image", "push", "--input=image.tar", "kept:1")
+    swarmlet("client", "create", "ci", "--role=deployer", "--stack=shop", "--credential")
+    swarmlet("grant", "add", "shop", "--host=shop.test")
+    swarmlet("notify", "add", stdin=nowhere)
+    swarmlet("notify", "silence", "--for=720h")
+    swarmlet("web")
+    swarmlet("join-token", "worker")
+
+
+def back_up(cluster: Cluster, swarmlet, folder: Path) -> dict | None:
+    """Make a backup, and return the API's answers about the same state; None if that changed."""
+    client = cluster.client("m1")
+    state = client.get("/swarmlet/backup")["State"]
+    (folder / "backup").unlink(missing_ok=True)
+    swarmlet("system", "backup", "--passphrase-file=passphrase", "backup")
+    answers = {path: client.get(path) for path in STATE_PATHS}
+    is_steady = client.get("/swarmlet/backup")["State"] == state
+    return answers | {"now": wall_clock()} if is_steady else None
+
+
+def record(folder: Path) -> bytes:
+    code = unpacked(RELEASES[-1], folder)
+    daemon = ("env", f"PYTHONPATH={code}", sys.executable, "-P", "-m", "swarmlet", "daemon")
+    options, archive = PlaygroundOptions(daemon=daemon), io.BytesIO()
+    (folder / "passphrase").write_text(PASSPHRASE)
+    with (
+        Playground.up("stored-files", managers=1, workers=1, options=options) as playground,
+        diagnosed(playground),
+        tarfile.open(fileobj=archive, mode="w:xz") as tar,
+    ):
+        cluster = Cluster(playground)
+        swarmlet = partial(run_client, code, cluster)
+        assert swarmlet("version").count(version_of(RELEASES[-1])) == 2, "client and daemon"
+        fill(cluster, swarmlet, folder)
+        answers = eventually(partial(back_up, cluster, swarmlet, folder), "the state is steady")
+        (folder / "answers.json").write_text(json.dumps(answers))
+        volume = cluster.engine("w1", "volume", "inspect", "--format={{.Mountpoint}}", "data")
+        tar.add(Path(volume.stdout.strip()).with_name(stamps.FILE), f"volume/{stamps.FILE}")
+        playground.stop_daemon(*cluster.hosts)
+        for host in cluster.hosts:
+            tar.add(playground.layout.host(host).state_dir, host, filter=without_code)
+        for name in ("backup", "answers.json"):
+            tar.add(folder / name, name)
+    return archive.getvalue()
+
+
+def without_code(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    return None if Path(member.name).name == "sources" else member
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        data = record(Path(temporary))
+    with record_of(version_of(RELEASES[-1])).open("xb") as file:  # a record never changes
+        file.write(data)
