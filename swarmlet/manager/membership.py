@@ -212,13 +212,14 @@ class MembershipServer:
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()
         addr, node_id = complete_addr(request.addr, caller.host), ids.new_id(self._rng)
-        response = None
         try:
-            response = await self._admit(node_id, role, request, caller)
-        finally:  # also when the caller disconnects
-            self._open_joins[node_id] = _OpenJoin(trio.current_time(), addr if response else "")
+            return await self._admit(node_id, role, request, caller)
+        except BaseException:  # also when the caller disconnects
+            addr = ""
+            raise
+        finally:
+            self._open_joins[node_id] = _OpenJoin(trio.current_time(), addr)
             self._join_answered.set()
-        return response
 
     async def _admit(
         self, node_id: str, role: Role, request: JoinClusterRequest, caller: RemoteNode
