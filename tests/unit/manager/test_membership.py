@@ -1,5 +1,7 @@
 """How managers handle joins, certificate renewals, role changes and removals."""
 
+import errno
+
 import msgspec
 import pytest
 import trio
@@ -433,3 +435,18 @@ async def test_an_older_version_cannot_join_a_cluster_that_encrypts(rig):
     with pytest.raises(FailedPrecondition, match="encrypts"):
         await rig.members.handle_join_call(_join_request(cluster.tokens.worker), STRANGER)
     assert len(rig.replica.view.nodes()) == 1
+
+
+async def test_a_machine_is_reached_if_it_accepts_or_refuses_a_connection(monkeypatch):
+    with trio.socket.socket() as port:
+        await port.bind(("127.0.0.1", 0))
+        addr = f"127.0.0.1:{port.getsockname()[1]}"
+        assert await membership._is_reached(addr)
+        port.listen()
+        assert await membership._is_reached(addr)
+
+    async def no_route(*_):
+        raise OSError(errno.EHOSTUNREACH, "No route to host")
+
+    monkeypatch.setattr(trio, "open_tcp_stream", no_route)
+    assert not await membership._is_reached(addr)
