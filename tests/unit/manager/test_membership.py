@@ -1,5 +1,7 @@
 """How managers handle joins, certificate renewals, role changes and removals."""
 
+import errno
+
 import msgspec
 import pytest
 import trio
@@ -35,6 +37,7 @@ from swarmlet.security.dates import CertificateDates
 from swarmlet.state import allocator, formats
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
 
+from tests.fakes.world import a_node
 from tests.unit.manager.rig import NOW, Rig
 
 STRANGER = RemoteNode("", None, "", "10.0.0.9")
@@ -402,9 +405,12 @@ async def test_a_full_cluster_refuses_a_join(noticed_by, rig, monkeypatch, autoj
     assert node_ids(rig) == {"m1", last.node_id}
 
 
-async def test_only_a_worker_that_has_just_joined_can_withdraw(rig, monkeypatch):
+async def test_only_a_new_worker_or_a_node_without_a_session_can_withdraw(rig, monkeypatch):
     for name in ("w1", "w2"):
         await rig.node(name)
+        change = NodeChange(id=name, description=a_node(name).description)
+        await rig.proposer.propose(ChangeNodes(changes=(change,)))
+    await rig.node("m2", role=Role.MANAGER)
 
     async def withdraw(name: str, role: Role = Role.WORKER) -> None:
         await rig.members.handle_node_call(WithdrawRequest(), RemoteNode(name, role, "c1", "h"))
@@ -415,6 +421,7 @@ async def test_only_a_worker_that_has_just_joined_can_withdraw(rig, monkeypatch)
     monkeypatch.setattr("swarmlet.manager.membership.JOIN_EXPIRY", 0)
     with pytest.raises(NotAllowed):
         await withdraw("w2")
+    await withdraw("m2", Role.MANAGER)
     assert {node.id for node in rig.replica.view.nodes()} == {"m1", "w2"}
 
 
@@ -428,3 +435,18 @@ async def test_an_older_version_cannot_join_a_cluster_that_encrypts(rig):
     with pytest.raises(FailedPrecondition, match="encrypts"):
         await rig.members.handle_join_call(_join_request(cluster.tokens.worker), STRANGER)
     assert len(rig.replica.view.nodes()) == 1
+
+
+async def test_a_machine_is_reached_if_it_accepts_or_refuses_a_connection(monkeypatch):
+    with trio.socket.socket() as port:
+        await port.bind(("127.0.0.1", 0))
+        addr = f"127.0.0.1:{port.getsockname()[1]}"
+        assert await membership._is_reached(addr)
+        port.listen()
+        assert await membership._is_reached(addr)
+
+    async def no_route(*_):
+        raise OSError(errno.EHOSTUNREACH, "No route to host")
+
+    monkeypatch.setattr(trio, "open_tcp_stream", no_route)
+    assert not await membership._is_reached(addr)
