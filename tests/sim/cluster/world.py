@@ -279,16 +279,19 @@ class World:
                 await self.faults.run(self._faults, self.clock.now + seconds)
                 users.cancel_scope.cancel()
             self.note(None, "the faults have ended")
-            if self.is_automated:
-                await self.automation.check()
-            if self.pipeline:
-                await self.pipeline.check()
-            await check_outcome(self)
-            if self.groups:
-                self.groups.check()
-            if self.publisher:
-                await self.publisher.check()
+            await self.check_end()
             self.stop()
+
+    async def check_end(self) -> None:
+        if self.is_automated:
+            await self.automation.check()
+        if self.pipeline:
+            await self.pipeline.check()
+        await check_outcome(self)
+        if self.groups:
+            self.groups.check()
+        if self.publisher:
+            await self.publisher.check()
 
     async def _form_cluster(self) -> None:
         await trio.sleep(0.1)
@@ -346,11 +349,11 @@ def _traceback(fields: dict) -> str:
     )
 
 
-def simulate(seed: int, *, seconds: float, nodes: int = 0, without=()) -> World:
+def simulate(seed: int, *, without=(), kind=World, **options) -> World:
     """Run a seed; ``checks.failure`` of the result is the promise that was broken, if any."""
     memory = Path("/dev/shm")
     with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as root:
-        world = World(seed, Path(root), seconds=seconds, nodes=nodes)
+        world = kind(seed, Path(root), **options)
         trio._core._run._r.seed(seed)
         with (
             replaced(without),

@@ -1,0 +1,133 @@
+"""Stories: scripted runs of the simulated cluster, which end with the checks of every run.
+
+A story holds for every seed. ``STORY_SEEDS=20 pytest tests/sim/stories`` tries twenty.
+"""
+
+import inspect
+import os
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import trio
+from swarmlet.consensus.interface import RaftSettings
+
+from tests.sim.cluster.ablations import ABLATIONS
+from tests.sim.cluster.groups import GroupUser
+from tests.sim.cluster.machine import Machine
+from tests.sim.cluster.pipeline import Pipeline
+from tests.sim.cluster.publisher import Publisher
+from tests.sim.cluster.world import World, simulate
+
+SEEDS = range(int(os.environ.get("STORY_SEEDS", "1")))
+
+#: Seconds that a story waits for a condition.
+PATIENCE = 120.0
+
+
+class StoryWorld(World):
+    """A cluster in which only the story acts. The operator comes when it has ended."""
+
+    def __init__(self, seed: int, root: Path, *, script, managers=1, workers=0, uses="") -> None:
+        super().__init__(seed, root, seconds=0.0, nodes=managers + workers)
+        self.raft_settings, self._pace, self._faults = RaftSettings(), 1.0, []
+        self.is_automated, self.has_policies = uses == "automation", uses == "policies"
+        self.pipeline = Pipeline(self) if uses == "pipeline" else None
+        self.publisher = Publisher(self) if uses == "certificates" else None
+        self.groups = GroupUser(self) if uses == "sidecars" else None
+        #: What the story itself has raised.
+        self.error: Exception | None = None
+        self._script, self._managers = script, managers
+
+    async def _run(self) -> None:
+        async with trio.open_nursery() as self.nursery:
+            for machine in self.machines.values():
+                self.nursery.start_soon(machine.supervise)
+            try:
+                await self._form_cluster()
+                _, *names = inspect.signature(self._script).parameters
+                await self._script(self, *(self.machines[name] for name in names))
+                self.note(None, "the story has ended")
+                self.nursery.start_soon(self.operator.run)
+                await self.check_end()
+            except Exception as error:  # noqa: BLE001 - the test raises it, with the run's log
+                self.error = error
+            self.stop()
+
+    async def _form_cluster(self) -> None:
+        first, *others = self.machines.values()
+        await self.until(lambda: all(machine.is_up for machine in self.machines.values()))
+        assert (await first.call("POST", "/swarm/init", {})).ok
+        for number, machine in enumerate(others, 2):
+            await self.operator.join(machine, "Manager" if number <= self._managers else "Worker")
+        await self.until(lambda: self.is_settled() and len(self.voters()) == self._managers)
+
+    @property
+    def view(self):
+        """The state of the manager that has most of it, whether somebody leads or not."""
+        views = (machine.manager.replica.view for machine in self._trusted_managers())
+        return max(views, key=lambda view: view.index)
+
+    def running(self, service: str) -> list[Machine]:
+        """The machine of each running container of a service."""
+        return [m for m in self.machines.values() for _ in m.engine.running(service)]
+
+    async def until(self, condition, within: float = PATIENCE):
+        """Wait until ``condition()`` is true, and return its value."""
+        deadline = trio.current_time() + within
+        while not (value := condition()):
+            assert trio.current_time() < deadline, f"the story waits in vain for {within:g} s"
+            await trio.sleep(0.05)
+        return value
+
+    async def until_logged(self, event: str, within: float = PATIENCE) -> None:
+        """Wait until any node has logged an event at least once."""
+        await self.until(lambda: self.counts[event], within)
+
+    async def request(self, method: str, path: str, body: object = None):
+        """Send a request that must succeed to the leader, and return the answer's body."""
+        answer = await (await self.until(self.leader)).call(method, path, body)
+        assert answer.ok, answer
+        return answer.body
+
+    @contextmanager
+    def isolated(self, *machines: Machine):
+        """Cut these machines off from all others."""
+        pairs = self.faults._pairs(list(machines))
+        self.note(None, "isolated", machines=machines)
+        self.network.cuts |= pairs
+        self.network.changed()
+        try:
+            yield
+        finally:
+            self.network.cuts -= pairs
+            self.network.changed()
+
+
+def story(*, breaks: dict[str, int] | None = None, reaches: tuple[str, ...] = (), **cluster):
+    """Make a test of ``async def script(world, n1, n3)``, which gets the machines that it names.
+
+    The managers come first, and ``n1`` leads.
+    The story must keep all promises and reach the rare states in ``reaches``. It is also run
+    without each guard in ``breaks``, and must then break the promise of that number.
+    ``cluster`` has the options of :class:`StoryWorld`.
+    """
+    promises = breaks or {}
+
+    def make_test(script):
+        @pytest.mark.parametrize("guard", ["", *promises], ids=lambda g: g or "all-guards")
+        def test(guard):
+            for seed in SEEDS:
+                without = ABLATIONS[guard] if guard else ()
+                world = simulate(seed, without=without, kind=StoryWorld, script=script, **cluster)
+                print(f"seed {seed}", *world.story, sep="\n")  # noqa: T201 - shown on a failure
+                failure = world.checks.failure
+                if world.error and not failure:
+                    raise world.error
+                assert (failure and failure.promise) == promises.get(guard), failure
+                assert guard or all(world.counts[state] for state in reaches), reaches
+
+        test.guards, test.reaches = tuple(promises), reaches
+        return test
+
+    return make_test
