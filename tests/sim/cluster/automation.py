@@ -66,14 +66,20 @@ class Automation:
         #: The node that gets the site's requests, and when it was last seen not to be down.
         self._entry_id, self._entry_up_at = "", 0.0
         self._site_change = ""
+        self._specs: dict[str, dict] = {}
+
+    async def create(self, *names: str) -> None:
+        """Create some of the services. The checks at the end look at these."""
+        self._specs |= {spec["Name"]: spec for spec in _specs() if spec["Name"] in names}
+        for name in names:
+            await self._insist("POST", "/services/create", self._specs[name], also=409)
 
     async def run(self) -> None:
-        for spec in _specs():
-            await self._insist("POST", "/services/create", spec, also=409)
+        await self.create(*(spec["Name"] for spec in _specs()))
         async with trio.open_nursery() as nursery:
-            for user in (self._visit_shop, self._keep_connection, self._deploy, self._shift_tasks):
+            for user in (self._visit_shop, self.keep_connection, self._deploy, self._shift_tasks):
                 nursery.start_soon(user)
-            nursery.start_soon(self._report_requests)
+            nursery.start_soon(self.report_requests)
 
     async def _insist(self, method: str, path: str, body: object = None, *, also: int) -> None:
         while not (answer := await self.world.call(method, path, body)).ok:
@@ -82,7 +88,7 @@ class Automation:
             self.world.checks.require(answer.status != 400, 8, f"{path} is refused: {answer}")
             await trio.sleep(1.0)
 
-    async def _edit(self, name: str, *, image: str = "", replicas: int | None = None) -> bool:
+    async def edit(self, name: str, *, image: str = "", replicas: int | None = None) -> bool:
         """Change a service's image or replicas, and remove its placement constraints."""
         if not (answer := await self.world.call("GET", f"/services/{name}")).ok:
             return False
@@ -104,15 +110,15 @@ class Automation:
     async def _visit_shop(self) -> None:
         """Send the shop a random mix of quiet times, single clients and peaks."""
         while True:
-            await self._visit(self.world.rng.choice((3, 3, 40)))
+            await self.visit(self.world.rng.choice((3, 3, 40)))
             await trio.sleep(self.world.rng.choice((2, 20)))
 
-    async def _visit(self, times: int) -> None:
+    async def visit(self, times: int) -> None:
         for _ in range(times):
             self._has_shop_served |= bool(connect(self.world, SHOP_PORT))
             await trio.sleep(0.2)
 
-    async def _keep_connection(self) -> None:
+    async def keep_connection(self) -> None:
         """Keep one connection to ``api`` open, as a proxy does; reconnect when its task is gone."""
         while True:
             leader = self.world.leader()
@@ -128,7 +134,7 @@ class Automation:
         task = view.task(kept.container["Name"].rpartition(".")[2])
         return task is not None and task.is_active and task.node_id not in view.down_nodes()
 
-    async def _report_requests(self) -> None:
+    async def report_requests(self) -> None:
         """Stand in for the proxies: the last machine's has 100 requests a second, others none."""
         while True:
             *others, entry = self.world.machines.values()
@@ -158,11 +164,11 @@ class Automation:
         while True:
             await self.world.pause(16.0)
             if rng.random() < 0.6 and self._has_shop_served:
-                await self._edit("shop", image=rng.choice(("missing:1", "missing:2", "serves:2")))
+                await self.edit("shop", image=rng.choice(("missing:1", "missing:2", "serves:2")))
                 await trio.sleep(3.0)
-                await self._visit(40)
+                await self.visit(40)
             elif self.kept_connection:
-                await self._edit("api", image=rng.choice(("refuses:1", "refuses:1", "serves:2")))
+                await self.edit("api", image=rng.choice(("refuses:1", "refuses:1", "serves:2")))
 
     async def _shift_tasks(self) -> None:
         world = self.world
@@ -170,7 +176,7 @@ class Automation:
         while True:
             await world.pause(12.0)
             if world.rng.random() < 0.5:
-                await self._edit("vip", replicas=next(demands))
+                await self.edit("vip", replicas=next(demands))
             else:
                 services = ["shop", "api", "worker", "import"]
                 await world.call("POST", "/swarmlet/rebalance", {"Services": services})
@@ -213,14 +219,13 @@ class Automation:
         """Check that the shop serves and that corrected jobs complete, then remove the services."""
         world, problem = self.world, (8, "nothing was looked at")
         with trio.move_on_after(WITHIN):
-            for spec in _specs():
-                await self._insist("POST", "/services/create", spec, also=409)
+            await self.create(*self._specs)
             for machine in world.machines.values():
                 while not await self._activate(machine):  # noqa: ASYNC110
                     await trio.sleep(1.0)
             edits = (("vip", {"replicas": 0}), ("report", {}), ("backup", {"image": "completes:1"}))
             for name, changes in edits:
-                while not await self._edit(name, **changes):  # noqa: ASYNC110
+                while name in self._specs and not await self.edit(name, **changes):  # noqa: ASYNC110
                     await trio.sleep(1.0)
             while problem := self._find_problem():  # noqa: ASYNC110
                 await trio.sleep(1.0)
@@ -228,22 +233,20 @@ class Automation:
             world.checks.fail(*problem)
         self.kept_connection = None
         with trio.move_on_after(WITHIN):
-            for spec in _specs():
-                await self._insist("DELETE", f"/services/{spec['Name']}", also=404)
+            for name in self._specs:
+                await self._insist("DELETE", f"/services/{name}", also=404)
 
     def _find_problem(self) -> tuple[int, str] | None:
         if not (leader := self.world.leader()):
             return 8, "there is no leader"
         view = leader.manager.replica.view
-        shop = view.service_by_name("shop")
-        is_served = connect(self.world, SHOP_PORT)
-        running = [c for m in self.world.machines.values() for c in m.engine.running("shop")]
-        if not is_served or len(running) < shop.spec.replicas:
-            return (
-                10,
-                f"{len(running)} of {shop.spec.replicas} tasks of shop run: {shop.update_status}",
-            )
-        for name in ("report", "backup"):
+        if "shop" in self._specs:
+            shop, is_served = view.service_by_name("shop"), connect(self.world, SHOP_PORT)
+            running = sum(len(m.engine.running("shop")) for m in self.world.machines.values())
+            if not is_served or running < shop.spec.replicas:
+                wanted = shop.spec.replicas
+                return 10, f"{running} of {wanted} tasks of shop run: {shop.update_status}"
+        for name in sorted(self._specs.keys() & {"report", "backup"}):
             runs = view.schedule(view.service_by_name(name).id)
             if not (runs and runs.last(RunState.COMPLETE)):
                 return 13, f"the corrected job {name} does not complete: {runs}"

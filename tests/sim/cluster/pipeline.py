@@ -35,19 +35,23 @@ class Pipeline:
 
     async def deploy(self, version: int, *, is_broken: bool) -> bool:
         """Deploy a version; returns whether all was sent. A broken one has one bad service."""
-        body = {"Services": SERVICES, "Atomic": bool(version), "Timeout": 60 * SECOND}
-        if not (begun := await self.world.call("POST", f"{PATH}/deployments", body)).ok:
+        if not (ident := await self.begin(version)):
             return False
-        ident = begun.body["ID"]
         for name in SERVICES:
             image = "crashes:1" if is_broken and name == SERVICES[0] else "serves:1"
-            if not await self._write(name, image, version, ident):
+            if not await self.write(name, image, version, ident):
                 return False
             await self.world.pause(4.0 if version else 0.1)  # as for a dependency
         sent = {"State": "converging"}
         return (await self.world.call("POST", f"{PATH}/deployments/{ident}", sent)).ok
 
-    async def _write(self, name: str, image: str, version: int, deployment: str) -> bool:
+    async def begin(self, version: int) -> str:
+        """Open a deployment; returns its ID, or "" if that fails."""
+        body = {"Services": SERVICES, "Atomic": bool(version), "Timeout": 60 * SECOND}
+        begun = await self.world.call("POST", f"{PATH}/deployments", body)
+        return begun.body["ID"] if begun.ok else ""
+
+    async def write(self, name: str, image: str, version: int, deployment: str) -> bool:
         host = f"name{(version + SERVICES.index(name)) % 2}.test"  # each version swaps the names
         spec = service_spec(
             name,

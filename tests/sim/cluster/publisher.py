@@ -21,6 +21,8 @@ class Publisher:
         self.world = world
         self.ca = MemoryCa(world.true_time)
         self.ca.on_step = self._on_step
+        #: Steps of an order at which the leader crashes, once each.
+        self.crashes_at: set[str] = set()
         self._delivered: dict[object, dict[str, bytes]] = {}
 
     def replacements(self) -> list[tuple[object, str, object]]:
@@ -36,18 +38,19 @@ class Publisher:
         ]
 
     async def run(self) -> None:
-        call = self.world.call
         for number in range(12):
-            cluster = await call("GET", "/swarm")
-            if cluster.ok and not cluster.body["Spec"].get("Labels"):
-                spec = cluster.body["Spec"] | {"Labels": {"swarmlet.acme.directory": DIRECTORY}}
-                await call(
-                    "POST", f"/swarm/update?version={cluster.body['Version']['Index']}", spec
-                )
-            labels = {"swarmlet.http.hosts": f"site{number}.test", "swarmlet.http.port": "80"}
-            spec = service_spec(f"site{number}", "serves:1", 0, Labels=labels)
-            await call("POST", "/services/create", spec)
+            await self.publish(f"site{number}")
             await self.world.pause(2.0)
+
+    async def publish(self, name: str) -> None:
+        """Name the CA, unless that is done, and create a service with a route to NAME.test."""
+        call = self.world.call
+        cluster = await call("GET", "/swarm")
+        if cluster.ok and not cluster.body["Spec"].get("Labels"):
+            spec = cluster.body["Spec"] | {"Labels": {"swarmlet.acme.directory": DIRECTORY}}
+            await call("POST", f"/swarm/update?version={cluster.body['Version']['Index']}", spec)
+        labels = {"swarmlet.http.hosts": f"{name}.test", "swarmlet.http.port": "80"}
+        await call("POST", "/services/create", service_spec(name, "serves:1", 0, Labels=labels))
 
     def _on_step(self, step: str) -> None:
         world = self.world
@@ -58,7 +61,8 @@ class Publisher:
             if world.counts["wrong clock"]:  # it may end the retention of a removed service's name
                 hosts = [host for host in hosts if host.startswith("site")]
             world.checks.require(len(hosts) == len(set(hosts)), 15, f"issued twice: {hosts}")
-        if world.faults.traps and world.rng.random() < 0.15:
+        if step in self.crashes_at or (world.faults.traps and world.rng.random() < 0.15):
+            self.crashes_at.discard(step)
             world.counts["leader lost during an order"] += 1
             here().kill()
 

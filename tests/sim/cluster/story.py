@@ -4,6 +4,7 @@ A story holds for every seed. ``STORY_SEEDS=20 pytest tests/sim/stories`` tries 
 """
 
 import inspect
+import math
 import os
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 from swarmlet.consensus.interface import RaftSettings
+from swarmlet.control.forwarding import is_serving
 
 from tests.sim.cluster.ablations import ABLATIONS
 from tests.sim.cluster.groups import GroupUser
@@ -72,13 +74,19 @@ class StoryWorld(World):
         """The machine of each running container of a service."""
         return [m for m in self.machines.values() for _ in m.engine.running(service)]
 
-    async def until(self, condition, within: float = PATIENCE):
+    async def until(self, condition, within: float = PATIENCE, *, every: float = 0.05):
         """Wait until ``condition()`` is true, and return its value."""
         deadline = trio.current_time() + within
         while not (value := condition()):
             assert trio.current_time() < deadline, f"the story waits in vain for {within:g} s"
-            await trio.sleep(0.05)
+            await trio.sleep(every)
         return value
+
+    async def expect(self, promise: int, text: str, condition, within: float) -> None:
+        """Wait for what a promise demands; ``text`` says what it means if that does not come."""
+        with trio.move_on_after(within):
+            await self.until(condition, math.inf)
+        self.checks.require(condition(), promise, text)
 
     async def until_logged(self, event: str, within: float = PATIENCE) -> None:
         """Wait until any node has logged an event at least once."""
@@ -89,6 +97,12 @@ class StoryWorld(World):
         answer = await (await self.until(self.leader)).call(method, path, body)
         assert answer.ok, answer
         return answer.body
+
+    async def create(self, spec: dict) -> None:
+        """Create a service, and wait until the managers know that its replicas run."""
+        ident = (await self.request("POST", "/services/create", spec))["ID"]
+        replicas = spec["Mode"]["Replicated"]["Replicas"]
+        await self.until(lambda: sum(map(is_serving, self.view.active_tasks(ident))) >= replicas)
 
     @contextmanager
     def isolated(self, *machines: Machine):

@@ -186,6 +186,10 @@ class Deployer:
         spec = service_spec(name, "completes:1") | {"Mode": {"ReplicatedJob": {}}}
         await self.world.call("POST", "/services/create", spec)
         await self.world.pause(4.0)
+        await self.note_if_complete(name)
+
+    async def note_if_complete(self, name: str) -> None:
+        """Once a user has seen a job as complete, its task must not run again."""
         answer = await self.world.call("GET", f"/tasks?filters={_filter(service=name)}")
         if answer.ok and any(task["Status"]["State"] == "complete" for task in answer.body):
             self.world.checks.finished_jobs.add(name)

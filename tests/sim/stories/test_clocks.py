@@ -1,0 +1,42 @@
+"""Stories of wrong clocks."""
+
+import trio
+from swarmlet.control.certificates.status import certificate_status
+
+from tests.sim.cluster.faults import DAY
+from tests.sim.cluster.story import story
+from tests.sim.cluster.users import service_spec
+
+YEAR = 365 * DAY
+
+
+@story(workers=1, breaks={"sign-by-own-clock": 3}, reaches=("clock-not-confirmed",))
+async def test_a_manager_whose_clock_is_a_year_behind_keeps_its_certificate(world, n1):
+    n1.clock_error = -YEAR
+    await world.until_logged("clock-not-confirmed")
+    n1.clock_error = 0
+
+
+@story(workers=1, breaks={"age-by-clock": 4})
+async def test_a_replacement_that_a_slow_clock_dates_earlier_gives_way(world, n1, n2):
+    await world.admin.edit_node(n1.node_id, Availability="pause")
+    await world.create(service_spec("db", "serves:1"))
+    await world.admin.edit_node(n1.node_id, Availability="active")
+    n1.clock_error = -DAY
+    with world.isolated(n2):
+        await world.until(lambda: world.running("db") == [n1, n2])
+        await trio.sleep(1.0)  # n1 reports that its task runs
+    await world.until(lambda: world.running("db") == [n2])
+    n1.clock_error = 0
+
+
+@story(uses="certificates")
+async def test_a_certificate_is_ready_again_when_a_fast_clock_is_corrected(world, n1):
+    def state():
+        return certificate_status(world.view, "site.test").state
+
+    await world.publisher.publish("site")
+    await world.until(lambda: state() == "ready")
+    n1.clock_error = YEAR
+    await world.until(lambda: state() == "failed")
+    n1.clock_error = 0

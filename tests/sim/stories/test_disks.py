@@ -1,0 +1,39 @@
+"""Stories of full disks, power cuts and locked keys."""
+
+import trio
+
+from tests.sim.cluster.story import story
+
+
+@story(
+    workers=1,
+    breaks={"renewal-needs-disk": 8},
+    reaches=("certificate-not-saved", "certificate-renewed"),
+)
+async def test_a_worker_with_a_full_disk_outlives_a_rotation_of_the_ca(world, n1, n2):
+    n2.disk.is_full = True
+    await world.admin.rotate_ca(n1)
+    await world.until_logged("certificate-not-saved")
+    n2.disk.is_full = False
+
+
+@story(reaches=("unlocked",))
+async def test_a_locked_manager_opens_with_the_clusters_key_after_a_power_cut(world, n1):
+    await world.admin._edit_cluster(n1, {"EncryptionConfig": {"AutoLockManagers": True}})
+    await world.until(n1.membership.role_manager._keys_in_sync)
+    await world.faults.power_cut(n1)
+
+
+@story(
+    workers=1,
+    reaches=("crash at a chosen step", "power_cut at a chosen step", "full_disk at a chosen step"),
+)
+async def test_changes_of_a_role_survive_faults_between_two_syncs(world, n2):
+    for trap, role in (("crash", "manager"), ("power_cut", "worker"), ("full_disk", "manager")):
+        world.faults.traps = [trap]
+        async with trio.open_nursery() as world.faults._nursery:
+            n2.set_trap(3, world.faults._spring)
+            await world.admin.set_role(n2, role)
+            await world.until_logged(f"{trap} at a chosen step")
+        world.faults.traps = []
+        await world.until(lambda: world.is_settled() and bool(n2.manager) == (role == "manager"))  # noqa: B023

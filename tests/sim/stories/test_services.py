@@ -1,0 +1,86 @@
+"""Stories of jobs, stacks, routes, network policies and sidecars."""
+
+import trio
+from swarmlet.model.deployments import DeploymentState
+from swarmlet.model.objects import TaskState
+from swarmlet.model.sidecars import OF
+
+from tests.fakes.routes import route_labels
+from tests.sim.cluster.edges import replaced
+from tests.sim.cluster.engine import _DirectClient
+from tests.sim.cluster.story import story
+from tests.sim.cluster.users import Deployer, service_spec
+
+
+@story(reaches=("job completed",))
+async def test_a_completed_job_does_not_run_again_after_a_power_cut(world, n1):
+    spec = service_spec("job", "completes:1") | {"Mode": {"ReplicatedJob": {}}}
+    await world.request("POST", "/services/create", spec)
+    await world.until(lambda: any(t.status.state is TaskState.COMPLETE for t in world.view.tasks()))
+    await Deployer(world).note_if_complete("job")
+    await world.faults.power_cut(n1)
+
+
+@story(
+    uses="pipeline", breaks={"return-to-interrupted-deployment": 14}, reaches=("stack rolled back",)
+)
+async def test_a_broken_deployment_also_takes_back_the_half_that_it_interrupted(world):
+    pipeline = world.pipeline
+    assert await pipeline.deploy(0, is_broken=False)
+    await world.until(lambda: world.view.deployments["app"][-1].state is DeploymentState.SUCCEEDED)
+    assert await pipeline.write("app_worker", "serves:1", 2, await pipeline.begin(2))
+    await world.until(
+        lambda: not world.view.service_by_name("app_worker").update_status.state.in_progress
+    )
+    await pipeline.deploy(4, is_broken=True)
+
+
+@story(breaks={"name-for-any-service": 16})
+async def test_a_second_service_does_not_get_a_host_name_that_is_taken(world):
+    labels = route_labels("a.test", tls="off")
+    await world.create(service_spec("web", "serves:1", Labels=labels))
+    second = service_spec("api", "serves:1", Labels=labels)
+    assert (await world.call("POST", "/services/create", second)).status == 400
+
+
+@story(
+    uses="certificates",
+    breaks={"order-not-continued": 15},
+    reaches=("leader lost during an order",),
+)
+async def test_an_order_that_a_crash_interrupts_is_continued_and_not_placed_again(world):
+    world.publisher.crashes_at = {"valid"}
+    await world.publisher.publish("site")
+    await world.until_logged("order downloaded")
+
+
+@story(uses="policies", breaks={"policy-without-address": 17})
+async def test_a_task_without_a_network_starts_under_its_policy(world):
+    await world.create(service_spec("web", "serves:1", Labels={"swarmlet.policy.to": "none"}))
+
+
+async def start_group(world):
+    await world.create(service_spec("vpn", "serves:1"))
+    await world.create(service_spec("app", "serves:1", Labels={OF.name: "vpn"}))
+
+
+@story(uses="sidecars", breaks={"main-stops-first": 18})
+async def test_a_main_task_waits_for_a_sidecar_that_is_slow_to_stop(world, n1):
+    await start_group(world)
+    call, (sidecar,) = _DirectClient.call, n1.engine.running("app")
+
+    async def call_slowly(client, request):
+        await trio.sleep(2.0 if request.path.endswith(f"{sidecar['Id']}/stop") else 0)
+        return await call(client, request)
+
+    with replaced([(_DirectClient, "call", call_slowly)]):
+        await world.request("DELETE", "/services/vpn")
+        await world.until(lambda: not world.running("vpn"))
+
+
+@story(uses="sidecars", breaks={"group-serves-without-sidecar": 18}, reaches=("group complete",))
+async def test_a_group_does_not_serve_while_its_sidecar_is_dead(world, n1):
+    await start_group(world)
+    (sidecar,) = n1.engine.running("app")
+    n1.engine.end(sidecar["Id"], 137)
+    await world.until(lambda: world.running("app"))
