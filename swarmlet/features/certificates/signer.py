@@ -23,7 +23,8 @@ from swarmlet.state.commands import PutCertificate, PutCertificateIssuers
 #: Rows in one proposal. With the largest certificates, it stays below Raft's limit of 1 MiB.
 BATCH: Final = 12
 
-#: The longest sleep in seconds before a deadline: the wall clock may jump meanwhile.
+#: The longest sleep in seconds while there are rows: the wall clock may jump, also back to before
+#: an expiry.
 CLOCK_CHECK: Final = 60.0
 
 
@@ -50,7 +51,7 @@ class CertificateSigner:
             await self.changed.wait_until(trio.current_time() + seconds)
 
     async def _update_all(self) -> float:
-        """Update all rows, and return the seconds until the next deadline."""
+        """Update all rows, and return the seconds until the next look."""
         view, now, settings = self._rows.view, self._now(), self._rows.settings
         hosts = sorted({*view.routes.hosts(), *view.certificates})
         sources = {host: settings.source_of(host, view.routes.tls_of(host)) for host in hosts}
@@ -64,8 +65,8 @@ class CertificateSigner:
             commands = [await self._command(host, now) for host in due[start : start + BATCH]]
             await self._rows.proposer.propose(*commands)
         rows = self._rows.view.certificates.values()
-        wake_at = min(filter(None, (upkeep.next_change(row, now) for row in rows)), default=None)
-        return math.inf if wake_at is None else min((wake_at - now) / SECOND, CLOCK_CHECK)
+        deadlines = (upkeep.next_change(row, now) or math.inf for row in rows)
+        return min((min((at - now) / SECOND, CLOCK_CHECK) for at in deadlines), default=math.inf)
 
     def _is_due(self, host: str, source: str, now: Instant) -> bool:
         old = self._rows.view.certificates.get(host)

@@ -176,6 +176,20 @@ async def test_expiry_of_a_secret_is_announced_in_events_and_notes(rig, autojump
     assert rig.status(HOST).state == "failed"
 
 
+async def test_certificate_that_expired_by_a_wrong_clock_is_ready_after_its_correction(
+    rig, autojump_clock
+):
+    await rig.secret("site", own_pem(rig, HOST))
+    await rig.route(HOST, tls="secret:site")
+    ready = await rig.wait_state(HOST)
+    rig.skew = 365 * DAY
+    await trio.sleep(2 * DAYS)
+    assert "expired at" in rig.status(HOST).message
+    rig.skew = 0
+    await trio.sleep(2 * DAYS)
+    assert rig.status(HOST) == ready
+
+
 async def test_rollback_to_an_expired_secret_keeps_the_valid_certificate(rig, autojump_clock):
     await rig.secret("old", own_pem(rig, HOST))
     await trio.sleep(100 * DAYS)
