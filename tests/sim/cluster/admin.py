@@ -73,6 +73,17 @@ class Admin:
     async def lead(self, machine) -> None:
         await self.world.call("POST", f"/swarmlet/nodes/{machine.last_node_id or 'none'}/lead")
 
+    def replace_leader_after_crash(self, machine) -> None:
+        """Crash a manager before it has stored that it must stop, and let another one lead.
+
+        It then catches up under that leader. Otherwise the operator always demotes it, which also
+        ends whatever the other managers remember of it.
+        """
+        world, leader = self.world, self.world.leader()
+        machine.kill()
+        if others := [m for m in world.machines.values() if m.manager and m is not leader]:
+            world.nursery.start_soon(self.lead, world.rng.choice(others))
+
     async def drain(self, machine) -> None:
         self.world.checks.emptied.add(machine)
         self.world.note(None, "drain", node=machine.name)

@@ -63,6 +63,7 @@ class StoryWorld(World):
         for number, machine in enumerate(others, 2):
             await self.operator.join(machine, "Manager" if number <= self._managers else "Worker")
         await self.until(lambda: self.is_settled() and len(self.voters()) == self._managers)
+        await trio.sleep(1.0)  # each node stores what it has learned
 
     @property
     def view(self):

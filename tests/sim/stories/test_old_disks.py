@@ -84,6 +84,6 @@ async def test_a_former_leader_sees_that_a_manager_with_lost_writes_is_back(worl
     await write(n1, "lost", times=3)
     await world.until(world.is_settled)
     await put_back(world, n3, image)
+    world.on_next_log(n3, "manager-stopped", world.admin.replace_leader_after_crash)
     n3.power_on()
-    await world.until_logged("manager-stopped")
-    await world.request("POST", f"/swarmlet/nodes/{n2.node_id}/lead")
+    await world.until(lambda: world.leader() is n2 and world.is_settled())

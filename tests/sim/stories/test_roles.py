@@ -51,10 +51,12 @@ async def test_a_manager_with_an_empty_log_gives_no_vote_to_one_that_was_away(wo
 
 
 @story(managers=3, breaks={"repair-not-written-down": 8}, reaches=("manager-resyncing",))
-async def test_a_manager_that_crashes_during_its_repair_finishes_it(world, n1, n3):
-    world.on_next_log(n1, "member-removed", lambda _: n3.kill())
+async def test_a_manager_that_crashes_during_its_repair_finishes_it(world, n3):
     await corrupt_state(world, n3)
-    await world.until_logged("member-removed")
+    await world.until_logged("manager-state-differs")
+    await world.until(lambda: n3.node_id not in world.voters(), every=0.0005)
+    await world.faults.crash(n3)
+    assert not world.counts["log-set-aside"]
 
 
 @story(managers=2)
