@@ -1,4 +1,4 @@
-"""Patches that each disable one safety guard. The simulation must detect every one."""
+"""Patches that each disable one safety guard. Each has a story in tests/sim/stories."""
 
 import trio
 from msgspec.structs import replace
@@ -31,10 +31,12 @@ from swarmlet.model.objects import GroupMember
 from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import StateDir
+from swarmlet.runtime import durable
 from swarmlet.security import dates
 from swarmlet.security.dates import CertificateDates
 from swarmlet.state import allocator, http_routes
 from swarmlet.state import volumes as volume_state
+from swarmlet.state.store import Store
 
 from tests.sim.cluster.edges import returning
 
@@ -99,6 +101,8 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (dates, "is_step_back", lambda *_: False),
     ],
     "age-by-clock": [(lost_nodes, "successor_not_before", lambda *_: 0)],
+    "folder-not-synced": [(durable, "sync_directory", lambda _: None)],
+    "addresses-not-reserved": [(Store, "_reserve_addresses", lambda *_: None)],
     "renewal-needs-disk": [(CertificateRenewer, "_install", _install_or_fail)],
     "start-beside-ending-task": [(TaskHandles, "_sharing_volumes", lambda *_: ())],
     "start-first-on-one-volume": [

@@ -19,6 +19,7 @@ from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes import OperationKind
 from swarmlet.rpc.core.messages import Assignments, SessionSettings
 from swarmlet.security import ca
+from swarmlet.security.dates import TOLERANCE
 from swarmlet.state.http_routes import route_records
 
 from tests.sim.cluster.disk import Image
@@ -45,6 +46,10 @@ def is_confined(machine, container: dict) -> bool:
     if task is None:
         return "Dns" in container["HostConfig"]
     return task.service_id in tables.services and bool(tables.services[task.service_id].policy)
+
+
+def is_broken(image: str) -> bool:
+    return image.startswith(("crashes", "missing"))
 
 
 class History:
@@ -92,7 +97,11 @@ class Checks:
         self._snapshots: dict[bytes, History] = {}
         self._ended_at: dict[str, float] = {}
         self._starts = Counter()
-        self._known_to_start: set[str] = set()
+        #: The containers that an agent has stopped.
+        self._stopped: set[str] = set()
+        #: The node of each container of ``db`` whose start the true state has; "" once given up.
+        self._db_nodes: dict[str, str] = {}
+        self._judged_pauses: set[str] = set()
 
     def fail(self, promise: int, text: str) -> None:
         if self.failure is None:
@@ -157,6 +166,7 @@ class Checks:
     def choose(self, machines: set, *, forgive: bool) -> None:
         """Make these machines' state the true one from now on, even if it lacks writes."""
         self._chosen = set(machines)
+        self._db_nodes.clear()
         self.doubted = set(self.world.machines.values()) - machines
         if forgive:
             self.obeyed.clear()
@@ -183,21 +193,26 @@ class Checks:
             if history is not self.truth and replica.view.volumes:
                 self.world.keeper.on_state(replica.view)
             self._check_routes(replica.view)
-            user = self.world.automation if self.world.is_automated else self.world.groups
-            if history is not self.truth and user:
-                user.on_state(replica.view)
+            if history is not self.truth:
+                self._on_true_state(replica.view)
             self.truth = history
             self.doubted -= self._leaders_of(machine)  # it has won a true election
         elif not self._chosen:
             is_same = self.truth.continues(history)
             self.require(is_same, 2, f"{machine} commits to a second history of the cluster")
 
+    def _on_true_state(self, view) -> None:
+        world = self.world
+        self._note_original(view)
+        self._check_addresses(view)
+        self._check_pauses(view)
+        for user in (world.is_automated and world.automation, world.groups, world.publisher):
+            if user:
+                user.on_state(view)
+
     def _note_contents(self, view) -> None:
         if view.cluster is not None:
             self.unlock_keys[view.cluster.unlock_key] = None
-        for task in view.active_tasks(db.id) if (db := view.service_by_name("db")) else ():
-            if task.status.state >= TaskState.STARTING:
-                self._known_to_start.add(f"/{task.name}")
         for group in view.volumes.ordered():
             if group.operation and group.operation.kind is OperationKind.FAILOVER:
                 self.world.counts["volume failover"] += 1
@@ -230,7 +245,35 @@ class Checks:
         self.obeyed[machine] = [o for o in self.obeyed.get(machine, ()) if o.at < before][-1:]
         self._ended_at[machine.name] = trio.current_time()
 
-    # 16: no name has two owners.
+    # 10: an update pauses only for a task that has failed.
+
+    def _check_pauses(self, view) -> None:
+        for service in view.services():
+            status = service.update_status
+            if status and status.state.paused and status.message not in self._judged_pauses:
+                self._judged_pauses.add(status.message)
+                named = [t for t in view.tasks_of_service(service.id) if t.id in status.message]
+                has_cause = not named or self._has_failed(view, named[0])
+                self.require(has_cause, 10, f"{service.spec.name} has not failed: {status.message}")
+
+    def _has_failed(self, view, task) -> bool:
+        """Whether a task or one of its group has a bad image, or a container that ended unasked."""
+        main = task.main_task or task.id
+        running = {c["Name"] for m in self.world.machines.values() for c in m.engine.running()}
+        for member in (t for t in view.tasks() if main in {t.id, t.main_task}):
+            name = f"/{member.name}"
+            ends = self._starts[name] - (name in running or name in self._stopped)
+            if ends or is_broken(member.spec.container.image):
+                return True
+        return False
+
+    # 16: no name and no address has two owners.
+
+    def _check_addresses(self, view) -> None:
+        owners = (*view.services(), *(t for t in view.tasks() if not t.status.state.ended))
+        used = [(a.network_id, a.address) for o in owners for a in o.attachments if a.address]
+        if len(set(used)) < len(used):
+            self.fail(16, f"{Counter(used).most_common(1)[0][0]} has two owners")
 
     def _check_routes(self, view) -> None:
         names = Counter()
@@ -249,12 +292,12 @@ class Checks:
             lost = _count_logs(after) < _count_logs(before)
             self.require(not lost, 3, f"{machine} has deleted its Raft log")
         old, new = before.get("identity/node.pem"), after.get("identity/node.pem")
-        behind = [m.clock_error for m in self.world.machines.values() if m.clock_error < 0]
-        do_wrong_clocks_agree = len(set(behind)) < len(
-            behind
-        )  # equal errors look like the right time
-        if old and new and old != new and not do_wrong_clocks_agree:
-            is_damaged = _expiry(new) < self.world.true_time() < _expiry(old)
+        if old and new and old != new:
+            (begin, end), (_, old_end) = _validity(new), _validity(old)
+            clocks = [other.wall_clock() for other in self.world.machines.values()]
+            # Two clocks that are behind by the same time look like the right time.
+            is_agreed = sum(abs(clock - begin) < 3 * TOLERANCE for clock in clocks) > 1
+            is_damaged = end < self.world.true_time() < old_end and not is_agreed
             self.require(not is_damaged, 3, f"{machine} has put an expired certificate in place")
 
     # 4 and 7: containers.
@@ -275,12 +318,19 @@ class Checks:
             is_again = service_of(container) in self.finished_jobs and self._starts[name] > 1
             self.require(not is_again, 7, f"{name} runs again, though its job was complete")
 
+    def _note_original(self, view) -> None:
+        for task in view.active_tasks(db.id) if (db := view.service_by_name("db")) else ():
+            if task.status.state >= TaskState.STARTING:
+                self._db_nodes.setdefault(f"/{task.name}", task.node_id)
+        for name, node_id in self._db_nodes.items():
+            if not (node := view.node(node_id)) or node.spec.availability == "drain":
+                self._db_nodes[name] = ""
+
     def on_container_stop(self, machine, container: dict) -> None:
         """Check that the original ``db``, which has the data, does not stop for a replacement."""
-        if service_of(container) != "db" or machine in self.emptied or self.world.has_lost_state:
-            return
-        if container["Name"] not in self._known_to_start:
-            return  # no manager has recorded its start, so no client was sent to it
+        self._stopped.add(container["Name"])
+        if self._db_nodes.get(container["Name"]) != machine.last_node_id or machine in self.wiping:
+            return  # no client was sent to it, or a user has given it up
         others = [c for m in self.world.machines.values() for c in m.engine.running("db")]
         if any(other["CreatedAt"] < container["CreatedAt"] for other in others):
             return  # it is a replacement itself, and gives way to the original
@@ -312,5 +362,5 @@ def _count_logs(image: Image) -> int:
     return sum(folder == "raft" or folder.endswith("/raft") for folder in folders)
 
 
-def _expiry(pem: bytes) -> int:
-    return ca.validity(pem[pem.index(b"-----BEGIN CERTIFICATE") :].decode())[1]
+def _validity(pem: bytes) -> tuple[int, int]:
+    return ca.validity(pem[pem.index(b"-----BEGIN CERTIFICATE") :].decode())

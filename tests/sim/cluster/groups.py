@@ -21,8 +21,9 @@ def _reserving(cpus: float) -> dict:
 class GroupUser:
     def __init__(self, world) -> None:
         self.world = world
-        #: The main tasks that have served with a sidecar, by that sidecar's ID.
+        #: Each sidecar's ID with the main tasks that it ran beside, or whose start it preceded.
         self._members: set[tuple[str, str]] = set()
+        self._era = 0
 
     async def run(self) -> None:
         world, rng = self.world, self.world.rng
@@ -95,7 +96,9 @@ class GroupUser:
 
     def on_state(self, view) -> None:
         """Check that a group is on one node, and serves only while its members run."""
-        main = view.service_by_name(MAIN)
+        mains = view.active_tasks(main.id) if (main := view.service_by_name(MAIN)) else ()
+        if self._era != self.world.era:  # the state that had these members may be lost
+            self._era, self._members = self.world.era, set()
         for sidecar in filter(None, map(view.service_by_name, SIDECARS)):
             running = set()
             for task in view.active_tasks(sidecar.id):
@@ -104,16 +107,11 @@ class GroupUser:
                 self._require(is_beside, f"{task.name} is wanted without its main task")
                 if task.status.state is TaskState.RUNNING and not task.status.halted:
                     running.add(task.main_task)
-            self._members.update((sidecar.id, ident) for ident in running)
-            for task in filter(is_serving, view.active_tasks(main.id) if main else ()):
-                is_member = (sidecar.id, task.id) in self._members
-                is_member |= sidecar.created_at < task.created_at and not self._clocks_differ()
-                is_whole = task.id in running or not is_member
+            waiting = (task.id for task in mains if task.status.state < TaskState.RUNNING)
+            self._members.update((sidecar.id, ident) for ident in (*running, *waiting))
+            for task in filter(is_serving, mains):
+                is_whole = task.id in running or (sidecar.id, task.id) not in self._members
                 self._require(is_whole, f"{task.name} serves without {sidecar.spec.name}")
-
-    def _clocks_differ(self) -> bool:
-        faults = self.world._faults
-        return self.world.has_lost_state or any("clock" in f or "months" in f for f in faults)
 
     def check(self) -> None:
         """Check that each main container has exactly one of each sidecar in its namespace."""

@@ -4,7 +4,7 @@ import trio
 from swarmlet.model.sidecars import main_name
 from swarmlet.state import snapshot
 
-from tests.sim.cluster.engine import service_of
+from tests.sim.cluster.checks import is_broken
 
 #: Seconds for the cluster and its operator to put everything right.
 SETTLES_WITHIN = 240.0
@@ -36,7 +36,8 @@ async def _find_problem(world) -> str:
     if not (nodes.ok and services.ok and world.leader()) or nodes.is_stale:
         return f"there is no leader, or a manager does not hear it: {str(nodes.body)[:200]}"
     async with world.operator.lock:
-        await world.operator.tidy_up(nodes.body, services.body)
+        ripe = [service for service in services.body if not _lacks_replicas(world, service["ID"])]
+        await world.operator.tidy_up(nodes.body, ripe)
     return (
         _node_problem(world, nodes.body)
         or await _disagreement(world)
@@ -45,6 +46,32 @@ async def _find_problem(world) -> str:
         or _policy_problem(world)
         or _leftover(world)
     )
+
+
+def _lacks_replicas(world, service_id: str) -> bool:
+    """Whether a service with a paused update runs less than it must before anybody corrects it.
+
+    Only replicas that the update has replaced by a broken version may be missing.
+    """
+    view = world.leader() and world.leader().manager.replica.view
+    service = view and view.service(service_id)
+    if not (service and service.update_status and service.update_status.state.paused):
+        return False
+    tasks = view.tasks_of_service(service_id)
+    broken = {task.slot_key for task in tasks if is_broken(task.spec.container.image)}
+    working = [image for image in _images(world, service.spec.name) if not is_broken(image)]
+    return len(working) + len(broken) < _wanted(world, service.spec)
+
+
+def _images(world, service: str) -> list[str]:
+    return [c["Image"] for m in world.machines.values() for c in m.engine.running(service)]
+
+
+def _wanted(world, spec) -> int:
+    if main := main_name(spec):
+        return len(_images(world, main))
+    replicated = spec.mode.replicated
+    return 0 if spec.is_job else replicated.replicas if replicated else len(world.machines)
 
 
 def _node_problem(world, nodes: list[dict]) -> str:
@@ -74,9 +101,11 @@ async def _disagreement(world) -> str:
     managers = [machine for machine in world.machines.values() if machine.manager]
     answers = [(await machine.call("GET", "/nodes")).body for machine in managers]
     if any(answer != answers[0] for answer in answers):
-        return f"the managers say different things about the nodes: {answers}"
+        said = [str(node) for answer in answers for node in answer or ()]
+        disputed = {node for node in said if said.count(node) < len(answers)}
+        return f"the managers say different things about the nodes: {sorted(disputed)}"
     stores = [machine.manager.replica._store for machine in managers if machine.manager]
-    if len({snapshot.digest(store)() for store in stores}) > 1 and len(managers) > 2:
+    if len({snapshot.digest(store)() for store in stores}) > 1:
         return "the states of the managers differ"
     return ""
 
@@ -84,19 +113,14 @@ async def _disagreement(world) -> str:
 def _service_problem(world) -> str:
     if not (leader := world.leader()):
         return "there is no leader"
-    running = [(m, c) for m in world.machines.values() for c in m.engine.running()]
     for service in leader.manager.replica.view.services():
         spec, image = service.spec, service.spec.task_template.container.image
-        own = [c["Image"] for _, c in running if service_of(c) == spec.name]
-        replicated = spec.mode.replicated
-        wanted = 0 if spec.is_job else replicated.replicas if replicated else len(world.machines)
-        if main := main_name(spec):
-            wanted = sum(service_of(container) == main for _, container in running)
+        own, wanted = _images(world, spec.name), _wanted(world, spec)
         if own != [image] * wanted:
             return f"{spec.name} should run {wanted} times {image}, and runs {own}"
         if service.release and not wanted:
             continue  # a release that was scaled to zero waits for a replica
-        if (status := service.update_status) and status.state.in_progress:
+        if (status := service.update_status) and (status.state.in_progress or status.state.paused):
             return f"the update of {spec.name} does not end: {status}"
     return ""
 

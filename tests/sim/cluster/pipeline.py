@@ -75,9 +75,17 @@ class Pipeline:
             return
         view = self.world.leader().manager.replica.view
         history = view.deployments.get("app", ())
-        others = [d for d in history if not d.atomic]
-        # A fault may break the first deployment or a rollback; the history then says so.
-        if not others or any(d.state is DeploymentState.FAILED for d in others):
+        # A fault may break the first deployment or a rollback. The history then says so, and the
+        # stack is in doubt until an atomic deployment has succeeded.
+        is_sound = False
+        for deployment in history:
+            if deployment.atomic:
+                is_sound |= deployment.state is DeploymentState.SUCCEEDED
+            elif deployment.state is DeploymentState.FAILED:
+                is_sound = False
+            else:
+                is_sound |= deployment is history[0]
+        if not is_sound:
             return
         if any(d.returns_to for d in history):
             self.world.counts["stack rolled back"] += 1

@@ -23,6 +23,8 @@ class Publisher:
         self.ca.on_step = self._on_step
         #: Steps of an order at which the leader crashes, once each.
         self.crashes_at: set[str] = set()
+        #: The era of each order that the cluster must remember, by its number.
+        self._eras: dict[int, int] = {}
         self._delivered: dict[object, dict[str, bytes]] = {}
 
     def replacements(self) -> list[tuple[object, str, object]]:
@@ -55,16 +57,23 @@ class Publisher:
     def _on_step(self, step: str) -> None:
         world = self.world
         world.note(here(), f"order {step}")
-        if step == "valid" and not world.has_lost_state:
+        if step == "placed":
+            self._eras[len(self.ca.orders) - 1] = world.era
+        if step == "valid":
             recent = world.true_time() - 59 * DAY
-            hosts = [o.host for o in self.ca.orders if o.chain and o.placed_at > recent]
-            if world.counts["wrong clock"]:  # it may end the retention of a removed service's name
-                hosts = [host for host in hosts if host.startswith("site")]
+            orders = (self.ca.orders[n] for n, era in self._eras.items() if era == world.era)
+            hosts = [order.host for order in orders if order.chain and order.placed_at > recent]
             world.checks.require(len(hosts) == len(set(hosts)), 15, f"issued twice: {hosts}")
         if step in self.crashes_at or (world.faults.traps and world.rng.random() < 0.15):
             self.crashes_at.discard(step)
             world.counts["leader lost during an order"] += 1
             here().kill()
+
+    def on_state(self, view) -> None:
+        """Excuse names without a route under a wrong clock, which may end their retention."""
+        if any(machine.clock_error for machine in self.world.machines.values()):
+            hosts, orders = set(view.routes.hosts()), self.ca.orders
+            self._eras = {n: era for n, era in self._eras.items() if orders[n].host in hosts}
 
     async def check(self) -> None:
         problem = "nothing was looked at"

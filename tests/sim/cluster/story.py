@@ -28,11 +28,17 @@ PATIENCE = 120.0
 
 
 class StoryWorld(World):
-    """A cluster in which only the story acts. The operator comes when it has ended."""
+    """A cluster in which only the story acts. The operator comes when it has ended.
 
-    def __init__(self, seed: int, root: Path, *, script, managers=1, workers=0, uses="") -> None:
+    ``uses`` adds the checks and edges of "automation", "certificates", "pipeline", "policies" or
+    "sidecars". ``raft`` has settings of Raft.
+    """
+
+    def __init__(
+        self, seed: int, root: Path, *, script, managers=1, workers=0, uses="", **raft
+    ) -> None:
         super().__init__(seed, root, seconds=0.0, nodes=managers + workers)
-        self.raft_settings, self._pace, self._faults = RaftSettings(), 1.0, []
+        self.raft_settings, self._pace, self._faults = RaftSettings(**raft), 1.0, []
         self.is_automated, self.has_policies = uses == "automation", uses == "policies"
         self.pipeline = Pipeline(self) if uses == "pipeline" else None
         self.publisher = Publisher(self) if uses == "certificates" else None

@@ -4,7 +4,7 @@ import trio
 
 from tests.sim.cluster.faults import STOPS_WITHIN
 from tests.sim.cluster.story import story
-from tests.sim.cluster.users import service_spec
+from tests.sim.cluster.users import SECOND
 
 
 async def write(machine, name, times=1):
@@ -26,9 +26,10 @@ async def put_back(world, machine, image):
 
 
 async def lose_what_the_worker_has_obeyed(world, manager):
-    """Copy the only manager's disk, run a task on each node, and put the copy back."""
-    image = dict(manager.disk.durable)
-    await world.create(service_spec("web", "serves:1", 2))
+    """Copy the only manager's disk, change a setting of all nodes, and put the copy back."""
+    await trio.sleep(2.0)  # the worker stores what it has obeyed
+    image = manager.disk.image()
+    await world.admin._edit_cluster(manager, {"Dispatcher": {"HeartbeatPeriod": 4 * SECOND}})
     await trio.sleep(2.0)  # the worker stores what it has obeyed
     await put_back(world, manager, image)
 
@@ -49,10 +50,10 @@ async def test_a_worker_does_not_obey_its_manager_on_an_old_disk(world, n1):
     await force_a_cluster_when_the_manager_stops(world)
 
 
-@story(workers=1, breaks={"forget-last-leader": 2})
-async def test_a_worker_remembers_after_a_restart_what_it_has_obeyed(world, n1, n2):
+@story(workers=1, breaks={"forget-last-leader": 2, "folder-not-synced": 2})
+async def test_a_worker_remembers_after_a_power_cut_what_it_has_obeyed(world, n1, n2):
     await lose_what_the_worker_has_obeyed(world, n1)
-    await world.faults.crash(n2)
+    n2.kill(dict(n2.disk.durable))  # all is lost that was not synced
     n1.power_on()
     await force_a_cluster_when_the_manager_stops(world)
 

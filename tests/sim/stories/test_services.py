@@ -54,6 +54,22 @@ async def test_an_order_that_a_crash_interrupts_is_continued_and_not_placed_agai
     await world.until_logged("order downloaded")
 
 
+@story(snapshot_entries=5, retain_entries=2, breaks={"addresses-not-reserved": 16})
+async def test_a_manager_that_starts_from_a_snapshot_gives_out_no_address_twice(world, n1):
+    small = {"Name": "net", "Driver": "overlay", "IPAM": {"Config": [{"Subnet": "10.9.0.0/29"}]}}
+    await world.request("POST", "/networks/create", small)
+    attached = {"template": {"Networks": [{"Target": "net"}]}, "EndpointSpec": {"Mode": "dnsrr"}}
+    await world.create(service_spec("first", "serves:1", **attached))
+    index = world.view.index
+    while n1.manager.member.statistics().snapshot_index < index:
+        await world.writers._add_secret()
+    await world.faults.crash(n1)
+    await world.until(world.is_settled)
+    await world.request("POST", "/services/create", service_spec("many", "serves:1", 8, **attached))
+    await world.until(lambda: world.running("many"))
+    await world.request("DELETE", "/services/many")
+
+
 @story(uses="policies", breaks={"policy-without-address": 17})
 async def test_a_task_without_a_network_starts_under_its_policy(world):
     await world.create(service_spec("web", "serves:1", Labels={"swarmlet.policy.to": "none"}))

@@ -1,0 +1,40 @@
+"""Each fault and each action of the random runs, once: a few seeds draw only some of them."""
+
+from contextlib import asynccontextmanager
+from itertools import chain
+
+import trio
+
+from tests.sim.cluster.story import story
+from tests.sim.cluster.users import service_spec
+from tests.sim.cluster.world import ACTIONS, FAULTS
+
+
+@asynccontextmanager
+async def operated(world):
+    """A cluster with a database, whose operator follows the advice of its nodes."""
+    await world.create(service_spec("db", "serves:1"))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(world.operator.run)
+        yield
+        nursery.cancel_scope.cancel()
+
+
+@story(managers=3)
+async def test_the_cluster_recovers_from_each_fault_alone(world):
+    async with operated(world):
+        for name in dict.fromkeys(chain(*FAULTS)):
+            await world.writers._add_secret()
+            world.faults.take_snapshot()
+            await world.writers._write()
+            await world.faults._inject(getattr(world.faults, name))
+            await world.until(world.is_settled)
+
+
+@story(managers=2, workers=1)
+async def test_the_cluster_follows_each_action_of_the_administrator(world, n2):
+    async with operated(world):
+        for name in dict.fromkeys(chain(*ACTIONS)):
+            await getattr(world.admin, name)(n2)
+            await world.writers._write()
+            await world.until(world.is_settled)
