@@ -179,7 +179,7 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     stamp: int = 0
     #: The primary has found its volumes missing, or with a lower stamp.
     outdated: bool = False
-    #: No node had these volumes, and no task has had a container yet.
+    #: No node had these volumes, and none has reported a container yet. The primary may have one.
     empty: bool = False
     #: The index since which no task was placed, or 0. A later copy has all writes.
     idle_since: int = 0

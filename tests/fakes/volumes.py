@@ -122,6 +122,9 @@ class VolumeWorld(World):
             plan = planner.plan(view, group, planner_input)
             if plan.commands:
                 self.ok(*plan.commands)
+            elif grouping.must_ask_primary(view, group):
+                listed = self.disks[group.primary].listed()
+                self.ok(operations.write(grouping.with_listing(view, group, listed)))
             elif waiting := [op for op in plan.runnable if op not in self.claims]:
                 op = operations.claim(view, waiting[0], self.now)
                 self.ok(operations.write(group := operations.with_operation(group, op)))

@@ -9,7 +9,7 @@ from swarmlet.control.volumes import operations, settings
 from swarmlet.control.volumes.settings import is_lost, is_placed
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.defaults import failure_timeouts
-from swarmlet.model.objects import Task
+from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.volume_requests import NodeVolume
 from swarmlet.model.volumes import BackupRecord, StaleData, VolumeGroup, slot_volumes, task_volumes
 from swarmlet.model.volumes import OperationKind as Kind
@@ -53,7 +53,7 @@ def locate(
     if any(volume.storage for volume in by_node.values()):
         return VolumeGroup(names=(name,), shared=True)
     in_use = {task.node_id for task in tasks if task.is_active}
-    unreachable = {task.node_id for task in tasks if task.running_at} - listings.keys()
+    unreachable = {t.node_id for t in tasks if t.running_at or is_placed(t)} - listings.keys()
     holders = sorted(
         in_use or unreachable.union(n for n, v in by_node.items() if not v.is_snapshot)
     )
@@ -111,14 +111,41 @@ def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
 
 
 def _with_first_use(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
-    """Clear ``empty`` once a container used the volumes; until then, unset an idle primary."""
+    """Clear ``empty`` once a container used the volumes. Unset a primary whose tasks got none.
+
+    A primary that left a task unreported stays, marked as stale: the task may have written there.
+    """
+    if not group.primary:  # a task may have been placed just before the primary was unset
+        placed = (task.node_id for task in tasks if task.is_active and is_placed(task))
+        group = replace(group, primary=next(placed, ""))
     if any(task.container_id or task.running_at for task in tasks):
         return replace(group, empty=False)
-    if not group.primary or any(may_run(view, task) for task in tasks):
+    if not view.node(group.primary) or _is_in_doubt(group) or any(may_run(view, t) for t in tasks):
         return group
-    if is_lost(view, group.primary):  # it may have started a task and not reported it
-        group = operations.with_stale(group, StaleData(group.primary, group.names))
-    return replace(group, primary="")
+    own = [task for task in tasks if task.node_id == group.primary]
+    if own and not any(is_placed(t) or t.status.state is TaskState.ORPHANED for t in own):
+        return replace(group, primary="")
+    return operations.with_stale(group, StaleData(group.primary))
+
+
+def _is_in_doubt(group: VolumeGroup) -> bool:
+    return group.empty and any(stale.node_id == group.primary for stale in group.stale)
+
+
+def must_ask_primary(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether the primary node can now tell if an unreported task has created the volumes."""
+    return _is_in_doubt(group) and settings.is_ready(view, group.primary) and not group.operations
+
+
+def with_listing(
+    view: StoreView, group: VolumeGroup, listed: Collection[NodeVolume]
+) -> VolumeGroup:
+    """Keep new volumes on their primary node if it lists them, or if a task may create them."""
+    if any(volume.name in group.names and not volume.is_snapshot for volume in listed):
+        return replace(group, empty=False)
+    is_needed = any(may_run(view, task) for task in volumes.tasks_of(view, *group.names))
+    group = operations.without_stale(group, group.primary)
+    return group if is_needed else replace(group, primary="")
 
 
 def _lost_at(view: StoreView, group: VolumeGroup, now: Instant) -> Instant:

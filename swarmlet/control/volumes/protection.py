@@ -56,7 +56,7 @@ def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
 
 def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> str:
     """Why a failover to a copy needs a user's decision; "" if it may be automatic."""
-    if missing := set(group.names) - set(copy.names):
+    if missing := {*group.names, *_unreported_volumes(view, group)} - set(copy.names):
         return f"it lacks volume {min(missing)}"
     if has_all_writes(group, copy):
         return ""
@@ -77,6 +77,14 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
             f"and {labels.MAX_AGE.name} allows {format_duration(limit)}"
         )
     return ""
+
+
+def _unreported_volumes(view: StoreView, group: VolumeGroup) -> Iterator[str]:
+    """The new volumes on a lost primary node for which the tasks of a group wait as well."""
+    for task in volumes.tasks_of(view, *group.names) if group.lost_at else ():
+        if task.is_active and task.node_id != group.primary:
+            for other in volumes.groups_of(view, task):
+                yield from other.names if other.empty and other.primary == group.primary else ()
 
 
 def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
@@ -140,6 +148,8 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         return
     if group.candidates or group.incomplete:
         yield Problem(unavailable_note(view, group))
+    if group.empty and group.primary and settings.is_lost(view, group.primary):
+        yield from _primary_problems(view, group)
     if not group.primary or group.empty:
         return
     yield from _primary_problems(view, group)
@@ -180,7 +190,8 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     node = node_name(view, group.primary)
     if settings.is_lost(view, group.primary):
         state = "is down" if view.node(group.primary) else "was removed"
-        yield Problem(f"its node {node} {state}", recovery_advice(view, group))
+        doubt = ", and its first task may have written there" if group.empty else ""
+        yield Problem(f"its node {node} {state}{doubt}", recovery_advice(view, group))
     elif group.outdated:
         yield Problem(
             f"node {node} has lost the data, or has older data in its place, so it is not copied",
@@ -293,7 +304,9 @@ def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
     node = node_name(view, node_id)
     for group in volumes.related_groups(view, node_id):
         others = [c for c in complete_copies(group) if c.node_id != node_id]
-        if group.primary == node_id and not group.empty:
+        if group.primary == node_id and group.empty:
+            yield group, f"a task may have written to {group.title} on node {node}"
+        elif group.primary == node_id:
             if any(has_all_writes(group, c) and settings.is_ready(view, c.node_id) for c in others):
                 continue
             copy = next((c for c in others if settings.is_ready(view, c.node_id)), None)

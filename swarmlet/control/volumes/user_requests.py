@@ -350,7 +350,7 @@ def _require_idle(group: VolumeGroup, replaces: Kind | None = None) -> None:
 
 def _require_data(view: StoreView, group: VolumeGroup) -> None:
     if group.incomplete or is_lost(view, group.primary):
-        advice = protection.recovery_advice(view, group) if group.copies else ""
+        advice = protection.recovery_advice(view, group) if group.copies or group.empty else ""
         reason = unavailable_reason(view, group) or f"no node has {group.title}"
         raise FailedPrecondition(reason, advice=advice)
 

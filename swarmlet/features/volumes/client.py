@@ -71,6 +71,12 @@ class VolumeClient:
         await for_each_node(await self._nodes.directory.live_nodes(), list_on)
         return survey
 
+    async def list_on(self, node_id: str) -> Sequence[NodeVolume]:
+        """List the volumes of one node. Raises SwarmletError."""
+        if not (addr := (await self.addresses()).get(node_id)):
+            raise Unavailable("the node is down")
+        return await self._list(Peer(node_id, addr), ListVolumes())
+
     async def _list(self, peer: Peer, request: ListVolumes) -> Sequence[NodeVolume]:
         seconds = MEASURE_TIMEOUT if request.sizes else LIST_TIMEOUT
         with suppress(ConnectionLost), trio.move_on_after(seconds):

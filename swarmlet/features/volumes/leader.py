@@ -185,6 +185,10 @@ class VolumeController(LeaderTask):
                     attempts.append(_Attempt(*plan.runnable))
                     nursery.start_soon(self._execute, ident, attempts[-1])
                 continue
+            group = self._group(ident)
+            if group and grouping.must_ask_primary(self._replica.view, group):
+                await self._ask_primary(group)
+                continue
             self._start_copy_checks(nursery, ident)
             if plan.delay is None and not attempts and not wakeup.is_set():
                 del self._wakeups[ident]
@@ -192,6 +196,17 @@ class VolumeController(LeaderTask):
             seconds = math.inf if plan.delay is None else min(plan.delay / SECOND, _MAX_SLEEP)
             with trio.move_on_after(seconds):
                 await wakeup.wait()
+
+    async def _ask_primary(self, group: VolumeGroup) -> None:
+        """Record whether a new volume exists on the node that got its first task."""
+        try:
+            listed = await self._client.list_on(group.primary)
+        except SwarmletError as exc:
+            log.warning("volumes-not-listed", nodes={group.primary: exc.message})
+            await trio.sleep(_SURVEY_RETRY)
+        else:
+            updated = grouping.with_listing(self._replica.view, group, listed)
+            await self._propose(operations.write(updated))
 
     async def _execute(self, ident: str, attempt: _Attempt) -> None:
         with attempt.scope:
