@@ -250,6 +250,19 @@ def exclusive_sources(spec: "ServiceSpec") -> list[str]:
     ]
 
 
+def contested_sources(owner: "ServiceSpec", other: "ServiceSpec") -> list[str]:
+    """The managed volumes of ``owner`` that ``other`` can write to, and does not follow."""
+    if not (is_managed(owner) and (other.is_global or is_opted_out(other.labels))):
+        return []
+    names = [
+        "[0-9]+".join(map(re.escape, re.split(r"\{\{ *\.Task\.Slot *\}\}", source)))
+        for source in _local_sources(owner)
+    ]
+    mounts = filter(is_local_volume, other.task_template.container.mounts)
+    written = {mount.source for mount in mounts if not mount.read_only}
+    return sorted(source for source in written if any(re.fullmatch(n, source) for n in names))
+
+
 def _is_stable(source: str) -> bool:
     return bool(re.fullmatch(VOLUME_NAME, re.sub(STABLE_TEMPLATE, "x", source)))
 

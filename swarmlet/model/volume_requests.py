@@ -160,6 +160,8 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: The complete snapshots, and when each was completed.
     snapshots: dict[int, Instant] = {}
     stamp: int = 0
+    #: The plain containers that can write to it, and whether each runs.
+    writers: dict[str, bool] = {}
     size: int | None = None
     modified_at: Instant = Instant(0)
 

@@ -3,6 +3,7 @@
 import enum
 import posixpath
 import re
+from typing import Final
 
 import msgspec
 
@@ -11,6 +12,8 @@ from swarmlet.model.retention import Retention
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volume_labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
 from swarmlet.runtime.clock import Instant
+
+WRITTEN_BY: Final = "a volume of this name is written there by container "
 
 
 class OperationKind(enum.StrEnum):
@@ -133,8 +136,14 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
     names: tuple[str, ...]
     snapshot: int
     data_at: Instant
-    #: Why that node cannot get the images of the tasks; "" if it can.
+    #: Why no task could start there: the error of a pull, or WRITTEN_BY and a container's name.
     image_error: str = ""
+
+    @property
+    def writer(self) -> str:
+        """A plain container that writes to a volume of the same name on that node; "" for none."""
+        is_written = self.image_error.startswith(WRITTEN_BY)
+        return self.image_error.removeprefix(WRITTEN_BY) if is_written else ""
 
 
 class StaleData(msgspec.Struct, frozen=True):

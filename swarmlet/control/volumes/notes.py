@@ -53,6 +53,7 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     mounts = spec.task_template.container.mounts
     if len(view.nodes()) > 1 and not any(view.volumes.get(mount.source) for mount in mounts):
         yield from labels.unmanaged_warnings(spec)
+    yield from _writer_warnings(view, spec) if mounts else ()
     for source in () if labels.is_opted_out(spec.labels) else labels.exclusive_sources(spec):
         tasks = volumes.tasks_of(view, source) if view.volumes.get(source) else ()
         main = main_name(spec) or spec.name
@@ -60,6 +61,15 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
         others = {task.service_name for task in tasks if task.is_active} - members
         if others:
             yield f"service {min(others)} also has volume {source} open; a database allows only one"
+
+
+def _writer_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """Warn if a service that does not follow a managed volume can write to it."""
+    others = [service.spec for service in view.services() if service.spec.name != spec.name]
+    for other in (other for other in others if other.task_template.container.mounts):
+        for owner, writer in ((spec, other), (other, spec)):
+            for name in labels.contested_sources(owner, writer):
+                yield str(protection.writer_problem(f"service {writer.name}", name))
 
 
 def _groups_of(view: StoreView, service: Service) -> list[VolumeGroup]:

@@ -119,14 +119,15 @@ def without_backoff(group: VolumeGroup, kind: Kind) -> VolumeGroup:
 def note_copy(
     view: StoreView, group: VolumeGroup, copy: VolumeCopy, *, is_there: bool, image_error: str
 ) -> ReplaceVolumeGroups | None:
-    """The command that records a lost copy, or a change of its node's image error, if any."""
+    """The command that records a lost copy, or a change of what keeps tasks from it, if any."""
     node = node_name(view, copy.node_id)
     if not is_there and copy in group.copies:
         return write(
             without_copy(group, copy.node_id), f"node {node} has lost its copy", warning=True
         )
     own = [other for other in group.copies if other.node_id == copy.node_id]
-    if all(bool(other.image_error) == bool(image_error) for other in own):
+    noted = replace(copy, image_error=image_error)
+    if all(bool(c.image_error) == bool(image_error) and c.writer == noted.writer for c in own):
         return None
     copies = tuple(replace(c, image_error=image_error) if c in own else c for c in group.copies)
     event = image_error and f"no task could start from the copy on {node}: {image_error}"
@@ -248,7 +249,10 @@ def _promotion_message(
         effect = "stays as it is" if op.target == group.primary else "starts empty"
         parts.append(f"volume {missing} was not in that data, and {effect}")
     return "; ".join(
-        filter(None, (*parts, *op.warnings, reply.message and f"{reply.message} there"))
+        filter(
+            None,
+            (*parts, *op.warnings, reply.message and f"{reply.message} there", *reply.warnings),
+        )
     )
 
 

@@ -13,6 +13,7 @@ from swarmlet.control.volumes.settings import is_lost, is_placed, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.volume_requests import VolumeReply
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.model.volumes import (
@@ -75,11 +76,20 @@ def stop_tasks(view: StoreView, tasks: list[Task], new_id: Callable[[], str]) ->
     ):
         service = view.service(key[0])
         is_filled = any(t.is_active and t.id not in stopped for t in view.tasks_in_slot(key))
-        if service and not is_filled:
+        if service and key[1] and not is_filled:
             new = NewTask(id=new_id(), slot=key[1], desired=TaskState.READY)
             version = service.spec_version
             commands.append(CreateTasks(service_id=service.id, spec_version=version, tasks=(new,)))
     return commands
+
+
+def restart_readers(
+    view: StoreView, op: VolumeOperation, reply: VolumeReply, new_id: Callable[[], str]
+) -> list[AnyCommand]:
+    """After an install, replace the tasks that were not stopped: they still see the old files."""
+    is_installed = op.phase is Phase.INSTALL and not reply.error
+    others = settings.other_users(view, op.names, op.target) if is_installed else ()
+    return stop_tasks(view, [task for task, _ in others if task.job_iteration is None], new_id)
 
 
 def plan(view: StoreView, group: VolumeGroup, inputs: PlannerInput) -> VolumePlan:

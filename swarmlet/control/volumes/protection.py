@@ -1,6 +1,6 @@
 """Reports which volume data could be lost, and why copies or backups are missing."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarmlet.errors import FailedPrecondition
@@ -153,6 +153,8 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     if not group.primary or group.empty:
         return
     yield from _primary_problems(view, group)
+    holders = (copy.node_id for copy in group.copies)
+    yield from writing_services(view, group.names, group.primary, *holders)
     yield from _copy_problems(view, group, labels.COPIES.get(group_labels, 1) - 1)
     if missing := missing_secret(view, group_labels):
         yield Problem(missing)
@@ -171,6 +173,22 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         t for t in volumes.tasks_of(view, *group.names) if t.status.state is TaskState.RUNNING
     )
     yield from map(Problem, sorted({t.status.err for t in running if t.is_active and t.status.err}))
+
+
+def writer_problem(writer: str, name: str, place: str = "its nodes") -> Problem:
+    """The problem with a service or container that can write to a volume and is never stopped."""
+    return Problem(
+        f"{writer} has volume {name} open for writing, and swarmlet does not stop it, so it blocks "
+        f"a failover, restore or move on {place}",
+        "mount the volume read-only in it, or remove it",
+    )
+
+
+def writing_services(view: StoreView, names: Collection[str], *node_ids: str) -> list[Problem]:
+    """A problem for each global or opted-out service that can write to volumes on these nodes."""
+    users = (user for node_id in node_ids for user in settings.other_users(view, names, node_id))
+    writers = {(task.service_name, mount.source) for task, mount in users if not mount.read_only}
+    return [writer_problem(f"service {service}", name) for service, name in sorted(writers)]
 
 
 def unavailable_note(view: StoreView, group: VolumeGroup) -> str:
@@ -237,8 +255,8 @@ def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
         return "its node was removed"
     if reason := settings.unsuitable_reason(view, group, node):
         return f"its node {reason}"
-    if copy.image_error:
-        return f"its node cannot get the image: {copy.image_error}"
+    if error := copy.image_error:
+        return f"{error}; stop it" if copy.writer else f"its node cannot get the image: {error}"
     if not settings.can_start_on(view, group, node.id) and not settings.choose_target(
         view, group, Kind.MOVE, lambda _: True
     ):

@@ -1,6 +1,6 @@
 """Which services use a group of volumes, their settings, and which nodes suit them."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
@@ -15,12 +15,12 @@ from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
 from swarmlet.model.retention import Retention
 from swarmlet.model.scaling import is_asleep
-from swarmlet.model.specs import Availability, Resources
+from swarmlet.model.specs import Availability, Mount, Resources
 from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, slot_volumes
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.sidecars import group_spec
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import group_labels, tasks_of
+from swarmlet.state.volumes import follows_volumes, group_labels, tasks_of
 
 #: This many nodes are tried in search of one where the tasks could start from a copy at once.
 _COPY_TRIALS: Final = 16
@@ -66,6 +66,16 @@ def services_of(view: StoreView, group: VolumeGroup) -> list[Service]:
     """The services that manage a volume group, or whose tasks mount its volumes now."""
     users = {task.service_id for task in tasks_of(view, *group.names) if task.is_active}
     return list(filter(None, map(view.service, sorted(users.union(dict(group.owners))))))
+
+
+def other_users(
+    view: StoreView, names: Collection[str], node_id: str
+) -> Iterator[tuple[Task, Mount]]:
+    """A node's tasks that mount these volumes without following them, each with such a mount."""
+    for task in view.tasks_on_node(node_id):
+        if task.has_mounts and task.is_active and not (task.slot and follows_volumes(view, task)):
+            mounts = filter(labels.is_local_volume, task.spec.container.mounts)
+            yield from ((task, mount) for mount in mounts if mount.source in names)
 
 
 def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:

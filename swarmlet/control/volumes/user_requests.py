@@ -35,6 +35,7 @@ def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> 
         return replace(group, requested=None)
     _require_data(view, group)
     _require_suitable(view, group, target)
+    _require_no_writer(view, group.names, group.primary, target.id)
     if not settings.can_receive(view, group, target):
         raise FailedPrecondition(
             f"node {node_name(view, group.primary)} does not reach {target.hostname}: both are "
@@ -164,6 +165,7 @@ def _fail_over(
             advice=f"run {protection.takeover_command(view, group, copy.node_id)}, then move it",
         )
     _require_suitable(view, group, target)
+    _require_no_writer(view, group.names, target.id)
     op = replace(operations.failover_to(copy), request_id=request_id)
     return operations.enter(replace(group, requested=None), op)
 
@@ -238,21 +240,13 @@ def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeG
         )
     if target.id != group.primary:
         _require_suitable(view, group, target)
-    _require_stoppable(view, {*group.names, *op.names}, target)
+    _require_no_writer(view, {*group.names, *op.names}, target.id)
     return replace(group, requested=replace(op, target=target.id))
 
 
-def _require_stoppable(view: StoreView, names: set[str], node: Node) -> None:
-    """Refuse a restore if a task that it would not stop has one of the volumes mounted."""
-    following = {task.id for task in tasks_of(view, *names)}
-    for task in view.tasks_on_node(node.id):
-        mounted = names.intersection(mount.source for mount in task.spec.container.mounts)
-        if mounted and task.is_active and task.id not in following:
-            raise FailedPrecondition(
-                f"service {task.service_name} has volume {min(mounted)} open on {node.hostname}, "
-                f"and is not stopped for a restore: it is global, or its policy is none",
-                advice="remove that service or its mount until the restore is done",
-            )
+def _require_no_writer(view: StoreView, names: Collection[str], *node_ids: str) -> None:
+    for problem in protection.writing_services(view, names, *node_ids):
+        raise FailedPrecondition(problem.message, advice=problem.advice)
 
 
 def cancel(group: VolumeGroup, now: Instant) -> VolumeGroup:

@@ -21,6 +21,7 @@ from swarmlet.manager.core.assignments import all_payloads, build_assignment, se
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.volume_requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
 from swarmlet.model.volumes import (
+    WRITTEN_BY,
     OperationKind,
     OperationPhase,
     VolumeCopy,
@@ -154,7 +155,8 @@ class VolumeController(LeaderTask):
                 attempts.remove(attempt)
             elif reply := attempt.reply:
                 command = operations.conclude(view, group, attempt.operation, reply, now)
-                return planner.VolumePlan((command,))
+                restarts = planner.restart_readers(view, attempt.operation, reply, self._new_id)
+                return planner.VolumePlan((command, *restarts))
         if group is None:
             self._checked.pop(ident, None)
             return planner.VolumePlan()
@@ -269,13 +271,16 @@ class VolumeController(LeaderTask):
         self._mark_dirty([ident])
 
     async def _probe_copy(self, copy: VolumeCopy, request: PrefetchImages) -> tuple[bool, str]:
-        """Whether a copy exists, and its node's image pull error. Raises SwarmletError."""
+        """Whether a copy exists, and why no task could start on it. Raises SwarmletError."""
         addrs = await self._client.addresses()
         listed = (await self._client.call(copy.node_id, ListVolumes(), addrs)).volumes
         if not {v.name for v in listed if copy.snapshot in v.snapshots}.issuperset(copy.names):
             return False, copy.image_error
+        for volume in (volume for volume in listed if volume.name in copy.names):
+            if running := [name for name, runs in volume.writers.items() if runs]:
+                return True, WRITTEN_BY + min(running)[:_MAX_MESSAGE]
         if not request.tasks:
-            return True, copy.image_error
+            return True, "" if copy.writer else copy.image_error
         try:
             await self._client.call(copy.node_id, request, addrs)
         except FailedPrecondition as exc:

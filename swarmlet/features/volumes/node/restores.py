@@ -106,7 +106,7 @@ class VolumeRestores:
 
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
         """Copy local volumes into the work folder, as if they were an unpacked backup."""
-        await self._storage.require_unused(names)
+        await self._storage.require_no_writer(names)
         modified_at = 0
         for name in names:
             folder = await self._storage.folder(name)

@@ -10,6 +10,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from swarmlet.engine.core import convert
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes.messages import (
@@ -22,7 +23,7 @@ from swarmlet.features.volumes.messages import (
 from swarmlet.features.volumes.node.backups import VolumeBackups
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
-from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.features.volumes.node.storage import VolumeStorage, container_name
 from swarmlet.features.volumes.node.transfer import VolumeReceiver, VolumeSender
 from swarmlet.features.volumes.node.verification import VerificationRunner
 from swarmlet.model import volume_requests as rpc
@@ -178,12 +179,17 @@ class VolumeServer:
         self._receiver.forget_incoming(request.names)
         replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
         self._cancel(_background_fences(replaced, "backup"))
-        asides, stamp = list[str](), 0
+        asides, stamp, warnings = list[str](), 0, tuple[str, ...]()
         if isinstance(request, rpc.InstallVolumes):
             asides = await self._storage.install(request.names, request.snapshot, request.labels)
             at_least = max(request.attempt, request.stamp + 1)
             stamp = await self._storage.stamp(request.names, at_least)
             self._ledger.protected.update(request.names)
+            warnings = tuple(
+                f"container {container_name(reader)} reads the earlier data until it is restarted"
+                for reader in await self._storage.running_users(request.names)
+                if not convert.task_id_of(reader)
+            )
         elif isinstance(request, rpc.CleanVolumes):
             now = clock.wall_clock()
             asides = [await self._release(name, request.moved_as, now) for name in request.volumes]
@@ -194,10 +200,10 @@ class VolumeServer:
                 await self._remove(name, snapshots_only=request.snapshots_only)
         await self._ledger.save()
         if not (asides := list(filter(None, asides))):
-            return VolumeReply(stamp=stamp)
+            return VolumeReply(stamp=stamp, warnings=warnings)
         log.warning("volume-data-set-aside", volumes=asides)
         message = f"earlier data was set aside as volume {', '.join(asides)}"
-        return VolumeReply(message=message, stamp=stamp)
+        return VolumeReply(message=message, stamp=stamp, warnings=warnings)
 
     async def _remove(self, name: str, *, snapshots_only: bool) -> None:
         if not snapshots_only:
@@ -207,14 +213,18 @@ class VolumeServer:
         self._ledger.protected.discard(name)
 
     async def _release(self, name: str, moved_as: int, now: Instant) -> str:
-        """Remove a volume that now lives on another node. Unsent data is kept under a new name."""
+        """Remove a volume that now lives on another node. Unsent data is kept under a new name.
+
+        A volume that a container still reads is left empty, because the engine would not remove it.
+        """
         aside = ""
         if folder := await self._storage.find(name):
-            await self._storage.remove_containers(name, self._agent.log_keeper)
+            logs = self._agent.log_keeper
+            is_free = await self._storage.remove_containers(name, logs, spare_readers=True)
             await trio.Path(folder).mkdir(exist_ok=True)  # a crash may have come after the rename
             if not await self._sender.has_moved(name, moved_as):
                 aside = await self._storage.set_aside(name, now)
-            await self._engine.remove_volume(name)
+            await (self._engine.remove_volume(name) if is_free else self._storage.empty(name))
         self._ledger.protected.discard(name)
         return aside
 

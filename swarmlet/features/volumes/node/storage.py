@@ -105,27 +105,35 @@ class VolumeStorage:
         """The containers that run on one of the volumes."""
         return [c for c in await self._engine.volume_users(names) if c["State"] not in _STOPPED]
 
-    async def require_unused(self, names: Collection[str]) -> None:
-        """Raise FailedPrecondition if a container runs on one of the volumes."""
-        if containers := await self.running_users(names):
+    async def writers(self, names: Collection[str], *, running: bool = True) -> list[Json]:
+        """The containers that mount one of the volumes, except those that only read."""
+        find = self.running_users if running else self._engine.volume_users
+        return [c for c in await find(names) if not _only_reads(c, names)] if names else []
+
+    async def require_no_writer(self, names: Collection[str]) -> None:
+        """Raise FailedPrecondition if a running container can write to one of the volumes."""
+        if containers := await self.writers(names):
             raise _in_use(containers[0])
 
     async def require_only_tasks(self, names: Collection[str], *, running: bool = False) -> None:
-        """Refuse volumes that a plain container mounts; with ``running``, only while it runs."""
-        find = self.running_users if running else self._engine.volume_users
-        for container in await find(names) if names else ():
+        """Refuse volumes that a plain container can write; with ``running``, only while it runs."""
+        for container in await self.writers(names, running=running):
             if not convert.task_id_of(container):
                 raise _in_use(container)
 
-    async def remove_containers(self, name: str, logs: LogKeeper) -> None:
-        """Remove the containers of ended tasks, which would keep a volume from being removed."""
+    async def remove_containers(
+        self, name: str, logs: LogKeeper, *, spare_readers: bool = False
+    ) -> bool:
+        """Remove the containers of ended tasks from a volume. Returns whether no other is left."""
         containers = await self._engine.volume_users([name])
+        ended = [c for c in containers if c["State"] in _STOPPED and convert.task_id_of(c)]
         for container in containers:
-            if container["State"] not in _STOPPED or not convert.task_id_of(container):
+            if container not in ended and not (spare_readers and _only_reads(container, [name])):
                 raise _in_use(container)
-        for container in containers:
+        for container in ended:
             await logs.archive_before_removal(convert.task_id_of(container))
             await self._engine.remove(container["Id"])
+        return ended == containers
 
     async def set_aside(self, name: str, at: Instant) -> str:
         """Move the files of a volume into a new one; returns its name, or "" if there are none.
@@ -147,6 +155,12 @@ class VolumeStorage:
         await trio.Path(folder).mkdir()
         return aside
 
+    async def empty(self, name: str) -> None:
+        """Remove a volume's files and its stamp."""
+        folder = await self.folder(name)
+        await write_stamp(folder, 0)
+        await files.remove(*await _entries(folder))
+
     async def describe(self, name: str, *, sizes: bool) -> list[NodeVolume]:
         """List the volumes and snapshots with a name, or all for ""."""
         candidates = [
@@ -158,13 +172,17 @@ class VolumeStorage:
                 times = await _completion_times(paths)
                 volume = NodeVolume(name=folder.name, is_snapshot=True, snapshots=times)
                 candidates.append((volume, folder))
+        names = {volume.name for volume, _ in candidates if name in {"", volume.name}}
+        users = await self._engine.volume_users(sorted(names)) if names else []
+        plain = [container for container in users if not convert.task_id_of(container)]
         volumes: list[NodeVolume] = []
         for volume, folder in candidates:
-            if name in {"", volume.name} and volume.name != SNAPSHOTS:
+            if volume.name in names and volume.name != SNAPSHOTS:
                 is_measured = sizes and not volume.storage
                 listed = await _measure(volume, folder) if is_measured else volume
                 if not (volume.is_snapshot or volume.storage):
-                    listed = replace(listed, stamp=await read_stamp(folder))
+                    stamp = await read_stamp(folder)
+                    listed = replace(listed, stamp=stamp, writers=_writers(plain, volume.name))
                 volumes.append(listed)
         return volumes
 
@@ -238,8 +256,11 @@ class VolumeStorage:
     async def install(
         self, names: Collection[str], snapshot: int, labels: Mapping[str, dict[str, str]]
     ) -> list[str]:
-        """Replace volumes by a snapshot. Returns the new volumes that keep their old data."""
-        await self.require_unused(names)
+        """Replace volumes by a snapshot. Returns the new volumes that keep their old data.
+
+        A container that reads a volume goes on with the old data until it starts again.
+        """
+        await self.require_no_writer(names)
         sources = {name: await self.data(name, snapshot) for name in names}
         for name, source in sources.items():
             done = trio.Path(source.with_name("installed"))
@@ -306,8 +327,26 @@ class VolumeStorage:
             await self._engine.remove_volume(name)
 
 
+def container_name(container: Json) -> str:
+    """The name of a listed container."""
+    return container["Names"][0].lstrip("/")
+
+
+def _only_reads(container: Json, names: Collection[str]) -> bool:
+    mounts = [mount for mount in container.get("Mounts") or () if mount.get("Name") in names]
+    return bool(mounts) and not any(mount.get("RW") for mount in mounts)
+
+
+def _writers(containers: list[Json], name: str) -> dict[str, bool]:
+    return {
+        container_name(container): container["State"] not in _STOPPED
+        for container in containers
+        if any(m.get("Name") == name and m.get("RW") for m in container.get("Mounts") or ())
+    }
+
+
 def _in_use(container: Json) -> FailedPrecondition:
-    return FailedPrecondition(f"container {container['Names'][0].lstrip('/')} uses the volume")
+    return FailedPrecondition(f"container {container_name(container)} uses the volume")
 
 
 async def _entries(folder: Path) -> list[Path]:

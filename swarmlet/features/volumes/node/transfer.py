@@ -83,7 +83,7 @@ class VolumeReceiver:
         """
         files.require_program("rsync")
         if request.installs:  # check now, before tasks are stopped in vain
-            await self._storage.require_unused(request.names)
+            await self._storage.require_no_writer(request.names)
         for name in request.names:
             await self._storage.find(name)
             old = self._lineages.pop(name, None)
@@ -210,7 +210,7 @@ class VolumeSender:
     async def _send_final(self, request: SendVolumes) -> None:
         names, seconds = request.names, request.max_pause
         if not seconds:
-            await self._storage.require_unused(names)
+            await self._storage.require_no_writer(names)
         async with self._quiescer.quiesce(
             names,
             seconds,

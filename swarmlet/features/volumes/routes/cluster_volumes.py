@@ -117,13 +117,36 @@ async def inspect_volume(call: ApiCall) -> ApiResponse:
             "Name": name,
             "Node": node_name(view, group.primary) if group else "",
             "Group": group.names if group else (),
-            "Status": [*notes.group_lines(view, group), *notes.risk_lines(view, group, now)]
-            if group
-            else [],
+            "Status": list(_status(view, group, survey, now)) if group else [],
             "Locations": entries,
             "Warnings": _warnings(view, survey),
         }
     )
+
+
+def _status(
+    view: StoreView, group: VolumeGroup, survey: VolumeSurvey, now: Instant
+) -> Iterator[str]:
+    yield from notes.group_lines(view, group)
+    yield from notes.risk_lines(view, group, now)
+    yield from map(str, _plain_writers(view, group, survey))
+
+
+def _plain_writers(
+    view: StoreView, group: VolumeGroup, survey: VolumeSurvey
+) -> Iterator[protection.Problem]:
+    """The plain containers that block a group's operations, and that the state has no record of."""
+    for node_id in (group.primary, *(c.node_id for c in group.copies if not c.writer)):
+        node = node_name(view, node_id)
+        for volume in (v for v in survey.listings.get(node_id, ()) if v.name in group.names):
+            for name, runs in sorted(volume.writers.items()):
+                if runs:
+                    yield protection.writer_problem(f"container {name}", volume.name, node)
+                elif node_id == group.primary:
+                    yield protection.Problem(
+                        f"stopped container {name} on {node} blocks a move of volume {volume.name}",
+                        "remove it",
+                    )
 
 
 def _warnings(view: StoreView, survey: VolumeSurvey) -> list[str]:
@@ -139,7 +162,7 @@ def _entries(
     for node_id, volumes in survey.listings.items():
         for volume in volumes:
             seen.add((volume.name, node_id, volume.is_snapshot))
-            yield _entry(view, node_id, volume, now)
+            yield _entry(view, survey, node_id, volume, now)
     for name in stored:
         group = view.volumes.get(name)
         if group is None or not group.primary:
@@ -147,7 +170,8 @@ def _entries(
         copies = ((copy.node_id, True) for copy in group.copies if name in copy.names)
         for node_id, is_snapshot in [(group.primary, False), *copies]:
             if (name, node_id, is_snapshot) not in seen:
-                entry = _entry(view, node_id, NodeVolume(name=name, is_snapshot=is_snapshot), now)
+                volume = NodeVolume(name=name, is_snapshot=is_snapshot)
+                entry = _entry(view, survey, node_id, volume, now)
                 status = "not listed by its node" if node_id in survey.listings else "node is away"
                 yield entry | {"Status": status}
 
@@ -188,7 +212,9 @@ def _volume_role(
     return "local", "verifies a backup" if VERIFY_LABEL in volume.labels else ""
 
 
-def _entry(view: StoreView, node_id: str, volume: NodeVolume, now: Instant) -> Json:
+def _entry(
+    view: StoreView, survey: VolumeSurvey, node_id: str, volume: NodeVolume, now: Instant
+) -> Json:
     group = view.volumes.get(volume.name)
     templated = view.volumes.task_ids(volume.name)
     services = {
@@ -217,18 +243,18 @@ def _entry(view: StoreView, node_id: str, volume: NodeVolume, now: Instant) -> J
         "CreatedAt": rfc3339(volume.created_at) if volume.created_at else "",
         "UpdatedAt": rfc3339(data_at) if data_at else "",
         "Status": status,
-        "Protection": _protection(view, group, now) if group and is_main else None,
+        "Protection": _protection(view, group, now, survey) if group and is_main else None,
     }
 
 
-def _protection(view: StoreView, group: VolumeGroup, now: Instant) -> Json:
+def _protection(view: StoreView, group: VolumeGroup, now: Instant, survey: VolumeSurvey) -> Json:
     copies = protection.complete_copies(group)
     times = {
         "CopiedAt": copies[0].data_at if copies else Instant(0),
         "BackedUpAt": group.backed_up_at,
         "VerifiedAt": group.verified_at,
     }
-    problems = protection.all_problems(view, group, now)
+    problems = [*protection.all_problems(view, group, now), *_plain_writers(view, group, survey)]
     return {
         **{key: rfc3339(time) if time else "" for key, time in times.items()},
         "AtRisk": protection.writes_at_risk(group, now),
@@ -241,7 +267,7 @@ async def list_protection(call: ApiCall) -> ApiResponse:
     view, now = await fresh_view(call), call.backend.now()
     entries = (
         {"Names": group.names, "Node": node_name(view, group.primary)}
-        | _protection(view, group, now)
+        | _protection(view, group, now, VolumeSurvey({}, {}))
         for group in view.volumes.ordered()
     )
     return ApiResponse(await run_steps(entries))

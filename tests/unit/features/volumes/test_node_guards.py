@@ -53,9 +53,10 @@ class ContainerEngine(FolderEngine):
     async def wait_exit_code(self, _command, _timeout):
         return self.exit_code
 
-    def mount(self, state, *, is_task):
+    def mount(self, state, *, is_task, writable=True):
         labels = {TASK_LABEL: "t1"} if is_task else {}
-        self.users = [{"Id": "c", "Names": ["/user"], "State": state, "Labels": labels}]
+        user = {"Id": "c", "Names": ["/user"], "State": state, "Labels": labels}
+        self.users = [user | {"Mounts": [{"Name": "data", "RW": writable}]}]
 
 
 class Node:
@@ -133,6 +134,28 @@ async def test_a_snapshot_is_installed_only_when_no_container_runs_on_the_volume
     node.engine.mount("exited", is_task=True)
     await node.install(5)
     assert node.file.read_text() == "snapshot"
+
+
+@pytest.mark.parametrize("is_task", [True, False])
+async def test_a_snapshot_is_installed_under_a_reader_and_the_old_data_is_set_aside(node, is_task):
+    node.add_snapshots(5)
+    node.engine.mount("running", is_task=is_task, writable=False)
+    reply = await node.install(5)
+    aside = node.engine.folder(reply.message.split()[-1])
+    assert (node.file.read_text(), (aside / "file").read_text()) == ("snapshot", "precious")
+    assert ("until it is restarted" in "".join(reply.warnings)) != is_task
+
+
+@pytest.mark.parametrize("state", ["running", "exited"])
+async def test_a_cleanup_leaves_a_reader_an_empty_volume_without_a_stamp(node, state):
+    await node.handle(rpc.ProtectVolumes)
+    node.engine.mount(state, is_task=False, writable=False)
+    aside = node.engine.folder((await node.clean()).message.split()[-1])
+    (listed,) = (await node.server.handle(rpc.ListVolumes("data"))).volumes
+    assert (node.file.exists(), listed.stamp, len(node.engine.users)) == (False, 0, 1)
+    assert (aside / "file").read_text() == "precious"
+    with pytest.raises(FailedPrecondition, match="container user uses the volume"):
+        await node.remove()
 
 
 @needs_rsync

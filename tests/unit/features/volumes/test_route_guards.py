@@ -67,6 +67,29 @@ async def cluster(api, backend, tmp_path, nursery):
     return cluster
 
 
+@pytest.mark.parametrize(
+    ("node_id", "state", "writable", "said"),
+    [
+        ("n1", "running", True, "blocks a failover, restore or move on host-n1"),
+        ("n2", "running", True, "blocks a failover, restore or move on host-n2"),
+        ("n1", "exited", True, "stopped container look on host-n1 blocks a move"),
+        ("n2", "exited", True, ""),
+        ("n3", "running", True, ""),
+        ("n1", "running", False, ""),
+    ],
+)
+async def test_a_volumes_status_names_the_plain_containers_that_would_block_it(
+    cluster, node_id, state, writable, said
+):
+    await cluster.create("data", "n2", "n3")
+    mounts = [{"Name": "data", "RW": writable}]
+    cluster.engines[node_id].users = [{"Names": ["/look"], "State": state, "Mounts": mounts}]
+    answer = (await ask(cluster.api, "GET", "/swarmlet/volumes/data")).json
+    (problems,) = (at["Protection"]["Problems"] for at in answer["Locations"] if at["Protection"])
+    for texts in (answer["Status"], [problem["Message"] for problem in problems]):
+        assert [said in text for text in texts if "look" in text] == [True] * bool(said)
+
+
 # --- removal --------------------------------------------------------------------------------------
 
 

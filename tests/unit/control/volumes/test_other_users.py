@@ -1,0 +1,98 @@
+"""Services that mount a managed volume and do not follow it: only writers block, and say so."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.volumes import notes, operations, planner
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.specs import Global, ServiceMode
+from swarmlet.model.volume_requests import VolumeReply
+from swarmlet.model.volumes import WRITTEN_BY, OperationKind, OperationPhase
+
+from tests.fakes.volumes import with_volumes
+from tests.unit.control.test_volume_protection import ask_restore, backed_up, problems
+from tests.unit.control.test_volumes import move
+from tests.unit.control.volumes.cluster import deployed, operation
+
+COPIES = {"volumes_copies": "2"}
+BLOCKS = "service name-logs has volume data open for writing"
+
+
+def on_each_node(kind, source="data", *, read_only=False):
+    settings = {} if kind == "global" else {"volumes_policy": "none"}
+    service = with_volumes("logs", source, replicas=3, **settings)
+    template = service.spec.task_template
+    mounts = tuple(replace(mount, read_only=read_only) for mount in template.container.mounts)
+    template = replace(template, container_spec=replace(template.container, mounts=mounts))
+    mode = ServiceMode(global_=Global()) if kind == "global" else service.spec.mode
+    return replace(service, spec=replace(service.spec, task_template=template, mode=mode))
+
+
+def warnings(world, service):
+    return "\n".join(notes.volume_warnings(world.store, service.spec))
+
+
+@pytest.mark.parametrize("kind", ["global", "policy none"])
+@pytest.mark.parametrize("read_only", [False, True])
+def test_both_services_are_warned_of_a_writer_and_it_is_a_problem(kind, read_only):
+    world, logs = deployed(**COPIES), on_each_node(kind, read_only=read_only)
+    at_creation = warnings(world, logs)
+    world.service(logs)
+    world.run()
+    said = [
+        BLOCKS in text for text in (at_creation, warnings(world, world.found()), problems(world))
+    ]
+    assert said == [not read_only] * 3
+
+
+def test_a_writer_of_one_slots_volume_is_warned():
+    world = deployed("d{{.Task.Slot}}", **COPIES)
+    assert "has volume d1 open" in warnings(world, on_each_node("global", "d1"))
+    assert warnings(world, on_each_node("global", "dx")) == ""
+
+
+@pytest.mark.parametrize(
+    "request_it",
+    [
+        ask_restore,
+        lambda w: move(w, "data", "n3"),
+        lambda w: move(w, "data", "n2", "n2", force=True),
+    ],
+    ids=["restore", "move", "failover"],
+)
+def test_a_request_is_refused_beside_a_writer_and_done_beside_a_reader(request_it):
+    world = backed_up(**COPIES)
+    world.service(on_each_node("global"))
+    world.run()
+    with pytest.raises(FailedPrecondition, match=BLOCKS):
+        request_it(world)
+    world.update(on_each_node("global", read_only=True))
+    world.finish("logs")
+    request_it(world)
+    assert [result.failures for result in world.group().results if result.request_id] == [0]
+
+
+@pytest.mark.parametrize("kind", ["global", "policy none"])
+def test_a_reader_gets_a_new_task_once_the_files_under_it_were_replaced(kind):
+    world = deployed(**COPIES)
+    world.service(on_each_node(kind, read_only=True))
+    world.run()
+    before, install = world.wanted("logs"), operation(OperationKind.FAILOVER, "n2")
+    assert planner.restart_readers(world.store, install, VolumeReply(), world.new_id) == []
+    install = replace(install, phase=OperationPhase.INSTALL)
+    assert planner.restart_readers(world.store, install, VolumeReply(error="x"), world.new_id) == []
+    world.ok(*planner.restart_readers(world.store, install, VolumeReply(), world.new_id))
+    world.run()
+    assert [task.node_id for task in before if task not in world.wanted("logs")] == ["n2"]
+    assert len(world.running("logs")) == 3
+
+
+def test_a_plain_writer_on_the_node_of_a_copy_is_a_problem_also_after_an_image_error():
+    world = deployed(**COPIES)
+    for error in ("No such image", f"{WRITTEN_BY}look"):
+        group = world.group()
+        world.ok(
+            operations.note_copy(
+                world.store, group, *group.copies, is_there=True, image_error=error
+            )
+        )
+    assert f"would not take over: {WRITTEN_BY}look; stop it" in problems(world)
