@@ -16,7 +16,6 @@ from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.manager.replica import Replica
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState
-from swarmlet.model.volumes import OperationKind
 from swarmlet.rpc.core.messages import Assignments, SessionSettings
 from swarmlet.security import ca
 from swarmlet.state.http_routes import route_records
@@ -180,8 +179,8 @@ class Checks:
             ):
                 self.doubted.discard(machine)
         elif history.continues(self.truth):
-            if history is not self.truth and replica.view.volumes:
-                self.world.keeper.on_state(replica.view)
+            if history is not self.truth:
+                self.world.volumes.on_state(replica.view)
             self._check_routes(replica.view)
             user = self.world.automation if self.world.is_automated else self.world.groups
             if history is not self.truth and user:
@@ -199,8 +198,6 @@ class Checks:
             if task.status.state >= TaskState.STARTING:
                 self._known_to_start.add(f"/{task.name}")
         for group in view.volumes.ordered():
-            if group.operation and group.operation.kind is OperationKind.FAILOVER:
-                self.world.counts["volume failover"] += 1
             self.world.counts["backup verified"] += bool(group.verified_at)
 
     def _is_leading(self, machine) -> bool:

@@ -1,8 +1,4 @@
-"""A state directory whose unsynced changes a power cut may lose, and that can be full.
-
-The files are real. As on a file system with a journal, each fsync makes all earlier changes of
-names durable, and fdatasync only the contents of its file.
-"""
+"""Disks with real files, whose unsynced changes a power cut may lose."""
 
 import errno
 import os
@@ -15,7 +11,11 @@ Image = dict[str, bytes | None]
 
 
 class Disk:
-    """A simulated disk. Calls ``on_step`` around each sync, ``on_commit`` with synced images."""
+    """A state directory. Calls ``on_step`` around each sync, ``on_commit`` with synced images.
+
+    As on a file system with a journal, each fsync makes all earlier changes of names durable, and
+    fdatasync only the contents of its file.
+    """
 
     def __init__(
         self, root: Path, on_step: Callable[[], None], on_commit: Callable[[Image, Image], None]
@@ -73,13 +73,66 @@ class Disk:
 
     def restore(self, image: Image) -> None:
         """Replace the directory's contents with an image."""
-        shutil.rmtree(self.root)
-        self.root.mkdir()
-        for name, data in sorted(image.items()):
-            if data is None:
-                (self.root / name).mkdir()
-            else:
-                (self.root / name).write_bytes(data)
-                (self.root / name).chmod(0o600)
+        _write_image(self.root, image)
         self._inodes = {}
         self.durable = self._scan(changed=0)
+
+
+class VolumeDisk:
+    """The disk of an engine. It keeps no more than POSIX promises, so that each sync counts.
+
+    A sync makes durable the contents of one file, or the names in one folder.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        #: By inode: a file's contents, or a folder's entries as (inode, whether it is a folder).
+        self._files: dict[int, bytes] = {}
+        self._folders: dict[int, dict[str, tuple[int, bool]]] = {}
+
+    def sync(self, *paths: Path) -> None:
+        for path in paths:
+            if not path.is_dir():
+                self._files[path.stat().st_ino] = path.read_bytes()
+                continue
+            with os.scandir(path) as listed:
+                entries = {entry.name: (entry.inode(), entry.is_dir()) for entry in listed}
+            inode = path.stat().st_ino
+            if moved := set(entries.values()).difference(self._folders.get(inode, {}).values()):
+                for key, old in self._folders.items():  # a rename is atomic
+                    self._folders[key] = {name: e for name, e in old.items() if e not in moved}
+            self._folders[inode] = entries
+
+    def sync_all(self) -> None:
+        self._files, self._folders = {}, {}
+        for folder, _, names in os.walk(self.root):
+            with os.scandir(folder) as listed:
+                entries = {entry.name: (entry.inode(), entry.is_dir()) for entry in listed}
+            self._folders[Path(folder).stat().st_ino] = entries
+            self.sync(*(Path(folder, name) for name in names))
+
+    def durable(self) -> Image:
+        """What a power cut would leave at worst."""
+        image: Image = {}
+        folders = [("", self.root.stat().st_ino)]
+        while folders:
+            prefix, inode = folders.pop()
+            for name, (child, is_folder) in self._folders.get(inode, {}).items():
+                image[prefix + name] = None if is_folder else self._files.get(child, b"")
+                folders += [(f"{prefix}{name}/", child)] * is_folder
+        return image
+
+    def restore(self, image: Image) -> None:
+        _write_image(self.root, image)
+        self.sync_all()
+
+
+def _write_image(root: Path, image: Image) -> None:
+    shutil.rmtree(root)
+    root.mkdir()
+    for name, data in sorted(image.items()):
+        if data is None:
+            (root / name).mkdir()
+        else:
+            (root / name).write_bytes(data)
+            (root / name).chmod(0o600)

@@ -20,9 +20,11 @@ from swarmlet.engine.core.versions import OLDEST_API, EngineVersions
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.model.volume_requests import SNAPSHOTS
 from swarmlet.runtime.clock import Instant, format_time
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
+from tests.sim.cluster.disk import Image, VolumeDisk
 
 IMAGES = (
     "serves:1",
@@ -50,7 +52,12 @@ def service_of(container: dict) -> str:
 
 
 def volumes_of(container: dict) -> list[str]:
-    return [mount["Name"] for mount in container["Mounts"]]
+    """The volumes that a container can write to."""
+    return [mount["Name"] for mount in container["Mounts"] if mount["RW"]]
+
+
+def _mounts_any(container: dict, names) -> bool:
+    return any(mount["Name"] in names for mount in container["Mounts"])
 
 
 def joined_container(container: dict) -> str:
@@ -65,6 +72,12 @@ class MachineEngine(FakeEngine):
         self.root = root
         self.paused: set[str] = set()
         (root / "volumes").mkdir(parents=True)
+        #: The least and the most time that a database takes to shut down.
+        self.shutdown_seconds = (0, 3)
+        #: Called before a container is created.
+        self.on_create = None
+        self.disk = VolumeDisk(root)
+        self.disk.sync_all()
 
     def client(self, process) -> Engine:
         """The daemon's real client, connected to this engine."""
@@ -81,12 +94,24 @@ class MachineEngine(FakeEngine):
         return [c for c in running if service in {"", service_of(c)}]
 
     def writes(self, ident: str) -> bool:
-        return ident in self.containers and bool(self.containers[ident]["Mounts"])
+        return ident in self.containers and bool(volumes_of(self.containers[ident]))
 
     def lose_power(self) -> None:
         self.paused.clear()
         for container in self.running():
             self.end(container["Id"], 255, silent=True)
+        if self.volumes or (self.root / SNAPSHOTS).exists():
+            self.machine.world.volumes.lose_unsynced(self.machine)
+
+    def image(self) -> tuple[dict, Image]:
+        """The volumes as a snapshot of the disk has them."""
+        return dict(self.volumes), self.disk.durable()
+
+    def restore(self, image: tuple[dict, Image]) -> None:
+        """Go back to the volumes of an image, without any container."""
+        self.containers.clear()
+        self.volumes = dict(image[0])
+        self.disk.restore({"volumes": None} | image[1])
 
     def folder(self, volume: str) -> Path:
         return self.root / "volumes" / volume / "_data"
@@ -98,28 +123,31 @@ class MachineEngine(FakeEngine):
         if path == "/volumes":
             return {"Volumes": list(self.volumes.values())}
         if path == "/volumes/create":
-            return self._create_volume(body["Name"], body.get("Labels") or {})
+            return self.create_volume(body["Name"], body.get("Labels") or {})
         if method == "DELETE" and path.startswith("/volumes/"):
             return self._remove_volume(path.removeprefix("/volumes/"))
         if path.endswith("/exec") or path.startswith("/exec/"):  # each command passes at once
             return {"Id": "exec", "Running": False, "ExitCode": 0}
         return super()._handle(method, path, query, body)
 
-    def _create_volume(self, name: str, labels: dict) -> dict:
-        self.folder(name).mkdir(parents=True, exist_ok=True)
+    def create_volume(self, name: str, labels: dict) -> dict:
+        if name not in self.volumes:
+            self.folder(name).mkdir(parents=True, exist_ok=True)
+            self.disk.sync(self.root / "volumes", self.folder(name).parent)
         volume = {"Name": name, "Driver": "local", "Mountpoint": str(self.folder(name))}
         return self.volumes.setdefault(name, {**volume, "Labels": labels})
 
     def _remove_volume(self, name: str) -> None:
-        if any(name in volumes_of(container) for container in self.containers.values()):
+        if any(_mounts_any(container, [name]) for container in self.containers.values()):
             raise Refusal(409, "volume is in use")
         self.volumes.pop(name, None)
         shutil.rmtree(self.folder(name).parent, ignore_errors=True)
+        self.disk.sync(self.root / "volumes")
 
     def _list(self, query: dict) -> list[dict]:
         wanted = json.loads(query.get("filters", "{}")).get("volume")
         listed = [c | {"Mounts": self.containers[c["Id"]]["Mounts"]} for c in super()._list(query)]
-        return [c for c in listed if wanted is None or set(wanted) & set(volumes_of(c))]
+        return [c for c in listed if wanted is None or _mounts_any(c, wanted)]
 
     def _create(self, name: str, body: dict) -> dict:
         answer = super()._create(name, body)
@@ -127,8 +155,8 @@ class MachineEngine(FakeEngine):
         mounts = [m for m in container["HostConfig"].get("Mounts") or () if m["Type"] == "volume"]
         mounts = [mount for mount in mounts if mount.get("Source")]  # anonymous ones hold nothing
         for mount in mounts:
-            self._create_volume(mount["Source"], {})
-        container["Mounts"] = [{"Name": mount["Source"], "RW": True} for mount in mounts]
+            self.create_volume(mount["Source"], {})
+        container["Mounts"] = [{"Name": m["Source"], "RW": not m.get("ReadOnly")} for m in mounts]
         container["Image"], container["CreatedAt"] = body["Image"], trio.current_time()
         return answer
 
@@ -192,7 +220,9 @@ class _DirectClient(EngineHttpClient):
         rng = self._engine.machine.world.rng
         await trio.sleep(0 if request.method == "GET" else rng.uniform(0.01, 0.2))
         if request.path.endswith("/stop") and self._engine.writes(request.path.split("/")[2]):
-            await trio.sleep(rng.uniform(0, 3))  # a database takes its time to shut down
+            await trio.sleep(rng.uniform(*self._engine.shutdown_seconds))
+        if request.path == "/containers/create" and self._engine.on_create:
+            self._engine.on_create()
         if not self._process.is_alive:
             raise EngineUnavailable("the daemon has ended")
         path, body = unquote(request.path), _copy(request.body or {})

@@ -104,14 +104,20 @@ class Faults:
         machine.power_on()
 
     async def absence_of_a_primary(self, _machine) -> None:
-        """Power off a volume's primary node for long enough that its copy takes over."""
-        leader, machines = self.world.leader(), self.world.machines.values()
-        if leader and all(machine.has_power for machine in machines):
-            copied = {g.primary for g in leader.manager.replica.view.volumes.ordered() if g.copies}
-            for machine in [m for m in machines if m.node_id in copied][:1]:
-                machine.power_off()
-                await trio.sleep(25.0)
-                machine.power_on()
+        """Power off or isolate the node of a volume with a copy, until that copy has taken over."""
+        account = self.world.volumes.accounts["data"]
+        machine = account.home
+        if not (account.group and account.group.copies and self.is_only() and machine):
+            return
+        if self.rng.random() < 0.3:
+            await self._drop(self.world.network.cuts, self._pairs([machine]), seconds=20.0)
+            return
+        machine.power_off()
+        with trio.move_on_after(25.0):
+            while account.home is machine:  # noqa: ASYNC110
+                await trio.sleep(1.0)
+            await trio.sleep(self.rng.uniform(0, 5))
+        machine.power_on()
 
     async def restart(self, machine) -> None:
         await machine.stop_daemon()
@@ -201,9 +207,9 @@ class Faults:
         await trio.sleep(9.0)  # the last slow write
 
     def take_snapshot(self) -> None:
-        """Copy the state directories of all machines, as they are durable now."""
+        """Copy the state directories and volumes of all machines, as they are durable now."""
         self._snapshot = {
-            machine: (machine.last_node_id, dict(machine.disk.durable))
+            machine: (machine.last_node_id, dict(machine.disk.durable), machine.engine.image())
             for machine in self.world.machines.values()
             if machine.node_id
         }
@@ -234,6 +240,12 @@ class Faults:
             self.world.checks.emptied.add(machine)
         self.world.has_lost_state = self.has_lost_manager = True
 
+    def replace_volumes(self, machine, image: tuple) -> None:
+        """Give a machine that is off the volumes of an earlier snapshot, or none."""
+        self.world.note(machine, "volumes lost with a disk")
+        with self.world.volumes.damaging(machine):
+            machine.engine.restore(image)
+
     async def rollback(self, machine) -> None:
         """Restart one machine, or all managers, from the earlier snapshot of their disks."""
         world = self.world
@@ -249,6 +261,8 @@ class Faults:
         if is_possible and (not is_total or voters == self._snapshot_voters):
             world.counts["rollback of all managers" if is_total else "rollback of a machine"] += 1
             await self._replace_disks({m: snapshot[m][1] for m in victims})
+            if not is_total and machine.engine.volumes and self.rng.random() < 0.6:
+                self.replace_volumes(machine, snapshot[machine][2])
             if is_total:
                 world.begin_era(set(victims), forgive=False)
             else:
@@ -291,6 +305,8 @@ class Faults:
         if await self._wait_settled() and self.world.voters() != {machine.node_id}:
             await self._replace_disks({machine: {}})
             machine.last_node_id = ""
+            if machine.engine.volumes and self.rng.random() < 0.6:
+                self.replace_volumes(machine, ({}, {}))
             machine.power_on()
         self._is_exclusive = False
 

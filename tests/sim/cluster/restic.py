@@ -24,6 +24,8 @@ class Restic:
 
     def vanish(self) -> None:
         self.snapshots = None
+        for account in self.world.volumes.accounts.values():
+            account.on_repository_lost()
 
     def latest(self, volume: str) -> list[int]:
         """Return the writes in a volume's last backup, as a user finds it with plain restic."""

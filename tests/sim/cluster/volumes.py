@@ -1,8 +1,9 @@
 """rsync, clones and the pause of containers, for volumes that are lists of numbered writes."""
 
+import os
 import shutil
-from collections import defaultdict
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -11,10 +12,14 @@ from swarmlet.agent.volumes import pause
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import clones, files, quiesce, transfer
 
+from tests.sim.cluster.accounts import Account, is_drained
 from tests.sim.cluster.edges import here, returning
-from tests.sim.cluster.engine import WRITES
+from tests.sim.cluster.engine import WRITES, read_writes
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.restic import Restic
+
+#: The volumes that services may write to.
+NAMES = ("data", "logs", "other")
 
 
 class Volumes:
@@ -22,20 +27,58 @@ class Volumes:
 
     def __init__(self, world) -> None:
         self.world = world
-        self.written: dict[str, list[int]] = defaultdict(list)
+        self.accounts = {name: Account(world, name) for name in NAMES}
         self.written_at: dict[int, float] = {}
+        #: When the managers have marked each node as down, or removed it; whether it was drained.
+        self.lost: dict[str, tuple[float, bool]] = {}
         self.restic = Restic(world)
         self._numbers = count(1)
+        self._machines: dict[str, object] = {}
+
+    def machine_of(self, node_id: str):
+        """The machine that has or had this node ID."""
+        self._machines |= {m.last_node_id: m for m in self.world.machines.values()}
+        return self._machines.get(node_id) if node_id else None
 
     def write(self, machine, volume: str) -> None:
-        number = next(self._numbers)
-        with (machine.engine.folder(volume) / WRITES).open("a") as file:
+        """Write and sync, as a database does before it acknowledges."""
+        number, folder = next(self._numbers), machine.engine.folder(volume)
+        with (folder / WRITES).open("a") as file:
             file.write(f"{number}\n")
-        self.written[volume].append(number)
+        machine.engine.disk.sync(folder / WRITES, folder)
         self.written_at[number] = trio.current_time()
+        self.accounts[volume].on_write(machine, number)
+
+    def on_state(self, view) -> None:
+        self.machine_of("")
+        lost = (n for n in self._machines if n in view.down_nodes() or not view.node(n))
+        now = trio.current_time()
+        self.lost = {node: self.lost.get(node, (now, is_drained(view, node))) for node in lost}
+        for account in self.accounts.values():
+            account.on_state(view)
+
+    def lose_unsynced(self, machine) -> None:
+        """Lose what a power cut may lose. The cluster must not have counted on any of it."""
+        before = {name: account.held_by(machine) for name, account in self.accounts.items()}
+        machine.engine.disk.restore(machine.engine.disk.durable())
+        for name, account in self.accounts.items():
+            for part, held in account.held_by(machine).items():
+                text = f"{part} of {name} on {machine} was not synced"
+                self.world.checks.require(held >= before[name][part], 4, text)
+
+    @contextmanager
+    def damaging(self, machine, *names: str):
+        """Tell the checks that the block destroys data of these volumes of a machine, or of all."""
+        engine = machine.engine
+        before = {n for name in engine.volumes for n in read_writes(engine.folder(name))}
+        yield
+        destroyed = before.difference(*(read_writes(engine.folder(n)) for n in engine.volumes))
+        for name in names or NAMES:
+            self.accounts[name].on_damage(machine, destroyed)
 
     def replacements(self) -> list[tuple[object, str, object]]:
         return [
+            *((os, name, partial(_sync, getattr(os, name))) for name in ("fsync", "fdatasync")),
             (files, "run", self._run),
             (files, "require_program", lambda _: None),
             (files, "free_space", returning(1 << 40)),
@@ -53,6 +96,7 @@ class Volumes:
     async def _run(self, *argv, **options) -> bytes:
         program, *arguments = map(str, argv)
         await trio.sleep(self.world.rng.uniform(0.01, 0.3))
+        here().step()
         if not PROCESS.get().is_alive:
             raise FailedPrecondition("the daemon has ended")
         if program == "restic":
@@ -64,9 +108,23 @@ class Volumes:
             shutil.copytree(*arguments[-2:])
         elif program == "rsync":
             await _rsync(arguments, options)
+        elif program == "sync":
+            assert arguments[0] == "--file-system", arguments
+            here().engine.disk.sync_all()
         else:
-            assert program in {"cp", "sync", "xargs"}, program
+            assert program in {"cp", "xargs"}, program
         return b""
+
+
+def _sync(sync_state, descriptor: int) -> None:
+    """Stand in for fsync on the engine's disk; ``sync_state`` does it for the state directory."""
+    process, path = PROCESS.get(), Path(f"/proc/self/fd/{descriptor}").readlink()
+    if not path.is_relative_to(process.machine.engine.root):
+        sync_state(descriptor)
+    elif process.is_alive:
+        process.machine.step()
+        if process.is_alive:
+            process.machine.engine.disk.sync(path)
 
 
 async def _rsync(arguments: list[str], options: dict) -> None:

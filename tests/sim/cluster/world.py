@@ -66,7 +66,7 @@ THEMES = (
     (("toggle_role",), ("rollback",), ()),
     (("rotate_ca",), ("clock_jump", "boot_with_wrong_clock", "isolation_under_a_slow_clock"), ()),
     (("rotate_ca", "change_lock", "toggle_role"), ("full_disk",), TRAPS[:3]),
-    (("drain",), ("long_absence", "absence_of_a_primary", "isolation", "crash"), TRAPS),
+    ((), ("absence_of_a_primary",) * 3, TRAPS),
     (("drain", "lead"), ("crash", "power_cut", "isolation", "long_absence"), TRAPS[:2]),
 )
 
@@ -85,8 +85,15 @@ WITH_POLICIES = (12, 13)
 #: The seeds of each cycle in which a user makes and changes a service with sidecars.
 WITH_SIDECARS = (14, 15)
 
-#: Faults that change a node's id, after which a volume's node must be named by hand.
-NOT_WITH_VOLUMES = {"remove", "rollback", "lost_disk"}
+#: The theme with a volume has one of these further groups of actions and of faults.
+WITH_VOLUMES = (
+    ((), ("long_absence", "isolation", "crash")),
+    ((), ("power_cut", "blackout")),
+    ((), ("clock_jump", "boot_with_wrong_clock", "crash")),
+    (("remove",), ("isolation", "crash")),
+    ((), ("rollback", "rollback", "power_cut")),
+    ((), ("lost_disk", "crash")),
+)
 
 #: States that the test suite's seeds must reach, or the checks would pass trivially.
 RARE_STATES = (
@@ -112,6 +119,7 @@ RARE_STATES = (
     "volume failover",
     "last copy",
     "volume made anew",
+    "volumes lost with a disk",
     "backup verified",
     "fell asleep",
     "woke",
@@ -170,12 +178,15 @@ class World:
             self._actions, self._faults, self._traps = map(list, theme)
             self._has_volumes, self._pace = theme is THEMES[-2], 0.5
             self._promotions = rng.choice((0, 2, 2, 2))
+        if theme is THEMES[-2]:
+            actions, faults = rng.choice(WITH_VOLUMES)
+            self._actions += (*actions, *["drain"] * (rng.random() < 0.3))
+            self._faults += faults
         self._awaited_logs: dict = {}
 
     def _pick(self, groups: tuple, least: int, most: int) -> list[str]:
         picked = self.rng.sample(groups, self.rng.randint(least, most))
-        unfit = NOT_WITH_VOLUMES if self._has_volumes else ()
-        return [name for group in picked for name in group if name not in unfit]
+        return [name for group in picked for name in group]
 
     # What all parts use.
 

@@ -1,0 +1,233 @@
+"""Which writes each volume must have, through failovers, restores and lost disks (promises 3 to 5).
+
+An event excuses the writes that docs/volumes.md says it may cost, and no others.
+"""
+
+from typing import NamedTuple
+
+import trio
+from swarmlet.agent.volumes.stamps import FILE
+from swarmlet.model.volume_labels import max_age
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state.volumes import group_labels
+
+from tests.sim.cluster.engine import read_writes
+
+#: Seconds within which the managers mark a lost node as down.
+NOTICED_WITHIN = 15
+
+
+class Due(NamedTuple):
+    """The writes that a copy or backup must have: those of the volume when it began."""
+
+    writes: frozenset[int] = frozenset()
+    restores: int = 0
+
+
+def is_drained(view, node_id: str) -> bool:
+    return bool(node := view.node(node_id)) and node.spec.availability == "drain"
+
+
+class Account:
+    """The writes of one volume."""
+
+    def __init__(self, world, name: str) -> None:
+        self.world, self.name = world, name
+        #: The time of each write that no lost disk has taken with it.
+        self.written: dict[int, float] = {}
+        #: The writes that the primary must have, and its machine.
+        self.expected: set[int] = set()
+        self.home = None
+        self.group = None
+        #: The machine whose own data a user has chosen.
+        self.chosen = None
+        self._may_start_empty = False
+        #: Machines whose data has given way to other data, and whose tasks may not know it yet.
+        self._deposed: set = set()
+        #: Machines whose volume was removed or rolled back: no task may start on it.
+        self._damaged: set = set()
+        self._due: dict[int, Due] = {}
+        self._backed_up: frozenset[int] = frozenset()
+        self._restores = 0
+        self._era = world.era
+
+    def writes_on(self, machine, snapshot: int = 0) -> set[int]:
+        if machine is None:
+            return set()
+        copy = machine.engine.root / "swarmlet-snapshots" / self.name / str(snapshot) / "data"
+        return set(read_writes(copy if snapshot else machine.engine.folder(self.name)))
+
+    def stamp_on(self, machine) -> int:
+        path = machine.engine.folder(self.name).with_name(FILE)
+        return int(path.read_text() or 0) if path.exists() else 0
+
+    def _machine(self, node_id: str):
+        return self.world.volumes.machine_of(node_id)
+
+    def _require(self, writes, held: set[int], promise: int, subject: str) -> None:
+        if missing := writes - held:
+            self.world.checks.fail(promise, f"{subject} lacks the writes {sorted(missing)}")
+
+    def _require_at(self, machine) -> None:
+        self._require(self.expected, self.writes_on(machine), 4, f"{self.name} on {machine}")
+
+    # What happens on the machines.
+
+    def on_write(self, machine, number: int) -> None:
+        self.written[number] = trio.current_time()
+        if machine not in self._deposed:
+            self.expected.add(number)
+            self._require_at(machine)
+
+    def held_by(self, machine) -> dict[str, set[int]]:
+        """What the cluster counts on a machine's disk: the volume, its stamp and its copies."""
+        group, held = self.group, {"the volume": self.writes_on(machine)}
+        if group and self._machine(group.primary) is machine:
+            held["the stamp"] = {min(self.stamp_on(machine), group.stamp)}
+        for copy in group.copies if group else ():
+            if self._machine(copy.node_id) is machine:
+                held["the copy"] = self.writes_on(machine, copy.snapshot)
+        is_replaced = group and group.operation and group.operation.phase is Phase.INSTALL
+        if machine is not self.home or (is_replaced and group.operation.target == group.primary):
+            del held["the volume"]
+        return held
+
+    def on_damage(self, machine, destroyed: set[int]) -> None:
+        """A fault has removed or rolled back the volumes of a machine."""
+        self.written = {n: at for n, at in self.written.items() if n not in destroyed}
+        if machine is not self.home:
+            return
+        if machine.last_node_id and self.stamp_on(machine) >= (
+            self.group.stamp if self.group else 0
+        ):
+            self.expected &= self.writes_on(machine)  # no stamp tells this data from the later one
+        else:
+            self._damaged.add(machine)
+
+    def on_removal(self) -> None:
+        """A user removes the volume, so that its service starts empty."""
+        self._may_start_empty = True
+        removed = self.writes_on(self.home)
+        self.written = {n: at for n, at in self.written.items() if n not in removed}
+
+    def on_repository_lost(self) -> None:
+        self._backed_up = frozenset()
+
+    # What happens in the cluster's state.
+
+    def on_state(self, view) -> None:
+        before, group = self.group, view.volumes.get(self.name)
+        if group == before:
+            return
+        self.group = group
+        self._note(before, group)
+        if group and group.primary and self._era != self.world.era:
+            self._era = self.world.era
+            self._on_old_state()
+        elif group and before:
+            self._on_change(view, before)
+        if group is None or not group.primary:
+            return
+        self.home = self._machine(group.primary)
+        stale = {self._machine(data.node_id) for data in group.stale if data.volumes}
+        self._deposed = {m for m in self._deposed - {self.home} if m in stale or self._uses(m)}
+        for op in group.operations:
+            if op.attempt and not (before and op in before.operations):
+                self._on_attempt(op)
+        if self.home not in self._damaged:
+            self.world.checks.require(not group.outdated, 4, f"{self.name} is taken for outdated")
+            if not group.incomplete:
+                self._require_at(self.home)
+
+    def _note(self, before, group) -> None:
+        for result in group.results if group else ():
+            if result.message and not (before and result in before.results):
+                self.world.note(None, f"{self.name}:", result=result.message)
+        if group and group.primary != (before and before.primary):
+            self.world.note(None, f"{self.name}:", primary=self._machine(group.primary))
+
+    def _uses(self, machine) -> bool:
+        return any(self.name in str(c["Mounts"]) for c in machine.engine.containers.values())
+
+    def _on_old_state(self) -> None:
+        """A cluster that continues from an old state knows nothing of later moves."""
+        machine = self._machine(self.group.primary)
+        if machine is not self.home:
+            self._replace_data(machine, self.writes_on(machine))
+            self._damaged.add(machine)
+        self._backed_up = frozenset()
+
+    def _on_attempt(self, op) -> None:
+        writes = frozenset(self.expected)
+        if op.kind is Kind.BACKUP:
+            self._backed_up &= writes  # it may become the latest one, and never be reported
+        elif op.kind is Kind.RESTORE and op.backup.repository:
+            writes = self._backed_up
+        elif op.kind is Kind.RESTORE and self._machine(op.target) is not self.home:
+            writes = frozenset()
+        self._due[op.attempt] = Due(writes, self._restores)
+
+    def _on_change(self, view, before) -> None:
+        group = self.group
+        for op in before.operations:
+            result = group.result(op.kind)
+            is_new = result and result != before.result(op.kind) and op not in group.operations
+            if is_new and op.attempt and not result.failures:
+                self._on_done(view, before, op)
+        if self._may_start_empty and before.primary and not group.primary:
+            self._may_start_empty = False
+            self._replace_data(None, set())
+        elif group.restored_as != before.restored_as and self.chosen is self._machine(
+            group.primary
+        ):
+            if self.chosen is not self.home or self.chosen in self._damaged:
+                self._replace_data(self.chosen, self.writes_on(self.chosen))
+            self.chosen = None
+
+    def _on_done(self, view, before, op) -> None:
+        target = self._machine(op.target)
+        due = self._due.get(op.snapshot or op.attempt, Due())
+        restic = self.world.volumes.restic
+        if op.kind is Kind.BACKUP and restic.snapshots:
+            self._require(due.writes, set(restic.latest(self.name)), 5, "the backup")
+            self._backed_up = due.writes
+        elif op.kind is Kind.COPY:
+            self._require(due.writes, self.writes_on(target, op.attempt), 4, "the copy")
+        elif op.kind is Kind.MOVE:
+            self._damaged.discard(target)
+        elif op.kind in {Kind.FAILOVER, Kind.RESTORE}:
+            held = self.writes_on(target)
+            self._require(due.writes, held, 5 if op.kind is Kind.RESTORE else 4, f"the {op.kind}")
+            if op.kind is Kind.FAILOVER:
+                self.world.counts["volume failover"] += 1
+            if op.kind is Kind.FAILOVER and not op.request_id:
+                is_recent = due.restores == self._restores
+                self.world.checks.require(is_recent, 4, "a copy from before a restore takes over")
+                self._require_young(view, before, self.expected - held)
+            self._restores += op.kind is Kind.RESTORE
+            self._replace_data(target, held)
+
+    def _require_young(self, view, before, lost: set[int]) -> None:
+        """Check the time of the writes that an automatic failover has cost, by the true clock."""
+        volumes = self.world.volumes
+        down_at, was_drained = volumes.lost.get(before.primary, (trio.current_time(), False))
+        if was_drained and is_drained(view, before.primary):
+            self.world.checks.require(not lost, 4, "a drained node's last writes are given up")
+        lacking = down_at - min((volumes.written_at[number] for number in lost), default=down_at)
+        is_allowed = lacking < max_age(group_labels(view, before)) / SECOND + NOTICED_WITHIN
+        self.world.checks.require(is_allowed, 4, f"a copy takes over without {lacking:.0f} s")
+
+    def _replace_data(self, machine, writes: set[int]) -> None:
+        self._deposed |= {self.home} - {machine, None}
+        self._damaged.discard(machine)
+        self.home, self.expected = machine, set(writes)
+
+    def check(self) -> None:
+        engines = [machine.engine for machine in self.world.machines.values()]
+        folders = [engine.folder(name) for engine in engines for name in engine.volumes]
+        gone = set(self.written).difference(*map(read_writes, folders))
+        self.world.checks.require(not gone, 3, f"no volume has the writes {sorted(gone)}")
+        if self.group and self.group.primary and self.home not in self._damaged:
+            self._require_at(self.home)

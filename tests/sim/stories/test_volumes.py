@@ -1,0 +1,303 @@
+"""A database on a volume, through updates, lost nodes and disks, failovers and restores."""
+
+import trio
+from swarmlet.runtime.clock import SECOND
+
+from tests.sim.cluster.keeper import BACKUPS, COPIES, reader_spec, writer_spec
+from tests.sim.cluster.stories import story
+
+STAY = {"swarmlet.volumes.policy": "stay"}
+ON_WORKERS = {"Placement": {"Constraints": ["node.role==worker"]}}
+
+
+async def database(world, machine, labels, *, service="store", volume="data", **more):
+    """Start a service on a machine; return its volume's account once it has writes and a stamp."""
+    account, spec = world.volumes.accounts[volume], writer_spec(service, volume, labels, **more)
+    if service == "store":
+        world.keeper.spec = spec
+    await world.keeper.create_password()
+    machine.engine.create_volume(volume, {})
+    await world.create(spec)
+    await world.until(lambda: account.expected and account.group.stamp)
+    if COPIES.keys() & labels.keys():
+        await new_copy(world, account)
+    return account
+
+
+async def new_copy(world, account):
+    before = account.group.copies
+    await world.until(lambda: account.group.copies not in {before, ()})
+
+
+async def new_write(world, account):
+    before = set(account.expected)
+    await world.until(lambda: account.expected - before)
+
+
+async def fail_over(world, account):
+    """Switch off the node of a volume, and expect its copy to take over."""
+    lost = account.home
+    lost.power_off()
+    await world.expect(8, "no copy takes over", lambda: account.home is not lost, 40)
+    await new_write(world, account)
+
+
+async def back_up_and_restore(world, account):
+    assert await world.keeper.request("backup", {})
+    await new_write(world, account)
+    assert await world.keeper.request("restore", {})
+    await new_write(world, account)
+
+
+async def cut_power(world, machine):
+    machine.power_off()
+    await machine.wait_ended()
+    machine.power_on()
+    await world.until(lambda: machine.is_up)
+
+
+def keep_from_copying(world, source, target):
+    world.network.cuts |= {(source.name, target.name), (target.name, source.name)}
+    world.network.changed()
+
+
+def heal(world):
+    world.network.cuts.clear()
+    world.network.changed()
+
+
+# One writer.
+
+
+@story(breaks={"start-beside-ending-task": 4})
+async def test_a_service_that_is_made_anew_starts_when_the_old_task_has_stopped(world, n1):
+    await database(world, n1, STAY)
+    n1.engine.shutdown_seconds = (5, 5)
+    await world.keeper.create_anew()
+
+
+@story(breaks={"start-first-on-one-volume": 4})
+async def test_an_update_that_should_start_first_stops_the_only_writer_first(world, n1):
+    await database(world, n1, STAY, UpdateConfig={"Order": "start-first"})
+    await world.keeper.deploy("writes:2", "data")
+
+
+# The first task.
+
+
+async def start_unreported(world, *workers):
+    """Create the service, and cut off the worker that gets it before that can report anything."""
+    for worker in workers:
+
+        def cut_off(worker=worker):
+            for other in workers:
+                other.engine.on_create = None
+            for other in world.machines.values():
+                keep_from_copying(world, worker, other)
+
+        worker.engine.on_create = cut_off
+    world.keeper.spec = writer_spec("store", "data", STAY, template=ON_WORKERS)
+    await world.request("POST", "/services/create", world.keeper.spec)
+    account = world.volumes.accounts["data"]
+    await world.until(lambda: account.expected and world.view.down_nodes())
+    assert account.group.empty
+    return account
+
+
+@story(workers=2, breaks={"unreported-volume-is-empty": 4})
+async def test_a_new_volume_waits_for_a_node_that_was_lost_before_it_reported(world, n2, n3):
+    account = await start_unreported(world, n2, n3)
+    account.home.power_off()
+    await world.keeper.create_anew()
+    await trio.sleep(10)
+    assert not world.running("store")
+    heal(world)
+    account.home.power_on()
+
+
+@story(workers=2)
+async def test_a_user_may_start_empty_instead_of_waiting_for_the_first_node(world, n2, n3):
+    account = await start_unreported(world, n2, n3)
+    first = account.home
+    await world.keeper.start_empty()
+    await world.until(lambda: account.home not in {first, None} and account.expected)
+    heal(world)
+
+
+@story(workers=2, breaks={"first-node-not-asked": 8})
+async def test_a_first_node_that_returns_without_the_volume_holds_nothing_up(world, n2, n3):
+    account = world.volumes.accounts["data"]
+    await world.admin.edit_node(n3.node_id, Availability="drain")
+    node_id, spec = n2.node_id, writer_spec("store", "data", STAY, template=ON_WORKERS)
+    n2.engine.on_create = n2.power_off
+    await world.request("POST", "/services/create", spec)
+    await world.until(lambda: account.group and account.group.lost_at)
+    await world.admin.edit_node(node_id, Availability="drain")
+    await world.admin.edit_node(n3.node_id, Availability="active")
+    n2.engine.on_create = None
+    n2.power_on()
+    await world.expect(8, "the service waits for no data", lambda: n3.engine.running("store"), 20)
+
+
+# Failovers.
+
+
+@story(workers=1, reaches=("last copy", "volume failover"))
+async def test_a_drained_node_is_switched_off_after_its_last_copy_and_nothing_is_lost(world, n2):
+    account = await database(world, n2, COPIES)
+    await world.keeper.maintain()
+    await new_write(world, account)
+    await world.admin.edit_node(n2.node_id, Availability="drain")
+    await world.until(lambda: not world.running("store"))
+    await world.until(lambda: 0 < account.group.idle_since < account.group.copies[0].snapshot)
+    await fail_over(world, account)
+    assert account.expected == account.written.keys()
+    n2.power_on()
+
+
+@story(workers=2, breaks={"any-copy-is-a-last-copy": 4})
+async def test_no_copy_takes_over_from_a_drained_node_that_made_no_last_copy(world, n2, n3):
+    account = await database(world, n2, COPIES, template=ON_WORKERS)
+    keep_from_copying(world, n2, n3)
+    await new_write(world, account)
+    await world.admin.edit_node(n2.node_id, Availability="drain")
+    await world.until(lambda: not world.running("store"))
+    n2.power_off()
+    await world.until(world.view.down_nodes)
+    await trio.sleep(10)
+    heal(world)
+    n2.power_on()
+
+
+@story(workers=2, breaks={"copy-of-any-age": 4})
+async def test_an_old_copy_does_not_take_over_also_after_a_clock_was_wrong(world, n1, n2, n3):
+    await database(world, n2, COPIES | {"swarmlet.volumes.max-age": "5s"}, template=ON_WORKERS)
+    keep_from_copying(world, n2, n3)
+    n1.clock_error = 600 * SECOND
+    await trio.sleep(5)
+    n1.clock_error = 0
+    await trio.sleep(20)
+    n2.power_off()
+    await world.until(world.view.down_nodes)
+    await trio.sleep(10)
+    heal(world)
+    n2.power_on()
+
+
+@story(workers=2, breaks={"groups-never-split": 8})
+async def test_a_copy_takes_over_after_an_update_with_another_volume_was_undone(world, n2, n3):
+    account = await database(
+        world, n2, COPIES | {"swarmlet.volumes.max-age": "1h"}, template=ON_WORKERS
+    )
+    keep_from_copying(world, n2, n3)
+    await world.keeper.deploy("writes:2", "data", "logs")
+    await world.until(lambda: "logs" in account.group.names)
+    await world.keeper.deploy("writes:1", "data")
+    await world.until(lambda: [c for c in n2.engine.running() if c["Image"] == "writes:1"])
+    await trio.sleep(2)
+    await fail_over(world, account)
+    heal(world)
+    n2.power_on()
+
+
+@story(workers=1, breaks={"readers-block": 8, "readers-keep-old-files": 8})
+async def test_a_copy_takes_over_under_a_global_reader_which_then_starts_anew(world, n1, n2):
+    account = await database(world, n2, COPIES)
+    await world.request("POST", "/services/create", reader_spec("data"))
+    (reader,) = await world.until(lambda: n1.engine.running("reader"))
+    await fail_over(world, account)
+    await world.expect(8, "the reader sees old files", lambda: not reader["State"]["Running"], 10)
+    n2.power_on()
+
+
+# Data that is gone. The checks go on after a failover and after a restore.
+
+
+@story(workers=1, breaks={"volume-known-by-name": 4}, reaches=("volume made anew",))
+async def test_no_task_starts_on_a_volume_that_was_made_anew_after_a_failover(world, n2):
+    account = await database(world, n2, COPIES)
+    await fail_over(world, account)
+    n2.power_on()
+    await new_copy(world, account)
+    await world.keeper.lose_volume()
+    await trio.sleep(5)
+
+
+@story(breaks={"volume-known-by-name": 4}, reaches=("volume restore done",))
+async def test_no_task_starts_on_a_volume_that_was_made_anew_after_a_restore(world, n1):
+    await back_up_and_restore(world, await database(world, n1, BACKUPS))
+    await world.keeper.lose_volume()
+    await trio.sleep(5)
+
+
+@story(workers=1, breaks={"volume-known-by-name": 4}, reaches=("volumes lost with a disk",))
+async def test_no_task_starts_on_volumes_that_went_back_to_a_snapshot(world, n2):
+    account = await database(world, n2, COPIES | {"swarmlet.volumes.failover-after": "1h"})
+    snapshot = n2.engine.image()
+    await new_copy(world, account)
+    await new_copy(world, account)
+    n2.power_off()
+    world.faults.replace_volumes(n2, snapshot)
+    n2.power_on()
+    await world.until(lambda: account.group.outdated)
+    await trio.sleep(10)
+
+
+@story(workers=1)
+async def test_a_node_that_was_removed_and_joins_again_brings_back_all_writes(world, n2):
+    account = await database(world, n2, STAY)
+    await world.admin.remove(n2)
+    await world.check_end()
+    assert (account.home, account.expected) == (n2, account.written.keys())
+
+
+# Power cuts.
+
+
+@story(workers=1, breaks={"copy-not-flushed": 4, "rename-not-synced": 4})
+async def test_a_copy_survives_a_power_cut(world, n1, n2):
+    await database(world, n1, COPIES)
+    await cut_power(world, n2)
+
+
+@story(breaks={"stamp-not-synced": 4})
+async def test_a_stamp_survives_a_power_cut(world, n1):
+    await database(world, n1, STAY)
+    await cut_power(world, n1)
+
+
+@story(breaks={"rename-not-synced": 4})
+async def test_a_restored_volume_and_its_new_writes_survive_a_power_cut(world, n1):
+    await back_up_and_restore(world, await database(world, n1, BACKUPS))
+    await cut_power(world, n1)
+
+
+# Backups.
+
+
+@story(workers=1, breaks={"repository-for-all": 5}, reaches=("volume backup done",))
+async def test_two_volumes_take_turns_at_a_new_repository(world, n1, n2):
+    await database(world, n1, BACKUPS)
+    await database(world, n2, BACKUPS, service="spare", volume="other")
+    async with trio.open_nursery() as nursery:
+        for name in ("data", "other"):
+            nursery.start_soon(world.keeper.request, "backup", {}, name)
+
+
+@story(breaks={"repository-made-anew": 5})
+async def test_a_repository_that_has_vanished_is_not_made_anew_unasked(world, n1):
+    await database(world, n1, BACKUPS)
+    assert await world.keeper.request("backup", {})
+    world.volumes.restic.may_be_made = False
+    world.volumes.restic.vanish()
+    assert not await world.keeper.request("backup", {})
+
+
+@story(breaks={"any-snapshot-is-a-backup": 5})
+async def test_a_backup_that_could_not_read_all_files_is_not_restored(world, n1):
+    await database(world, n1, BACKUPS)
+    assert await world.keeper.request("backup", {})
+    world.volumes.restic.has_read_errors = True
+    assert not await world.keeper.request("backup", {})
+    world.volumes.restic.has_read_errors = False
+    assert await world.keeper.request("restore", {})
