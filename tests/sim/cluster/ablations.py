@@ -1,11 +1,15 @@
 """Patches that each disable one safety guard. The simulation must detect every one."""
 
+from pathlib import Path
+from types import SimpleNamespace
+
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.core import sidecars
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.tasks import executor
 from swarmlet.agent.tasks.store import TaskHandles
+from swarmlet.agent.volumes import stamps
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import (
     autoscaler,
@@ -24,7 +28,7 @@ from swarmlet.control.release_analysis import ReleaseAnalysis
 from swarmlet.control.requests import RequestTable
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import grouping, planner, protection
-from swarmlet.features.volumes.node import backups, restic, storage
+from swarmlet.features.volumes.node import backups, files, restic, storage
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
 from swarmlet.model.objects import GroupMember
@@ -76,6 +80,20 @@ def _with_unchecked(values):
     )
 
 
+def _unbound(with_first_use):
+    """Give a new volume to another node when its first one is down."""
+
+    def decide(view, group, tasks):
+        group = with_first_use(view, group, tasks)
+        return (
+            replace(group, primary="")
+            if group.empty and group.primary in view.down_nodes()
+            else group
+        )
+
+    return decide
+
+
 def _without_order(next_step):
     """Decide as if no order were stored."""
     return lambda row, *more: next_step(replace(row, order=None), *more)
@@ -110,14 +128,20 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (executor, "read_stamp", returning(1 << 60)),
     ],
     "any-copy-is-a-last-copy": [(protection, "has_all_writes", lambda *_: True)],
-    "copy-of-any-age": [
-        (protection, "needs_decision", lambda *_: ""),
-        (planner._Planner, "_suits_background", lambda _, op: op.kind == "verify"),
+    "copy-of-any-age": [(protection, "lacking_time", lambda *_: 0)],
+    "groups-never-split": [(grouping, "split", lambda *_: None)],
+    "unused-volume-counts": [
+        (grouping, "_with_first_use", lambda _, g, __: replace(g, empty=False))
     ],
-    "groups-never-split": [
-        (grouping, "split", lambda *_: None),
-        (grouping, "_with_first_use", lambda _, group, __: replace(group, empty=False)),
+    "unreported-volume-is-empty": [
+        (grouping, "_with_first_use", _unbound(grouping._with_first_use))
     ],
+    "first-node-not-asked": [(grouping, "must_ask_primary", lambda *_: False)],
+    "readers-block": [(storage, "_only_reads", lambda *_: False)],
+    "readers-keep-old-files": [(planner, "restart_readers", lambda *_: [])],
+    "copy-not-flushed": [(files, "flush", _do_nothing)],
+    "rename-not-synced": [(storage, "durable", SimpleNamespace(sync_directory=lambda _: None))],
+    "stamp-not-synced": [(stamps, "durable", SimpleNamespace(replace_file=Path.write_bytes))],
     "repository-for-all": [(volume_state, "_takes_used_repository", lambda *_: False)],
     "repository-made-anew": [
         (backups, "_open_as_before", lambda repository, _: repository.open(create=True))

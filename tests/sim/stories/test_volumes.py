@@ -4,7 +4,7 @@ import trio
 from swarmlet.runtime.clock import SECOND
 
 from tests.sim.cluster.keeper import BACKUPS, COPIES, reader_spec, writer_spec
-from tests.sim.cluster.stories import story
+from tests.sim.cluster.story import story
 
 STAY = {"swarmlet.volumes.policy": "stay"}
 ON_WORKERS = {"Placement": {"Constraints": ["node.role==worker"]}}
@@ -198,6 +198,15 @@ async def test_a_copy_takes_over_after_an_update_with_another_volume_was_undone(
     await fail_over(world, account)
     heal(world)
     n2.power_on()
+
+
+@story(workers=1, breaks={"unused-volume-counts": 8})
+async def test_copies_go_on_while_an_update_with_another_volume_gets_no_container(world, n2):
+    account = await database(world, n2, COPIES)
+    await world.keeper.deploy("missing:1", "data", "logs")
+    await trio.sleep(10)
+    before = account.group.copies
+    await world.expect(8, "there is no new copy", lambda: account.group.copies != before, 30)
 
 
 @story(workers=1, breaks={"readers-block": 8, "readers-keep-old-files": 8})
