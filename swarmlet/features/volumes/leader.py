@@ -21,6 +21,7 @@ from swarmlet.manager.core.assignments import all_payloads, build_assignment, se
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.volume_requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
 from swarmlet.model.volumes import (
+    WRITTEN_BY,
     OperationKind,
     OperationPhase,
     VolumeCopy,
@@ -154,7 +155,8 @@ class VolumeController(LeaderTask):
                 attempts.remove(attempt)
             elif reply := attempt.reply:
                 command = operations.conclude(view, group, attempt.operation, reply, now)
-                return planner.VolumePlan((command,))
+                restarts = planner.restart_readers(view, attempt.operation, reply, self._new_id)
+                return planner.VolumePlan((command, *restarts))
         if group is None:
             self._checked.pop(ident, None)
             return planner.VolumePlan()
@@ -185,6 +187,10 @@ class VolumeController(LeaderTask):
                     attempts.append(_Attempt(*plan.runnable))
                     nursery.start_soon(self._execute, ident, attempts[-1])
                 continue
+            group = self._group(ident)
+            if group and grouping.must_ask_primary(self._replica.view, group):
+                await self._ask_primary(group)
+                continue
             self._start_copy_checks(nursery, ident)
             if plan.delay is None and not attempts and not wakeup.is_set():
                 del self._wakeups[ident]
@@ -192,6 +198,17 @@ class VolumeController(LeaderTask):
             seconds = math.inf if plan.delay is None else min(plan.delay / SECOND, _MAX_SLEEP)
             with trio.move_on_after(seconds):
                 await wakeup.wait()
+
+    async def _ask_primary(self, group: VolumeGroup) -> None:
+        """Record whether a new volume exists on the node that got its first task."""
+        try:
+            listed = await self._client.list_on(group.primary)
+        except SwarmletError as exc:
+            log.warning("volumes-not-listed", nodes={group.primary: exc.message})
+            await trio.sleep(_SURVEY_RETRY)
+        else:
+            updated = grouping.with_listing(self._replica.view, group, listed)
+            await self._propose(operations.write(updated))
 
     async def _execute(self, ident: str, attempt: _Attempt) -> None:
         with attempt.scope:
@@ -254,13 +271,16 @@ class VolumeController(LeaderTask):
         self._mark_dirty([ident])
 
     async def _probe_copy(self, copy: VolumeCopy, request: PrefetchImages) -> tuple[bool, str]:
-        """Whether a copy exists, and its node's image pull error. Raises SwarmletError."""
+        """Whether a copy exists, and why no task could start on it. Raises SwarmletError."""
         addrs = await self._client.addresses()
         listed = (await self._client.call(copy.node_id, ListVolumes(), addrs)).volumes
         if not {v.name for v in listed if copy.snapshot in v.snapshots}.issuperset(copy.names):
             return False, copy.image_error
+        for volume in (volume for volume in listed if volume.name in copy.names):
+            if running := [name for name, runs in volume.writers.items() if runs]:
+                return True, WRITTEN_BY + min(running)[:_MAX_MESSAGE]
         if not request.tasks:
-            return True, copy.image_error
+            return True, "" if copy.writer else copy.image_error
         try:
             await self._client.call(copy.node_id, request, addrs)
         except FailedPrecondition as exc:

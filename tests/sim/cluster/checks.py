@@ -16,7 +16,6 @@ from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.manager.replica import Replica
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState
-from swarmlet.model.volumes import OperationKind
 from swarmlet.rpc.core.messages import Assignments, SessionSettings
 from swarmlet.security import ca
 from swarmlet.security.dates import TOLERANCE
@@ -190,8 +189,8 @@ class Checks:
             ):
                 self.doubted.discard(machine)
         elif history.continues(self.truth):
-            if history is not self.truth and replica.view.volumes:
-                self.world.keeper.on_state(replica.view)
+            if history is not self.truth:
+                self.world.volumes.on_state(replica.view)
             self._check_routes(replica.view)
             if history is not self.truth:
                 self._on_true_state(replica.view)
@@ -214,8 +213,6 @@ class Checks:
         if view.cluster is not None:
             self.unlock_keys[view.cluster.unlock_key] = None
         for group in view.volumes.ordered():
-            if group.operation and group.operation.kind is OperationKind.FAILOVER:
-                self.world.counts["volume failover"] += 1
             self.world.counts["backup verified"] += bool(group.verified_at)
 
     def _is_leading(self, machine) -> bool:
