@@ -85,7 +85,6 @@ class Admin:
             world.nursery.start_soon(self.lead, world.rng.choice(others))
 
     async def drain(self, machine) -> None:
-        self.world.checks.emptied.add(machine)
         self.world.note(None, "drain", node=machine.name)
         await self.edit_node(machine.last_node_id, Availability="drain")
         await self.world.pause(8.0)
@@ -94,7 +93,6 @@ class Admin:
     async def remove(self, machine) -> None:
         """Remove a node from the cluster; the simulated operator joins it again later."""
         if await self.set_role(machine, "worker"):
-            self.world.checks.emptied.add(machine)
             self.world.note(None, "remove", node=machine.name)
             await self.world.call("DELETE", f"/nodes/{machine.last_node_id}?force=1")
 

@@ -86,9 +86,8 @@ class Checks:
         self.doubted: set = set()
         #: The leader states that each machine has followed, the latest last.
         self.obeyed: dict[object, list[Obeyed]] = {}
-        #: Machines whose operator is deleting their state, and those that were ever emptied.
+        #: Machines whose operator is deleting their state.
         self.wiping: set = set()
-        self.emptied: set = set()
         self.unlock_keys: dict[str, None] = {}
         self.finished_jobs: set[str] = set()
         self.last_states: dict[object, History] = {}

@@ -237,7 +237,6 @@ class Faults:
             await machine.wait_ended()
             machine.disk.restore(image)
             self.world.checks.obeyed.pop(machine, None)
-            self.world.checks.emptied.add(machine)
         self.world.has_lost_state = self.has_lost_manager = True
 
     def replace_volumes(self, machine, image: tuple) -> None:
@@ -279,6 +278,8 @@ class Faults:
                 other.kill()
         cuts = self._pairs(victims) if self.rng.random() < 0.5 else set()
         world.network.cuts |= cuts
+        if not is_total and self.rng.random() < 0.3:
+            world.on_next_log(machine, "manager-stopped", world.admin.replace_leader_after_crash)
         for victim in victims:
             victim.power_on()
         for number in range(

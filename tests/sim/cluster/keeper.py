@@ -166,7 +166,6 @@ class VolumeKeeper:
         if not group or not group.copies or not machine:
             return
         path, written = f"/swarmlet/nodes/{group.primary}", set(self.account.expected)
-        world.checks.emptied.add(machine)
         world.note(None, "drain for maintenance", node=machine.name)
         answer, _ = await world.admin.edit_node(group.primary, Availability="drain")
         for _ in range(20 if answer.ok else 0):

@@ -107,7 +107,6 @@ class Operator:
         self.world.note(machine, "leave")
         self.world.faults.maybe_set_trap(machine)
         checks.wiping.add(machine)
-        checks.emptied.add(machine)
         await machine.call("POST", "/swarm/leave?force=1")
         checks.wiping.discard(machine)
 
