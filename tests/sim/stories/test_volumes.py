@@ -263,6 +263,16 @@ async def test_a_node_that_was_removed_and_joins_again_brings_back_all_writes(wo
 # Power cuts.
 
 
+@story(workers=1, breaks={"rename-not-synced": 4}, reaches=("volume move done",))
+async def test_a_moved_volume_survives_a_power_cut_under_a_reader(world, n1, n2):
+    await database(world, n1, STAY)
+    await world.request("POST", "/services/create", reader_spec("data"))
+    await world.until(lambda: len(world.running("reader")) == 2)
+    assert await world.keeper.request("move", {"Node": "n2"})
+    await cut_power(world, n2)
+    await world.until(lambda: not world.volumes.accounts["data"].writes_on(n1))
+
+
 @story(workers=1, breaks={"copy-not-flushed": 4, "rename-not-synced": 4})
 async def test_a_copy_survives_a_power_cut(world, n1, n2):
     await database(world, n1, COPIES)
@@ -302,11 +312,12 @@ async def test_a_repository_that_has_vanished_is_not_made_anew_unasked(world, n1
     assert not await world.keeper.request("backup", {})
 
 
-@story(breaks={"any-snapshot-is-a-backup": 5})
+@story(breaks={"any-snapshot-is-a-backup": 5}, reaches=("backup verified",))
 async def test_a_backup_that_could_not_read_all_files_is_not_restored(world, n1):
     await database(world, n1, BACKUPS)
     assert await world.keeper.request("backup", {})
     world.volumes.restic.has_read_errors = True
     assert not await world.keeper.request("backup", {})
     world.volumes.restic.has_read_errors = False
+    assert await world.keeper.request("verify", {"Command": "true"})
     assert await world.keeper.request("restore", {})
