@@ -13,7 +13,7 @@ from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.volumes import group_labels
 
-from tests.sim.cluster.engine import read_writes
+from tests.sim.cluster.engine import read_writes, volumes_of
 
 #: Seconds within which the managers mark a lost node as down.
 NOTICED_WITHIN = 15
@@ -148,8 +148,11 @@ class Account:
         if group and group.primary != (before and before.primary):
             self.world.note(None, f"{self.name}:", primary=self._machine(group.primary))
 
+    def is_in(self, container: dict) -> bool:
+        return any(mount["Name"] == self.name for mount in container["Mounts"])
+
     def _uses(self, machine) -> bool:
-        return any(self.name in str(c["Mounts"]) for c in machine.engine.containers.values())
+        return any(self.name in volumes_of(c) for c in machine.engine.containers.values())
 
     def _on_old_state(self) -> None:
         """A cluster that continues from an old state knows nothing of later moves."""

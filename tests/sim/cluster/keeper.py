@@ -190,17 +190,21 @@ class VolumeKeeper:
     async def lose_volume(self) -> None:
         """Delete and recreate the volume directly on its engine, while no task runs."""
         await self.deploy("writes:1", self.NAME, replicas=0)
-        await trio.sleep(8.0)
-        group, machine = self.account.group, self.account.home
-        if machine and group and group.stamp and not group.operations:
-            engine = machine.engine
-            if not any(self.NAME in str(c["Mounts"]) for c in engine.running()):
-                self.world.note(machine, "volume made anew")
-                with self.world.volumes.damaging(machine, self.NAME):
-                    shutil.rmtree(engine.folder(self.NAME).parent, ignore_errors=True)
-                    engine.folder(self.NAME).mkdir(parents=True)
-                    engine.disk.sync_all()
+        for _ in range(20):
+            await trio.sleep(0.5)
+            group, machine = self.account.group, self.account.home
+            is_idle = group and group.stamp and not group.operations
+            if is_idle and machine and not any(map(self.account.is_in, machine.engine.running())):
+                self._make_anew(machine)
+                break
         await self.update()
+
+    def _make_anew(self, machine) -> None:
+        self.world.note(machine, "volume made anew")
+        with self.world.volumes.damaging(machine, self.NAME):
+            shutil.rmtree(machine.engine.folder(self.NAME).parent, ignore_errors=True)
+            machine.engine.folder(self.NAME).mkdir(parents=True)
+            machine.engine.disk.sync_all()
 
     # Repairs and checks at the end.
 
@@ -241,6 +245,8 @@ class VolumeKeeper:
             await self.request("backup", {"NewRepository": True}, name)
         elif "the backup that was due" in advice and backup and backup.failures >= LONG_BACKOFF:
             await self.request("backup", {}, name)
+        elif "until the secret" in advice:
+            await self.create_password()
         elif "run swarmlet volume restore again" in advice:
             await self.request("restore", {}, name)
 

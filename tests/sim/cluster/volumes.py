@@ -104,6 +104,7 @@ class Volumes:
         if program == "rm":
             for path in arguments[arguments.index("--") + 1 :]:
                 shutil.rmtree(path, ignore_errors=True)
+                Path(path).unlink(missing_ok=True)
         elif program == "cp" and "--attributes-only" not in arguments:
             shutil.copytree(*arguments[-2:])
         elif program == "rsync":
