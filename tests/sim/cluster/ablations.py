@@ -42,8 +42,6 @@ from swarmlet.state import allocator, http_routes
 from swarmlet.state import volumes as volume_state
 from swarmlet.state.store import Store
 
-from tests.sim.cluster.edges import returning
-
 _install = CertificateRenewer._install
 
 
@@ -128,8 +126,8 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         for module in (reconciler, slot_status, volume_state)
     ],
     "volume-known-by-name": [
-        (storage, "read_stamp", returning(1 << 60)),
-        (executor, "read_stamp", returning(1 << 60)),
+        (storage.VolumeStorage, "require_stamp", _do_nothing),
+        (executor, "require_volumes", _do_nothing),
     ],
     "any-copy-is-a-last-copy": [(protection, "has_all_writes", lambda *_: True)],
     "copy-of-any-age": [(protection, "lacking_time", lambda *_: 0)],
