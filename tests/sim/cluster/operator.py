@@ -142,7 +142,9 @@ class Operator:
         for node in nodes:
             if node["ID"] not in present and node["Status"]["State"] == "down":
                 await world.admin.edit_node(node["ID"], Role="worker")
-                await world.call("DELETE", f"/nodes/{node['ID']}")
+                answer = await world.call("DELETE", f"/nodes/{node['ID']}")
+                if "--force goes on without that data" in str(answer.body):
+                    await world.call("DELETE", f"/nodes/{node['ID']}?force=1")
             elif self._lasts(node["ID"], node["Status"].get("Message") == STATE_DIFFERS):
                 await world.admin.edit_node(node["ID"], Role="worker")
                 await world.admin.edit_node(node["ID"], Role="manager")

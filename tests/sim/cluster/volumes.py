@@ -102,9 +102,7 @@ class Volumes:
         if program == "restic":
             return await self.restic.run(*arguments, **options)
         if program == "rm":
-            for path in arguments[arguments.index("--") + 1 :]:
-                shutil.rmtree(path, ignore_errors=True)
-                Path(path).unlink(missing_ok=True)
+            _remove(arguments[arguments.index("--") + 1 :])
         elif program == "cp" and "--attributes-only" not in arguments:
             shutil.copytree(*arguments[-2:])
         elif program == "rsync":
@@ -115,6 +113,12 @@ class Volumes:
         else:
             assert program in {"cp", "xargs"}, program
         return b""
+
+
+def _remove(paths: list[str]) -> None:
+    for path in paths:
+        shutil.rmtree(path, ignore_errors=True)
+        Path(path).unlink(missing_ok=True)
 
 
 def _sync(sync_state, descriptor: int) -> None:
