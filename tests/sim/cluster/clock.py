@@ -31,6 +31,21 @@ class VirtualClock(trio.abc.Clock):
         self.call_at(self.now + seconds, lambda: trio.lowlevel.reschedule(task))
         await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
 
+    async def sleep_until(self, moment: float) -> None:
+        """Stand in for trio's, which costs a cancel scope and an exception."""
+        if moment <= self.now:
+            return await trio.lowlevel.checkpoint()
+        sleepers = [trio.lowlevel.current_task()]
+
+        def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
+            sleepers.clear()
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        if moment < math.inf:
+            self.call_at(moment, lambda: sleepers and trio.lowlevel.reschedule(*sleepers))
+        await trio.lowlevel.wait_task_rescheduled(abort)
+        return await trio.lowlevel.checkpoint_if_cancelled()
+
     def deadline_to_sleep_time(self, deadline: float) -> float:
         """Called by trio when no task can run: jump to the next timer."""
         timers = self._timers

@@ -12,6 +12,7 @@ import structlog
 import trio
 import trio._core._run
 import trio._path
+import trio._timeouts
 from swarmlet.agent import description, session, usage
 from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.agent.networks import controller, peer_health
@@ -35,11 +36,13 @@ from swarmlet.node import (
     membership,
     node,
 )
+from swarmlet.node import transport as node_transport
 from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Hello
 from swarmlet.runtime import clock, pacing, polling
+from swarmlet.security import tls
 
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.machine import PROCESS
@@ -99,6 +102,19 @@ async def _poll_as_caller(poller, poll) -> None:
     await _wait_for_poll(poller, poll)
 
 
+def _once_for_each_identity(load):
+    """Keep TLS contexts across restarts, since their handshakes are then known already."""
+    contexts = {}
+
+    def load_once(files, *protocol):
+        key = (files.node.read_bytes(), files.ca.read_bytes(), files.passwords(), *protocol)
+        if key not in contexts:
+            contexts[key] = load(files, *protocol)
+        return contexts[key]
+
+    return load_once
+
+
 def _read_counters(_counters, processes):
     """Report one processor of use for each ``computes`` container, and none for the others."""
     now, containers = trio.current_time(), here().engine.containers
@@ -131,6 +147,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (trio.from_thread, "check_cancelled", lambda: None),
         (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
         (trio._core._run.TheIOManager, "get_events", get_events),
+        *((module, "sleep_until", world.clock.sleep_until) for module in (trio, trio._timeouts)),
         (clock, "wall_clock", lambda: here().wall_clock()),
         (polling._Poller, "wait", _poll_as_caller),
         (pacing.StepAlarm, "installed", lambda _: nullcontext()),  # no step takes any time
@@ -150,6 +167,8 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (trio, "open_tcp_listeners", _listen),
         (trio, "open_tcp_stream", lambda host, port: network.connect(PROCESS.get(), host, port)),
         (listener, "TlsStream", lambda raw, context, **more: raw.secure(context, **more)),
+        (node_transport, "client_context", _once_for_each_identity(tls.client_context)),
+        (node_transport, "server_context", _once_for_each_identity(tls.server_context)),
         (listener, "handshake", _accept_handshake),
         (listener, "_BatchListener", lambda inner: inner),
         (listener, "_set_tcp_timeouts", lambda _: None),

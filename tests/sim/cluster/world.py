@@ -95,7 +95,7 @@ WITH_VOLUMES = (
     ((), ("lost_disk", "crash")),
 )
 
-#: States that the test suite's seeds must reach, or the checks would pass trivially.
+#: States that stories and long runs of seeds must reach, or the checks would pass trivially.
 RARE_STATES = (
     "manager-stopped",
     "log-set-aside",
