@@ -118,13 +118,13 @@ class Volumes:
 
 def _sync(sync_state, descriptor: int) -> None:
     """Stand in for fsync on the engine's disk; ``sync_state`` does it for the state directory."""
-    process, path = PROCESS.get(), Path(f"/proc/self/fd/{descriptor}").readlink()
-    if not path.is_relative_to(process.machine.engine.root):
+    process, path = PROCESS.get(), os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
+    if not path.startswith(str(process.machine.engine.root)):
         sync_state(descriptor)
     elif process.is_alive:
         process.machine.step()
         if process.is_alive:
-            process.machine.engine.disk.sync(path)
+            process.machine.engine.disk.sync(Path(path))
 
 
 async def _rsync(arguments: list[str], options: dict) -> None:
