@@ -23,12 +23,13 @@ async def operated(world):
 @story(managers=3)
 async def test_the_cluster_recovers_from_each_fault_alone(world):
     async with operated(world):
-        for name in dict.fromkeys(chain(*FAULTS)):
+        # The node of a lost disk stays a voter until the operator tidies up, at the end.
+        for name in sorted(dict.fromkeys(chain(*FAULTS)), key=lambda name: name == "lost_disk"):
+            await world.until(world.is_settled)
             await world.writers._add_secret()
             world.faults.take_snapshot()
             await world.writers._write()
             await world.faults._inject(getattr(world.faults, name))
-            await world.until(world.is_settled)
 
 
 @story(managers=2, workers=1)
