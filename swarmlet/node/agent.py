@@ -136,7 +136,7 @@ class Agent:
             tables=lambda: self.networking.tables,
         )
         self.networking.key_problem = lambda: self._keys.problem
-        self.volume_ledger = VolumeLedger(state.volumes)
+        self.volume_ledger = VolumeLedger(state.volumes, lambda: node_file.last_leader.generation)
         self.pauser = ContainerPauser(engine, self.volume_ledger)
         self.open_images: OpenImages = _no_image_store
         self.puller = ImagePuller(engine, self._open_images)

@@ -1,5 +1,6 @@
 """This node's persistent state about the cluster's volumes."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -23,6 +24,8 @@ class PauseRecord(msgspec.Struct):
 class _LedgerFile(msgspec.Struct):
     format: int = 1
     attempts: dict[str, int] = {}
+    #: How often the cluster had been forced to continue when it gave out these tokens.
+    generation: int = 0
     protected: set[str] = set()
     pauses: dict[str, list[PauseRecord]] = {}
 
@@ -30,8 +33,9 @@ class _LedgerFile(msgspec.Struct):
 class VolumeLedger:
     """This node's fencing tokens, protected volumes and container pauses, in ``volumes.json``."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, generation: Callable[[], int] = lambda: 0) -> None:
         self._path = path
+        self._generation = generation
         self._lock = trio.Lock()
         self._file = _LedgerFile()
         try:
@@ -40,12 +44,21 @@ class VolumeLedger:
             pass
         except (OSError, msgspec.DecodeError) as exc:
             log.warning("volume-ledger-not-read", path=str(path), reason=str(exc))
-        #: The fencing token of each volume: the highest attempt number seen.
-        self.attempts = self._file.attempts
         #: The volumes that prunes spare: primaries, also former ones, and data that is set aside.
         self.protected = self._file.protected
         #: The latest pauses of each container.
         self.pauses = self._file.pauses
+
+    @property
+    def attempts(self) -> dict[str, int]:
+        """The fencing token of each volume: the highest attempt number seen.
+
+        A cluster that is forced to continue may count from an older log, so the tokens begin anew.
+        """
+        if (generation := self._generation()) > self._file.generation:
+            self._file.generation = generation
+            self._file.attempts = dict.fromkeys(self._file.attempts, 0)
+        return self._file.attempts
 
     async def save(self) -> None:
         """Write the file. Errors are only logged: a full disk must not block a volume's move."""
