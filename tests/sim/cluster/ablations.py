@@ -10,6 +10,7 @@ from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.tasks import executor
 from swarmlet.agent.tasks.store import TaskHandles
 from swarmlet.agent.volumes import stamps
+from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import (
     autoscaler,
@@ -139,6 +140,9 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (grouping, "_with_first_use", _unbound(grouping._with_first_use))
     ],
     "first-node-not-asked": [(grouping, "must_ask_primary", lambda *_: False)],
+    "tokens-outlive-their-log": [
+        (VolumeLedger, "attempts", property(lambda own: own._file.attempts))
+    ],
     "readers-block": [(storage, "_only_reads", lambda *_: False)],
     "readers-keep-old-files": [(planner, "restart_readers", lambda *_: [])],
     "copy-not-flushed": [(files, "flush", _do_nothing)],

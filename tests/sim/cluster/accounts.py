@@ -47,7 +47,7 @@ class Account:
         #: Machines whose data has given way to other data, and whose tasks may not know it yet.
         self._deposed: set = set()
         #: Machines whose volume was removed or rolled back: no task may start on it.
-        self._damaged: set = set()
+        self.damaged: set = set()
         self._due: dict[int, Due] = {}
         self._backed_up: frozenset[int] = frozenset()
         self._restores = 0
@@ -104,7 +104,7 @@ class Account:
         ):
             self.expected &= self.writes_on(machine)  # no stamp tells this data from the later one
         else:
-            self._damaged.add(machine)
+            self.damaged.add(machine)
 
     def on_removal(self) -> None:
         """A user removes the volume, so that its service starts empty."""
@@ -136,7 +136,7 @@ class Account:
         for op in group.operations:
             if op.attempt and not (before and op in before.operations):
                 self._on_attempt(op)
-        if self.home not in self._damaged:
+        if self.home not in self.damaged:
             self.world.checks.require(not group.outdated, 4, f"{self.name} is taken for outdated")
             if not group.incomplete:
                 self._require_at(self.home)
@@ -159,7 +159,7 @@ class Account:
         machine = self._machine(self.group.primary)
         if machine is not self.home:
             self._replace_data(machine, self.writes_on(machine))
-            self._damaged.add(machine)
+            self.damaged.add(machine)
         self._backed_up = frozenset()
 
     def _on_attempt(self, op) -> None:
@@ -185,7 +185,7 @@ class Account:
         elif group.restored_as != before.restored_as and self.chosen is self._machine(
             group.primary
         ):
-            if self.chosen is not self.home or self.chosen in self._damaged:
+            if self.chosen is not self.home or self.chosen in self.damaged:
                 self._replace_data(self.chosen, self.writes_on(self.chosen))
             self.chosen = None
 
@@ -199,7 +199,7 @@ class Account:
         elif op.kind is Kind.COPY:
             self._require(due.writes, self.writes_on(target, op.attempt), 4, "the copy")
         elif op.kind is Kind.MOVE:
-            self._damaged.discard(target)
+            self.damaged.discard(target)
         elif op.kind in {Kind.FAILOVER, Kind.RESTORE}:
             held = self.writes_on(target)
             self._require(due.writes, held, 5 if op.kind is Kind.RESTORE else 4, f"the {op.kind}")
@@ -224,7 +224,7 @@ class Account:
 
     def _replace_data(self, machine, writes: set[int]) -> None:
         self._deposed |= {self.home} - {machine, None}
-        self._damaged.discard(machine)
+        self.damaged.discard(machine)
         self.home, self.expected = machine, set(writes)
 
     def check(self) -> None:
@@ -232,5 +232,5 @@ class Account:
         folders = [engine.folder(name) for engine in engines for name in engine.volumes]
         gone = set(self.written).difference(*map(read_writes, folders))
         self.world.checks.require(not gone, 3, f"no volume has the writes {sorted(gone)}")
-        if self.group and self.group.primary and self.home not in self._damaged:
+        if self.group and self.group.primary and self.home not in self.damaged:
             self._require_at(self.home)

@@ -253,7 +253,9 @@ class Checks:
                 self.require(has_cause, 10, f"{service.spec.name} has not failed: {status.message}")
 
     def _has_failed(self, view, task) -> bool:
-        """Whether a task or one of its group has a bad image, or a container that ended unasked."""
+        """Whether a task or one of its group has a bad image or volume, or has ended unasked."""
+        if self.world.volumes.lacks_data(task):
+            return True
         main = task.main_task or task.id
         running = {c["Name"] for m in self.world.machines.values() for c in m.engine.running()}
         for member in (t for t in view.tasks() if main in {t.id, t.main_task}):

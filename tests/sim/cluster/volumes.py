@@ -11,6 +11,7 @@ import trio
 from swarmlet.agent.volumes import pause
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import clones, files, quiesce, transfer
+from swarmlet.model.volumes import task_volumes
 
 from tests.sim.cluster.accounts import Account, is_drained
 from tests.sim.cluster.edges import here, returning
@@ -39,6 +40,13 @@ class Volumes:
         """The machine that has or had this node ID."""
         self._machines |= {m.last_node_id: m for m in self.world.machines.values()}
         return self._machines.get(node_id) if node_id else None
+
+    def lacks_data(self, task) -> bool:
+        """Whether a fault has damaged a volume of a task on its node."""
+        machine = self.machine_of(task.node_id)
+        return any(
+            machine in self.accounts[name].damaged for name in task_volumes(task) if name in NAMES
+        )
 
     def write(self, machine, volume: str) -> None:
         """Write and sync, as a database does before it acknowledges."""

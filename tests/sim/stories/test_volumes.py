@@ -260,6 +260,40 @@ async def test_a_node_that_was_removed_and_joins_again_brings_back_all_writes(wo
     assert (account.home, account.expected) == (n2, account.written.keys())
 
 
+@story(workers=1)
+async def test_the_backup_of_a_volume_whose_disk_is_lost_is_restored_elsewhere(world, n1, n2):
+    account = await database(world, n2, BACKUPS)
+    saved = set(account.expected)
+    assert await world.keeper.request("backup", {})
+    await world.faults._replace_disks({n2: {}})
+    n2.last_node_id = ""
+    world.faults.replace_volumes(n2, ({}, {}))
+    n2.power_on()
+    world.nursery.start_soon(world.operator.run)
+    await world.check_end()
+    assert saved < account.expected
+
+
+@story(workers=2, breaks={"tokens-outlive-their-log": 8})
+async def test_copies_go_on_after_the_only_manager_went_back_to_an_old_disk(world, n1, n2):
+    account = await database(world, n2, COPIES, template=ON_WORKERS)
+    world.faults.take_snapshot()
+    for number in range(150):
+        await world.request("POST", "/configs/create", {"Name": f"later{number}", "Data": "eA=="})
+    await new_copy(world, account)
+    await new_copy(world, account)
+    await world.faults._replace_disks({n1: world.faults._snapshot[n1][1]})
+    world.begin_era({n1}, forgive=False)
+    n1.power_on()
+    await world.until_logged("manager-stopped")
+    await world.operator.force_new_cluster()
+    await trio.sleep(2)
+    before = account.group.copies
+    await world.expect(
+        8, "there is no new copy", lambda: account.group.copies not in {before, ()}, 25
+    )
+
+
 # Power cuts.
 
 
