@@ -9,7 +9,6 @@ import trio
 from swarmlet.agent.volumes.stamps import FILE
 from swarmlet.model.volume_labels import max_age
 from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.volumes import group_labels
 
@@ -83,16 +82,20 @@ class Account:
 
     def held_by(self, machine) -> dict[str, set[int]]:
         """What the cluster counts on a machine's disk: the volume, its stamp and its copies."""
-        group, held = self.group, {"the volume": self.writes_on(machine)}
-        if group and self._machine(group.primary) is machine:
+        group, held = self.group, {}
+        if machine is self.home and self._is_in_place():
+            held["the volume"] = self.writes_on(machine)
             held["the stamp"] = {min(self.stamp_on(machine), group.stamp)}
         for copy in group.copies if group else ():
             if self._machine(copy.node_id) is machine:
                 held["the copy"] = self.writes_on(machine, copy.snapshot)
-        is_replaced = group and group.operation and group.operation.phase is Phase.INSTALL
-        if machine is not self.home or (is_replaced and group.operation.target == group.primary):
-            del held["the volume"]
         return held
+
+    def _is_in_place(self) -> bool:
+        """Whether the primary is a member whose data is neither damaged nor being replaced."""
+        group, home = self.group, self.home
+        is_member = group and home and home.last_node_id == group.primary != ""
+        return bool(is_member) and not group.incomplete and home not in self.damaged
 
     def on_damage(self, machine, destroyed: set[int]) -> None:
         """A fault has removed or rolled back the volumes of a machine."""
@@ -119,14 +122,14 @@ class Account:
 
     def on_state(self, view) -> None:
         before, group = self.group, view.volumes.get(self.name)
-        if group == before:
+        if group == before and (self._era == self.world.era or not group):
             return
         self.group = group
         self._note(before, group)
         if group and group.primary and self._era != self.world.era:
             self._era = self.world.era
             self._on_old_state()
-        elif group and before:
+        elif group and before and self._era == self.world.era:
             self._on_change(view, before)
         if group is None or not group.primary:
             return
@@ -136,10 +139,9 @@ class Account:
         for op in group.operations:
             if op.attempt and not (before and op in before.operations):
                 self._on_attempt(op)
-        if self.home not in self.damaged:
+        if self._is_in_place():
             self.world.checks.require(not group.outdated, 4, f"{self.name} is taken for outdated")
-            if not group.incomplete:
-                self._require_at(self.home)
+            self._require_at(self.home)
 
     def _note(self, before, group) -> None:
         for result in group.results if group else ():
@@ -177,7 +179,8 @@ class Account:
         for op in before.operations:
             result = group.result(op.kind)
             is_new = result and result != before.result(op.kind) and op not in group.operations
-            if is_new and op.attempt and not result.failures:
+            is_regrouped = group.names != before.names and not op.blocks_tasks
+            if is_new and op.attempt and not (result.failures or is_regrouped):
                 self._on_done(view, before, op)
         if self._may_start_empty and before.primary and not group.primary:
             self._may_start_empty = False
@@ -232,5 +235,5 @@ class Account:
         folders = [engine.folder(name) for engine in engines for name in engine.volumes]
         gone = set(self.written).difference(*map(read_writes, folders))
         self.world.checks.require(not gone, 3, f"no volume has the writes {sorted(gone)}")
-        if self.group and self.group.primary and self.home not in self.damaged:
+        if self._is_in_place():
             self._require_at(self.home)

@@ -109,6 +109,8 @@ class Faults:
         machine = account.home
         if not (account.group and account.group.copies and self.is_only() and machine):
             return
+        if self.world.keeper.is_maintaining and self.rng.random() < 0.8:
+            return  # most drains reach their last copy
         if self.rng.random() < 0.3:
             await self._drop(self.world.network.cuts, self._pairs([machine]), seconds=20.0)
             return
@@ -254,6 +256,8 @@ class Faults:
         managers = [m for m in world.machines.values() if m.node_id in voters]
         copied = [m for m in managers if m in snapshot]
         machine = self.rng.choice(copied) if copied and self.rng.random() < 0.7 else machine
+        if (home := world.volumes.accounts["data"].home) and self.rng.random() < 0.6:
+            machine = home
         is_total = managers == [machine] or (machine in managers and self.rng.random() < 0.2)
         victims = managers if is_total else [machine]
         is_possible = all(m in snapshot and snapshot[m][0] == m.node_id for m in victims)

@@ -44,6 +44,7 @@ class VolumeKeeper:
     def __init__(self, world) -> None:
         self.world = world
         self.spec: dict | None = None
+        self.is_maintaining = False
         self.account = world.volumes.accounts[self.NAME]
 
     async def run(self) -> None:
@@ -57,7 +58,7 @@ class VolumeKeeper:
                 "swarmlet.backup.verify": "@every 60s",
                 "swarmlet.backup.verify-command": "x",
             }
-        labels = backup | {"swarmlet.volumes.policy": rng.choice(("move", "stay"))}
+        labels = backup | {"swarmlet.volumes.policy": rng.choice(("move", "stay", "stay"))}
         labels |= COPIES if rng.random() < 0.85 else {}
         order = {"Order": rng.choice(("stop-first", "start-first"))}
         self.spec = writer_spec("store", self.NAME, labels, UpdateConfig=order)
@@ -70,6 +71,8 @@ class VolumeKeeper:
             ),
             3,
         )
+        if rng.random() < 0.5:
+            await self._maintain_after_first_copy()
         while True:
             await self.world.pause(4.0)
             self.world.faults.maybe_set_trap(rng.choice(list(self.world.machines.values())))
@@ -160,6 +163,12 @@ class VolumeKeeper:
         if fault == "has_read_errors":
             await self.request("restore", {})
 
+    async def _maintain_after_first_copy(self) -> None:
+        with trio.move_on_after(10):
+            while not (self.account.group and self.account.group.copies):  # noqa: ASYNC110
+                await trio.sleep(0.2)
+        await self.maintain()
+
     async def maintain(self) -> None:
         """Drain the node of the volume and wait, as ``node drain --wait`` does."""
         world, group, machine = self.world, self.account.group, self.account.home
@@ -167,6 +176,7 @@ class VolumeKeeper:
             return
         path, written = f"/swarmlet/nodes/{group.primary}", set(self.account.expected)
         world.note(None, "drain for maintenance", node=machine.name)
+        self.is_maintaining = True
         answer, _ = await world.admin.edit_node(group.primary, Availability="drain")
         for _ in range(20 if answer.ok else 0):
             await trio.sleep(1.0)
@@ -175,6 +185,7 @@ class VolumeKeeper:
             if moving.ok and losses.ok and not (moving.body or losses.body or losses.is_stale):
                 self._require_elsewhere(written & self.account.expected, machine)
                 break
+        self.is_maintaining = False
         await world.admin.edit_node(group.primary, Availability="active")
 
     def _require_elsewhere(self, written: set[int], machine) -> None:
@@ -238,7 +249,7 @@ class VolumeKeeper:
         if "is down" in advice or group is None:
             return  # it is on its way back
         backup = group.result(OperationKind.BACKUP)
-        if re.search("was removed;|has lost the data|several nodes", advice):
+        if re.search(r"its node \S+ was removed|has lost the data|several nodes", advice):
             await self._choose_data(advice, account)
         elif "swarmlet volume backup --new-repository" in advice:
             self.world.volumes.restic.may_be_made = True
@@ -272,12 +283,16 @@ class VolumeKeeper:
 
     async def choose(self, machine, name: str = NAME) -> None:
         self.world.volumes.accounts[name].chosen = machine
-        await self.request("move", {"Node": machine.name, "Source": machine.name}, name)
+        await self.request(
+            "move", {"Node": machine.name, "Source": machine.name, "Force": True}, name
+        )
 
     async def start_empty(self, name: str = NAME) -> None:
         world, account = self.world, self.world.volumes.accounts[name]
         world.note(None, "volume rm", name=name)
+        await world.call("DELETE", "/services/reader")
         account.on_removal()
+        world.volumes.restic.may_be_made = True  # a new volume knows no repository
         answer = await world.call("DELETE", f"/swarmlet/volumes/{name}?force=1")
         world.note(None, "volume rm", answer=answer[:2])
 

@@ -19,11 +19,12 @@ class Restic:
         #: Whether creating a repository is expected: at first, and after a user requested one.
         self.may_be_made = True
         self._id = ""
+        self._vanished_in = 0
         self._is_being_made = False
         self._numbers = count(1)
 
     def vanish(self) -> None:
-        self.snapshots = None
+        self.snapshots, self._vanished_in = None, self.world.era
         for account in self.world.volumes.accounts.values():
             account.on_repository_lost()
 
@@ -60,7 +61,10 @@ class Restic:
     async def _init(self) -> bytes:
         checks = self.world.checks
         checks.require(not self._is_being_made, 5, "two nodes make one repository at once")
-        checks.require(self.may_be_made, 5, "a repository that has vanished is made anew")
+        is_forgotten = self.world.era != self._vanished_in  # the managers have an old state
+        checks.require(
+            self.may_be_made or is_forgotten, 5, "a repository that has vanished is made anew"
+        )
         self._is_being_made = True
         try:
             await trio.sleep(1.0)
