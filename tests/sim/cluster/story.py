@@ -101,7 +101,8 @@ class StoryWorld(World):
 
     async def request(self, method: str, path: str, body: object = None):
         """Send a request that must succeed to the leader, and return the answer's body."""
-        answer = await (await self.until(self.leader)).call(method, path, body)
+        await self.until(lambda: self.leader() and self.leader().is_up)
+        answer = await self.leader().call(method, path, body)
         assert answer.ok, answer
         return answer.body
 
