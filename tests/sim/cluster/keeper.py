@@ -67,12 +67,13 @@ class VolumeKeeper:
         actions = rng.sample(
             (
                 *(self.update, self.create_anew, self._update_in_vain, self._add_reader),
-                *(self.lose_volume, self._break_store, self._take_snapshot),
+                *(self._lose_and_recover, self._break_store, self._take_snapshot),
             ),
             3,
         )
         if rng.random() < 0.5:
-            await self._maintain_after_first_copy()
+            await self.wait_first_copy()
+            await self.maintain()
         while True:
             await self.world.pause(4.0)
             self.world.faults.maybe_set_trap(rng.choice(list(self.world.machines.values())))
@@ -163,11 +164,10 @@ class VolumeKeeper:
         if fault == "has_read_errors":
             await self.request("restore", {})
 
-    async def _maintain_after_first_copy(self) -> None:
+    async def wait_first_copy(self) -> None:
         with trio.move_on_after(10):
             while not (self.account.group and self.account.group.copies):  # noqa: ASYNC110
                 await trio.sleep(0.2)
-        await self.maintain()
 
     async def maintain(self) -> None:
         """Drain the node of the volume and wait, as ``node drain --wait`` does."""
@@ -209,6 +209,17 @@ class VolumeKeeper:
                 self._make_anew(machine)
                 break
         await self.update()
+
+    async def _lose_and_recover(self) -> None:
+        """Lose the volume and start from a copy. Without one, it may stay lost until the end."""
+        group = self.account.group
+        if (group and group.copies) or self.world.rng.random() < 0.3:
+            await self.lose_volume()
+            await trio.sleep(2.0)
+        group = self.account.group
+        if group and group.outdated and group.copies:
+            node = group.copies[0].node_id
+            await self.request("move", {"Node": node, "Source": node})
 
     def _make_anew(self, machine) -> None:
         self.world.note(machine, "volume made anew")

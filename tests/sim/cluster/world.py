@@ -285,6 +285,8 @@ class World:
             self.nursery.start_soon(self.operator.run)
             async with trio.open_nursery() as users:
                 self._start_users(users)
+                if self._has_volumes and self.rng.random() < 0.8:
+                    await self.keeper.wait_first_copy()
                 # Copies, backups, failovers and sleep take their time.
                 seconds = self.seconds * (2 if self._has_volumes or self.is_automated else 1)
                 await self.faults.run(self._faults, self.clock.now + seconds)

@@ -219,6 +219,22 @@ async def test_a_copy_takes_over_under_a_global_reader_which_then_starts_anew(wo
     n2.power_on()
 
 
+@story(workers=1)
+async def test_a_plain_writer_beside_a_copy_is_a_problem_until_it_is_removed(world, n1, n2):
+    async def problems():
+        await new_copy(world, account)
+        await trio.sleep(1)
+        return str((await world.request("GET", "/swarmlet/volume-protection"))[0]["Problems"])
+
+    account = await database(world, n2, COPIES)
+    mounts = [{"Type": "volume", "Source": "data"}]
+    plain = n1.engine._create("look", {"Image": "serves:1", "HostConfig": {"Mounts": mounts}})
+    n1.engine._start(n1.engine.containers[plain["Id"]])
+    assert "written there by container look" in await problems()
+    del n1.engine.containers[plain["Id"]]
+    assert await problems() == "[]"
+
+
 # Data that is gone. The checks go on after a failover and after a restore.
 
 

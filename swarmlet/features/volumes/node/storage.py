@@ -133,7 +133,7 @@ class VolumeStorage:
         for container in ended:
             await logs.archive_before_removal(convert.task_id_of(container))
             await self._engine.remove(container["Id"])
-        return ended == containers
+        return len(ended) == len(containers)
 
     async def set_aside(self, name: str, at: Instant) -> str:
         """Move the files of a volume into a new one; returns its name, or "" if there are none.
@@ -329,7 +329,7 @@ class VolumeStorage:
 
 def container_name(container: Json) -> str:
     """The name of a listed container."""
-    return container["Names"][0].lstrip("/")
+    return str(container["Names"][0]).lstrip("/")
 
 
 def _only_reads(container: Json, names: Collection[str]) -> bool:
