@@ -267,6 +267,9 @@ class TaskExecutor:
 
         The daemon may have died right after the create, and a reboot removes files and bridges.
         """
+        if handle.task.volumes:  # after a reboot, the disk may be another one
+            task = await self._templates.expand(handle.task)
+            await require_volumes(self._engine, task, self._protected_volumes)
         if handle.task.confined_to:  # another task may have created a volume since the last check
             await require_confined_volumes(self._engine, await self._templates.expand(handle.task))
         await self._payloads.prepare(handle.task, self._templates.for_task)
