@@ -205,7 +205,8 @@ class VolumeKeeper:
             await trio.sleep(0.5)
             group, machine = self.account.group, self.account.home
             is_idle = group and group.stamp and not group.operations
-            if is_idle and machine and not any(map(self.account.is_in, machine.engine.running())):
+            is_idle = is_idle and machine and machine.is_up
+            if is_idle and not any(map(self.account.is_in, machine.engine.running())):
                 self._make_anew(machine)
                 break
         await self.update()
@@ -223,6 +224,8 @@ class VolumeKeeper:
 
     def _make_anew(self, machine) -> None:
         self.world.note(machine, "volume made anew")
+        for container in list(filter(self.account.is_in, machine.engine.containers.values())):
+            machine.engine._handle("DELETE", f"/containers/{container['Id']}", {}, {})
         with self.world.volumes.damaging(machine, self.NAME):
             shutil.rmtree(machine.engine.folder(self.NAME).parent, ignore_errors=True)
             machine.engine.folder(self.NAME).mkdir(parents=True)

@@ -267,6 +267,20 @@ async def test_no_task_starts_on_volumes_that_went_back_to_a_snapshot(world, n2)
     await trio.sleep(15)
 
 
+@story(breaks={"volume-known-by-name": 4})
+async def test_a_container_does_not_start_again_on_a_volume_that_went_back_in_a_reboot(world, n1):
+    empty = n1.engine.disk.durable() | {"volumes/data": None, "volumes/data/_data": None}
+    account = await database(world, n1, STAY)
+    await world.keeper.deploy("writes:2", "data")
+    await world.until(lambda: [c for c in n1.engine.running() if c["Image"] == "writes:2"])
+    await new_write(world, account)
+    n1.power_off()
+    with world.volumes.damaging(n1):
+        n1.engine.disk.restore(empty)
+    n1.power_on()
+    await trio.sleep(10)
+
+
 @story(workers=1)
 async def test_a_node_that_was_removed_and_joins_again_brings_back_all_writes(world, n2):
     account = await database(world, n2, STAY)
