@@ -28,9 +28,11 @@ class Faults:
     def is_calm(self) -> bool:
         return not self._active and all(m.is_up for m in self.world.machines.values())
 
-    async def run(self, kinds: list[str], until: float) -> None:
+    async def run(self, kinds: list[str], until: float, *, after_copy: bool = False) -> None:
         """Inject random faults until the time ``until``, and return when all have ended."""
         async with trio.open_nursery() as self._nursery:
+            if after_copy:  # only traps come before a volume's first copy
+                await self.world.keeper.wait_first_copy()
             while kinds and trio.current_time() < until:
                 self._nursery.start_soon(self._inject, getattr(self, self.rng.choice(kinds)))
                 await self.world.pause(6.0)

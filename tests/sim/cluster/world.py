@@ -285,11 +285,10 @@ class World:
             self.nursery.start_soon(self.operator.run)
             async with trio.open_nursery() as users:
                 self._start_users(users)
-                if self._has_volumes and self.rng.random() < 0.8:
-                    await self.keeper.wait_first_copy()
+                may_wait = self._has_volumes and self.rng.random() < 0.8
                 # Copies, backups, failovers and sleep take their time.
                 seconds = self.seconds * (2 if self._has_volumes or self.is_automated else 1)
-                await self.faults.run(self._faults, self.clock.now + seconds)
+                await self.faults.run(self._faults, self.clock.now + seconds, after_copy=may_wait)
                 users.cancel_scope.cancel()
             self.note(None, "the faults have ended")
             await self.check_end()
