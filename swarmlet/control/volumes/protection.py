@@ -1,6 +1,6 @@
 """Reports which volume data could be lost, and why copies or backups are missing."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarmlet.errors import FailedPrecondition
@@ -56,7 +56,7 @@ def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
 
 def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> str:
     """Why a failover to a copy needs a user's decision; "" if it may be automatic."""
-    if missing := set(group.names) - set(copy.names):
+    if missing := {*group.names, *_unreported_volumes(view, group)} - set(copy.names):
         return f"it lacks volume {min(missing)}"
     if has_all_writes(group, copy):
         return ""
@@ -77,6 +77,14 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
             f"and {labels.MAX_AGE.name} allows {format_duration(limit)}"
         )
     return ""
+
+
+def _unreported_volumes(view: StoreView, group: VolumeGroup) -> Iterator[str]:
+    """The new volumes on a lost primary node for which the tasks of a group wait as well."""
+    for task in volumes.tasks_of(view, *group.names) if group.lost_at else ():
+        if task.is_active and task.node_id != group.primary:
+            for other in volumes.groups_of(view, task):
+                yield from other.names if other.empty and other.primary == group.primary else ()
 
 
 def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
@@ -142,9 +150,13 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         yield Problem(missing)
     if group.candidates or group.incomplete:
         yield Problem(unavailable_note(view, group))
+    if group.empty and group.primary and settings.is_lost(view, group.primary):
+        yield from _primary_problems(view, group)
     if not group.primary or group.empty:
         return
     yield from _primary_problems(view, group)
+    holders = (copy.node_id for copy in group.copies)
+    yield from writing_services(view, group.names, group.primary, *holders)
     yield from _copy_problems(view, group, labels.COPIES.get(group_labels, 1) - 1)
     for result in group.results:
         if result.failures and (
@@ -161,6 +173,22 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         t for t in volumes.tasks_of(view, *group.names) if t.status.state is TaskState.RUNNING
     )
     yield from map(Problem, sorted({t.status.err for t in running if t.is_active and t.status.err}))
+
+
+def writer_problem(writer: str, name: str, place: str = "its nodes") -> Problem:
+    """The problem with a service or container that can write to a volume and is never stopped."""
+    return Problem(
+        f"{writer} has volume {name} open for writing, and swarmlet does not stop it, so it blocks "
+        f"a failover, restore or move on {place}",
+        "mount the volume read-only in it, or remove it",
+    )
+
+
+def writing_services(view: StoreView, names: Collection[str], *node_ids: str) -> list[Problem]:
+    """A problem for each global or opted-out service that can write to volumes on these nodes."""
+    users = (user for node_id in node_ids for user in settings.other_users(view, names, node_id))
+    writers = {(task.service_name, mount.source) for task, mount in users if not mount.read_only}
+    return [writer_problem(f"service {service}", name) for service, name in sorted(writers)]
 
 
 def unavailable_note(view: StoreView, group: VolumeGroup) -> str:
@@ -195,7 +223,8 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     node = node_name(view, group.primary)
     if settings.is_lost(view, group.primary):
         state = "is down" if view.node(group.primary) else "was removed"
-        yield Problem(f"its node {node} {state}", recovery_advice(view, group))
+        doubt = ", and its first task may have written there" if group.empty else ""
+        yield Problem(f"its node {node} {state}{doubt}", recovery_advice(view, group))
     elif group.outdated:
         yield Problem(
             f"node {node} has lost the data, or has older data in its place, so it is not copied",
@@ -241,8 +270,8 @@ def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
         return "its node was removed"
     if reason := settings.unsuitable_reason(view, group, node):
         return f"its node {reason}"
-    if copy.image_error:
-        return f"its node cannot get the image: {copy.image_error}"
+    if error := copy.image_error:
+        return f"{error}; stop it" if copy.writer else f"its node cannot get the image: {error}"
     if not settings.can_start_on(view, group, node.id) and not settings.choose_target(
         view, group, Kind.MOVE, lambda _: True
     ):
@@ -308,7 +337,9 @@ def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
     node = node_name(view, node_id)
     for group in volumes.related_groups(view, node_id):
         others = [c for c in complete_copies(group) if c.node_id != node_id]
-        if group.primary == node_id and not group.empty:
+        if group.primary == node_id and group.empty:
+            yield group, f"a task may have written to {group.title} on node {node}"
+        elif group.primary == node_id:
             if any(has_all_writes(group, c) and settings.is_ready(view, c.node_id) for c in others):
                 continue
             copy = next((c for c in others if settings.is_ready(view, c.node_id)), None)

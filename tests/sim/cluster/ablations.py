@@ -1,4 +1,7 @@
-"""Patches that each disable one safety guard. The simulation must detect every one."""
+"""Patches that each disable one safety guard. Each has a story in tests/sim/stories."""
+
+from pathlib import Path
+from types import SimpleNamespace
 
 import trio
 from msgspec.structs import replace
@@ -6,6 +9,8 @@ from swarmlet.agent.core import sidecars
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.tasks import executor
 from swarmlet.agent.tasks.store import TaskHandles
+from swarmlet.agent.volumes import stamps
+from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import (
     autoscaler,
@@ -24,19 +29,19 @@ from swarmlet.control.release_analysis import ReleaseAnalysis
 from swarmlet.control.requests import RequestTable
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import grouping, planner, protection
-from swarmlet.features.volumes.node import backups, restic, storage
+from swarmlet.features.volumes.node import backups, files, restic, storage
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
 from swarmlet.model.objects import GroupMember
 from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import StateDir
+from swarmlet.runtime import durable
 from swarmlet.security import dates
 from swarmlet.security.dates import CertificateDates
 from swarmlet.state import allocator, http_routes
 from swarmlet.state import volumes as volume_state
-
-from tests.sim.cluster.edges import returning
+from swarmlet.state.store import Store
 
 _install = CertificateRenewer._install
 
@@ -76,6 +81,20 @@ def _with_unchecked(values):
     )
 
 
+def _unbound(with_first_use):
+    """Give a new volume to another node when its first one is down."""
+
+    def decide(view, group, tasks):
+        group = with_first_use(view, group, tasks)
+        return (
+            replace(group, primary="")
+            if group.empty and group.primary in view.down_nodes()
+            else group
+        )
+
+    return decide
+
+
 def _without_order(next_step):
     """Decide as if no order were stored."""
     return lambda row, *more: next_step(replace(row, order=None), *more)
@@ -99,6 +118,8 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (dates, "is_step_back", lambda *_: False),
     ],
     "age-by-clock": [(lost_nodes, "successor_not_before", lambda *_: 0)],
+    "folder-not-synced": [(durable, "sync_directory", lambda _: None)],
+    "addresses-not-reserved": [(Store, "_reserve_addresses", lambda *_: None)],
     "renewal-needs-disk": [(CertificateRenewer, "_install", _install_or_fail)],
     "start-beside-ending-task": [(TaskHandles, "_sharing_volumes", lambda *_: ())],
     "start-first-on-one-volume": [
@@ -106,18 +127,27 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         for module in (reconciler, slot_status, volume_state)
     ],
     "volume-known-by-name": [
-        (storage, "read_stamp", returning(1 << 60)),
-        (executor, "read_stamp", returning(1 << 60)),
+        (storage.VolumeStorage, "require_stamp", _do_nothing),
+        (executor, "require_volumes", _do_nothing),
     ],
     "any-copy-is-a-last-copy": [(protection, "has_all_writes", lambda *_: True)],
-    "copy-of-any-age": [
-        (protection, "needs_decision", lambda *_: ""),
-        (planner._Planner, "_suits_background", lambda _, op: op.kind == "verify"),
+    "copy-of-any-age": [(protection, "lacking_time", lambda *_: 0)],
+    "groups-never-split": [(grouping, "split", lambda *_: None)],
+    "unused-volume-counts": [
+        (grouping, "_with_first_use", lambda _, g, __: replace(g, empty=False))
     ],
-    "groups-never-split": [
-        (grouping, "split", lambda *_: None),
-        (grouping, "_with_first_use", lambda _, group, __: replace(group, empty=False)),
+    "unreported-volume-is-empty": [
+        (grouping, "_with_first_use", _unbound(grouping._with_first_use))
     ],
+    "first-node-not-asked": [(grouping, "must_ask_primary", lambda *_: False)],
+    "tokens-outlive-their-log": [
+        (VolumeLedger, "attempts", property(lambda own: own._file.attempts))
+    ],
+    "readers-block": [(storage, "_only_reads", lambda *_: False)],
+    "readers-keep-old-files": [(planner, "restart_readers", lambda *_: [])],
+    "copy-not-flushed": [(files, "flush", _do_nothing)],
+    "rename-not-synced": [(storage, "durable", SimpleNamespace(sync_directory=lambda _: None))],
+    "stamp-not-synced": [(stamps, "durable", SimpleNamespace(replace_file=Path.write_bytes))],
     "repository-for-all": [(volume_state, "_takes_used_repository", lambda *_: False)],
     "repository-made-anew": [
         (backups, "_open_as_before", lambda repository, _: repository.open(create=True))

@@ -107,7 +107,6 @@ class Operator:
         self.world.note(machine, "leave")
         self.world.faults.maybe_set_trap(machine)
         checks.wiping.add(machine)
-        checks.emptied.add(machine)
         await machine.call("POST", "/swarm/leave?force=1")
         checks.wiping.discard(machine)
 
@@ -143,7 +142,9 @@ class Operator:
         for node in nodes:
             if node["ID"] not in present and node["Status"]["State"] == "down":
                 await world.admin.edit_node(node["ID"], Role="worker")
-                await world.call("DELETE", f"/nodes/{node['ID']}")
+                answer = await world.call("DELETE", f"/nodes/{node['ID']}")
+                if not answer.ok and " volume " in str(answer.body):  # it goes on without them
+                    await world.call("DELETE", f"/nodes/{node['ID']}?force=1")
             elif self._lasts(node["ID"], node["Status"].get("Message") == STATE_DIFFERS):
                 await world.admin.edit_node(node["ID"], Role="worker")
                 await world.admin.edit_node(node["ID"], Role="manager")
