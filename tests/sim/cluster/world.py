@@ -287,6 +287,7 @@ class World:
                 self._start_users(users)
                 if self._has_volumes and self.rng.random() < 0.8:
                     await self.keeper.wait_first_copy()
+                self.faults.traps = self._traps
                 # Copies, backups, failovers and sleep take their time.
                 seconds = self.seconds * (2 if self._has_volumes or self.is_automated else 1)
                 await self.faults.run(self._faults, self.clock.now + seconds)
@@ -325,7 +326,6 @@ class World:
             self.faults.take_snapshot()
 
     def _start_users(self, nursery: trio.Nursery) -> None:
-        self.faults.traps = self._traps
         for _ in range(3):
             nursery.start_soon(self.writers.run)
         if self.is_automated:
