@@ -22,6 +22,7 @@ from swarmlet.control import (
     roles,
     slot_status,
     task_load,
+    updater,
 )
 from swarmlet.control.certificates import orders
 from swarmlet.control.job_runs import RunReconciler
@@ -153,6 +154,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (backups, "_open_as_before", lambda repository, _: repository.open(create=True))
     ],
     "no-version-to-fall-back-on": [(fallback, "available", lambda *_: None)],
+    "pause-for-any-task": [(updater, "has_failed", lambda _, task, __: bool(task.running_at))],
     "sleep-while-busy": [(autoscaler, "_is_at_work", lambda *_: False), (task_load, "MAX_BUSY", 0)],
     "shrink-without-figures": [(RequestTable, "rate_problem", lambda *_: "")],
     "move-what-runs-once": [(m, "runs_once", lambda _: False) for m in (pinning, preemption)],

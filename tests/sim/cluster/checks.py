@@ -51,6 +51,10 @@ def is_broken(image: str) -> bool:
     return image.startswith(("crashes", "missing"))
 
 
+def broken_slots(tasks) -> set:
+    return {task.slot_key for task in tasks if is_broken(task.spec.container.image)}
+
+
 class History:
     """One state of the cluster, identified by the state before it and the command applied."""
 
@@ -99,6 +103,8 @@ class Checks:
         self._stopped: set[str] = set()
         #: The node of each container of ``db`` whose start the true state has; "" once given up.
         self._db_nodes: dict[str, str] = {}
+        #: By service: the slots that had a broken version when its update paused.
+        self.broken_at_pause: dict[str, set] = {}
         self._judged_pauses: set[str] = set()
 
     def fail(self, promise: int, text: str) -> None:
@@ -248,7 +254,9 @@ class Checks:
             status = service.update_status
             if status and status.state.paused and status.message not in self._judged_pauses:
                 self._judged_pauses.add(status.message)
-                named = [t for t in view.tasks_of_service(service.id) if t.id in status.message]
+                tasks = view.tasks_of_service(service.id)
+                self.broken_at_pause[service.id] = broken_slots(tasks)
+                named = [task for task in tasks if task.id in status.message]
                 has_cause = not named or self._has_failed(view, named[0])
                 self.require(has_cause, 10, f"{service.spec.name} has not failed: {status.message}")
 

@@ -5,6 +5,8 @@ from msgspec.structs import replace
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import FORMAT
 
+from tests.sim.cluster.outcome import check_agreement
+
 DAY = 86_400 * SECOND
 
 #: Seconds within which a manager on an old disk must stop, once other nodes can reach it.
@@ -282,8 +284,6 @@ class Faults:
                 other.kill()
         cuts = self._pairs(victims) if self.rng.random() < 0.5 else set()
         world.network.cuts |= cuts
-        if not is_total and self.rng.random() < 0.3:
-            world.on_next_log(machine, "manager-stopped", world.admin.replace_leader_after_crash)
         for victim in victims:
             victim.power_on()
         for number in range(
@@ -305,6 +305,30 @@ class Faults:
         if not is_total and world.leader() and manager and machine in world.checks.doubted:
             leads = manager.member.leadership.is_leader
             world.checks.require(not leads, 2, f"{machine} leads a second cluster from an old disk")
+
+    async def lost_writes(self, _machine) -> None:
+        """Take a follower's last writes off its disk, while the leader knows that it had them."""
+        world = self.world
+        if not await self._wait_settled():
+            return
+        images = {m: dict(m.disk.durable) for m in world.machines.values() if m.manager}
+        ids = {machine: machine.node_id for machine in images}
+        await world.writers._add_secret()
+        if not await self._wait_settled():
+            return
+        same = [m for m in images if m.manager and m.node_id == ids[m] and m is not world.leader()]
+        if len(same) > 1:
+            machine = self.rng.choice(same)
+            await self._replace_disks({machine: images[machine]})
+            world.checks.doubted.add(machine)
+            if self.rng.random() < 0.7:
+                world.on_next_log(
+                    machine, "manager-stopped", world.admin.replace_leader_after_crash
+                )
+            machine.power_on()
+            await trio.sleep(4.0)
+            await check_agreement(world)
+        self._is_exclusive = False
 
     async def lost_disk(self, machine) -> None:
         if await self._wait_settled() and self.world.voters() != {machine.node_id}:

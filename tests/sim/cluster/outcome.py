@@ -4,7 +4,7 @@ import trio
 from swarmlet.model.sidecars import main_name
 from swarmlet.state import snapshot
 
-from tests.sim.cluster.checks import is_broken
+from tests.sim.cluster.checks import broken_slots, is_broken
 
 #: Seconds for the cluster and its operator to put everything right.
 SETTLES_WITHIN = 240.0
@@ -41,6 +41,7 @@ async def _find_problem(world) -> str:
     return (
         _node_problem(world, nodes.body)
         or await _disagreement(world)
+        or _state_problem(world)
         or await world.keeper.find_problem()
         or _service_problem(world)
         or _policy_problem(world)
@@ -57,8 +58,9 @@ def _lacks_replicas(world, service_id: str) -> bool:
     service = view and view.service(service_id)
     if not (service and service.update_status and service.update_status.state.paused):
         return False
-    tasks = view.tasks_of_service(service_id)
-    broken = {task.slot_key for task in tasks if is_broken(task.spec.container.image)}
+    broken, old = broken_slots(view.tasks_of_service(service_id)), service.fallback
+    if old and not is_broken(old.spec.task_template.container.image) and not main_name(old.spec):
+        broken &= world.checks.broken_at_pause.get(service_id, broken)
     working = [image for image in _images(world, service.spec.name) if not is_broken(image)]
     return len(working) + len(broken) < _wanted(world, service.spec)
 
@@ -97,6 +99,15 @@ def _node_problem(world, nodes: list[dict]) -> str:
     )
 
 
+async def check_agreement(world) -> None:
+    """Check promise 8 for the nodes in mid-run, before a later fault erases a wrong verdict."""
+    for _ in range(10):
+        await trio.sleep(0.5)
+        if not (world.is_settled() and (problem := await _disagreement(world))):
+            return
+    world.checks.fail(8, problem)
+
+
 async def _disagreement(world) -> str:
     managers = [machine for machine in world.machines.values() if machine.manager]
     answers = [(await machine.call("GET", "/nodes")).body for machine in managers]
@@ -104,7 +115,11 @@ async def _disagreement(world) -> str:
         said = [str(node) for answer in answers for node in answer or ()]
         disputed = {node for node in said if said.count(node) < len(answers)}
         return f"the managers say different things about the nodes: {sorted(disputed)}"
-    stores = [machine.manager.replica._store for machine in managers if machine.manager]
+    return ""
+
+
+def _state_problem(world) -> str:
+    stores = [m.manager.replica._store for m in world.machines.values() if m.manager]
     if len({snapshot.digest(store)() for store in stores}) > 1:
         return "the states of the managers differ"
     return ""

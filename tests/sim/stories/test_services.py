@@ -35,6 +35,21 @@ async def test_a_broken_deployment_also_takes_back_the_half_that_it_interrupted(
     await pipeline.deploy(4, is_broken=True)
 
 
+@story(breaks={"pause-for-any-task": 10})
+async def test_an_update_whose_tasks_work_does_not_pause(world):
+    await world.create(service_spec("web", "serves:1"))
+    assert await world.automation.edit("web", image="serves:2")
+
+
+@story(breaks={"no-version-to-fall-back-on": 8})
+async def test_old_replicas_that_die_during_a_pause_return_before_any_correction(world, n1):
+    await world.create(service_spec("web", "serves:1", 2))
+    assert await world.automation.edit("web", image="missing:1")
+    await world.until(lambda: world.view.service_by_name("web").update_status.state.paused)
+    for old in n1.engine.running("web"):
+        n1.engine.end(old["Id"], 137)
+
+
 @story(breaks={"name-for-any-service": 16})
 async def test_a_second_service_does_not_get_a_host_name_that_is_taken(world):
     labels = route_labels("a.test", tls="off")
