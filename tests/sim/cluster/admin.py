@@ -7,6 +7,8 @@ class Admin:
     def __init__(self, world) -> None:
         self.world = world
         self._busy: set = set()
+        #: Set while a fault needs the roles as they are.
+        self.keeps_roles = False
 
     async def run(self, actions: list[str]) -> None:
         while True:
@@ -24,7 +26,7 @@ class Admin:
         return await self.world.call("POST", path, spec | changes), spec
 
     async def set_role(self, machine, role: str) -> bool:
-        if machine in self._busy:
+        if machine in self._busy or self.keeps_roles:
             return False
         world, node_id, era = self.world, machine.last_node_id, self.world.era
         self._busy.add(machine)

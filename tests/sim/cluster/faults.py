@@ -318,7 +318,7 @@ class Faults:
             return
         same = [m for m in images if m.manager and m.node_id == ids[m] and m is not world.leader()]
         if len(same) > 1:
-            machine = self.rng.choice(same)
+            machine, world.admin.keeps_roles = self.rng.choice(same), True
             await self._replace_disks({machine: images[machine]})
             world.checks.doubted.add(machine)
             if self.rng.random() < 0.7:
@@ -328,6 +328,7 @@ class Faults:
             machine.power_on()
             await trio.sleep(4.0)
             await check_agreement(world)
+            world.admin.keeps_roles = False
         self._is_exclusive = False
 
     async def lost_disk(self, machine) -> None:
