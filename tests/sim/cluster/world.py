@@ -48,7 +48,7 @@ FAULTS = (
     ("isolation", "partition"),
     ("one_way_cut", "closed_port", "bad_network"),
     ("full_disk", "slow_disk"),
-    ("rollback",),
+    ("rollback", "lost_writes"),
     ("rollback", "lost_disk"),
     ("clock_jump", "boot_with_wrong_clock"),
     ("boot_with_wrong_clock", "months_off"),
@@ -63,7 +63,7 @@ THEMES = (
     (("shrink_and_grow", "demote_and_promote"), ("long_absence",), TRAPS[3:]),
     (("toggle_role", "change_several_roles"), ("power_cut", "older_release"), TRAPS[:3]),
     ((), ("flipped_bit",), TRAPS[:3]),
-    (("toggle_role",), ("rollback",), ()),
+    (("toggle_role",), ("rollback", "rollback", "lost_writes"), ()),
     (("rotate_ca",), ("clock_jump", "boot_with_wrong_clock", "isolation_under_a_slow_clock"), ()),
     (("rotate_ca", "change_lock", "toggle_role"), ("full_disk",), TRAPS[:3]),
     ((), ("absence_of_a_primary",) * 3, TRAPS),
@@ -285,6 +285,7 @@ class World:
             self.nursery.start_soon(self.operator.run)
             async with trio.open_nursery() as users:
                 self._start_users(users)
+                self.faults.traps = self._traps
                 may_wait = self._has_volumes and self.rng.random() < 0.8
                 # Copies, backups, failovers and sleep take their time.
                 seconds = self.seconds * (2 if self._has_volumes or self.is_automated else 1)
@@ -324,7 +325,6 @@ class World:
             self.faults.take_snapshot()
 
     def _start_users(self, nursery: trio.Nursery) -> None:
-        self.faults.traps = self._traps
         for _ in range(3):
             nursery.start_soon(self.writers.run)
         if self.is_automated:
