@@ -151,3 +151,30 @@ def test_a_removed_members_acknowledgements_do_not_count_for_its_successor():
     assert lab.cores["c"] is not c
     assert a.has_caught_up("c")
     assert a.regressed_ids() == []
+
+
+def test_a_former_leader_does_not_report_a_member_that_caught_up_under_the_next():
+    lab = led("abc")
+    files = copied(lab, "c")
+    write(lab, 5)
+    restored(lab, "c", files)
+    with pytest.raises(RolledBack):
+        lab.beat(10)
+    lab.start("c")
+    lab.queues.clear()
+    lab.elect("b")
+    assert lab.values("c") == lab.values("b")
+    assert [core.regressed_ids() for core in lab.cores.values()] == [[], [], []]
+
+
+def test_a_member_that_got_its_right_disk_back_is_not_reported_any_more():
+    lab = led("abc")
+    old = copied(lab, "c")
+    write(lab, 5)
+    right = copied(lab, "c")
+    restored(lab, "c", old)
+    with pytest.raises(RolledBack):
+        lab.beat(10)
+    restored(lab, "c", right)
+    lab.beat(2)
+    assert lab.cores["a"].regressed_ids() == []

@@ -1014,19 +1014,10 @@ class RaftCore(SyncObjAdapter):
 
     def _reconfigure(self) -> None:
         """Make the library's sets follow the newest configuration in the log."""
-        if self.role != LEADER:
-            for peer in self.learners:
-                self._untrack(peer)  # its acknowledgements are void in the next leadership
-            self.learners.clear()
-            self._successor = None
-            if self._cannot_dial_us:
-                self._cannot_dial_us.clear()
-                self._update_own_dialability()
-        elif self._last_led_term != self.term:
-            self._last_led_term, self._acked_at = self.term, {}
-            for progress in self._progress.values():
-                progress.reset_inflight()
-                progress.regressed = 0.0
+        if self.role == LEADER:
+            self._last_led_term = self.term
+        else:
+            self._forget_followers()
         if self.configuration is self._active_configuration:
             return
         self._active_configuration = self.configuration
@@ -1040,6 +1031,18 @@ class RaftCore(SyncObjAdapter):
             self._untrack(peer)
         self.voters = peers
         self._update_own_dialability()
+
+    def _forget_followers(self) -> None:
+        """Drop what only a leader knows: nothing would correct it, and it is void in a new term."""
+        for peer in self.learners:
+            self._untrack(peer)
+        self.learners.clear()
+        self._progress.clear()
+        self._acked_at.clear()
+        self._successor = None
+        if self._cannot_dial_us:
+            self._cannot_dial_us.clear()
+            self._update_own_dialability()
 
     def _track(self, peer: RaftPeer) -> None:
         self.next_index.setdefault(peer, self.wal.last + 1)
@@ -1166,7 +1169,7 @@ class RaftCore(SyncObjAdapter):
 
     def answered_at(self, member: str) -> float:
         """When this leader sent the latest message that a follower has answered."""
-        return self._acked_at.get(RaftPeer(member), NEVER) if self.is_leader else NEVER
+        return self._acked_at.get(RaftPeer(member), NEVER)
 
     def has_quorum_contact(self, now: float) -> bool:
         """Whether a majority answers this leader, and can dial it."""
