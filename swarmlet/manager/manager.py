@@ -10,7 +10,13 @@ import trio
 
 from swarmlet.consensus.interface import Consensus, NotLeader, OutcomeUnknown
 from swarmlet.control import roles
-from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
+from swarmlet.errors import (
+    FailedPrecondition,
+    NotAllowed,
+    ReplicaBehind,
+    SwarmletError,
+    Unavailable,
+)
 from swarmlet.manager.attachments import AttachmentHandler
 from swarmlet.manager.core.peers import daemon_host, manager_peers
 from swarmlet.manager.leader_task import LeaderTaskFactory
@@ -239,16 +245,34 @@ class Manager:
         return True
 
     async def transfer_leadership(self, member: str) -> None:
-        """Make a given manager the leader, through the current leader.
+        """Make a given manager the leader; return once a majority confirms that it leads.
 
         Raises NoQuorum, or FailedPrecondition or Unavailable if that manager cannot take over.
         """
+        failure: SwarmletError | None = None
+        try:
+            await self._request_transfer(member)
+        except SwarmletError as exc:
+            failure = exc  # it may lead all the same: another request may have come first
+        try:
+            with suppress(ReplicaBehind):
+                await self.proposer.barrier()
+        except SwarmletError as exc:
+            raise failure or exc from None
+        if self.member.leadership.leader != member:
+            raise failure or Unavailable(
+                f"another manager than {member} was elected", advice="run the command again"
+            )
+
+    async def _request_transfer(self, member: str) -> None:
         leader = self.member.leadership.leader
+        if leader == member:
+            return
         if leader is None:
             raise self.proposer.no_quorum_error()
         if leader == self.node_id:
             await self.member.transfer_leadership(member)
-        elif leader != member:
+        else:
             try:
                 await self._pool.call(leader, TransferLeadershipRequest(member=member))
             except CallRefused as exc:

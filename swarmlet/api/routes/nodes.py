@@ -1,12 +1,10 @@
 """``/nodes``: lists, inspects, updates and removes nodes."""
 
-from contextlib import suppress
-
 import msgspec
 
 from swarmlet.api import streaming
 from swarmlet.api.core import filters, json_stream, shapes
-from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view, require_unedited
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.manager.proposer import retry_on_conflict
@@ -109,8 +107,6 @@ async def transfer_leadership(call: ApiCall) -> ApiResponse:
             f"node {node.id} is not a manager", advice=f"swarmlet node promote {node.id}"
         )
     await call.backend.transfer_leadership(node.id)
-    with suppress(*UNCONFIRMED):
-        await call.backend.barrier()  # so that this manager reports the new leader
     return ApiResponse()
 
 

@@ -7,7 +7,7 @@ import pytest
 import structlog
 import trio
 from msgspec.structs import replace
-from swarmlet.errors import NotAllowed, Unavailable
+from swarmlet.errors import LeaderTimeout, NotAllowed, Unavailable
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.proposer import ManagerConnectionPool
 from swarmlet.manager.reachability import ReadinessProbe
@@ -20,6 +20,9 @@ from swarmlet.rpc.calls import (
     AddressesResponse,
     CallRefused,
     ContainersRequest,
+    EmptyResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
     RenewRequest,
     RenewResponse,
     RpcClient,
@@ -415,7 +418,7 @@ async def test_managers_of_the_other_side_of_a_split_are_reported_and_refused(au
 
 
 async def test_a_disconnected_leadership_transfer_hints_at_a_leader_of_an_older_version(
-    monkeypatch,
+    monkeypatch, autojump_clock
 ):
     """An older leader closes the connection on the unknown call."""
 
@@ -429,6 +432,52 @@ async def test_a_disconnected_leadership_transfer_hints_at_a_leader_of_an_older_
     with pytest.raises(Unavailable, match="did not answer this request") as caught:
         await rig.manager.transfer_leadership("m3")
     assert "older version" in caught.value.advice
+
+
+async def test_the_leader_can_be_asked_to_lead():
+    rig = ManagerRig()
+    before = rig.member.leadership
+    await rig.manager.transfer_leadership("m1")
+    assert rig.member.leadership == before
+
+
+def following(monkeypatch, *, then: str, answer=None) -> ManagerRig:
+    """A follower of m2. A request for a transfer gets ``answer``, and ``then`` leads afterwards."""
+
+    async def call(_pool, _leader, request):
+        if isinstance(request, ReadIndexRequest):
+            return ReadIndexResponse(index=rig.member.applied)
+        rig.member.lose_leadership(then)
+        if answer:
+            raise answer
+        return EmptyResponse()
+
+    rig = ManagerRig()
+    rig.member.lose_leadership("m2")
+    monkeypatch.setattr(ManagerConnectionPool, "call", call)
+    return rig
+
+
+async def test_a_transfer_succeeds_if_an_earlier_request_made_that_manager_the_leader(monkeypatch):
+    rig = following(monkeypatch, then="m3", answer=ConnectionLost("m2: closed"))
+    await rig.manager.transfer_leadership("m3")
+    assert rig.member.leadership.leader == "m3"
+
+
+async def test_a_transfer_fails_if_another_manager_wins_the_election(monkeypatch):
+    rig = following(monkeypatch, then="m4")
+    with pytest.raises(Unavailable, match="another manager than m3 was elected"):
+        await rig.manager.transfer_leadership("m3")
+
+
+async def test_a_leader_that_does_not_answer_is_not_said_to_lead(monkeypatch, autojump_clock):
+    rig = ManagerRig()
+    rig.member.lose_leadership("m2")
+    monkeypatch.setattr(
+        ManagerConnectionPool, "call", mock.AsyncMock(side_effect=ConnectionLost("m2: closed"))
+    )
+    with pytest.raises(LeaderTimeout):
+        await rig.manager.transfer_leadership("m2")
 
 
 async def test_the_format_is_raised_once_all_managers_read_it(autojump_clock):

@@ -466,10 +466,8 @@ async def test_leadership_can_be_transferred_to_a_manager_but_not_to_a_worker(ap
     assert (refused.status, backend.led_by) == (400, "")
     assert "is not a manager" in refused.message
     own = backend.local_state().node_id
-    backend.barriers = 0
     assert (await ask(api, "POST", f"/swarmlet/nodes/{own}/lead")).status == 200
     assert backend.led_by == own
-    assert backend.barriers == 2  # the second one waits until this manager knows the new leader
 
 
 async def test_refused_demotions_and_removals_reach_the_client_in_dockers_words(api, backend):
