@@ -1,4 +1,4 @@
-"""Patches that each remove one Raft fix. The simulator or a scenario must detect each one."""
+"""Patches that each remove one Raft fix. A scenario must detect each one."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -108,10 +108,6 @@ def _any_member_votes(_core: RaftCore) -> bool:
     return True
 
 
-def _yes(core: RaftCore, _now: float) -> bool:
-    return core.may_read
-
-
 def _always(_core: RaftCore, _witness: ReadRequester | None = None) -> float:
     return float("inf")
 
@@ -140,7 +136,7 @@ def _believe(disk: Disk, key: bytes) -> LoadedSegments:
     return load_segments(disk, key)._replace(unsure=False)
 
 
-#: name -> (owner, attribute, replacement). docs/design/consensus.md lists what each breaks.
+#: name -> (owner, attribute, replacement).
 ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "no-conflict-truncation": (raft, "match_append", _cut_always),
     "ack-cap": (raft, "match_append", _claim_all),

@@ -3,7 +3,7 @@
 With a fix removed (:mod:`tests.sim.ablations`), the function that tests it must return True.
 """
 
-from swarmlet.consensus.core.entries import REGULAR
+from swarmlet.consensus.core.entries import REGULAR, Proposal
 from swarmlet.consensus.core.messages import (
     AppendEntries,
     AppendResponse,
@@ -14,13 +14,11 @@ from swarmlet.consensus.core.messages import (
 )
 from swarmlet.consensus.core.snapshot import RaftSnapshot, encode_snapshot, take_snapshot
 from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration
-from swarmlet.consensus.interface import RaftSettings, ReadRequester
+from swarmlet.consensus.interface import ReadRequester
 from swarmlet.errors import Damaged, DiskFailed
 
-from tests.sim.lab import Damage, Lab, led
-from tests.sim.raft import PowerCutError
-
-SMALL = RaftSettings(snapshot_entries=20, retain_entries=1)
+from tests.sim.lab import SMALL, Damage, Lab, led
+from tests.sim.raft import PowerCutError, command
 
 
 def truncation_without_conflict() -> bool:
@@ -305,7 +303,7 @@ CURED: dict[str, Damage] = {
 }
 
 
-# -- what random search does not find
+# -- fixes of faults that are not PySyncObj's
 
 
 def uncompared_suffix() -> bool:
@@ -468,8 +466,18 @@ def vote_of_an_empty_member() -> bool:
     return [name for name, core in lab.cores.items() if core.is_leader] != ["a"]
 
 
+def retry_applied_twice() -> bool:
+    """A client that got no answer asks again, and its command must be applied once."""
+    lab = led("abc")
+    for _ in range(2):
+        lab.cores["a"].propose([Proposal("client", 1, 1, command("k", "add", 10))])
+        lab.beat()
+    return lab.shown() != {11}
+
+
 DIRECTED: dict[str, Damage] = {
     "no-conflict-truncation": truncation_without_conflict,
+    "exactly-once": retry_applied_twice,
     "one-change": two_membership_changes,
     "ack-term": stale_ack,
     "fsync-first": no_fsync,
@@ -489,6 +497,3 @@ DIRECTED: dict[str, Damage] = {
     "loss-noticed": loss_papered_over,
     "empty-no-vote": vote_of_an_empty_member,
 }
-
-#: Fixes whose removal the simulator detects within a few seeds, which shows that its checks work.
-FOUND_BY_SEEDS = ("no-conflict-truncation", "exactly-once")

@@ -4,8 +4,7 @@ import pytest
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.consensus.core.replication import FORCED_TERM_GAP
 
-from tests.sim.cured import SMALL
-from tests.sim.lab import Lab, led
+from tests.sim.lab import SMALL, Lab, led
 from tests.sim.raft import PowerCutError
 
 

@@ -4,8 +4,7 @@ import pytest
 from swarmlet.consensus.core.messages import AppendEntries, AppendResponse
 from swarmlet.errors import AFTER_ROLLBACK, RolledBack
 
-from tests.sim.cured import SMALL
-from tests.sim.lab import Lab, led
+from tests.sim.lab import SMALL, Lab, led
 
 
 def copied(lab: Lab, i: str) -> dict[str, bytearray]:

@@ -27,10 +27,6 @@ def lose(lab: Lab, member: str) -> None:
         core.set_streams(member, dials=False, dialled=False)
 
 
-def leader(lab: Lab) -> str:
-    return "".join(i for i, core in lab.cores.items() if core.is_leader)
-
-
 @pytest.mark.parametrize("noticed", [True, False])
 @pytest.mark.parametrize("ids", ["ab", "abc", "abcde"])
 def test_a_leader_that_nobody_can_dial_hands_over(ids, *, noticed):
@@ -38,11 +34,11 @@ def test_a_leader_that_nobody_can_dial_hands_over(ids, *, noticed):
     lab = led(ids)
     close(lab, "a", noticed=noticed)
     lab.beat(SOON)
-    after, term = leader(lab), lab.cores["a"].term
+    after, term = lab.leaders(), lab.cores["a"].term
     assert after in set(ids) - {"a"}
     lab.put(after, 2)
     lab.beat(50)
-    assert (leader(lab), lab.cores["a"].term) == (after, term)
+    assert (lab.leaders(), lab.cores["a"].term) == (after, term)
     assert lab.values("a") == {"k": 2}
 
 
@@ -52,7 +48,7 @@ def test_a_leader_that_most_members_can_dial_stays_the_leader():
     term = lab.cores["a"].term
     close(lab, "a", to="b")
     lab.beat(50)
-    assert (leader(lab), lab.cores["a"].term) == ("a", term)
+    assert (lab.leaders(), lab.cores["a"].term) == ("a", term)
 
 
 def test_an_unreachable_leader_stays_if_no_other_member_is_reachable_either():
@@ -65,7 +61,7 @@ def test_an_unreachable_leader_stays_if_no_other_member_is_reachable_either():
             lab.cut.add((member, other))
     term = lab.cores["a"].term
     lab.beat(50)
-    assert (leader(lab), lab.cores["a"].term) == ("a", term)
+    assert (lab.leaders(), lab.cores["a"].term) == ("a", term)
 
 
 def test_a_lost_leader_is_followed_by_one_that_can_be_dialled():
@@ -77,7 +73,7 @@ def test_a_lost_leader_is_followed_by_one_that_can_be_dialled():
     term = lab.cores["b"].term
     lab.cores["b"].deadline += 1
     lab.beat(20)
-    assert (leader(lab), lab.cores["b"].term) == ("b", term + 1)
+    assert (lab.leaders(), lab.cores["b"].term) == ("b", term + 1)
 
 
 def test_entries_that_only_an_unreachable_member_has_are_not_lost():
@@ -90,4 +86,4 @@ def test_entries_that_only_an_unreachable_member_has_are_not_lost():
     assert (lab.values("b"), lab.values("c")) == ({"k": 1}, {"k": 2})
     lose(lab, "a")
     lab.beat(20)
-    assert (leader(lab), lab.values("b")) == ("b", {"k": 2})
+    assert (lab.leaders(), lab.values("b")) == ("b", {"k": 2})
