@@ -771,7 +771,8 @@ class RaftCore(SyncObjAdapter):
         if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
             return
         self._follow_leader(peer, m.term)
-        if m.index > self.applied_index:
+        # A cluster's first snapshot covers no entry, but brings a learner its list of members.
+        if m.index > self.applied_index or (m.index == self.applied_index and not self._may_vote()):
             received = self._incoming.feed(LogPosition(m.index, m.snapshot_term), m.offset, m.data)
             if received < m.total or not self._install(self._incoming.complete()):
                 received = received if received < m.total else 0
