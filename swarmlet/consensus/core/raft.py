@@ -474,10 +474,11 @@ class RaftCore(SyncObjAdapter):
             self._emit(peer, question)
 
     def _on_pre_vote(self, peer: RaftPeer, m: PreVote) -> None:
-        if not self._may_vote() or self._notify_if_removed(peer):
+        theirs, ours = (m.last_term, m.last_index), (self.wal.last_term, self.wal.last)
+        # A candidate with a later log may have become a voter in entries that this log lacks.
+        if not self._may_vote() or (self._notify_if_removed(peer) and theirs <= ours):
             return
-        up_to_date = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
-        granted = not self._is_sticky() and m.term > self.term and up_to_date
+        granted = not self._is_sticky() and m.term > self.term and theirs >= ours
         granted = granted and not self._has_precedence(peer, m)
         if granted:  # let the candidate go first: fewer split votes
             self.deadline = max(self.deadline, self.now + self.settings.election_min / 2)
