@@ -707,6 +707,7 @@ class RaftCore(SyncObjAdapter):
             progress.reset_inflight()
             if peer in self.learners:  # a learner may start again: no commit depends on it
                 self.match_index[peer] = min(self.match_index[peer], index)
+            index = min(index, self.next_index[peer] - 1)  # an earlier refusal may have said less
             self.next_index[peer] = max(self.match_index[peer], index) + 1
             self._resend = True
 
