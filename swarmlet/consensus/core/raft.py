@@ -368,7 +368,7 @@ class RaftCore(SyncObjAdapter):
         was_leader, last, commit = self.role == LEADER, self.wal.last, self.commit
         self._campaign_if_due()
         self.tick_library()
-        self._may_campaign = self._may_campaign and self.deadline < now
+        self._may_campaign = False
         placements = self._place()
         self._reconfigure()
         if self.role == LEADER:
