@@ -1,0 +1,266 @@
+"""Changes of the list of voters never allow two majorities that do not overlap."""
+
+import pytest
+
+from tests.sim.lab import SMALL, Lab, led
+
+
+def voters(lab: Lab, i: str) -> str:
+    return "".join(lab.cores[i].configuration.members)
+
+
+@pytest.mark.parametrize("members", ["a", "abcde", "abd", "abc", "bc"])
+def test_a_change_adds_or_removes_exactly_one_member_other_than_the_leader(members):
+    lab = led("abc")
+    assert not lab.reconfigure("a", members)
+    assert voters(lab, "a") == "abc"
+
+
+def test_a_follower_does_not_change_the_members():
+    assert not led("abc").reconfigure("b", "ab")
+
+
+def test_a_second_change_waits_until_the_first_is_committed():
+    """Otherwise two of five could shrink the cluster until they are its majority."""
+    lab = led("abcde")
+    assert lab.reconfigure("a", "abcd", among="ab")
+    assert not lab.reconfigure("a", "abc", among="ab")
+    lab.write("a", 2, among="ab")
+    assert lab.answers == [1]
+    lab.settle()
+    assert lab.reconfigure("a", "abc")
+
+
+def test_two_changes_in_one_round_are_not_both_appended():
+    lab = led("abc")
+    for members in ("ab", "a"):
+        lab.cores["a"].change_members(set(members))
+    lab.round("a")
+    assert voters(lab, "a") == "ab"
+
+
+def test_a_new_leader_changes_no_members_before_it_has_committed_an_entry():
+    """The correction of 2015 to the dissertation: two changes of one list may not overlap.
+
+    ``a`` has begun to add ``e``. If ``b`` could remove ``a``, then ``b`` and ``c`` would be a
+    majority, and so would the other three.
+    """
+    lab = led("abcd")
+    lab.add_learner("a", "e")
+    assert lab.reconfigure("a", "abcde", among="ae")
+    assert lab.wins("b", asking="cd")
+    assert not lab.reconfigure("b", "bcd", among="bc")
+    lab.write("b", 2, among="bc")
+    assert lab.answers == [1]
+    lab.start("a")
+    assert lab.wins("a", asking="de")
+    lab.write("a", 3)
+    assert (lab.answers, lab.shown()) == ([1, 3], {3})
+
+
+def test_an_added_member_counts_before_the_change_is_committed():
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    assert lab.reconfigure("a", "abcd", among="ab")
+    lab.write("a", 2, among="ab")
+    assert lab.answers == [1]
+    lab.settle("ad")
+    assert lab.answers == [1, 2]
+
+
+def test_a_removed_member_does_not_count_even_before_the_change_is_committed():
+    lab = led("abc")
+    lab.write("a", 2, among="a")
+    assert lab.reconfigure("a", "ab", among="ac")
+    assert lab.answers == [1]
+    lab.settle("ab")
+    assert lab.answers == [1, 2]
+
+
+def test_a_removal_commits_the_writes_that_waited_for_the_removed_member():
+    lab = led("ab")
+    lab.write("a", 2, among="a")
+    assert lab.reconfigure("a", "a", among="a")
+    lab.round("a")
+    assert lab.answers == [1, 2]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_candidate_needs_a_majority_of_the_newest_list_in_its_log(restarts):
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    assert lab.reconfigure("a", "abcd", among="ab")
+    lab.stop("a")
+    if restarts:
+        lab.start("b")
+    assert not lab.wins("b", asking="c")
+    assert lab.wins("b", asking="cd")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("way", ["entries", "snapshot"])
+def test_a_list_that_was_never_committed_goes_with_its_entry(way, restarts):
+    """With the list of two, ``a`` would need ``b`` for each write, and would not count ``c``."""
+    lab = led("abc", settings=SMALL)
+    assert lab.reconfigure("a", "ab", among="a")
+    assert lab.wins("b", asking="c")
+    lab.write("b", *range(1 if way == "entries" else 45), among="bc")
+    lab.queues.clear()
+    lab.beat(3, ids="b")
+    lab.stop("b")
+    if restarts:
+        lab.start("a")
+    assert voters(lab, "a") == "abc"
+    assert lab.wins("a", asking="c")
+    lab.write("a", 77)
+    assert lab.shown() == {77}
+
+
+def test_a_member_does_not_elect_itself_by_a_list_that_was_replaced():
+    """The list of four, of which it would need three, had replaced one of five."""
+    lab = led("abcde")
+    assert lab.reconfigure("a", "abcd")
+    assert lab.reconfigure("a", "abc", among="a")
+    assert lab.wins("b", asking="cd")
+    lab.settle()
+    assert voters(lab, "a") == "abcd"
+    assert not lab.wins("a", asking="b")
+
+
+def test_a_snapshot_holds_the_list_of_its_own_index():
+    """A later list in the log may still be replaced."""
+    lab = led("abc", settings=SMALL)
+    lab.write("a", *range(17))
+    lab.write("a", 17, among="a")
+    lab.flow("a", "c")
+    lab.flow("a", "b")
+    assert lab.reconfigure("a", "ab", among="a")
+    assert lab.cores["a"].snapshot_index == 1
+    lab.flow("b", "a")
+    assert lab.cores["a"].snapshot_index > 1
+    assert lab.wins("c", asking="b")
+    lab.settle()
+    assert voters(lab, "a") == "abc"
+    lab.start("a")
+    assert voters(lab, "a") == "abc"
+
+
+def test_a_member_learns_of_changes_from_a_snapshot():
+    lab = led("abcde", settings=SMALL)
+    assert lab.reconfigure("a", "abcd", among="abc")
+    lab.write("a", *range(45), among="abc")
+    lab.queues.clear()
+    lab.beat(3, ids="a")
+    assert voters(lab, "d") == "abcd"
+    for i in "ad":
+        lab.start(i)
+        assert voters(lab, i) == "abcd"
+
+
+# -- learners
+
+
+def test_a_learners_copy_does_not_commit_a_write():
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    lab.write("a", 2, among="ad")
+    assert lab.cores["a"].lag("d") == 0
+    assert lab.answers == [1]
+
+
+def test_a_learners_answers_keep_neither_a_leader_nor_its_lease():
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    lab.isolate("ad")
+    lab.beat(3, ids="ad")
+    assert not lab.cores["a"].has_lease(lab.now)
+    lab.beat(2, ids="ad")
+    assert not lab.cores["a"].is_leader
+
+
+def test_a_learner_does_not_campaign():
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    term = lab.cores["d"].term
+    lab.stop("a")
+    lab.beat(12, ids="d")
+    assert lab.cores["d"].term == term
+
+
+def test_a_learner_has_caught_up_only_when_it_lacks_few_entries():
+    lab = led("abc")
+    a = lab.cores["a"]
+    a.add_learner("d")
+    assert not a.has_caught_up("d")
+    lab.add_learner("a", "d")
+    lab.write("a", *range(10), among="abc")
+    assert a.has_caught_up("d")
+    lab.write("a", 10, among="abc")
+    assert not a.has_caught_up("d")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_new_voter_that_does_not_know_of_its_promotion_votes(restarts):
+    """The only manager cannot lead without the second one, once it has appended the change."""
+    lab = led("a")
+    lab.add_learner("a", "b")
+    assert lab.reconfigure("a", "ab", among="a")
+    lab.queues.clear()
+    for i in "ab" if restarts else "a":
+        lab.start(i)
+    lab.beat(12)
+    assert lab.leaders() == "a"
+    lab.write("a", 2)
+    assert lab.shown() == {2}
+
+
+def test_a_member_that_missed_a_promotion_votes_for_the_new_voter():
+    """Only the new voter has the longest log, and it needs the votes of both others."""
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    assert lab.reconfigure("a", "abcd", among="abd")
+    lab.write("a", 2, among="ad")
+    lab.stop("a")
+    lab.queues.clear()
+    lab.beat(12)
+    assert (lab.leaders(), lab.shown()) == ("d", {2})
+
+
+# -- removed members
+
+
+def test_a_removed_member_is_not_elected_while_the_others_have_no_leader():
+    lab = led("abc")
+    assert lab.reconfigure("a", "ab")
+    lab.stop("a")
+    term = lab.cores["b"].term
+    assert not lab.wins("c", asking="b")
+    lab.start("a")
+    lab.beat(20)
+    assert lab.cores["c"].removed
+    assert lab.leaders() in {"a", "b"}
+    assert lab.cores["b"].term > term
+
+
+def test_a_member_is_not_told_of_a_removal_that_may_still_be_undone():
+    lab = led("abc")
+    assert lab.reconfigure("a", "ab", among="a")
+    lab.queues.clear()
+    lab.beat(4, ids="c")
+    assert not lab.cores["c"].removed
+    assert lab.wins("c", asking="b")
+    lab.settle()
+    assert voters(lab, "a") == "abc"
+
+
+def test_a_member_that_was_added_again_ignores_the_notice_of_its_earlier_removal():
+    lab = led("abc")
+    assert lab.reconfigure("a", "ab")
+    notice = lab.cores["a"].removal_notice("c")
+    lab.add_learner("a", "c")
+    assert lab.cores["a"].removal_notice("c") is None
+    for _ in ("as a learner", "as a voter"):
+        lab.post("b", [("c", notice)])
+        lab.flow("b", "c")
+        assert not lab.cores["c"].removed
+        lab.reconfigure("a", "abc")

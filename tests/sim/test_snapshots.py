@@ -1,0 +1,205 @@
+"""A snapshot stands for the entries that it replaces: their state, and their clients' answers."""
+
+from contextlib import suppress
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.consensus.core import replication
+from swarmlet.consensus.core.entries import Proposal
+from swarmlet.consensus.core.messages import SnapshotChunk
+
+from tests.sim.lab import SMALL, Lab, led
+from tests.sim.raft import PowerCutError, command
+
+
+def left_behind(ids: str = "abc") -> Lab:
+    """A cluster whose last member lacks entries that the leader has compacted."""
+    lab = led(ids, settings=SMALL)
+    lab.write("a", *range(25), among=ids[:-1])
+    lab.queues.clear()
+    return lab
+
+
+def chunks_for(lab: Lab, i: str) -> list[SnapshotChunk]:
+    """Let the leader find that a member needs its snapshot; take the chunks out of the queue."""
+    lab.now += lab.settings.heartbeat
+    lab.round("a")
+    lab.flow("a", i)
+    lab.flow(i, "a")
+    chunks = list(lab.queues.pop(("a", i)))
+    assert {type(chunk) for chunk in chunks} == {SnapshotChunk}
+    return chunks
+
+
+def deliver(lab: Lab, i: str, chunks: list[SnapshotChunk]) -> None:
+    lab.post("a", [(i, chunk) for chunk in chunks])
+    lab.flow("a", i)
+
+
+def add_ten(lab: Lab, leader: str, *, seq: int = 1, among: str = "") -> None:
+    """Send a client's command that shows how often it is applied."""
+    lab.cores[leader].propose([Proposal("client", seq, seq, command("sum", "add", 10))])
+    lab.round(leader)
+    lab.settle(among)
+
+
+def test_a_retry_at_the_next_leader_is_applied_once():
+    lab = led("abc")
+    add_ten(lab, "a", among="a")
+    lab.flow("a", "b")
+    lab.stop("a")
+    assert lab.wins("b", asking="c")
+    add_ten(lab, "b")
+    assert (lab.answers, lab.values("b")["sum"]) == ([1, 10], 10)
+
+
+@pytest.mark.parametrize("snapshot", ["its own", "received", "received, and read at a start"])
+def test_a_retry_is_applied_once_by_a_member_that_began_from_a_snapshot(snapshot):
+    lab = led("abc", settings=SMALL)
+    among = "abc" if snapshot == "its own" else "ab"
+    add_ten(lab, "a", among=among)
+    lab.write("a", *range(25), among=among)
+    lab.queues.clear()
+    lab.beat(2)
+    if snapshot != "received":
+        lab.start("c")
+    lab.elect("c")
+    add_ten(lab, "c")
+    assert (lab.answers[-1], lab.values("c")["sum"]) == (10, 10)
+
+
+def test_a_late_copy_of_a_finished_command_is_not_applied_after_a_snapshot():
+    lab = led("abc", settings=SMALL)
+    for seq in (1, 2):
+        add_ten(lab, "a", seq=seq)
+    lab.write("a", *range(25))
+    lab.start("c")
+    lab.elect("c")
+    add_ten(lab, "c", seq=1)
+    assert lab.values("c")["sum"] == 20
+
+
+def test_entries_that_a_snapshot_covers_are_not_applied_again_at_a_start():
+    lab = led("a", settings=SMALL)
+    for seq in range(1, 26):
+        add_ten(lab, "a", seq=seq)
+    lab.start("a")
+    lab.beat()
+    assert lab.values("a")["sum"] == 250
+
+
+def test_a_snapshot_holds_no_entry_that_is_not_committed():
+    lab = led("abc", settings=SMALL)
+    lab.write("a", *range(30), among="a")
+    lab.start("a")
+    assert lab.wins("b", asking="c")
+    lab.settle()
+    assert lab.shown() == {1}
+
+
+def test_a_late_snapshot_does_not_take_a_member_back():
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    deliver(lab, "c", chunks)
+    lab.write("a", 77)
+    deliver(lab, "c", chunks)
+    assert lab.shown() == {77}
+    assert lab.cores["c"].applied_index == lab.cores["a"].applied_index
+
+
+def test_a_snapshot_leaves_a_member_the_later_entries_that_it_has_acknowledged():
+    lab = led("abc", settings=SMALL)
+    lab.write("a", *range(25), among="a")
+    late = list(lab.queues.pop(("a", "c")))
+    lab.settle("ab")
+    lab.queues.clear()
+    chunks = chunks_for(lab, "c")
+    lab.write("a", 77, among="a")
+    last = lab.queues["a", "b"][-1]
+    lab.post("a", [("c", message) for message in late])
+    lab.flow("a", "c")
+    lab.post("a", [("c", replace(last, commit=0, acked=0))])
+    lab.flow("a", "c")
+    lab.flow("c", "a")
+    assert lab.answers[-1] == 77
+    deliver(lab, "c", chunks)
+    lab.stop("a")
+    lab.start("c")
+    assert not lab.wins("b", asking="c")
+
+
+def test_a_snapshot_replaces_a_longer_log_that_contradicts_it():
+    lab = led("abc", settings=SMALL)
+    lab.write("a", *range(100, 140), among="a")
+    assert lab.wins("b", asking="c")
+    lab.write("b", *range(25), among="bc")
+    lab.queues.clear()
+    lab.beat(2, ids="b")
+    assert lab.shown() == {24}
+    assert lab.start("a").wal[-1] == lab.cores["b"].wal[-1]
+
+
+def test_the_snapshot_of_a_replaced_leader_is_refused():
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    assert lab.wins("b", asking="c")
+    deliver(lab, "c", chunks)
+    assert lab.values("c") == {"k": 1}
+    lab.flow("c", "a")
+    assert lab.leaders() == "b"
+
+
+@pytest.mark.parametrize("fault", ["lost", "repeated", "swapped", "changed", "restart"])
+def test_a_snapshot_arrives_whole_whatever_happens_to_its_chunks(monkeypatch, fault):
+    monkeypatch.setattr(replication, "CHUNK_BYTES", 10)
+    lab = left_behind()
+    first, second, *rest = chunks_for(lab, "c")
+    deliver(lab, "c", [first])
+    if fault == "restart":
+        lab.start("c")
+    changed = replace(second, data=bytes(byte ^ 1 for byte in second.data))
+    faulty = {
+        "lost": rest,
+        "repeated": [first, second, second],
+        "swapped": [*rest, second],
+        "changed": [changed, *rest],
+        "restart": [second, *rest],
+    }
+    deliver(lab, "c", faulty[fault])
+    lab.flow("c", "a")
+    assert lab.cores["c"].snapshot_index == 1
+    assert lab.cores["a"].lag("c") > 20
+    lab.beat(4)
+    assert lab.shown() == {24}
+
+
+@pytest.mark.parametrize("operations", range(4))
+def test_a_member_catches_up_after_a_power_cut_at_any_step_of_an_installation(operations):
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    lab.disks["c"].operations_left = operations
+    with suppress(PowerCutError):
+        deliver(lab, "c", chunks)
+    assert lab.start("c").term == lab.cores["a"].term
+    lab.beat(3)
+    assert lab.shown() == {24}
+
+
+def test_a_members_own_snapshot_does_not_replace_a_newer_one_from_the_leader():
+    lab = led("abc", settings=SMALL)
+    lab.write("a", *range(20), among="ab")
+    c = lab.cores["c"]
+    for message in lab.queues.pop(("a", "c")):
+        c.deliver("a", message, lab.now)
+    slow = c.round(lab.now)
+    for job in slow.jobs:
+        job()
+    lab.write("a", *range(45), among="ab")
+    lab.queues.clear()
+    lab.beat(2)
+    c.snapshot_taken(slow.background())
+    assert c.snapshot_index == lab.cores["a"].snapshot_index
+    lab.round("c")
+    lab.start("c")
+    lab.beat()
+    assert lab.shown() == {44}

@@ -1,0 +1,102 @@
+"""A leader hands over to a chosen successor, without a timeout and without losing a write."""
+
+from swarmlet.consensus.core.messages import TimeoutNow
+
+from tests.sim.lab import Lab, led
+
+
+def hand_over(lab: Lab, successor: str) -> None:
+    lab.cores["a"].start_transfer(successor, until=lab.now + 1)
+    lab.round("a")
+
+
+def test_a_successor_takes_over_at_once_though_the_others_hear_their_leader():
+    lab = led("abcde")
+    term = lab.cores["a"].term
+    hand_over(lab, "c")
+    lab.settle()
+    assert (lab.leaders(), lab.cores["c"].term) == ("c", term + 1)
+
+
+def test_a_successor_that_lags_gets_all_writes_before_it_campaigns():
+    lab = led("abc")
+    term = lab.cores["a"].term
+    lab.write("a", 2, 3, among="ab")
+    lab.queues.clear()
+    hand_over(lab, "c")
+    lab.beat()
+    assert (lab.leaders(), lab.cores["c"].term, lab.shown()) == ("c", term + 1, {3})
+
+
+def test_a_write_during_a_transfer_is_refused_rather_than_left_in_doubt():
+    lab = led("abc")
+    hand_over(lab, "b")
+    lab.put("a", 2)
+    assert lab.round("a").appended == []
+    lab.flow("a", "b")
+    lab.cores["a"].deliver("b", lab.queues["b", "a"].pop(), lab.now)
+    assert [entry.index for entry in lab.round("a").appended] == [None]
+    lab.settle()
+    assert (lab.leaders(), lab.shown()) == ("b", {1})
+
+
+def test_a_leader_continues_if_its_successor_does_not_answer():
+    lab = led("abc")
+    lab.isolate("c")
+    hand_over(lab, "c")
+    lab.put("a", 2)
+    lab.beat(3)
+    assert lab.answers == [1]
+    lab.beat(2)
+    assert (lab.leaders(), lab.answers) == ("a", [1, 2])
+
+
+def test_a_lost_order_to_take_over_is_repeated():
+    lab = led("abc")
+    hand_over(lab, "b")
+    lab.queues.clear()
+    lab.beat()
+    assert lab.leaders() == "b"
+
+
+def test_a_heartbeat_after_the_order_does_not_delay_the_successor():
+    lab = led("abc")
+    hand_over(lab, "b")
+    lab.post("a", lab.cores["a"].heartbeats(lab.now))
+    lab.cores["a"].replicate_all()
+    lab.round("a")
+    lab.settle()
+    assert lab.leaders() == "b"
+
+
+def test_a_transfer_to_a_member_that_is_no_voter_ends_at_once():
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    hand_over(lab, "d")
+    lab.write("a", 2)
+    assert (lab.leaders(), lab.shown()) == ("a", {2})
+
+
+def test_a_former_leader_that_is_elected_again_does_not_resume_its_transfer():
+    lab = led("abc")
+    hand_over(lab, "b")
+    lab.settle()
+    assert lab.wins("a", asking="b")
+    lab.write("a", 2)
+    assert (lab.leaders(), lab.shown()) == ("a", {2})
+
+
+def test_an_order_to_take_over_counts_only_from_the_leader_in_its_term_and_for_a_voter():
+    lab = led("abc")
+    lab.elect("b")
+    a = lab.elect("a")
+    lab.add_learner("a", "d")
+    term = a.term
+    for sender, receiver, of_term in (("a", "c", term - 2), ("b", "c", term), ("a", "d", term)):
+        lab.post(sender, [(receiver, TimeoutNow(of_term))])
+        lab.settle()
+        lab.isolate(receiver)
+        lab.beat(5)  # nor may it skip the pre-vote later
+        lab.cut.clear()
+        lab.beat()
+        assert (lab.leaders(), a.term) == ("a", term)
