@@ -1,0 +1,300 @@
+"""What the callers of a member get while disks are slow, and while leaders and members change."""
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+import trio
+from swarmlet.consensus.core.messages import AppendEntries, TimeoutNow
+from swarmlet.consensus.driver import SyncObjConsensus
+from swarmlet.consensus.interface import (
+    LAN,
+    NoSuccessor,
+    NotLeader,
+    OutcomeUnknown,
+    ProposalId,
+    ReadRequester,
+)
+from swarmlet.errors import SwarmletError, Unavailable
+
+from tests.unit.consensus.cluster import Cluster, running
+
+
+@pytest.fixture
+async def three(tmp_path):
+    """A cluster that ``a`` leads, with one command applied everywhere."""
+    async with running(tmp_path, "a", "b", "c") as cluster:
+        if (first := await cluster.leader()) is not cluster.members["a"]:
+            await first.transfer_leadership("a")
+        await (await cluster.leader()).propose(b"first")
+        await trio.sleep(0.01)
+        yield cluster
+
+
+class Call:
+    """A call in a task of its own. ``outcome`` is its result or its error, once it ``is_done``."""
+
+    def __init__(self, cluster: Cluster, call: Callable[..., Awaitable[object]], *args) -> None:
+        self.outcome = None
+        self.scope = trio.CancelScope()
+        self._done = trio.Event()
+        cluster.nursery.start_soon(self._run, call, args)
+
+    @property
+    def is_done(self) -> bool:
+        return self._done.is_set()
+
+    async def wait(self):
+        with trio.fail_after(20):
+            await self._done.wait()
+        return self.outcome
+
+    async def _run(self, call, args) -> None:
+        with self.scope:
+            try:
+                self.outcome = await call(*args)
+            except SwarmletError as exc:
+                self.outcome = exc
+        self._done.set()
+
+
+def hold_disk(member: SyncObjConsensus) -> trio.Event:
+    """Make a member's writes wait until the returned event is set."""
+    released = trio.Event()
+
+    async def held(call):
+        await released.wait()
+        return call()
+
+    member._run_blocking = held
+    return released
+
+
+def lose_messages(member: SyncObjConsensus, is_lost: Callable[[object], bool]) -> None:
+    send = member._send
+    member._send = lambda messages: send([(to, m) for to, m in messages if not is_lost(m)])
+
+
+def voters(member: SyncObjConsensus) -> str:
+    return "".join(m.id for m in member.members() if m.voter)
+
+
+def learners(member: SyncObjConsensus) -> str:
+    return "".join(m.id for m in member.members() if not m.voter)
+
+
+# -- writes
+
+
+@pytest.mark.parametrize("slow", ["bc", "ab"])
+async def test_a_write_is_acknowledged_only_after_a_majority_of_disks_has_it(
+    three, autojump_clock, slow
+):
+    disks = [hold_disk(three.members[name]) for name in slow]
+    write = Call(three, three.members["a"].propose, b"x")
+    await trio.sleep(0.3)
+    assert not write.is_done
+    disks[0].set()
+    assert (await write.wait()).value == b"2"
+
+
+async def test_a_replaced_leader_does_not_answer_with_the_entry_that_replaced_its_own(
+    three, autojump_clock
+):
+    a, b, _ = three.members.values()
+    lose_messages(a, lambda m: isinstance(m, AppendEntries) and m.entries)
+    writes = []
+    for command in (b"lost", b"lost too"):
+        writes.append(Call(three, a.propose, command))
+        await trio.sleep(0.02)
+    b._core.deliver("a", TimeoutNow(b.leadership.term), trio.current_time())
+    b._rounds.wake()
+    await trio.sleep(0.01)
+    await a.wait_applied((await b.propose(b"kept")).index)
+    assert [type(await write.wait()) for write in writes] == [OutcomeUnknown] * 2
+    assert three.journals["a"].items == [b"first", b"kept"]
+    assert a.statistics().waiting == 0
+
+
+async def test_each_of_several_writes_in_one_entry_gets_its_own_answer(three, autojump_clock):
+    writes = {b"%d" % n: Call(three, three.members["a"].propose, b"%d" % n) for n in range(5)}
+    for command, write in writes.items():
+        position = int((await write.wait()).value)
+        assert three.journals["a"].items[position - 1] == command
+
+
+async def test_a_restarted_members_writes_are_not_taken_for_retries_of_its_earlier_ones(
+    tmp_path, autojump_clock
+):
+    async with running(tmp_path, "a") as cluster:
+        for command in (b"one", b"two", b"three"):
+            await (await cluster.leader()).propose(command)
+            await cluster.stop("a")
+            await cluster.start("a", None)
+        await cluster.leader()
+        assert cluster.journals["a"].items == [b"one", b"two", b"three"]
+
+
+async def test_a_late_copy_of_a_finished_write_is_refused(three, autojump_clock):
+    a = three.members["a"]
+    await a.propose(b"second", ident=ProposalId("client", 2, 2))
+    with pytest.raises(SwarmletError, match="not applied"):
+        await a.propose(b"late", ident=ProposalId("client", 1, 1))
+    assert three.journals["a"].items == [b"first", b"second"]
+
+
+async def test_all_callers_of_a_member_that_stops_get_an_error(three, autojump_clock):
+    a = three.members["a"]
+    hold_disk(a)
+    calls = [Call(three, a.propose, b"appended")]
+    await trio.sleep(0.02)
+    calls += [
+        Call(three, a.propose, b"queued"),
+        Call(three, a.remove_member, "c"),
+        Call(three, a.read_index),
+        Call(three, a.wait_applied, 100),
+    ]
+    await trio.sleep(0.02)
+    await three.stop("a")
+    calls += [Call(three, a.propose, b"late"), Call(three, a.wait_applied, 100)]
+    assert {type(await call.wait()) for call in calls} == {OutcomeUnknown}
+    assert (a.leadership.leader, a.has_lease()) == (None, False)
+
+
+# -- reads
+
+
+async def test_a_new_leaders_read_index_covers_what_its_predecessor_acknowledged(
+    three, autojump_clock
+):
+    """Its own commit index does not, until it has committed an entry of its term."""
+    a, b, c = three.members.values()
+    known = a.applied
+    lose_messages(a, lambda m: isinstance(m, AppendEntries) and m.commit > known)
+    acknowledged = (await a.propose(b"x")).index
+    copies = trio.Event()
+    lose_messages(b, lambda m: isinstance(m, AppendEntries) and not copies.is_set())
+    Call(three, a.transfer_leadership, "b")
+    await trio.sleep(0.01)
+    assert (b.leadership.leader, b.leadership.is_leader, b.applied) == ("b", False, known)
+    reads = [Call(three, b.read_index, w) for w in (None, ReadRequester("c", c.leadership.term))]
+    await trio.sleep(0.01)
+    copies.set()
+    assert min([await read.wait() for read in reads]) >= acknowledged
+
+
+@pytest.mark.parametrize("asker", [None, "b"])
+async def test_a_leader_that_is_cut_off_gives_no_read_index(three, autojump_clock, asker):
+    """The member that asks has gone on to a later term."""
+    a = three.members["a"]
+    await three.isolate("a")
+    assert a.has_lease()
+    with pytest.raises(NotLeader):
+        await a.read_index(asker and ReadRequester(asker, a.leadership.term + 1))
+    assert not a.has_lease()
+
+
+async def test_a_follower_gives_no_read_index(three, autojump_clock):
+    with pytest.raises(NotLeader) as caught, trio.fail_after(0.001):
+        await three.members["b"].read_index()
+    assert caught.value.leader == "a"
+
+
+# -- members
+
+
+async def test_changes_that_are_asked_for_together_are_made_one_after_the_other(
+    three, autojump_clock
+):
+    a = three.members["a"]
+    for name in "de":
+        await three.start(name, None)
+    calls = [Call(three, a.add_member, name) for name in "dde"]
+    calls += [Call(three, a.remove_member, name) for name in "cc"]
+    assert [await call.wait() for call in calls] == [None] * 5
+    assert (voters(a), learners(a)) == ("abde", "")
+    assert all(member.committed for member in a.members())
+
+
+async def test_a_change_waits_for_one_whose_caller_gave_up(three, autojump_clock):
+    a = three.members["a"]
+    disk = hold_disk(three.members["b"])
+    with trio.move_on_after(0.1):
+        await a.remove_member("c")
+    second = Call(three, a.remove_member, "b")
+    await trio.sleep(0.1)
+    assert (voters(a), a.members()[0].committed) == ("ab", False)
+    disk.set()
+    assert (await second.wait(), voters(a)) == (None, "a")
+
+
+async def test_a_member_that_does_not_catch_up_gets_no_vote(three, autojump_clock):
+    a = three.members["a"]
+    adding = Call(three, a.add_member, "d")
+    await trio.sleep(1)
+    assert (voters(a), learners(a)) == ("abc", "d")
+    adding.scope.cancel()
+    await adding.wait()
+    assert (voters(a), learners(a)) == ("abc", "")
+
+
+async def test_a_change_of_members_fails_when_its_leadership_ends(three, autojump_clock):
+    a = three.members["a"]
+    adding = Call(three, a.add_member, "d")
+    await three.isolate("a")
+    assert isinstance(await adding.wait(), NotLeader)
+    assert learners(a) == ""
+
+
+async def test_a_follower_refers_changes_of_members_to_the_leader(three, autojump_clock):
+    """It does so even if nothing would change: its list may be old."""
+    b = three.members["b"]
+    for call, member in ((b.add_member, "c"), (b.remove_member, "d"), (b.transfer_leadership, "c")):
+        with pytest.raises(NotLeader), trio.fail_after(0.001):
+            await call(member)
+
+
+# -- transfers
+
+
+async def test_a_transfer_fails_if_the_successor_does_not_campaign_and_writes_continue(
+    three, autojump_clock
+):
+    a = three.members["a"]
+    lose_messages(a, lambda m: isinstance(m, TimeoutNow))
+    transfer = Call(three, a.transfer_leadership, "b")
+    await trio.sleep(0.01)
+    write = Call(three, a.propose, b"x")
+    await trio.sleep(LAN.election_max)
+    assert not write.is_done
+    assert isinstance(await transfer.wait(), Unavailable)
+    assert (await write.wait()).value == b"2"
+
+
+async def test_a_write_that_waited_for_a_transfer_is_referred_to_the_successor(
+    three, autojump_clock
+):
+    a = three.members["a"]
+    disk = hold_disk(three.members["b"])
+    transfer = Call(three, a.transfer_leadership, "b")
+    await trio.sleep(0.01)
+    write = Call(three, a.propose, b"x")
+    await trio.sleep(0.01)
+    disk.set()
+    assert isinstance(await write.wait(), NotLeader)
+    assert (await transfer.wait(), a.leadership.leader) == (None, "b")
+
+
+@pytest.mark.parametrize("target", ["a", "d"])
+async def test_only_another_voter_can_be_the_successor(three, autojump_clock, target):
+    with pytest.raises(NoSuccessor), trio.fail_after(0.001):
+        await three.members["a"].transfer_leadership(target)
+
+
+async def test_a_transfer_waits_for_a_successor_that_is_connecting_again(three, autojump_clock):
+    a = three.members["a"]
+    await three.isolate("b")
+    await trio.sleep(0.01)
+    transfer = Call(three, a.transfer_leadership, "b")
+    await trio.sleep(0.1)
+    three.cut.clear()
+    assert (await transfer.wait(), a.leadership.leader) == (None, "b")
