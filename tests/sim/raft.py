@@ -7,6 +7,7 @@ cluster works again once the faults end.
 """
 
 import heapq
+import math
 import random
 import zlib
 from collections import Counter, deque
@@ -28,6 +29,9 @@ from tests.sim.linearizable import Op, is_linearizable
 
 KEY: Final = bytes(range(32))
 START: Final = 1000.0
+
+#: The usual delays of a message in seconds.
+DELAYS: Final = (0.001, 0.001, 0.002, 0.005, 0.02)
 
 #: So small that a snapshot takes many chunks, and a follower that lags fills its window.
 SMALL_WINDOWS: Final[dict[str, Any]] = {
@@ -203,13 +207,18 @@ class Node:
     registers: Registers
     generation: int
     inbox: deque[tuple[str, bytes]] = field(default_factory=deque)
+    frames: FrameReader = field(default_factory=FrameReader)
     proposals: list[tuple[Proposal, Callable[[bytes | None], None]]] = field(default_factory=list)
     tickets: dict[int, list[Callable[[bytes | None], None]]] = field(default_factory=dict)
     committing: dict[int, _Wait] = field(default_factory=dict)
     busy: bool = False
     round: Ready | None = None
     background: Callable[[], SavedSnapshot] | None = None
-    timer: float = 0.0
+    #: When the next round is due, and when the timer rings: never later, and set again if earlier.
+    due: float = 0.0
+    timer: float = math.inf
+    #: Reads that wait for a round of this member. Each returns whether it has ended.
+    reads: list[Callable[[], bool]] = field(default_factory=list)
 
 
 class Sim:
@@ -270,8 +279,8 @@ class Sim:
         while self._events and self._events[0][0] < START + self.seconds:
             time, _, call, args = heapq.heappop(self._events)
             self.now = max(self.now, time)
-            self.stats["events"] += 1
             call(*args)
+        self.stats["events"] = self._count
         self._check_end()
 
     # -- members
@@ -350,6 +359,9 @@ class Sim:
         if core.is_leader:
             self.stats["elections"] += self._ledger.note_leader(core)
         self._settle(node, done)
+        if node.reads:
+            waiting, node.reads = node.reads, []
+            node.reads += [has_ended for has_ended in waiting if not has_ended()]
         self._send(i, done.now)
         if done.jobs and i in self._doomed:
             self._doomed.discard(i)
@@ -373,7 +385,7 @@ class Sim:
     def _feed(self, node: Node) -> None:
         while node.inbox:
             source, raw = node.inbox.popleft()
-            for message in FrameReader().feed(raw):
+            for message in node.frames.feed(raw):
                 node.core.deliver(source, message, self.now)
         while node.proposals:
             batch, node.proposals = node.proposals[:8], node.proposals[8:]
@@ -387,8 +399,7 @@ class Sim:
             job()
         node.busy = False
         self._send(i, node.round.later)
-        self._arm(i)
-        self.at(0, self._wake, i, generation)
+        self._wake(i, generation)
 
     def _snapshot_done(self, i: str, generation: int) -> None:
         node = self.node(i, generation)
@@ -412,13 +423,21 @@ class Sim:
         due = max(min(node.core.next_deadline, self.now + 5.0), self.now) + 1e-4
         if node.core.applied_index < node.core.commit:
             due = self.now + 1e-4
-        node.timer = due
-        self.at(due - self.now, self._timer, i, node.generation, due)
+        node.due = due
+        if due < node.timer:
+            node.timer = due
+            self.at(due - self.now, self._timer, i, node.generation, due)
 
-    def _timer(self, i: str, generation: int, due: float) -> None:
+    def _timer(self, i: str, generation: int, set_for: float) -> None:
         node = self.node(i, generation)
-        if node is not None and node.timer == due:
+        if node is None or node.timer != set_for:
+            return
+        node.timer = math.inf
+        if node.due <= set_for:
             self._wake(i, generation)
+        else:
+            node.timer = node.due
+            self.at(node.due - self.now, self._timer, i, generation, node.due)
 
     def _settle(self, node: Node, done: Ready) -> None:
         for placed in done.appended:
@@ -452,7 +471,7 @@ class Sim:
             link = self._links.get((a, b))
             if link is None or not link[1]:
                 continue
-            delay = self.rng.choice((0.001, 0.001, 0.002, 0.005, 0.02))
+            delay = DELAYS[int(self.rng.random() * len(DELAYS))]
             if self.rng.random() < 0.02:
                 delay = self.rng.random() * 0.8
             arrival = max(self.now + delay, link[2] + 1e-6)  # in order within a stream
@@ -646,17 +665,24 @@ class Sim:
             core.request_quorum_check()
             self.at(0, self._wake, core.me, leader.generation)
 
-        def poll() -> None:
-            alive = all(self.nodes.get(node.core.me) is node for node in (leader, reader))
-            if not alive or not core.is_leader or core.term != term:
+        def is_confirmed() -> bool:
+            if not core.is_leader or core.term != term:
                 finish(None)
-            elif core.last_quorum_contact(witness) >= begun and reader.core.applied_index >= index:
-                self.stats["index reads" if witness is None else "reads of witnesses"] += 1
-                _finish_read(finish, reader, op)
-            elif self.now - begun < 0.9:
-                self.at(0.005, poll)
+            elif core.last_quorum_contact(witness) < begun:
+                return False
+            elif not is_answered():
+                reader.reads.append(is_answered)
+            return True
 
-        self.at(0.002, poll)
+        def is_answered() -> bool:
+            if self.nodes.get(reader.core.me) is not reader or reader.core.applied_index < index:
+                return False
+            self.stats["index reads" if witness is None else "reads of witnesses"] += 1
+            _finish_read(finish, reader, op)
+            return True
+
+        if not is_confirmed():
+            leader.reads.append(is_confirmed)
 
     # -- the end
 

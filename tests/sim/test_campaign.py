@@ -1,43 +1,53 @@
 """Fixed seeds of the simulator; scripts/simulate runs as many more as there is time for."""
 
-from unittest import mock
-
-import pysyncobj.pickle
 import pytest
 
 from tests.sim.linearizable import Op, is_linearizable
-from tests.sim.raft import Sim
+from tests.sim.raft import Registers, Sim, ViolationError, WatchedCore
 
-#: Covers 1, 3, 5 and 7 members, with and without membership changes: about 20 s of CPU.
+#: Covers 1, 3, 5 and 7 members, with and without membership changes.
 SEEDS = range(80)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_raft_simulation_violates_no_invariant(seed):
-    """Crashes, partitions, slow and torn disks, transfers and membership changes do no harm."""
+def test_the_raft_simulation_violates_no_invariant(seed, monkeypatch):
+    """Crashes, partitions, slow and torn disks, transfers and membership changes do no harm.
+
+    Pickle is disabled, so PySyncObj's serialisation is never used.
+    """
+    for name in ("loads", "dumps"):
+        monkeypatch.setattr(f"pickle.{name}", None)
+        monkeypatch.setattr(f"pysyncobj.pickle.{name}", None)
     sim = Sim(seed)
     sim.run()
     assert sim.stats["operations"] > 0
 
 
 def test_the_same_seed_gives_the_same_raft_simulation():
-    first, second = Sim(7), Sim(7)
+    first, second = Sim(7, seconds=12), Sim(7, seconds=12)
     first.run()
     second.run()
     assert first.stats == second.stats
     assert first.history == second.history
 
 
-def test_the_raft_core_never_uses_pickle():
-    """A simulation passes with pickle disabled, so PySyncObj's serialisation is never used."""
-    broken = mock.Mock(side_effect=AssertionError)
-    with (
-        mock.patch("pickle.loads", broken),
-        mock.patch("pickle.dumps", broken),
-        mock.patch.object(pysyncobj.pickle, "loads", broken),
-        mock.patch.object(pysyncobj.pickle, "dumps", broken),
-    ):
-        Sim(3).run()
+class LeadsAlone(WatchedCore):
+    """A faulty core that takes itself for the only voter."""
+
+    def _reconfigure(self) -> None:
+        self._last_led_term = self.term
+
+
+def test_the_raft_simulation_notices_two_leaders_of_a_term():
+    with pytest.raises(ViolationError, match=r"both lead|another entry"):
+        Sim(0, core=LeadsAlone).run()
+
+
+def test_the_raft_simulation_notices_wrong_answers(monkeypatch):
+    apply = Registers.apply
+    monkeypatch.setattr(Registers, "apply", lambda *call: apply(*call) and apply(*call))
+    with pytest.raises(ViolationError, match="not linearizable"):
+        Sim(5, seconds=8).run()
 
 
 def test_a_stale_read_is_not_linearizable():
