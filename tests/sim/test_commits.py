@@ -1,7 +1,7 @@
 """When an entry is committed, and what happens to entries that are not."""
 
 import pytest
-from swarmlet.consensus.core import raft
+from swarmlet.consensus.core import raft, replication
 from swarmlet.consensus.core.entries import NO_OP_COMMAND
 from swarmlet.consensus.core.messages import AppendEntries
 
@@ -301,3 +301,31 @@ def test_a_restarted_member_does_not_apply_entries_that_were_never_committed():
     lab.start("a")
     lab.round("a")
     assert lab.shown() == {1}
+
+
+# -- followers that lag
+
+
+@pytest.mark.parametrize("then", ["answers", "connects again"])
+def test_a_silent_follower_gets_one_window_of_entries_and_later_the_rest(monkeypatch, then):
+    monkeypatch.setattr(replication, "WINDOW_MESSAGES", 3)
+    lab = led("abc")
+    lab.write("a", *range(2, 10), among="ab")
+    assert sum(len(message.entries) for message in lab.queues["a", "c"]) == 3
+    if then == "connects again":
+        lab.queues.clear()
+        lab.start("c")
+        lab.write("a", 9, among="ab")
+        assert any(message.entries for message in lab.queues["a", "c"])
+    lab.settle()
+    assert lab.shown() == {9}
+
+
+def test_a_follower_without_a_stream_gets_its_entries_when_it_has_one_again():
+    lab = led("abc")
+    lab.cores["a"].set_streams("c", dials=False, dialled=False)
+    lab.write("a", 2)
+    assert lab.values("c") == {"k": 1}
+    lab.cores["a"].set_streams("c", dials=False, dialled=True)
+    lab.beat()
+    assert lab.shown() == {2}

@@ -1,6 +1,9 @@
 """Raft members that accept no connections take part, but hand the lead to a reachable one."""
 
+from itertools import pairwise
+
 import pytest
+from swarmlet.consensus.core.messages import TimeoutNow
 
 from tests.sim.lab import Lab, led
 
@@ -87,3 +90,57 @@ def test_entries_that_only_an_unreachable_member_has_are_not_lost():
     lose(lab, "a")
     lab.beat(20)
     assert (lab.leaders(), lab.values("b")) == ("b", {"k": 2})
+
+
+def test_a_leader_that_nobody_can_dial_tries_each_successor_with_growing_pauses():
+    lab = led("abc")
+    close(lab, "a")
+    attempts = []
+    for _ in range(60):
+        lab.now += lab.settings.heartbeat + 0.01
+        was_transferring = lab.cores["a"].transferring
+        for to, message in lab.round("a").now:
+            if isinstance(message, TimeoutNow):
+                lab.queues["a", to].remove(message)
+                attempts += [] if was_transferring else [(to, lab.now)]
+        for follower in "bc":
+            lab.flow("a", follower)
+            while lab.queues[follower, "a"]:
+                lab.cores["a"].deliver(follower, lab.queues[follower, "a"].popleft(), lab.now)
+    successors, times = zip(*attempts, strict=True)
+    assert successors == ("b", "c", "b")
+    assert [round(later - earlier) for earlier, later in pairwise(times)] == [4, 8]
+
+
+def test_the_best_successor_can_be_dialled_and_lags_least():
+    lab = led("abcde")
+    close(lab, "b")
+    lab.cores["a"].set_streams("e", dials=False, dialled=False)
+    lab.beat(4)
+    lab.write("a", 2, among="abd")
+    assert lab.cores["a"].successors() == ["d", "c", "b"]
+
+
+def test_a_former_leader_counts_as_dialable_once_the_others_dial_it_again():
+    """The followers' reports to it ended with its leadership."""
+    lab = led("abc")
+    close(lab, "a", noticed=False)
+    lab.beat(SOON)
+    assert lab.leaders() != "a"
+    assert lab.cores["a"].is_dialable("a")
+
+
+def test_a_former_leader_does_not_say_that_its_followers_answer():
+    lab = led("abc")
+    assert lab.cores["a"].is_responsive("c")
+    assert lab.wins("b", asking="a")
+    assert not lab.cores["a"].is_responsive("c")
+
+
+def test_a_leader_has_contact_only_while_a_majority_answers_and_can_dial_it():
+    lab = led("abc")
+    a = lab.cores["a"]
+    assert [core.has_quorum_contact(lab.now) for core in lab.cores.values()] == [True, False, False]
+    assert not a.has_quorum_contact(lab.now + lab.settings.election_max)
+    close(lab, "a")
+    assert not a.has_quorum_contact(lab.now)

@@ -6,7 +6,9 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.consensus.core import replication
 from swarmlet.consensus.core.entries import Proposal
-from swarmlet.consensus.core.messages import SnapshotChunk
+from swarmlet.consensus.core.messages import AppendEntries, SnapshotChunk
+from swarmlet.consensus.interface import RaftSettings
+from swarmlet.errors import Damaged
 
 from tests.sim.lab import SMALL, Lab, led
 from tests.sim.raft import PowerCutError, command
@@ -203,3 +205,69 @@ def test_a_members_own_snapshot_does_not_replace_a_newer_one_from_the_leader():
     lab.start("c")
     lab.beat()
     assert lab.shown() == {44}
+
+
+@pytest.mark.parametrize("missing", ["wal", "snapshot"])
+def test_a_member_that_lacks_its_log_or_its_snapshot_does_not_start(missing):
+    """It would have forgotten its vote, or the entries before the log."""
+    lab = led("a", settings=SMALL)
+    lab.write("a", *range(25))
+    disk = lab.disks["a"]
+    disk.files = {name: data for name, data in disk.files.items() if missing not in name}
+    with pytest.raises(Damaged, match="is missing"):
+        lab.start("a", bootstrap="a")
+
+
+# -- when the log is compacted
+
+
+def test_a_follower_that_lags_a_little_gets_entries_rather_than_a_snapshot():
+    lab = led("abc", settings=RaftSettings(snapshot_entries=20, retain_entries=10))
+    lab.write("a", *range(12))
+    lab.write("a", *range(6), among="ab")
+    lab.queues.clear()
+    assert 1 < lab.cores["a"].wal.first < lab.cores["a"].snapshot_index
+    lab.now += lab.settings.heartbeat
+    lab.round("a")
+    lab.flow("a", "c")
+    lab.flow("c", "a")
+    assert {type(message) for message in lab.queues["a", "c"]} == {AppendEntries}
+
+
+def test_few_large_entries_cause_a_snapshot_and_are_not_kept():
+    lab = led("a", settings=RaftSettings(snapshot_bytes=1000))
+    a = lab.cores["a"]
+    for _ in range(20):
+        lab.put("a", 1, key="x" * 600)
+        lab.beat()
+        assert a.wal.size < 3000
+    assert a.snapshot_index > 15
+
+
+def test_a_large_state_is_not_written_again_for_small_changes():
+    lab = led("a", settings=RaftSettings(snapshot_entries=5, snapshot_bytes=100))
+    lab.put("a", 1, key="x" * 10_000)
+    lab.beat(2)
+    lab.write("a", *range(20))
+    taken = lab.cores["a"].snapshot_index
+    lab.write("a", *range(20))
+    assert lab.cores["a"].snapshot_index == taken > 1
+
+
+def test_a_slow_follower_needs_no_second_snapshot_after_the_one_that_it_is_receiving():
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    lab.write("a", *range(45), among="ab")
+    assert lab.cores["a"].snapshot_index > chunks[0].index
+    lab.queues.clear()
+    deliver(lab, "c", chunks)
+    lab.flow("c", "a")
+    assert {type(message) for message in lab.queues["a", "c"]} == {AppendEntries}
+
+
+def test_a_former_leader_keeps_no_entries_for_a_follower_that_awaited_its_snapshot():
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    assert lab.wins("b", asking="a")
+    lab.write("b", *range(45), among="ab")
+    assert lab.cores["a"].wal.first > chunks[0].index
