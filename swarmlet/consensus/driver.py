@@ -195,7 +195,7 @@ class SyncObjConsensus:
             MemberStatus(
                 id=member,
                 voter=member in voters,
-                reachable=member == core.me or core.is_reachable(member),
+                reachable=member == core.me or self._transport.is_reachable(member),
                 lag=0 if member == core.me or not core.is_leader else core.lag(member),
                 answers=core.is_responsive(member),
                 dialable=core.is_dialable(member),

@@ -67,6 +67,7 @@ class _PeerConnection:
         self._reader = FrameReader(skipped=SkippedMessages(peer).add)
         self.expires_at = trio.current_time() + SILENCE
         self._is_writing = False
+        self.has_answered = False
         self.scope = trio.CancelScope()
         self._frames: deque[bytes] = deque()
         self._size = 0
@@ -120,6 +121,7 @@ class _PeerConnection:
 
     def feed(self, data: bytes) -> Iterator[RaftMessage]:
         """Answer pings, and yield the other messages. Raises ProtocolError."""
+        self.has_answered = True
         self._data_received.set()
         for message in self._reader.feed(data):
             if isinstance(message, Ping):
@@ -223,6 +225,11 @@ class RaftTransport:
     def has_inbound(self, peer: str) -> bool:
         """Whether the stream that ``peer`` dialled to this member is open."""
         return peer in self._inbound
+
+    def is_reachable(self, peer: str) -> bool:
+        """Whether ``peer`` dialled this member or answered it; a halted manager only accepts."""
+        outbound = self._outbound.get(peer)
+        return peer in self._inbound or (outbound is not None and outbound.has_answered)
 
     def set_peers(self, peers: set[str], nursery: trio.Nursery) -> None:
         """Dial exactly these members."""

@@ -1162,10 +1162,6 @@ class RaftCore(SyncObjAdapter):
         if peer in self._progress:
             self._progress[peer].reset_inflight()
 
-    def is_reachable(self, member: str) -> bool:
-        """Whether a stream to a member is open, in either direction."""
-        return RaftPeer(member) in self.reachable
-
     def is_responsive(self, member: str) -> bool:
         """Whether a follower answered this leader within an election timeout."""
         return self.now - self.answered_at(member) < self.settings.election_min

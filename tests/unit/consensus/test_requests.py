@@ -298,3 +298,24 @@ async def test_a_transfer_waits_for_a_successor_that_is_connecting_again(three, 
     await trio.sleep(0.1)
     three.cut.clear()
     assert (await transfer.wait(), a.leadership.leader) == (None, "b")
+
+
+# -- status
+
+
+async def test_a_member_is_not_reachable_while_only_its_port_answers(three, autojump_clock):
+    """The daemon of a stopped manager still completes each handshake."""
+    a, b, c = three.members.values()
+    await three.stop("c")
+    three.members["c"] = c
+    c.serve_peer = lambda *_: trio.Event().wait()
+    await trio.sleep(1)
+    for member in (a, b):
+        assert [m.id for m in member.members() if m.reachable] == ["a", "b"]
+
+
+async def test_a_member_is_reachable_by_a_stream_in_either_direction(three, autojump_clock):
+    await three.close_port("c")
+    await trio.sleep(1)
+    for member in three.members.values():
+        assert all(m.reachable for m in member.members())
