@@ -329,3 +329,11 @@ def test_a_follower_without_a_stream_gets_its_entries_when_it_has_one_again():
     lab.cores["a"].set_streams("c", dials=False, dialled=True)
     lab.beat()
     assert lab.shown() == {2}
+
+
+def test_replaced_entries_do_not_count_towards_the_size_of_the_log():
+    lab = led("abc")
+    lab.write("a", 2, 3, among="a")
+    assert lab.wins("b", asking="c")
+    lab.settle()
+    assert lab.cores["a"].wal.size == lab.cores["b"].wal.size

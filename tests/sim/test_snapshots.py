@@ -271,3 +271,13 @@ def test_a_former_leader_keeps_no_entries_for_a_follower_that_awaited_its_snapsh
     assert lab.wins("b", asking="a")
     lab.write("b", *range(45), among="ab")
     assert lab.cores["a"].wal.first > chunks[0].index
+
+
+def test_a_member_knows_that_the_entries_of_its_snapshot_are_committed():
+    """So it can tell a removed member at once, though it has heard of no leader."""
+    lab = led("abcd", settings=SMALL)
+    assert lab.reconfigure("a", "abc", among="ab")
+    lab.write("a", *range(25), among="ab")
+    lab.queues.clear()
+    deliver(lab, "c", chunks_for(lab, "c"))
+    assert lab.cores["c"].removal_notice("d") is not None

@@ -231,6 +231,46 @@ def test_a_leader_stays_only_while_a_majority_answers(ids, answering, stays):
     assert lab.cores["a"].leader_id == ("a" if stays else None)
 
 
+def test_a_voter_gives_its_candidate_a_whole_timeout_to_win():
+    lab = led("abc")
+    lab.now += 0.7
+    assert lab.wins("b", asking="c")
+    assert lab.cores["c"].leader_id is None
+    assert lab.cores["c"].deadline >= lab.now + lab.settings.election_min
+
+
+def test_a_candidate_knows_no_leader_and_waits_a_whole_timeout_for_votes():
+    lab = led("abc")
+    lab.campaign("b")
+    assert lab.cores["b"].leader_id is None
+    assert lab.cores["b"].deadline >= lab.now + lab.settings.election_min
+
+
+def test_a_successor_that_lost_its_election_follows_the_heartbeats_again():
+    lab = led("abc")
+    lab.cores["a"].start_transfer("b", until=lab.now + 0.1)
+    lab.round("a")
+    lab.flow("a", "b")
+    lab.campaign("c")
+    lab.settle("ac")
+    lab.settle()
+    lab.now += 0.7
+    lab.write("c", 2)
+    assert lab.cores["b"].deadline >= lab.now + lab.settings.election_min
+
+
+def test_a_member_that_hears_the_winner_of_its_term_keeps_its_vote():
+    """Else a late request of the rival would get it."""
+    lab = Lab("abc")
+    lab.campaign("c")
+    late = lab.queues["c", "b"].pop()
+    lab.campaign("a")
+    lab.settle("ab")
+    lab.post("c", [("b", late)])
+    lab.settle("bc")
+    assert lab.leaders() == "a"
+
+
 # -- pre-votes
 
 
