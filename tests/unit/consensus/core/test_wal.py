@@ -61,7 +61,7 @@ def test_a_torn_tail_is_dropped_at_every_byte():
     write(disk, [1, 2], [3, 4], [5, 6])
     (name,) = disk.names()
     whole = bytes(disk.files[name])
-    for cut in range(before, len(whole)):
+    for cut in range(before, len(whole.rstrip(b"\0"))):  # padding would restore zeros
         for padding in (b"", bytes(64)):
             torn = MemoryDisk({name: whole[:cut] + padding})
             wal = Wal(torn, KEY)
