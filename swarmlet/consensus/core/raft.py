@@ -27,12 +27,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmlet.consensus.core.entries import (
-    MEMBERSHIP,
     REGULAR,
     LogEntry,
     Proposal,
     check_readable,
-    decode_members,
     decode_proposals,
     encode_members,
     encode_proposals,
@@ -80,7 +78,6 @@ from swarmlet.consensus.core.snapshot import (
 )
 from swarmlet.consensus.core.storage import reseal
 from swarmlet.consensus.core.syncobj_seam import (
-    FOLLOWER,
     LEADER,
     RaftPeer,
     RawMessage,
@@ -785,7 +782,7 @@ class RaftCore(SyncObjAdapter):
     def _on_heartbeat(self, peer: RaftPeer, m: RaftHeartbeat) -> None:
         if self._is_old(peer, m.term):
             return
-        if m.term == self.term and peer == self.leader_peer and self.role == FOLLOWER:
+        if m.term == self.term and peer == self.leader_peer:
             self._leader_contact_at, self._pre_votes = self.now, None
             if self._transfer_term != self.term + 1:
                 self.deadline = self.now + self.election_timeout()
@@ -836,8 +833,6 @@ class RaftCore(SyncObjAdapter):
         """Apply one committed entry; return the work done, by its proposal count and size."""
         command, index, term = entry
         check_readable(command)
-        if command[0] == MEMBERSHIP:
-            self._record_removal(index, decode_members(command) or ())
         answers: list[ProposalResult] = []
         if command[0] == REGULAR:
             apply = partial(apply_command, self._machine, index)
@@ -1071,11 +1066,6 @@ class RaftCore(SyncObjAdapter):
         """The log index of the newest configuration that lists this member, or None."""
         configurations = [self._store.configuration, *self.wal.configurations]
         return max((c.index for c in configurations if self.me in c.members), default=None)
-
-    def _record_removal(self, index: int, members: tuple[str, ...]) -> None:
-        since = self._member_since()
-        if self.me not in members and since is not None and since < index:
-            self._removed_at = index
 
     def removal_notice(self, member: str) -> MemberRemoved | None:
         """The notice for a former member; None if it is, or may still be, a member."""

@@ -134,7 +134,7 @@ class Wal:
         """Return entries from ``start`` on, about ``limit`` bytes of them but at least one."""
         position, size = start - self.first, 0
         begin = position
-        while position < len(self._entries) and (size < limit or position == begin):
+        while position < len(self._entries) and size < limit:
             size += len(self._entries[position][0])
             position += 1
         return self._entries[begin:position]
@@ -152,7 +152,7 @@ class Wal:
 
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802 -- PySyncObj calls it so
         """Delete the entry at ``position`` and all later ones."""
-        index = self._entries[position][1] if position < len(self._entries) else self.last + 1
+        index = self._entries[position][1]
         self._truncate_from(index)
         self._pending.append((_CUT, index))
 

@@ -31,7 +31,8 @@ def append(wal: Wal, message: AppendEntries, commit: int) -> int | None:
     if log_match.hint is not None:
         return None
     if log_match.entries:
-        wal.deleteEntriesFrom(log_match.prev_index + 1 - wal.first)
+        if log_match.prev_index < wal.last:
+            wal.deleteEntriesFrom(log_match.prev_index + 1 - wal.first)
         for entry in log_match.entries:
             wal.add(*entry)
     return log_match.matched
