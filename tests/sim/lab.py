@@ -39,7 +39,7 @@ class Lab:
         for i in ids:
             self.start(i, bootstrap=ids)
 
-    def start(self, i: str, *, bootstrap: str | None = None, alone: bool = False) -> RaftCore:
+    def start(self, i: str, *, bootstrap: str | None = None, alone=False, **options) -> RaftCore:
         """Start or restart a member from its disk."""
         self.registers[i] = Registers()
         self.disks[i].operations_left = None
@@ -53,6 +53,7 @@ class Lab:
             settings=self.settings,
             rng=random.Random(i),
             now=self.now,
+            **options,
         )
         if alone:
             self._ledger = None  # a forced new cluster may differ from the old one

@@ -1,8 +1,9 @@
 """After a quorum is lost for good, one Raft member continues alone with its whole log."""
 
 import pytest
-from swarmlet.consensus.core.raft import RaftCore
-from swarmlet.consensus.core.replication import FORCED_TERM_GAP
+from swarmlet.consensus.core.messages import AppendEntries, RemovalRejected
+from swarmlet.consensus.core.raft import SPLIT_PEER_TTL, RaftCore
+from swarmlet.consensus.core.replication import FORCED_TERM_GAP, generation_of
 
 from tests.sim.lab import SMALL, Lab, led
 from tests.sim.raft import PowerCutError
@@ -190,3 +191,43 @@ def test_a_forced_new_cluster_still_detects_the_split_after_restarts():
         meet(lab, 30)
         assert rivals(lab)["b"] == ["a", "c"]
     assert len(lab.cores["b"].wal.forks) == 2
+
+
+@pytest.mark.parametrize("known", [0, 1, 2])
+def test_a_forced_new_cluster_is_later_than_the_one_that_its_node_has_obeyed(known):
+    b = led("abc").start("b", alone=True, known_generation=known)
+    assert generation_of(b.term) == known + 1
+
+
+def test_the_other_side_of_a_split_is_reported_until_it_falls_silent():
+    lab = parted(write=True)
+    lab.start("b")
+    meet(lab, 3)
+    assert lab.cores["b"].contact_ids() == set()
+    assert rivals(lab) == {"a": ["b"], "b": ["a", "c"], "c": ["b"]}
+    lab.now += SPLIT_PEER_TTL + 1
+    assert rivals(lab) == {"a": [], "b": [], "c": []}
+
+
+def test_former_members_that_removed_the_survivor_still_dial_it():
+    lab = parted(write=True)
+    assert lab.reconfigure(lab.leaders(), "ac")
+    assert lab.cores["a"].contact_ids() == {"c"}
+    lab.start("b")
+    meet(lab, 3)
+    assert lab.cores["a"].contact_ids() == {"b", "c"}
+
+
+def test_a_cluster_that_was_never_forced_ignores_a_refused_removal():
+    lab = led("abc")
+    lab.cores["a"].deliver("d", RemovalRejected(1), lab.now)
+    assert lab.cores["a"].split_peers(lab.now) == []
+
+
+def test_a_member_of_the_forced_cluster_follows_a_leader_whose_promotion_it_missed():
+    lab = led("abc")
+    lost(lab, "b")
+    b = lab.start("b", alone=True)
+    lab.beat(2)
+    b.deliver("d", AppendEntries(b.term + 1, 0, b.wal.last, b.term, [], lab.now), lab.now)
+    assert b.leader_id == "d"

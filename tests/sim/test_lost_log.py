@@ -177,3 +177,18 @@ def test_a_member_that_got_its_right_disk_back_is_not_reported_any_more():
     restored(lab, "c", right)
     lab.beat(2)
     assert lab.cores["a"].regressed_ids() == []
+
+
+def test_a_member_that_lost_entries_stops_though_its_answers_are_slow():
+    """Each message of the leader repeats a report that is one message old."""
+    lab = led("abc")
+    files = copied(lab, "c")
+    write(lab, 5)
+    restored(lab, "c", files)
+    for _ in range(2):
+        lab.beat(ids="a", among="ab")
+        lab.flow("a", "c")
+    lab.flow("c", "a", 1)
+    lab.beat(ids="a", among="ab")
+    with pytest.raises(RolledBack):
+        lab.flow("a", "c")

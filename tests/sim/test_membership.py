@@ -1,6 +1,7 @@
 """Changes of the list of voters never allow two majorities that do not overlap."""
 
 import pytest
+from swarmlet.consensus.core.messages import AppendEntries
 
 from tests.sim.lab import SMALL, Lab, led
 
@@ -264,3 +265,36 @@ def test_a_member_that_was_added_again_ignores_the_notice_of_its_earlier_removal
         lab.flow("b", "c")
         assert not lab.cores["c"].removed
         lab.reconfigure("a", "abc")
+
+
+def test_a_member_whose_log_has_its_removal_asks_the_others_and_is_told():
+    lab = led("abc")
+    a = lab.cores["a"]
+    assert lab.reconfigure("a", "ab")
+    removal = AppendEntries(a.term, 0, a.wal.last - 1, a.term, [a.wal[-1]], lab.now)
+    lab.post("a", [("c", removal)])
+    lab.beat(6)
+    assert lab.cores["c"].removed
+
+
+def test_a_member_without_a_list_tells_nobody_that_it_was_removed():
+    assert led("a").join("b").removal_notice("a") is None
+
+
+def test_a_voter_does_not_become_a_learner():
+    a = led("abc").cores["a"]
+    for member in "ab":
+        a.add_learner(member)
+    assert a.learner_ids() == []
+
+
+def test_a_learner_gets_no_snapshot_from_before_the_newest_list():
+    lab = led("abc")
+    lab.write("a", 2)
+    assert lab.reconfigure("a", "ab", among="a")
+    lab.join("d")
+    lab.cores["a"].add_learner("d")
+    lab.beat(2, ids="a", among="ad")
+    assert (lab.cores["a"].snapshot_index, voters(lab, "d")) == (1, "")
+    lab.beat(2)
+    assert voters(lab, "d") == "ab"

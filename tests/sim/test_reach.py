@@ -144,3 +144,15 @@ def test_a_leader_has_contact_only_while_a_majority_answers_and_can_dial_it():
     assert not a.has_quorum_contact(lab.now + lab.settings.election_max)
     close(lab, "a")
     assert not a.has_quorum_contact(lab.now)
+
+
+def test_an_unreachable_member_is_elected_if_the_reachable_one_does_not_campaign():
+    lab = led("abc")
+    close(lab, "c")
+    lab.beat(SOON)
+    lose(lab, "a")
+    term = lab.cores["c"].term
+    for _ in range(20):
+        lab.cores["b"].deadline = lab.now + 1
+        lab.beat()
+    assert lab.cores["c"].term > term

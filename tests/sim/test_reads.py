@@ -174,3 +174,26 @@ def test_a_leader_has_no_lease_after_a_failed_transfer_because_its_order_may_sti
     lab.write("b", 2, among="bc")
     assert (lab.leaders(), lab.answers) == ("ab", [1, 2])
     assert not a.has_lease(lab.now)
+
+
+def test_a_read_asks_all_members_if_the_quickest_is_no_voter():
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    lab.beat(ids="a", among="ad")
+    assert ask(lab)[1] == {"b", "c"}
+
+
+@pytest.mark.parametrize("work", ["write", "learner", "transfer"])
+def test_a_leader_with_work_runs_whole_rounds(work):
+    lab = led("abc")
+    a = lab.cores["a"]
+    lab.beat()
+    assert a.is_idle_leader(lab.now)
+    if work == "write":
+        lab.write("a", 2, among="ab")
+    elif work == "learner":
+        lab.add_learner("a", "d")
+    else:
+        a.start_transfer("d", until=lab.now + 1)
+    assert not a.is_idle_leader(lab.now)
+    assert a.idle_heartbeats(lab.now) == []

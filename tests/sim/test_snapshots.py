@@ -5,8 +5,8 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 from swarmlet.consensus.core import replication
-from swarmlet.consensus.core.entries import Proposal
-from swarmlet.consensus.core.messages import AppendEntries, SnapshotChunk
+from swarmlet.consensus.core.entries import Proposal, TooNew
+from swarmlet.consensus.core.messages import AppendEntries, ChunkAck, SnapshotChunk
 from swarmlet.consensus.interface import RaftSettings
 from swarmlet.errors import Damaged
 
@@ -218,7 +218,79 @@ def test_a_member_that_lacks_its_log_or_its_snapshot_does_not_start(missing):
         lab.start("a", bootstrap="a")
 
 
+def test_a_member_that_stopped_before_its_first_write_starts_again():
+    lab = Lab("a")
+    lab.start("a")
+    lab.beat()
+    assert lab.leaders() == "a"
+
+
+def test_a_snapshot_of_a_later_format_stops_the_member(monkeypatch):
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    monkeypatch.setattr("swarmlet.consensus.core.snapshot.FORMAT", 0)
+    with pytest.raises(TooNew):
+        deliver(lab, "c", chunks)
+
+
+@pytest.mark.parametrize("other", ["term", "snapshot"])
+def test_an_acknowledgement_of_other_chunks_does_not_advance_a_transfer(monkeypatch, other):
+    monkeypatch.setattr(replication, "CHUNK_BYTES", 5)
+    lab = left_behind()
+    chunk = chunks_for(lab, "c")[0]
+    ack = ChunkAck(chunk.term - (other == "term"), chunk.index - (other == "snapshot"), 10, lab.now)
+    lab.post("c", [("a", ack)])
+    lab.flow("c", "a")
+    assert not lab.queues["a", "c"]
+
+
+def test_an_acknowledgement_of_a_chunk_after_the_transfer_changes_nothing():
+    lab = left_behind()
+    lab.beat(2)
+    a = lab.cores["a"]
+    lab.post("c", [("a", ChunkAck(a.term, a.snapshot_index, 10, lab.now))])
+    lab.flow("c", "a")
+    assert not lab.queues["a", "c"]
+
+
+def test_a_member_that_lost_acknowledged_entries_is_not_repaired_by_a_snapshot():
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    lab.join("c")
+    deliver(lab, "c", chunks)
+    lab.flow("c", "a")
+    assert (lab.values("c"), lab.cores["a"].regressed_ids()) == ({}, ["c"])
+
+
+def test_a_new_key_waits_for_the_snapshot_that_is_being_written():
+    lab = led("a", settings=SMALL)
+    a = lab.cores["a"]
+    while True:
+        lab.put("a", 2)
+        done = a.round(lab.now)
+        for job in done.jobs:
+            job()
+        if done.background:
+            break
+    a.rekey(bytes(32))
+    lab.round("a")
+    assert a.rekeying
+    a.snapshot_taken(done.background())
+    lab.round("a")
+    assert not a.rekeying
+
+
 # -- when the log is compacted
+
+
+@pytest.mark.parametrize("had", range(13, 19))
+def test_a_follower_catches_up_from_either_side_of_the_leaders_oldest_entry(had):
+    lab = led("abc", settings=SMALL)
+    lab.write("a", *range(had))
+    lab.write("a", *range(had, 25), among="ab")
+    lab.queues.clear()
+    lab.beat(2)
+    assert lab.shown() == {24}
 
 
 def test_a_follower_that_lags_a_little_gets_entries_rather_than_a_snapshot():

@@ -270,3 +270,10 @@ def test_commit_index_is_written_with_other_records_or_at_shutdown():
         except Damaged:
             continue
         assert torn.committed <= (torn.last if len(torn) else 0)
+
+
+def test_a_record_of_an_unknown_kind_is_damage():
+    disk = MemoryDisk()
+    SegmentWriter(disk, KEY, []).rotate([(99,)], drop_to=0)
+    with pytest.raises(Damaged, match="unknown kind 99"):
+        Wal(disk, KEY)
