@@ -136,6 +136,23 @@ def test_the_write_of_a_replaced_leader_is_neither_acknowledged_nor_kept():
     assert (lab.answers, lab.shown()) == ([1, 4], {4})
 
 
+def test_a_late_append_of_a_replaced_leader_does_not_stop_a_member():
+    """It contradicts what is committed, as the append of a leader on an old disk would."""
+    lab = led("abc")
+    lab.write("a", 2, among="a")
+    late = lab.queues["a", "c"].pop()
+    assert lab.wins("b", asking="c")
+    lab.write("b", 3, among="bc")
+    lab.post("a", [("c", late)])
+    lab.settle()
+    assert (lab.leaders(), lab.shown()) == ("b", {3})
+
+
+def test_a_follower_with_a_slow_disk_sends_no_heartbeats():
+    lab = led("abc")
+    assert lab.cores["b"].heartbeats(lab.now) == []
+
+
 def test_a_follower_appends_nothing_for_its_own_clients():
     lab = led("abc")
     lab.put("b", 2)

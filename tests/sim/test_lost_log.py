@@ -1,6 +1,7 @@
 """A Raft member that lost acknowledged entries reports it and stops; no other member does."""
 
 import pytest
+from swarmlet.consensus.core.entries import NO_OP_COMMAND
 from swarmlet.consensus.core.messages import AppendEntries, AppendResponse
 from swarmlet.errors import AFTER_ROLLBACK, RolledBack
 
@@ -192,3 +193,13 @@ def test_a_member_that_lost_entries_stops_though_its_answers_are_slow():
     lab.beat(ids="a", among="ab")
     with pytest.raises(RolledBack):
         lab.flow("a", "c")
+
+
+def test_a_member_takes_no_entries_and_does_not_stop_for_the_report_of_an_earlier_one():
+    lab = led("abc")
+    a, c = lab.cores["a"], lab.cores["c"]
+    last = c.wal.last
+    entries = [(NO_OP_COMMAND, last + 1, a.term)]
+    late = AppendEntries(a.term, a.commit, last, a.term, entries, lab.now, acked=last + 1, lost=1.0)
+    c.deliver("a", late, lab.now)
+    assert c.wal.last == last

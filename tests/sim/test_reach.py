@@ -88,7 +88,9 @@ def test_entries_that_only_an_unreachable_member_has_are_not_lost():
     lab.beat(2)
     assert (lab.values("b"), lab.values("c")) == ({"k": 1}, {"k": 2})
     lose(lab, "a")
-    lab.beat(20)
+    lab.beat(5)
+    assert lab.values("b") == {"k": 2}
+    lab.beat(15)
     assert (lab.leaders(), lab.values("b")) == ("b", {"k": 2})
 
 

@@ -353,3 +353,47 @@ def test_a_member_knows_that_the_entries_of_its_snapshot_are_committed():
     lab.queues.clear()
     deliver(lab, "c", chunks_for(lab, "c"))
     assert lab.cores["c"].removal_notice("d") is not None
+
+
+def test_a_leader_does_not_send_the_entry_that_stands_for_the_snapshot_it_received():
+    """That entry has no command, and the follower lacks just this one."""
+    lab = led("abcde", settings=SMALL)
+    lab.write("a", *range(17), among="abce")
+    lab.write("a", 17, among="abc")
+    lab.queues.clear()
+    lab.beat(ids="a", among="abcd")
+    assert lab.cores["d"].wal.first == lab.cores["e"].wal.last + 1
+    lab.stop("a")
+    assert lab.wins("d", asking="bc")
+    lab.beat(2)
+    assert lab.shown() == {17}
+
+
+def test_each_acknowledged_chunk_lets_the_next_one_go(monkeypatch):
+    monkeypatch.setattr(replication, "CHUNK_BYTES", 5)
+    monkeypatch.setattr(replication, "WINDOW_CHUNKS", 2)
+    lab = left_behind()
+    deliver(lab, "c", chunks_for(lab, "c"))
+    lab.settle()
+    assert lab.shown() == {24}
+
+
+def test_a_member_takes_one_snapshot_at_a_time():
+    lab = led("a", settings=SMALL)
+    started = 0
+    for value in range(30):
+        lab.put("a", value)
+        started += lab.cores["a"].round(lab.now).background is not None
+    assert started == 1
+
+
+@pytest.mark.parametrize(("writes", "kept"), [(5, True), (20, False)])
+def test_the_log_is_kept_for_a_follower_that_awaits_a_snapshot_but_not_without_limit(writes, kept):
+    lab = led("abc", settings=replace(SMALL, snapshot_bytes=1000))
+    lab.write("a", *range(25), among="ab")
+    lab.queues.clear()
+    sent = chunks_for(lab, "c")[0].index
+    for _ in range(writes):
+        lab.put("a", 1, key="x" * 600)
+        lab.beat(ids="a", among="ab")
+    assert (lab.cores["a"].wal.first <= sent) is kept

@@ -1,7 +1,7 @@
 """Who may become the leader: one member a term, and only one that has all committed entries."""
 
 import pytest
-from swarmlet.consensus.core.messages import PreVoteReply, VoteGranted
+from swarmlet.consensus.core.messages import PreVote, PreVoteReply, StaleTerm, VoteGranted
 
 from tests.sim.lab import SMALL, Lab, led
 
@@ -271,7 +271,54 @@ def test_a_member_that_hears_the_winner_of_its_term_keeps_its_vote():
     assert lab.leaders() == "a"
 
 
+@pytest.mark.parametrize("behind", [0, 1])
+@pytest.mark.parametrize("kind", ["entries", "pre-vote"])
+def test_a_late_refusal_takes_back_neither_a_term_nor_a_vote(kind, behind):
+    lab = Lab("abc")
+    lab.campaign("c")
+    lab.campaign("a")
+    lab.settle("ab")
+    term = lab.cores["b"].term - behind
+    late = StaleTerm(term) if kind == "entries" else PreVoteReply(term, granted=False, current=term)
+    lab.cores["b"].deliver("c", late, lab.now)
+    assert (lab.cores["b"].wal.term, lab.cores["b"].wal.vote) == (1, "a")
+
+
+def test_a_member_that_learns_of_a_later_term_waits_a_whole_timeout_for_its_leader():
+    lab = led("abc")
+    b = lab.cores["b"]
+    b.deliver("c", StaleTerm(b.term + 1), lab.now + 0.7)
+    assert b.deadline >= lab.now + 0.7 + lab.settings.election_min
+
+
 # -- pre-votes
+
+
+def test_a_member_that_hears_the_leader_after_its_pre_vote_gives_no_vote():
+    lab = led("abc")
+    time_out(lab, "c")
+    lab.flow("c", "b")
+    lab.flow("b", "c")
+    lab.post("a", lab.cores["a"].heartbeats(lab.now))
+    lab.flow("a", "b")
+    lab.settle("bc")
+    assert lab.leaders() == "a"
+
+
+def test_a_member_without_a_list_gives_no_pre_vote():
+    lab = led("abc")
+    lab.join("b")
+    time_out(lab, "c")
+    lab.flow("c", "b")
+    assert not lab.queues["b", "c"]
+
+
+@pytest.mark.parametrize(("ahead", "granted"), [(0, False), (1, True)])
+def test_a_pre_vote_is_granted_only_for_a_later_term(ahead, granted):
+    lab = led("abc")
+    b = lab.cores["b"]
+    b.deliver("c", PreVote(b.term + ahead, b.wal.last, b.term), lab.now + 0.77)
+    assert [reply.granted for _, reply in b.round(lab.now).now] == [granted]
 
 
 @pytest.mark.parametrize(("ids", "minority"), [("abc", "c"), ("abcd", "cd"), ("abcde", "de")])

@@ -277,3 +277,25 @@ def test_a_record_of_an_unknown_kind_is_damage():
     SegmentWriter(disk, KEY, []).rotate([(99,)], drop_to=0)
     with pytest.raises(Damaged, match="unknown kind 99"):
         Wal(disk, KEY)
+
+
+def test_a_fork_is_read_once_however_many_segments_repeat_it():
+    disk = MemoryDisk()
+    wal = write(disk, [1, 2])
+    wal.fork(1)
+    run(wal)
+    assert Wal(disk, KEY).forks == [1]
+    wal.trim(1, durable=LogPosition(1, 1))
+    run(wal)
+    assert Wal(disk, KEY).forks == [1]
+
+
+def test_a_log_that_a_snapshot_replaced_stays_replaced_after_a_restart():
+    disk = MemoryDisk()
+    wal = write(disk, [1, 2, 3])
+    wal.add(b"\1", 4, 1)
+    wal.reset(LogPosition(2, 5))
+    run(wal)
+    again = Wal(disk, KEY)
+    assert (indexes(again), again.last_term, again.vote) == ([2], 5, "a")
+    assert (wal.size, len(disk.names())) == (0, 1)
