@@ -16,7 +16,7 @@ def ask(lab: Lab) -> tuple[float, set[str]]:
 
 
 def test_a_linearizable_read_contacts_only_a_majority_of_members():
-    for members, needed in (("a", 0), ("abc", 1), ("abcde", 2)):
+    for members, needed in (("a", 0), ("ab", 1), ("abc", 1), ("abcd", 2), ("abcde", 2)):
         lab = led(members)
         begun, contacted = ask(lab)
         lab.settle()

@@ -397,3 +397,14 @@ def test_the_log_is_kept_for_a_follower_that_awaits_a_snapshot_but_not_without_l
         lab.put("a", 1, key="x" * 600)
         lab.beat(ids="a", among="ab")
     assert (lab.cores["a"].wal.first <= sent) is kept
+
+
+def test_a_late_append_from_before_a_members_snapshot_changes_nothing():
+    lab = led("abc", settings=SMALL)
+    lab.write("a", 2, among="a")
+    late = lab.queues["a", "c"][0]
+    lab.write("a", *range(45))
+    before = lab.cores["c"].wal[:]
+    lab.post("a", [("c", late)])
+    lab.settle()
+    assert (lab.cores["c"].wal[:], lab.shown()) == (before, {44})

@@ -1,5 +1,6 @@
 """What the callers of a member get while disks are slow, and while leaders and members change."""
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -120,6 +121,12 @@ async def test_each_of_several_writes_in_one_entry_gets_its_own_answer(three, au
     for command, write in writes.items():
         position = int((await write.wait()).value)
         assert three.journals["a"].items[position - 1] == command
+
+
+async def test_an_entry_holds_a_limited_number_of_writes(three, autojump_clock):
+    writes = [Call(three, three.members["a"].propose, b"x") for _ in range(2 * LAN.max_batch + 1)]
+    entries = Counter([(await write.wait()).index for write in writes])
+    assert max(entries.values()) == LAN.max_batch
 
 
 async def test_a_restarted_members_writes_are_not_taken_for_retries_of_its_earlier_ones(
