@@ -1,11 +1,11 @@
 """A Raft member that lost acknowledged entries reports it and stops; no other member does."""
 
 import pytest
+from swarmlet.consensus.core.entries import NO_OP_COMMAND
 from swarmlet.consensus.core.messages import AppendEntries, AppendResponse
 from swarmlet.errors import AFTER_ROLLBACK, RolledBack
 
-from tests.sim.cured import SMALL
-from tests.sim.lab import Lab, led
+from tests.sim.lab import SMALL, Lab, led
 
 
 def copied(lab: Lab, i: str) -> dict[str, bytearray]:
@@ -178,3 +178,28 @@ def test_a_member_that_got_its_right_disk_back_is_not_reported_any_more():
     restored(lab, "c", right)
     lab.beat(2)
     assert lab.cores["a"].regressed_ids() == []
+
+
+def test_a_member_that_lost_entries_stops_though_its_answers_are_slow():
+    """Each message of the leader repeats a report that is one message old."""
+    lab = led("abc")
+    files = copied(lab, "c")
+    write(lab, 5)
+    restored(lab, "c", files)
+    for _ in range(2):
+        lab.beat(ids="a", among="ab")
+        lab.flow("a", "c")
+    lab.flow("c", "a", 1)
+    lab.beat(ids="a", among="ab")
+    with pytest.raises(RolledBack):
+        lab.flow("a", "c")
+
+
+def test_a_member_takes_no_entries_and_does_not_stop_for_the_report_of_an_earlier_one():
+    lab = led("abc")
+    a, c = lab.cores["a"], lab.cores["c"]
+    last = c.wal.last
+    entries = [(NO_OP_COMMAND, last + 1, a.term)]
+    late = AppendEntries(a.term, a.commit, last, a.term, entries, lab.now, acked=last + 1, lost=1.0)
+    c.deliver("a", late, lab.now)
+    assert c.wal.last == last

@@ -1,6 +1,9 @@
 """Raft members that accept no connections take part, but hand the lead to a reachable one."""
 
+from itertools import pairwise
+
 import pytest
+from swarmlet.consensus.core.messages import TimeoutNow
 
 from tests.sim.lab import Lab, led
 
@@ -27,10 +30,6 @@ def lose(lab: Lab, member: str) -> None:
         core.set_streams(member, dials=False, dialled=False)
 
 
-def leader(lab: Lab) -> str:
-    return "".join(i for i, core in lab.cores.items() if core.is_leader)
-
-
 @pytest.mark.parametrize("noticed", [True, False])
 @pytest.mark.parametrize("ids", ["ab", "abc", "abcde"])
 def test_a_leader_that_nobody_can_dial_hands_over(ids, *, noticed):
@@ -38,11 +37,11 @@ def test_a_leader_that_nobody_can_dial_hands_over(ids, *, noticed):
     lab = led(ids)
     close(lab, "a", noticed=noticed)
     lab.beat(SOON)
-    after, term = leader(lab), lab.cores["a"].term
+    after, term = lab.leaders(), lab.cores["a"].term
     assert after in set(ids) - {"a"}
     lab.put(after, 2)
     lab.beat(50)
-    assert (leader(lab), lab.cores["a"].term) == (after, term)
+    assert (lab.leaders(), lab.cores["a"].term) == (after, term)
     assert lab.values("a") == {"k": 2}
 
 
@@ -52,7 +51,7 @@ def test_a_leader_that_most_members_can_dial_stays_the_leader():
     term = lab.cores["a"].term
     close(lab, "a", to="b")
     lab.beat(50)
-    assert (leader(lab), lab.cores["a"].term) == ("a", term)
+    assert (lab.leaders(), lab.cores["a"].term) == ("a", term)
 
 
 def test_an_unreachable_leader_stays_if_no_other_member_is_reachable_either():
@@ -65,7 +64,7 @@ def test_an_unreachable_leader_stays_if_no_other_member_is_reachable_either():
             lab.cut.add((member, other))
     term = lab.cores["a"].term
     lab.beat(50)
-    assert (leader(lab), lab.cores["a"].term) == ("a", term)
+    assert (lab.leaders(), lab.cores["a"].term) == ("a", term)
 
 
 def test_a_lost_leader_is_followed_by_one_that_can_be_dialled():
@@ -77,7 +76,7 @@ def test_a_lost_leader_is_followed_by_one_that_can_be_dialled():
     term = lab.cores["b"].term
     lab.cores["b"].deadline += 1
     lab.beat(20)
-    assert (leader(lab), lab.cores["b"].term) == ("b", term + 1)
+    assert (lab.leaders(), lab.cores["b"].term) == ("b", term + 1)
 
 
 def test_entries_that_only_an_unreachable_member_has_are_not_lost():
@@ -89,5 +88,73 @@ def test_entries_that_only_an_unreachable_member_has_are_not_lost():
     lab.beat(2)
     assert (lab.values("b"), lab.values("c")) == ({"k": 1}, {"k": 2})
     lose(lab, "a")
-    lab.beat(20)
-    assert (leader(lab), lab.values("b")) == ("b", {"k": 2})
+    lab.beat(5)
+    assert lab.values("b") == {"k": 2}
+    lab.beat(15)
+    assert (lab.leaders(), lab.values("b")) == ("b", {"k": 2})
+
+
+def test_a_leader_that_nobody_can_dial_tries_each_successor_with_growing_pauses():
+    lab = led("abc")
+    close(lab, "a")
+    attempts = []
+    for _ in range(60):
+        lab.now += lab.settings.heartbeat + 0.01
+        was_transferring = lab.cores["a"].transferring
+        for to, message in lab.round("a").now:
+            if isinstance(message, TimeoutNow):
+                lab.queues["a", to].remove(message)
+                attempts += [] if was_transferring else [(to, lab.now)]
+        for follower in "bc":
+            lab.flow("a", follower)
+            while lab.queues[follower, "a"]:
+                lab.cores["a"].deliver(follower, lab.queues[follower, "a"].popleft(), lab.now)
+    successors, times = zip(*attempts, strict=True)
+    assert successors == ("b", "c", "b")
+    assert [round(later - earlier) for earlier, later in pairwise(times)] == [4, 8]
+
+
+def test_the_best_successor_can_be_dialled_and_lags_least():
+    lab = led("abcde")
+    close(lab, "b")
+    lab.cores["a"].set_streams("e", dials=False, dialled=False)
+    lab.beat(4)
+    lab.write("a", 2, among="abd")
+    assert lab.cores["a"].successors() == ["d", "c", "b"]
+
+
+def test_a_former_leader_counts_as_dialable_once_the_others_dial_it_again():
+    """The followers' reports to it ended with its leadership."""
+    lab = led("abc")
+    close(lab, "a", noticed=False)
+    lab.beat(SOON)
+    assert lab.leaders() != "a"
+    assert lab.cores["a"].is_dialable("a")
+
+
+def test_a_former_leader_does_not_say_that_its_followers_answer():
+    lab = led("abc")
+    assert lab.cores["a"].is_responsive("c")
+    assert lab.wins("b", asking="a")
+    assert not lab.cores["a"].is_responsive("c")
+
+
+def test_a_leader_has_contact_only_while_a_majority_answers_and_can_dial_it():
+    lab = led("abc")
+    a = lab.cores["a"]
+    assert [core.has_quorum_contact(lab.now) for core in lab.cores.values()] == [True, False, False]
+    assert not a.has_quorum_contact(lab.now + lab.settings.election_max)
+    close(lab, "a")
+    assert not a.has_quorum_contact(lab.now)
+
+
+def test_an_unreachable_member_is_elected_if_the_reachable_one_does_not_campaign():
+    lab = led("abc")
+    close(lab, "c")
+    lab.beat(SOON)
+    lose(lab, "a")
+    term = lab.cores["c"].term
+    for _ in range(20):
+        lab.cores["b"].deadline = lab.now + 1
+        lab.beat()
+    assert lab.cores["c"].term > term

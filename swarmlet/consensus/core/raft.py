@@ -27,12 +27,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmlet.consensus.core.entries import (
-    MEMBERSHIP,
     REGULAR,
     LogEntry,
     Proposal,
     check_readable,
-    decode_members,
     decode_proposals,
     encode_members,
     encode_proposals,
@@ -80,7 +78,6 @@ from swarmlet.consensus.core.snapshot import (
 )
 from swarmlet.consensus.core.storage import reseal
 from swarmlet.consensus.core.syncobj_seam import (
-    FOLLOWER,
     LEADER,
     RaftPeer,
     RawMessage,
@@ -368,7 +365,7 @@ class RaftCore(SyncObjAdapter):
         was_leader, last, commit = self.role == LEADER, self.wal.last, self.commit
         self._campaign_if_due()
         self.tick_library()
-        self._may_campaign = self._may_campaign and self.deadline < now
+        self._may_campaign = False
         placements = self._place()
         self._reconfigure()
         if self.role == LEADER:
@@ -474,10 +471,11 @@ class RaftCore(SyncObjAdapter):
             self._emit(peer, question)
 
     def _on_pre_vote(self, peer: RaftPeer, m: PreVote) -> None:
-        if not self._may_vote() or self._notify_if_removed(peer):
+        theirs, ours = (m.last_term, m.last_index), (self.wal.last_term, self.wal.last)
+        # A candidate with a later log may have become a voter in entries that this log lacks.
+        if not self._may_vote() or (self._notify_if_removed(peer) and theirs <= ours):
             return
-        up_to_date = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
-        granted = not self._is_sticky() and m.term > self.term and up_to_date
+        granted = not self._is_sticky() and m.term > self.term and theirs >= ours
         granted = granted and not self._has_precedence(peer, m)
         if granted:  # let the candidate go first: fewer split votes
             self.deadline = max(self.deadline, self.now + self.settings.election_min / 2)
@@ -706,6 +704,7 @@ class RaftCore(SyncObjAdapter):
             progress.reset_inflight()
             if peer in self.learners:  # a learner may start again: no commit depends on it
                 self.match_index[peer] = min(self.match_index[peer], index)
+            index = min(index, self.next_index[peer] - 1)  # an earlier refusal may have said less
             self.next_index[peer] = max(self.match_index[peer], index) + 1
             self._resend = True
 
@@ -771,7 +770,8 @@ class RaftCore(SyncObjAdapter):
         if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
             return
         self._follow_leader(peer, m.term)
-        if m.index > self.applied_index:
+        # A cluster's first snapshot covers no entry, but brings a learner its list of members.
+        if m.index > self.applied_index or (m.index == self.applied_index and not self._may_vote()):
             received = self._incoming.feed(LogPosition(m.index, m.snapshot_term), m.offset, m.data)
             if received < m.total or not self._install(self._incoming.complete()):
                 received = received if received < m.total else 0
@@ -782,7 +782,7 @@ class RaftCore(SyncObjAdapter):
     def _on_heartbeat(self, peer: RaftPeer, m: RaftHeartbeat) -> None:
         if self._is_old(peer, m.term):
             return
-        if m.term == self.term and peer == self.leader_peer and self.role == FOLLOWER:
+        if m.term == self.term and peer == self.leader_peer:
             self._leader_contact_at, self._pre_votes = self.now, None
             if self._transfer_term != self.term + 1:
                 self.deadline = self.now + self.election_timeout()
@@ -833,8 +833,6 @@ class RaftCore(SyncObjAdapter):
         """Apply one committed entry; return the work done, by its proposal count and size."""
         command, index, term = entry
         check_readable(command)
-        if command[0] == MEMBERSHIP:
-            self._record_removal(index, decode_members(command) or ())
         answers: list[ProposalResult] = []
         if command[0] == REGULAR:
             apply = partial(apply_command, self._machine, index)
@@ -1069,11 +1067,6 @@ class RaftCore(SyncObjAdapter):
         configurations = [self._store.configuration, *self.wal.configurations]
         return max((c.index for c in configurations if self.me in c.members), default=None)
 
-    def _record_removal(self, index: int, members: tuple[str, ...]) -> None:
-        since = self._member_since()
-        if self.me not in members and since is not None and since < index:
-            self._removed_at = index
-
     def removal_notice(self, member: str) -> MemberRemoved | None:
         """The notice for a former member; None if it is, or may still be, a member."""
         current = self.configuration
@@ -1158,10 +1151,6 @@ class RaftCore(SyncObjAdapter):
         self._update_own_dialability()
         if peer in self._progress:
             self._progress[peer].reset_inflight()
-
-    def is_reachable(self, member: str) -> bool:
-        """Whether a stream to a member is open, in either direction."""
-        return RaftPeer(member) in self.reachable
 
     def is_responsive(self, member: str) -> bool:
         """Whether a follower answered this leader within an election timeout."""
