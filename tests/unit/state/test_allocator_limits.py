@@ -1,0 +1,230 @@
+"""Ports, subnets and node numbers at their limits, and what a refusal says."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.model.forwarding import Attachment
+from swarmlet.model.networks import NODE_POOL, Ipam, IpamConfig
+from swarmlet.model.objects import AttachedContainer
+from swarmlet.model.specs import PortConfig
+from swarmlet.state import allocator, attachments, formats, ingress
+from swarmlet.state.allocator import FIRST_PORT
+from swarmlet.state.commands import (
+    AttachContainer,
+    DeleteNetwork,
+    DeleteService,
+    PutCluster,
+    PutNetwork,
+)
+
+from tests.fakes.routes import route_labels, routed
+from tests.fakes.world import a_network, a_node, a_service
+from tests.unit.state.checked import CheckedWorld, with_spec
+
+
+def new_world(level=formats.NEWEST, **cluster):
+    world = CheckedWorld(level)
+    world.history_limit(1)
+    world.ok(PutCluster(cluster=replace(world.store.cluster, **cluster), expect=1))
+    world.nodes(replace(a_node("n1"), manager_addr="10.0.0.1:4000"))
+    world.networks(a_network("ingress"))
+    return world
+
+
+def port(published=0, *, target=80, **fields):
+    return PortConfig(target_port=target, published_port=published, **fields)
+
+
+def published(world, *ports, service_id="web"):
+    world.service(a_service(service_id, ports=ports))
+    return [port.published_port for port in world.found(service_id).ports]
+
+
+def attach(ident, address="", network="net", node_id="n1"):
+    places = (Attachment(f"id-{network}", address),)
+    return AttachContainer(
+        container=AttachedContainer(id=ident, name=ident, node_id=node_id, attachments=places)
+    )
+
+
+def test_a_node_beyond_the_last_number_gets_none(monkeypatch):
+    monkeypatch.setattr(allocator, "LAST_NUMBER", 2)
+    world = new_world()
+    world.nodes(a_node("n2"), a_node("n3"))
+    assert [node.number for node in world.store.nodes()] == [1, 2, 0]
+
+
+# --- ports ----------------------------------------------------------------------------------------
+
+
+def test_a_chosen_port_is_the_lowest_that_is_free_in_its_protocol(monkeypatch):
+    monkeypatch.setattr(allocator, "LAST_PORT", FIRST_PORT + 2)
+    world = new_world()
+    published(world, port(FIRST_PORT), service_id="other")
+    ports = port(), port(FIRST_PORT + 1, target=81), port(protocol="udp"), port(publish_mode="host")
+    assert published(world, *ports) == [FIRST_PORT + 2, FIRST_PORT + 1, FIRST_PORT, 0]
+    assert "no free port" in world.refusal(world.put(a_service("third", ports=(port(),))))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "offsets"),
+    [
+        ([port(target=1), port()], [port(protocol="tcp")], [1]),
+        ([port(target=1, protocol="udp"), port(protocol="udp")], [port(protocol="udp")], [1]),
+        ([port()], [port(), port(target=81)], [0, 1]),
+        ([port()], [port(), port()], [0, 1]),
+        ([port()], [port(), port(FIRST_PORT, target=81)], [1, 0]),
+        ([port(FIRST_PORT + 9)], [port()], [0]),
+        ([port(), port(publish_mode="host")], [port()], [0]),
+    ],
+)
+def test_an_update_keeps_a_chosen_port_unless_the_spec_needs_it(before, after, offsets):
+    world = new_world()
+    published(world, *before)
+    assert published(world, *after) == [FIRST_PORT + offset for offset in offsets]
+
+
+@pytest.mark.parametrize(("number", "protocol"), [(4000, "tcp"), (5000, "udp")])
+def test_the_ports_that_this_cluster_uses_can_be_published_only_in_host_mode(number, protocol):
+    world = new_world(data_port=5000)
+    world.nodes(replace(a_node("n2"), manager_addr="no port"))
+    service = a_service(ports=(port(number, protocol=protocol),))
+    assert "publish another" in world.refusal(world.put(service))
+    assert published(world, port(number, protocol=protocol, publish_mode="host")) == [number]
+
+
+def test_a_service_may_change_the_mode_of_its_own_port():
+    world = new_world()
+    for mode in ("host", "ingress", "ingress", "host"):
+        assert published(world, port(81), port(8080, publish_mode=mode)) == [81, 8080]
+    rival = a_service("rival", ports=(port(8080),))
+    assert world.refusal(world.put(rival)).endswith("as a host-published port")
+    rival = a_service("rival", ports=(port(81),))
+    assert world.refusal(world.put(rival)).endswith("as an ingress port")
+
+
+# --- networks -------------------------------------------------------------------------------------
+
+
+def test_subnets_come_from_the_clusters_own_pools_until_none_is_left():
+    world = new_world(address_pools=("172.20.0.0/27",), subnet_size=28)
+    world.networks(a_network("a"))
+    assert world.store.network("id-a").subnet == "172.20.0.16/28"
+    assert "no free /28" in world.refusal(PutNetwork(network=a_network("b")))
+
+
+@pytest.mark.parametrize(
+    ("network", "reason"),
+    [
+        (with_spec(a_network("a"), name="b"), "name b already exists"),
+        (a_network("A"), "name a already exists"),
+        (with_spec(a_network("b"), ingress=True), "(id-ingress) is already present"),
+        (a_network("b", subnet="10.9.0.0/16"), "10.9.0.0/24 of network a"),
+        (a_network("b", subnet=NODE_POOL), "of the nodes' own"),
+    ],
+)
+def test_a_network_that_collides_with_another_is_refused(network, reason):
+    world = new_world()
+    world.networks(a_network("a", subnet="10.9.0.0/24"))
+    assert reason in world.refusal(PutNetwork(network=network))
+
+
+def test_a_chosen_gateway_is_given_to_nobody():
+    world = new_world()
+    ipam = Ipam(config=(IpamConfig(subnet="10.9.0.0/30", gateway="10.9.0.2"),))
+    world.networks(with_spec(a_network(), ipam=ipam))
+    world.service(a_service(networks=("net", "host")))
+    assert world.found().attachments == (Attachment("id-net", "10.9.0.1"),)
+    world.service(a_service(networks=("net",), image="app:2"))
+    world.service(a_service("rr", networks=("net",), endpoint="dnsrr"))
+    assert "no free address" in world.refusal(world.put(a_service("vip", networks=("net",))))
+
+
+def test_the_refused_removal_of_a_network_names_the_first_of_its_users():
+    world, removal = new_world(), DeleteNetwork(id="id-net")
+    world.networks(a_network(attachable=True))
+    for name in "yx":
+        world.service(a_service(name, networks=("net",)))
+        world.start(f"task-{name}", "n1", name, slot=1)
+        world.ok(attach(f"box-{name}"))
+    assert world.refusal(removal).endswith("in use by service name-x and 1 more")
+    world.ok(DeleteService(id="x"), DeleteService(id="y"))
+    assert world.refusal(removal).endswith("task name-x.1.task-x and 1 more")
+    for name in "yx":
+        world.store.delete_task(f"task-{name}")
+    assert world.refusal(removal).endswith("container box-x on node host-n1 and 1 more")
+
+
+def test_a_task_of_a_removed_network_stays_pending():
+    world = new_world()
+    world.networks(a_network())
+    world.service(a_service(networks=("net",)))
+    world.create("t1", slot=1)
+    world.service(a_service())
+    world.ok(DeleteNetwork(id="id-net"))
+    assert world.place("t1", "n1").status.err == "network id-net is gone"
+
+
+@pytest.mark.parametrize(
+    ("service", "needs"),
+    [
+        (a_service(ports=(port(),)), "published ports"),
+        (routed("web", "shop.test"), "routes"),
+        (a_service(labels={"swarmlet.policy.from": "none"}), "policies"),
+    ],
+)
+def test_a_service_that_needs_the_missing_ingress_network_is_told_why(service, needs):
+    world = CheckedWorld()
+    assert f"which {needs} need" in world.refusal(world.put(service))
+
+
+@pytest.mark.parametrize(("level", "stays"), [(formats.V0_2, False), (formats.V0_3, True)])
+def test_a_service_whose_route_was_never_in_effect_keeps_its_ingress_network(level, stays):
+    world = new_world(formats.V0_2)
+    world.service(routed("owner", "shop.test"))
+    world.service(a_service(ports=(port(),), labels=route_labels("shop.test")))
+    world.level = level
+    world.service(routed("owner", "shop.test"))
+    world.service(routed("web", "shop.test"))
+    assert bool(world.found().attachments) is stays
+
+
+def test_ingress_networks_count_as_one_until_the_pools_are_used_up():
+    world = new_world(address_pools=("172.20.0.0/28",), subnet_size=29)
+    world.service(a_service(ports=(port(),)))
+    assert ingress.free_capacity(world.store, "id-ingress", world.now) > 1000
+    for slot in range(1, 10):
+        assert ingress.free_capacity(world.store, "id-ingress", world.now) >= 10 - slot
+        world.start(f"t{slot}", "n1", slot=slot)
+    assert [net.spec.name for net in world.store.ingress_networks()] == ["ingress", "ingress-2"]
+    assert ingress.free_capacity(world.store, "id-ingress", world.now) == 0
+    world.create("last", slot=10)
+    assert "no free address" in world.place("last", "n1").status.err
+
+
+# --- containers -----------------------------------------------------------------------------------
+
+
+def test_a_refused_address_names_its_owner():
+    world = new_world()
+    world.networks(a_network(subnet="10.9.0.0/24", attachable=True))
+    world.service(a_service(networks=("net",)))
+    world.start("t1", "n1", slot=1)
+    world.ok(attach("box"))
+    owners = "service name-web", "task name-web.1.t1", "container box on node host-n1"
+    for host, owner in enumerate(owners, 2):
+        assert world.refusal(attach("new", f"10.9.0.{host}")).endswith(owner)
+
+
+def test_no_container_joins_an_ingress_network_even_if_that_is_attachable():
+    world = CheckedWorld()
+    world.nodes(a_node("n1"))
+    world.networks(a_network("ingress", attachable=True))
+    assert "not manually attachable" in world.refusal(attach("box", network="ingress"))
+
+
+def test_limits_do_not_apply_to_what_a_container_has_already(monkeypatch):
+    monkeypatch.setattr(attachments, "MAX_CONTAINERS", 1)
+    world = new_world()
+    world.networks(a_network(subnet="10.9.0.0/30", attachable=True))
+    world.ok(attach("box"), attach("box"), attach("box", "10.9.0.2"))
+    assert world.store.address_owners("id-net") == {"10.9.0.2": "box"}

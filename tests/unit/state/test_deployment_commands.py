@@ -1,0 +1,261 @@
+"""How deployments begin and end, which writes they record, and which routes they may move."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.model.deployments import Deployment
+from swarmlet.model.deployments import DeploymentState as State
+from swarmlet.model.objects import THE_CLUSTER, UpdateState, UpdateStatus
+from swarmlet.state import deployments, http_routes
+from swarmlet.state.commands import (
+    BeginDeployment,
+    DeleteDeployments,
+    DeleteSecret,
+    DeleteService,
+    SetDeploymentState,
+)
+
+from tests.fakes.routes import route_labels, routed
+from tests.fakes.stacks import ANN, member
+from tests.fakes.world import a_network, a_secret, a_service
+from tests.unit.state.checked import CheckedWorld
+
+
+@pytest.fixture
+def world():
+    world = CheckedWorld()
+    world.networks(a_network("ingress"))
+    return world
+
+
+def begin(ident, **fields):
+    return BeginDeployment(stack="shop", deployment=Deployment(id=ident, **fields))
+
+
+def tell(ident, state, message=""):
+    return SetDeploymentState(stack="shop", id=ident, state=state, message=message)
+
+
+def write(world, service, deployment="", **fields):
+    world.ok(world.put(service, **{"author": ANN, "deployment": deployment, **fields}))
+
+
+def history(world):
+    return world.store.deployments.get("shop", ())
+
+
+# --- states ---------------------------------------------------------------------------------------
+
+
+def test_each_command_may_expect_the_version_of_the_latest_deployment(world):
+    world.refusal(tell("first", State.FAILED))
+    world.ok(replace(begin("first"), expect=0))
+    for command in (begin("second"), tell("second", State.FAILED), DeleteDeployments(stack="shop")):
+        version = history(world)[-1].version
+        assert version == world.store.index
+        world.ok(replace(command, expect=version))
+    world.ok(DeleteDeployments(stack="shop", expect=0))
+    assert "shop" not in world.store.deployments
+
+
+def test_a_deployment_has_the_times_of_its_start_last_write_and_end(world):
+    start = world.now
+    world.ok(begin("first"))
+    assert history(world)[-1].written_at == start
+    write(world, member("web"), "first")
+    world.ok(tell("first", State.CONVERGING))
+    assert history(world)[-1].ended_at == 0
+    world.ok(begin("second"))
+    world.ok(tell("second", State.FAILED))
+    times = [
+        (d.started_at - start, d.written_at - start, d.ended_at - start) for d in history(world)
+    ]
+    assert times == [(0, 1, 3), (3, 3, 4)]
+
+
+@pytest.mark.parametrize(
+    ("state", "obsolete", "expected"),
+    [
+        (State.MONITORING, (), State.SUCCEEDED),
+        (State.MONITORING, ("old",), State.SUPERSEDED),
+        (State.CONVERGING, (), State.SUPERSEDED),
+        (State.FAILED, (), State.FAILED),
+    ],
+)
+def test_the_next_deployment_ends_an_open_one(world, state, obsolete, expected):
+    world.ok(begin("first", obsolete=obsolete), tell("first", state), begin("second"))
+    assert history(world)[0].state is expected
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_failure_is_announced_once_and_is_final_if_the_deployment_is_atomic(world, atomic):
+    world.ok(begin("first", atomic=atomic, services=("missing", "web")))
+    world.service(member("web"))
+    world.ok(tell("first", State.CONVERGING), tell("first", State.FAILED, "no image"))
+    assert world.notices == [("web", "version 1 of stack shop failed: no image", True)]
+    world.do(tell("first", State.FAILED, "no image"), tell("first", State.SUCCEEDED))
+    assert world.notices == []
+    assert history(world)[-1].state is (State.FAILED if atomic else State.SUCCEEDED)
+
+
+@pytest.mark.parametrize("later", [{"atomic": True}, {"returns_to": 1}])
+@pytest.mark.parametrize(("message", "reason"), [("", "version 2 has begun"), ("why", "why")])
+def test_a_late_write_is_refused_with_the_reason_for_the_end(world, later, message, reason):
+    world.ok(begin("first"), tell("first", State.FAILED, message), begin("second", **later))
+    assert world.refusal(world.put(member("web"), deployment="first")).endswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "returns_to", "numbers"),
+    [
+        ("KEPT", 3, None, [3, 4, 5, 6]),
+        ("KEPT", 3, 2, [2, 3, 4, 5, 6]),
+        ("KEPT", 1, None, [4, 5, 6]),
+        ("MAX_ENTRIES", 3, None, [3, 4, 5, 6]),
+        ("SPEC_BYTES", 0, None, [1, 2, 3, 4, 5, 6]),
+    ],
+)
+def test_a_history_is_cut_at_its_limits(world, monkeypatch, limit, value, returns_to, numbers):
+    world.ok(*(begin(f"d{number}", author=ANN) for number in range(5)))
+    monkeypatch.setattr(deployments, limit, value)
+    world.ok(begin("last", returns_to=returns_to))
+    assert [deployment.number for deployment in history(world)] == numbers
+
+
+# --- writes ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("gap", "count"),
+    [(-1, 2), (0, 1), (deployments.SAME_DEPLOYMENT, 1), (deployments.SAME_DEPLOYMENT + 1, 2)],
+)
+def test_writes_outside_a_deployment_form_one_version_if_they_follow_closely(world, gap, count):
+    write(world, member("web"))
+    world.ok(tell(history(world)[-1].id, State.FAILED, "too slow"))
+    world.now = history(world)[-1].written_at + gap
+    write(world, member("db"))
+    last = history(world)[-1]
+    assert len(history(world)) == count
+    assert (last.state, last.message, last.ended_at) == (State.CONVERGING, "", 0)
+
+
+def test_a_write_outside_a_deployment_never_joins_an_announced_one(world):
+    world.ok(begin("first", author=ANN))
+    write(world, member("web"))
+    assert [list(deployment.changes) for deployment in history(world)] == [[], ["web"]]
+
+
+@pytest.mark.parametrize(
+    ("state", "name", "fields", "count"),
+    [
+        (State.CONVERGING, "web", {"reason": "rollback"}, 1),
+        (State.CONVERGING, "web", {}, 2),
+        (State.CONVERGING, "db", {"reason": "rollback"}, 2),
+        (State.FAILED, "web", {"reason": "rollback"}, 2),
+        (State.FAILED, "web", {"author": THE_CLUSTER}, 1),
+        (State.FAILED, "web", {"author": None}, 1),
+    ],
+)
+def test_a_rollback_of_a_service_is_no_version_while_its_deployment_is_open(
+    world, state, name, fields, count
+):
+    world.ok(begin("first"))
+    write(world, member("web"), "first")
+    world.ok(tell("first", state))
+    write(world, member(name, "app:2"), **fields)
+    assert len(history(world)) == count
+
+
+def test_a_service_without_a_stack_has_no_deployments(world):
+    write(world, a_service())
+    assert not world.store.deployments
+
+
+@pytest.mark.parametrize("state", [UpdateState.PAUSED, UpdateState.COMPLETED])
+def test_a_deployment_keeps_what_a_rollback_needs_of_the_state_before_its_first_write(world, state):
+    world.networks(a_network())
+    status = UpdateStatus(state=state, started_at=world.now)
+    old = replace(member("web", networks=("id-net", "host")), update_status=status)
+    world.ok(world.put(old), begin("first"))
+    write(world, member("web", "app:2"), "first")
+    write(world, member("web", "app:3"), "first")
+    write(world, member("new"), "first")
+    assert history(world)[-1].changes["web"].was_updating is (state is UpdateState.PAUSED)
+    assert list(deployments.earlier_specs(world.store, "shop")) == [old.spec]
+    assert deployments.earlier_networks(world.store) == {"id-net"}
+    world.ok(*(DeleteService(id=name, author=ANN) for name in ("web", "new")))
+    assert list(deployments.earlier_specs(world.store, "shop")) == []
+
+
+# --- routes ---------------------------------------------------------------------------------------
+
+
+def site(name, hosts, **settings):
+    return member(name, labels=route_labels(hosts, **settings))
+
+
+def names(world, service_id):
+    return [(route.names, route.tls, route.plain) for route in world.store.routes.of(service_id)]
+
+
+def test_a_displaced_service_keeps_its_other_names_and_gets_the_rest_back(world):
+    write(world, site("old", "a.test,b.test", redirect_from="c.test,d.test"))
+    world.ok(begin("first"))
+    write(world, site("new", "a.test,c.test"), "first")
+    assert names(world, "old") == [(("b.test", "d.test"), "auto", False)]
+    world.ok(DeleteService(id="new", deployment="first"))
+    assert names(world, "old") == [(("a.test", "b.test", "c.test", "d.test"), "auto", False)]
+
+
+def test_a_displaced_service_never_redirects_to_a_wildcard(world):
+    write(world, site("old", "a.test,*.b.test", redirect_from="c.test"))
+    world.ok(begin("first"))
+    write(world, site("new", "a.test"), "first")
+    assert names(world, "old") == [(("*.b.test",), "auto", False)]
+
+
+def test_a_name_that_two_services_share_changes_its_tls_for_both_at_once(world):
+    write(world, site("old", "a.test,b.test", redirect_from="c.test"))
+    world.ok(begin("first"))
+    write(world, site("new", "a.test", path="/api", tls="off"), "first")
+    assert names(world, "old") == [
+        (("b.test", "c.test"), "auto", False),
+        (("a.test",), "off", True),
+    ]
+
+
+@pytest.mark.parametrize(
+    "end", [tell("first", State.CONVERGING), begin("second"), DeleteDeployments(stack="shop")]
+)
+def test_old_names_are_served_until_a_deployment_has_written_all_services(world, end):
+    write(world, site("web", "old.test"))
+    write(world, site("same", "same.test"))
+    world.ok(begin("first"))
+    write(world, site("web", "new.test"), "first")
+    write(world, site("db", "db.test"), "first")
+    assert set(world.store.routes.hosts()) == {"old.test", "new.test", "same.test", "db.test"}
+    world.ok(end)
+    assert set(world.store.routes.hosts()) == {"new.test", "same.test", "db.test"}
+    assert world.change.services == world.change.of(world.store.routes) == {"web"}
+
+
+def test_only_a_deployment_that_still_writes_may_take_a_name(world):
+    write(world, site("old", "a.test"))
+    world.ok(begin("first"))
+    world.refusal(world.put(site("new", "a.test")))
+    world.ok(tell("first", State.CONVERGING))
+    world.refusal(world.put(site("new", "a.test"), deployment="first"))
+
+
+def test_the_names_that_a_service_gives_up_do_not_count_for_the_limit(world, monkeypatch):
+    monkeypatch.setattr(http_routes, "MAX_CLUSTER_NAMES", 2)
+    for hosts in ("a.test,b.test", "c.test,d.test", "e.test"):
+        world.service(routed("web", hosts))
+    world.service(routed("api", "f.test"))
+    assert "the limit is 2" in world.refusal(world.put(routed("third", "g.test")))
+
+
+def test_a_secret_stays_while_a_route_has_its_certificate_from_it(world):
+    world.secrets(a_secret("pem"), a_secret("other"))
+    world.service(routed("web", "a.test", tls="secret:pem"))
+    assert "in use by the following service: name-web" in world.refusal(DeleteSecret(id="id-pem"))
+    world.ok(DeleteSecret(id="id-other"))

@@ -1,0 +1,306 @@
+"""What a write of a service does to its versions, its tasks and its events."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.model.objects import (
+    Author,
+    Eviction,
+    EvictionReason,
+    EvictionState,
+    Fallback,
+    JobStatus,
+    Release,
+    ScalingStatus,
+    TaskState,
+    UpdateState,
+    UpdateStatus,
+)
+from swarmlet.model.specs import Resources
+from swarmlet.state import formats, fsm
+from swarmlet.state.commands import (
+    AnnotateTasks,
+    ChangeTasks,
+    CreateTasks,
+    DeleteNode,
+    DeleteService,
+    NewTask,
+    ScaleService,
+    SetUpdateStatus,
+    TaskAnnotation,
+    TaskChange,
+)
+
+from tests.fakes.routes import route_labels
+from tests.fakes.world import START, a_job, a_network, a_node, a_service, counted
+from tests.unit.state.checked import CheckedWorld
+
+POLICY = {"swarmlet.policy.from": "none"}
+ON_CHANGE = {"swarmlet.job.rerun": "on-change"}
+UPDATING = UpdateStatus(state=UpdateState.UPDATING, started_at=START)
+
+
+def new_world(level=formats.NEWEST):
+    world = CheckedWorld(level)
+    world.nodes(a_node("n1", generic=counted("gpu", 1)))
+    world.networks(a_network("ingress"), a_network("tiny", subnet="10.9.0.0/30"))
+    return world
+
+
+@pytest.fixture
+def world():
+    return new_world()
+
+
+def replaces_tasks(world, service, **fields):
+    world.ok(world.put(service, **fields))
+    return world.found().spec_version == world.store.index
+
+
+# --- spec versions --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("level", "labels", "expected"),
+    [
+        (formats.V0_3, POLICY, True),
+        (formats.V0_3, route_labels("shop.test"), True),
+        (formats.V0_3, {"a": "b"}, False),
+        (formats.V0_2, POLICY, False),
+        (formats.V0_2, route_labels("shop.test"), False),
+    ],
+)
+def test_tasks_are_replaced_once_for_a_label_that_needs_an_address(level, labels, expected):
+    world = new_world(level)
+    world.service(a_service())
+    assert replaces_tasks(world, a_service(labels=labels)) is expected
+    assert bool(world.found().attachments) is expected
+    assert not replaces_tasks(world, a_service(labels=labels, replicas=9))
+
+
+@pytest.mark.parametrize(
+    ("level", "change", "expected"),
+    [
+        (formats.FIRST, {"labels": {"a": "b"}}, False),
+        (formats.FIRST, {"total": 9}, True),
+        (formats.V0_2, {"labels": {"a": "b"}}, True),
+        (formats.V0_2, {"labels": ON_CHANGE}, False),
+        (formats.V0_3, {"labels": ON_CHANGE | POLICY}, False),
+    ],
+)
+def test_an_update_runs_a_job_again_by_the_rule_of_its_format(level, change, expected):
+    world = new_world(level)
+    world.service(a_job())
+    assert replaces_tasks(world, a_job(**change)) is expected
+    assert world.found().job_status.iteration == expected
+
+
+@pytest.mark.parametrize(
+    ("total", "states", "runs_again"),
+    [
+        (2, [TaskState.COMPLETE, TaskState.COMPLETE], False),
+        (2, [TaskState.COMPLETE], True),
+        (None, [TaskState.COMPLETE], False),
+        (None, [TaskState.COMPLETE, TaskState.FAILED], True),
+        (None, [], True),
+    ],
+)
+def test_a_stopped_job_runs_again_unless_it_had_completed(world, total, states, runs_again):
+    world.service(a_job(total=total, image="earlier"))
+    world.start("earlier", "n1", slot=9)
+    world.report("earlier", TaskState.COMPLETE)
+    job = a_job(total=total, labels=ON_CHANGE)
+    world.service(job)
+    for slot, state in enumerate(states, 1):
+        world.start(f"t{slot}", "n1", slot=slot)
+        world.report(f"t{slot}", state)
+    stopped = replace(job, job_status=JobStatus(began_at=START, is_stopped=True))
+    assert not replaces_tasks(world, stopped, keeps_execution=True)
+    assert world.found().is_stopped
+    assert replaces_tasks(world, job) is runs_again
+
+
+def test_a_status_that_starts_no_update_keeps_the_spec_version(world):
+    world.service(a_service())
+    done = replace(UPDATING, state=UpdateState.COMPLETED)
+    assert not replaces_tasks(world, replace(a_service(), update_status=done))
+    assert replaces_tasks(world, replace(a_service(), update_status=UPDATING))
+
+
+def test_tasks_may_have_the_fallback_version_and_no_other_old_one(world):
+    def create(version):
+        return CreateTasks(service_id="web", spec_version=version, tasks=(NewTask(id="t", slot=1),))
+
+    world.service(a_service())
+    old = world.found()
+    status = replace(UPDATING, fallback=Fallback(old.spec, old.spec_version))
+    world.ok(world.put(replace(a_service(image="app:2"), update_status=status)))
+    world.refusal(create(old.spec_version - 1))
+    world.ok(create(old.spec_version))
+    assert world.task("t").spec.container.image == "app:1"
+
+
+# --- releases -------------------------------------------------------------------------------------
+
+
+def begin_release(world):
+    world.service(a_service())
+    world.start("stable", "n1", slot=1)
+    old = world.found()
+    status = replace(UPDATING, message="step 1", release=Release(stable_version=old.spec_version))
+    new = replace(a_service(image="app:2"), update_status=status, previous_spec=old.spec)
+    world.ok(world.put(new))
+    assert world.notices == [("web", "step 1", False)]
+    world.start("canary", "n1", slot=1)
+
+
+def test_canaries_stay_through_a_write_that_keeps_their_release(world):
+    begin_release(world)
+    assert not replaces_tasks(world, world.found())
+    assert (len(world.wanted()), world.notices) == (2, [])
+
+
+@pytest.mark.parametrize("next_release", [None, Release(stable_version=1)])
+def test_canaries_stop_with_their_release(world, next_release):
+    begin_release(world)
+    status = replace(UPDATING, message="aborted", aborted=True, release=next_release)
+    assert replaces_tasks(world, replace(world.found(), update_status=status)) is bool(next_release)
+    assert [task.id for task in world.wanted()] == ["stable"]
+    assert world.notices == [("web", "aborted", True)]
+
+
+def test_the_progress_of_an_update_is_announced_only_for_a_release(world):
+    def progress(**fields):
+        status = replace(world.found().update_status, **fields)
+        world.ok(SetUpdateStatus(id="web", expect=world.found().version, update_status=status))
+        return [message for _, message, _ in world.notices]
+
+    begin_release(world)
+    assert progress(message="step 2") == ["step 2"]
+    assert progress(message="promoted", release=None) == ["promoted"]
+    assert progress(message="update completed") == []
+
+
+# --- scaling and removal --------------------------------------------------------------------------
+
+
+def scale(world, replicas, problem=""):
+    status = ScalingStatus(message=f"to {replicas}", problem=problem)
+    return ScaleService(id="web", expect=world.found().version, replicas=replicas, status=status)
+
+
+def test_the_autoscaler_announces_each_change_and_each_problem_once(world):
+    world.ok(world.put(a_service(replicas=3), author=Author(user="ann")))
+    for replicas, problem, notices in (
+        (3, "", []),
+        (4, "", [("web", "scaled to 4", False)]),
+        (5, "", [("web", "scaled to 5", False)]),
+        (5, "no metrics", [("web", "autoscaler: no metrics", True)]),
+        (5, "no metrics", []),
+        (5, "", [("web", "autoscaler: the problem is over", False)]),
+    ):
+        world.ok(scale(world, replicas, problem))
+        assert (world.found().spec.replicas, world.notices) == (replicas, notices)
+    assert world.store.history("web")[-1].replicas == 3
+
+
+def test_the_autoscaler_scales_neither_a_job_nor_a_removed_service(world):
+    world.service(a_job())
+    world.refusal(scale(world, 9))
+    world.refusal(replace(scale(world, 9), id="gone", expect=0))
+
+
+@pytest.mark.parametrize(
+    ("level", "tasks", "marked", "keeps_labels"),
+    [(5, 3, 3, False), (6, 0, 0, False), (6, 2, 2, True), (6, 3, 0, True)],
+)
+def test_a_removal_marks_few_tasks_at_once(monkeypatch, level, tasks, marked, keeps_labels):
+    monkeypatch.setattr(fsm, "REMOVED_AT_ONCE", 2)
+    world = new_world(level)
+    world.service(a_service())
+    for slot in range(1, tasks + 1):
+        world.create(f"t{slot}", slot=slot)
+    world.ok(DeleteService(id="web"))
+    assert len(world.change.tasks) == marked
+    assert (world.store.removed_labels("web") is not None) is keeps_labels
+
+
+@pytest.mark.parametrize(("level", "order"), [(5, ["t2", "t1"]), (6, ["t1", "t2"])])
+def test_a_removed_nodes_tasks_end_in_the_order_of_the_entrys_format(level, order):
+    world = new_world(level)
+    world.service(a_service())
+    world.start("t2", "n1", slot=2)
+    world.start("t1", "n1", slot=1)
+    world.ok(DeleteNode(id="n1", expect=world.store.node("n1").version))
+    assert list(world.change.tasks) == order
+
+
+# --- tasks ----------------------------------------------------------------------------------------
+
+
+def test_a_job_gets_one_task_for_a_slot_and_no_more_than_may_run_at_once(world):
+    def create(*slots):
+        tasks = tuple(NewTask(id=world.new_id(), slot=slot) for slot in slots)
+        world.ok(
+            CreateTasks(service_id="web", spec_version=world.found().spec_version, tasks=tasks)
+        )
+        return [task.slot for task in world.wanted()]
+
+    world.service(a_job(total=9, at_a_time=3))
+    world.start("stopping", "n1", slot=1)
+    world.change_task("stopping", desired=TaskState.SHUTDOWN)
+    assert create(1, 2, 2, 3, 4) == [2, 3]
+    world.report("stopping", TaskState.COMPLETE)
+    assert create(1, 2, 4) == [2, 3, 4]
+
+
+@pytest.mark.parametrize(
+    ("needs", "reason"),
+    [
+        ({"generic": counted("gpu", 1)}, "insufficient resources"),
+        ({"networks": ("tiny",), "endpoint": "dnsrr"}, "no free address"),
+    ],
+)
+def test_a_task_whose_room_another_has_taken_stays_pending(world, needs, reason):
+    world.service(a_service(**needs))
+    first = world.start("first", "n1", slot=1)
+    assert world.place("first", "n1") == first
+    world.create("second", slot=2, desired=TaskState.READY)
+    second = world.place("second", "n1", desired=TaskState.RUNNING)
+    assert (second.node_id, second.desired) == ("", TaskState.RUNNING)
+    assert reason in second.status.err
+    assert world.place("second", "n1") == second
+
+
+def annotate(world, **fields):
+    annotations = TaskAnnotation(id="gone"), TaskAnnotation(id="t1", **fields)
+    world.ok(AnnotateTasks(annotations=annotations))
+    return world.task("t1")
+
+
+def test_an_eviction_is_written_and_announced_only_on_top_of_the_stored_one(world):
+    world.service(a_service())
+    world.start("t1", "n1", slot=1)
+    queued, now = Eviction(reason=EvictionReason.DRAIN), world.now
+    assert annotate(world, eviction=queued).eviction == replace(queued, revision=1, at=now)
+    assert world.notices == []
+    started = replace(queued, state=EvictionState.STARTED, message="moves")
+    assert not annotate(world, eviction=started).is_leaving
+    assert annotate(world, eviction=replace(started, revision=1)).is_leaving
+    assert world.notices == [("web", "moves", False)]
+    annotate(world, eviction=replace(started, revision=2, state=EvictionState.CANCELLED))
+    assert world.notices == [("web", "moves", True)]
+    world.ok(DeleteService(id="web"))
+    annotate(world, eviction=replace(started, revision=3))
+    assert world.notices == []
+
+
+def test_an_annotation_sets_keeps_or_clears_each_field(world):
+    world.service(a_service())
+    world.create("t1", slot=1)
+    usage = Resources(memory_bytes=1)
+    task = annotate(world, nominated_node="n1", usage=usage)
+    assert (task.nominated_node, task.usage) == ("n1", usage)
+    world.ok(ChangeTasks(changes=(TaskChange(id="gone", desired=TaskState.REMOVE),)))
+    assert annotate(world) == task
+    task = annotate(world, nominated_node="", usage=Resources())
+    assert (task.nominated_node, task.usage) == ("", None)

@@ -1,0 +1,219 @@
+"""The state machine keeps a main task's group in step with its sidecars, in the same entry."""
+
+import pytest
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import Author, ScalingStatus, TaskState
+from swarmlet.model.sidecars import OF
+from swarmlet.model.specs import PortConfig, RestartPolicy
+from swarmlet.model.volumes import VolumeGroup
+from swarmlet.state import formats, sidecars, volumes
+from swarmlet.state.commands import DeleteService, DeleteTasks, ReplaceVolumeGroups, ScaleService
+
+from tests.fakes.volumes import with_volumes
+from tests.fakes.world import a_job, a_network, a_node, a_service
+from tests.unit.state.checked import CheckedWorld, with_spec
+
+
+def beside(service, main="web"):
+    return with_spec(service, labels={**service.spec.labels, OF.name: f"name-{main}"})
+
+
+def new_world(*services, level=formats.NEWEST):
+    world = CheckedWorld(level)
+    world.nodes(a_node("n1"), a_node("n2"))
+    world.networks(a_network("ingress"))
+    for service in services:
+        world.service(service)
+    return world
+
+
+def start_sidecar(world, task_id="side", service_id="log"):
+    return world.start(task_id, "n1", service_id, slot=1, node_id="n1", main_task="main")
+
+
+@pytest.fixture
+def world():
+    """The task ``main`` of the service web, and beside it the task ``side`` of the service log."""
+    world = new_world(a_service(), beside(a_service("log", memory=5, cpus=1)))
+    world.start("main", "n1", slot=1)
+    start_sidecar(world)
+    return world
+
+
+def missing(world):
+    return [member.service_id for member in world.task("main").missing_members]
+
+
+@pytest.mark.parametrize(
+    ("service_id", "fields"),
+    [
+        ("log", {}),
+        ("log", {"main_task": "gone"}),
+        ("log", {"main_task": "foreign"}),
+        ("log", {"main_task": "stopping"}),
+        ("log", {"main_task": "main"}),
+        ("log", {"main_task": "free", "node_id": "n2"}),
+        ("stray", {"main_task": "free"}),
+        ("other", {"main_task": "free"}),
+    ],
+)
+def test_a_sidecar_task_needs_a_free_place_beside_an_active_main_task(world, service_id, fields):
+    world.service(a_service("other"))
+    world.service(beside(a_service("stray"), "gone"))
+    world.start("foreign", "n1", "other", slot=1)
+    world.start("free", "n1", slot=2)
+    world.start("stopping", "n1", slot=3)
+    world.change_task("stopping", desired=TaskState.SHUTDOWN)
+    assert world.create("new", service_id, **{"node_id": "n1", **fields}) is None
+    assert world.create("new", "log", node_id="n1", main_task="free") is not None
+
+
+def test_a_sidecar_task_has_no_address_and_no_port():
+    world = new_world(a_service(), beside(a_service("log", ports=(PortConfig(target_port=80),))))
+    world.start("main", "n1", slot=1)
+    side = start_sidecar(world)
+    assert side.ports == side.attachments == ()
+
+
+def test_the_label_of_a_sidecar_means_nothing_before_its_format():
+    world = new_world(a_service(), a_service("log", replicas=7), level=formats.V0_2)
+    world.start("side", "n1", "log", slot=1)
+    world.service(beside(a_service("log", replicas=7)))
+    assert world.start("main", "n1", slot=1).group is None
+    assert world.create("second", "log", slot=2) is not None
+    assert sidecars.main_of(world.store, world.found("log")) is None
+    world.ok(DeleteService(id="web"))
+    assert (world.found("log").spec.replicas, len(world.wanted("log"))) == (7, 2)
+
+
+@pytest.mark.parametrize(
+    ("main", "replicas"),
+    [
+        (a_service(replicas=4), 4),
+        (a_service(replicas=None), 1),
+        (a_job(), 0),
+        (a_service(labels={STACK_LABEL: "other"}), 0),
+        (beside(a_service(labels={STACK_LABEL: "shop"}), "third"), 0),
+    ],
+)
+def test_a_sidecar_shows_the_replicas_of_a_main_service_that_it_may_join(main, replicas):
+    main = with_spec(main, name="shop_name-web", labels={STACK_LABEL: "shop"} | main.spec.labels)
+    world = new_world(beside(a_service("log", labels={STACK_LABEL: "shop"})), main)
+    assert world.found("log").spec.replicas == replicas
+    world.ok(DeleteService(id="web"))
+    assert world.found("log").spec.replicas == 0
+
+
+@pytest.mark.parametrize("sidecar", [a_service("log", replicas=None), a_job("log")])
+def test_a_global_sidecar_or_a_job_keeps_its_mode(sidecar):
+    world = new_world(a_service(), beside(sidecar))
+    assert world.found("log").spec.mode == sidecar.spec.mode
+
+
+def test_the_history_of_a_sidecar_does_not_show_the_scaling_of_its_main_service():
+    world = new_world(a_service(replicas=3))
+    world.ok(world.put(beside(a_service("log", replicas=9)), author=Author(user="ann")))
+    assert world.change.services == {"web", "log"}
+    expect = world.found().version
+    world.ok(ScaleService(id="web", expect=expect, replicas=5, status=ScalingStatus()))
+    assert (world.found("log").spec.replicas, world.store.history("log")[-1].replicas) == (5, 3)
+    world.service(a_service(replicas=5, image="app:2"))
+    assert world.change.services == {"web"}
+
+
+def test_a_sidecar_that_leaves_its_group_loses_its_tasks_and_is_not_missed(world):
+    world.service(a_service("log", memory=5, cpus=1))
+    assert world.found("log").spec_version == world.store.index
+    assert world.task("side").desired is TaskState.REMOVE
+    assert world.task("main").group is None
+
+
+@pytest.mark.parametrize("desired", [TaskState.SHUTDOWN, TaskState.REMOVE])
+def test_sidecars_stop_with_their_main_task_and_not_before(world, desired):
+    world.change_task("main", late_at=world.now)
+    assert world.task("side").is_active
+    world.change_task("main", desired=desired)
+    assert world.task("side").desired is desired
+    main = world.task("main")
+    world.report("side", TaskState.SHUTDOWN)
+    assert world.task("main") == main
+
+
+def test_a_removed_sidecar_task_stays_removed_when_its_main_task_stops(world):
+    world.change_task("side", desired=TaskState.REMOVE)
+    world.change_task("main", desired=TaskState.SHUTDOWN)
+    assert world.task("side").desired is TaskState.REMOVE
+
+
+def test_a_deleted_main_task_takes_its_sidecars_along(world):
+    world.ok(DeleteTasks(ids=("main",)))
+    assert world.task("side").desired is TaskState.REMOVE
+    world.ok(DeleteTasks(ids=("side",)))
+
+
+def test_a_group_misses_a_deleted_sidecar_task_and_keeps_its_room(world):
+    world.ok(DeleteTasks(ids=("side",)))
+    assert (missing(world), world.task("main").reservations.memory_bytes) == (["log"], 5)
+
+
+def test_a_group_holds_the_larger_room_while_two_versions_of_a_sidecar_run(world):
+    world.service(beside(a_service("log", memory=3, cpus=2)))
+    world.create("next", "log", slot=1, node_id="n1", main_task="main")
+    assert world.task("main").reservations == world.task("side").spec.reservations
+    world.place("next", "n1")
+    room = world.task("main").reservations
+    assert (room.memory_bytes, room.nano_cpus, missing(world)) == (5, 2 * 10**9, [])
+    world.report("side", TaskState.SHUTDOWN)
+    assert world.task("main").reservations == world.task("next").spec.reservations
+
+
+@pytest.mark.parametrize(
+    ("condition", "state", "is_missed"),
+    [
+        ("none", TaskState.COMPLETE, False),
+        ("none", TaskState.FAILED, True),
+        ("any", TaskState.COMPLETE, True),
+    ],
+)
+def test_a_group_serves_on_after_a_sidecars_last_task_has_finished(condition, state, is_missed):
+    restart = RestartPolicy(condition=condition)
+    world = new_world(a_service(), beside(a_service("log", restart=restart)))
+    world.start("main", "n1", slot=1)
+    for task_id, end in (("z-first", TaskState.FAILED), ("a-last", state)):
+        start_sidecar(world, task_id)
+        world.report(task_id, end)
+    world.report("z-first", TaskState.FAILED, err="a late report")
+    assert bool(missing(world)) is is_missed
+
+
+def test_a_held_main_task_is_not_written_again_and_never_runs_once_it_should_stop():
+    world = new_world(a_service(), beside(a_service("log")))
+    held = world.start("main", "n1", slot=1)
+    assert held.status.state is TaskState.STARTING
+    world.report("main", TaskState.RUNNING)
+    held = world.task("main")
+    world.now = held.status.at
+    world.report("main", TaskState.RUNNING)
+    assert not world.change
+    world.change_task("main", desired=TaskState.SHUTDOWN)
+    world.ok(DeleteService(id="log"))
+    world.report("main", TaskState.RUNNING)
+    assert world.task("main").status.state is TaskState.STARTING
+
+
+def test_the_managed_volume_of_a_new_sidecar_binds_a_main_task_that_has_opted_out():
+    world = new_world(with_volumes("web", volumes_policy="none"))
+    world.create("main", slot=1)
+    world.service(beside(with_volumes("cache", "cache", volumes_policy="none")))
+    world.service(beside(with_volumes("log", "logs", volumes_policy="stay")))
+    assert "asking all nodes for volume logs" in world.place("main", "n1").status.err
+    world.ok(ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=("logs",), primary="n1"),)))
+    assert world.place("main", "n2").node_id == ""
+    assert world.place("main", "n1").node_id == "n1"
+    start_sidecar(world, "cached", "cache")
+    start_sidecar(world)
+    assert volumes.must_stop_first(world.store, world.found(), world.task("main"))
+    mounts = sidecars.group_spec(world.store, world.found()).task_template.container.mounts
+    assert [mount.source for mount in mounts] == ["logs"]
+    world.ok(DeleteService(id="log"))
+    assert [task.id for task in volumes.tasks_of(world.store, "logs")] == ["side"]

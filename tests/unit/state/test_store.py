@@ -1,0 +1,233 @@
+"""The store's lookups and change sets follow every write, and snapshots have one order."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.model.forwarding import Attachment
+from swarmlet.model.objects import (
+    AttachedContainer,
+    ContainerReport,
+    ContainerStatus,
+    NodeState,
+    StoredImage,
+    TaskState,
+    TaskStatus,
+)
+from swarmlet.model.schedules import CRONJOB_ENABLE
+from swarmlet.model.specs import ClusterSpec, PortConfig
+from swarmlet.model.tunnels import TunnelKeys
+from swarmlet.model.volumes import VolumeGroup
+from swarmlet.state import formats, snapshot
+from swarmlet.state.commands import (
+    AttachContainer,
+    ChangeNodes,
+    DeleteNetwork,
+    DeleteNode,
+    DeleteSecret,
+    DeleteService,
+    DeleteTasks,
+    DetachContainers,
+    NodeChange,
+    PutCluster,
+    PutImage,
+    ReplaceVolumeGroups,
+    ReportContainers,
+    ReportTasks,
+    TaskReport,
+)
+from swarmlet.state.store import ChangeSet, full_change_set
+
+from tests.fakes.routes import routed
+from tests.fakes.world import a_config, a_network, a_node, a_secret, a_service
+from tests.unit.state.checked import CheckedWorld
+
+
+@pytest.fixture
+def world():
+    world = CheckedWorld()
+    world.nodes(a_node("n2"), a_node("n1"))
+    world.networks(*(a_network(name, attachable=True) for name in "ba"), a_network("ingress"))
+    return world
+
+
+def attach(ident, *networks):
+    attachments = tuple(Attachment(f"id-{name}", "") for name in networks)
+    return AttachContainer(
+        container=AttachedContainer(id=ident, node_id="n1", attachments=attachments)
+    )
+
+
+def remove_node(world, node_id):
+    world.ok(DeleteNode(id=node_id, expect=world.store.node(node_id).version))
+
+
+def fill(world):
+    """Write two of each kind, against the order of their identifiers."""
+    world.history_limit(1)
+    for name in "yx":
+        world.secrets(a_secret(name))
+        world.configs(a_config(f"c{name}"))
+        world.service(routed(name, f"{name}.test"))
+        world.start(f"task-{name}", "n1", name, slot=1)
+        world.ok(
+            attach(f"box-{name}", "a"),
+            PutImage(image=StoredImage(id=f"{name}@sha256:1", blobs={})),
+            ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=(name, f"{name}2")),)),
+        )
+
+
+def test_a_snapshot_lists_objects_by_identifier_whatever_the_order_of_writes(world):
+    fill(world)
+    store = snapshot.restore_store(snapshot.snapshot_store(world.store)())
+    tables = store.nodes(), store.services(), store.tasks(), store.networks(), store.secrets.all()
+    for table in (*tables, store.containers_on_node("n1"), store.images.ordered()):
+        assert [stored.id for stored in table] == sorted(stored.id for stored in table)
+    assert [group.id for group in store.volumes.ordered()] == list(store.routes) == ["x", "y"]
+    assert [pool.network_id for pool in world.store.snapshot_pools()][:2] == ["id-a", "id-b"]
+
+
+def test_the_first_pass_of_a_loop_sees_everything_but_tasks(world):
+    fill(world)
+    change = full_change_set(world.store)
+    assert change.cluster
+    assert (change.nodes, change.containers) == ({"n1", "n2"}, {"box-x", "box-y"})
+    assert change.networks == {"id-a", "id-b", "id-ingress"}
+    assert change.services == change.volumes == change.of(world.store.routes) == {"x", "y"}
+
+
+@pytest.mark.parametrize(
+    ("table", "write"),
+    [
+        ("cluster", lambda world: world.history_limit(2)),
+        ("nodes", lambda world: remove_node(world, "n2")),
+        ("networks", lambda world: world.ok(DeleteNetwork(id="id-b"))),
+        ("containers", lambda world: world.ok(attach("box", "a"))),
+        ("services", lambda world: world.service(a_service(replicas=0))),
+        ("tasks", lambda world: world.create("t1", slot=1)),
+    ],
+)
+def test_a_write_to_one_table_alone_wakes_a_loop(world, table, write):
+    world.service(a_service())
+    write(world)
+    backlog = ChangeSet()
+    backlog.merge(world.change)
+    assert backlog
+    assert getattr(backlog, table)
+
+
+def test_lookups_follow_tasks_from_creation_to_deletion(world):
+    ports = (PortConfig(target_port=80),)
+    world.service(a_service(replicas=None, networks=("a", "b"), ports=ports))
+    world.create("unbound")
+    world.place("unbound", "n2")  # its slot is the node, so it changes slots
+    assert not world.store.tasks_in_slot(("web", 0, ""))
+    world.start("old", "n1", node_id="n1")
+    world.report("old", TaskState.RUNNING, err="unhealthy")
+    world.report("old", TaskState.RUNNING)
+    world.start("new", "n1", node_id="n1")
+    world.change_task("old", desired=TaskState.SHUTDOWN)
+    world.report("old", TaskState.SHUTDOWN)
+    assert list(world.store.steady_slots("web").values()) == [world.task("new")]
+    world.service(a_service(networks=("b",)))
+    world.ok(DeleteService(id="web"))
+    for task_id in ("new", "old", "unbound"):
+        assert world.store.removed_labels("web") == {}
+        world.ok(DeleteTasks(ids=(task_id,)))
+    assert world.store.removed_labels("web") is None
+
+
+def test_a_task_is_found_by_its_present_container_only(world):
+    world.service(a_service())
+    world.start("t1", "n1", slot=1)
+    first, second = "a" * 64, "b" * 64
+    for container_id in (first, second):
+        container = ContainerStatus(container_id=container_id)
+        status = TaskStatus(state=TaskState.RUNNING, at=world.now, container=container)
+        world.ok(ReportTasks(node_id="n1", reports=(TaskReport("t1", status),)))
+    find = world.store.task_by_container
+    assert find(second) == find(second[:12]) == world.task("t1")
+    assert find(first) is find(second[:12] + "c") is None
+    world.ok(DeleteTasks(ids=("t1",)))
+    assert find(second) is None
+
+
+def test_lookups_of_nodes_forget_old_addresses_keys_and_numbers(world):
+    def announce(*keys):
+        description = replace(a_node("n1").description, tunnel=TunnelKeys(lanes=keys))
+        change = NodeChange(id="n1", description=description, manager_addr="10.0.0.1:2377")
+        world.ok(ChangeNodes(changes=(NodeChange(id="gone"), change)))
+        return {key for key in ("", "k1", "k2") if "n1" in world.store.tunnel_key_owners(key)}
+
+    assert announce("k1", "k2") == {"k1", "k2"}
+    assert announce("", "k2") == {"k2"}
+    world.node_state("n1", NodeState.DOWN)
+    number = world.store.node("n1").number
+    remove_node(world, "n1")
+    assert not world.store.tunnel_key_owners("k2")
+    assert world.store.last_edit_index("n1") == 0
+    world.nodes(a_node("n3"))
+    assert world.store.node("n3").number == number
+
+
+def test_only_a_users_change_of_the_cluster_is_its_last_edit(world):
+    world.history_limit(1)
+    created, cluster = world.store.index, world.store.cluster
+    world.ok(PutCluster(cluster=cluster, expect=created))
+    assert world.store.last_edit_index(cluster.id) == created
+    world.ok(PutCluster(cluster=replace(cluster, spec=ClusterSpec()), expect=world.store.index))
+    assert world.store.last_edit_index(cluster.id) == world.store.index
+
+
+def test_a_removed_network_or_secret_leaves_nothing_behind(world):
+    world.secrets(a_secret())
+    world.ok(DeleteNetwork(id="id-a"), DeleteSecret(id="id-key"))
+    store = world.store
+    assert store.network_by_name("a") is store.secrets.by_name("key") is None
+    assert [network.id for network in store.ingress_networks()] == ["id-ingress"]
+    assert store.free_addresses("id-a", world.now) == store.allocated_addresses("id-a") == 0
+    assert (store.address_owners("id-a"), store.address_holders("id-a")) == ({}, ())
+
+
+def test_a_container_is_written_only_if_a_command_of_its_node_changes_it(world):
+    report = ContainerReport("box", "abc", "name", running=True)
+    gone = replace(report, id="gone")
+    world.ok(attach("box", "a"))
+    world.ok(ReportContainers(node_id="n1", reports=(gone, report)))
+    world.ok(attach("box", "b"))
+    box = world.store.container("box")
+    assert (box.container_id, box.name, box.running) == ("abc", "name", True)
+    world.ok(
+        attach("box", "a"),
+        ReportContainers(node_id="n1", reports=(report,)),
+        ReportContainers(node_id="n2", reports=(replace(report, running=False),)),
+        DetachContainers(node_id="n1", ids=("gone", "box"), network_id="id-ingress"),
+        DetachContainers(node_id="n2", ids=("box",)),
+    )
+    assert not world.change
+    world.ok(DetachContainers(node_id="n1", ids=("box",), network_id="id-a"))
+    assert world.store.container("box").attachments == box.attachments[1:]
+    world.ok(DetachContainers(node_id="n1", ids=("box",)))
+    assert not list(world.store.containers_on_node("n1"))
+
+
+def test_services_for_swarm_cronjob_are_looked_at_again_when_that_tool_comes_or_goes(world):
+    world.service(a_service("job", labels={CRONJOB_ENABLE.name: "true"}))
+    world.service(a_service("other"))
+    assert world.change.services == {"other"}
+    for tool in ("tool2", "tool1"):
+        world.service(a_service(tool, image="crazymax/swarm-cronjob"))
+        assert (world.change.services, world.store.cronjob_tool().id) == ({tool, "job"}, tool)
+    for tool in ("tool1", "tool2"):
+        world.ok(DeleteService(id=tool))
+        assert world.change.services == {tool, "job"}
+    assert world.store.cronjob_tool() is None
+
+
+def test_all_services_are_looked_at_again_when_the_format_rises_and_it_never_falls():
+    world = CheckedWorld(formats.V0_2)
+    world.service(a_service())
+    for world.level, changed in ((formats.V0_2, set()), (formats.V0_3, {"web"}), (5, set())):
+        world.do()
+        assert world.change.services == changed
+    restored = snapshot.restore_store(snapshot.snapshot_store(world.store)())
+    assert world.store.format == world.store.effective_format == formats.V0_3
+    assert restored.format == restored.effective_format == formats.V0_3
