@@ -295,7 +295,7 @@ def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortCon
             allocated.append(port)  # the engine chooses
             continue
         old_port = old_ports.get((protocol, port.target_port), 0)
-        number = old_port if old_port and (protocol, old_port) not in own_ports else 0
+        number = old_port if (protocol, old_port) not in own_ports else 0
         number = number or next(free_ports(protocol), 0)
         if not number:
             return Refusal(
@@ -313,7 +313,7 @@ def _key(port: PortConfig) -> PortKey:
 
 def _reserved_ports(store: StoreView) -> dict[PortKey, str]:
     """The ports that the cluster itself uses, each with a description for error messages."""
-    listens = {node.manager_addr.rpartition(":")[2] for node in store.nodes()} - {""}
+    listens = {node.manager_addr.rpartition(":")[2] for node in store.nodes()}
     control = {DEFAULT_CONTROL_PORT, *(int(port) for port in listens if port.isdigit())}
     data = store.cluster.data_port if store.cluster else DEFAULT_DATA_PORT
     return {

@@ -518,7 +518,7 @@ _encoder: Final = msgspec.msgpack.Encoder()
 
 def encode(commands: tuple[AnyCommand, ...], timestamp: Instant, level: int = FORMAT) -> bytes:
     """Encode a proposal for the log, in the format that the cluster writes."""
-    if level < FORMAT and formats.SINCE:
+    if level < FORMAT:
         commands = formats.downgrade(commands, level)
     return _encoder.encode(Batch(level, timestamp, commands))
 

@@ -186,7 +186,7 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
     fields = _metadata(store, old, now)
     fields["attachments"], fields["ports"] = endpoint.attachments, endpoint.ports
     fields["spec_version"] = fields["written"] = store.index
-    is_guarded = needs_address(new.spec) and endpoint.attachments and not new.spec.is_job
+    is_guarded = needs_address(new.spec) and not new.spec.is_job
     needs_network = endpoint.routes or (is_guarded and store.effective_format >= formats.V0_3)
     if old is not None and (
         command.keeps_execution

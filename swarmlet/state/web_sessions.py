@@ -35,8 +35,7 @@ def _share_limit(session: WebSession, other: WebSession) -> bool:
 @applies
 def _delete_sessions(store: Store, command: DeleteWebSessions, _now: Instant) -> Outcome:
     for ident in command.ids:
-        if ident in store.web_sessions:
-            store.delete(store.web_sessions, ident)
+        store.delete(store.web_sessions, ident)
     return None
 
 
