@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import NODE_POOL, Ipam, IpamConfig
-from swarmlet.model.objects import AttachedContainer
+from swarmlet.model.objects import AttachedContainer, TaskState
 from swarmlet.model.specs import PortConfig
 from swarmlet.state import allocator, attachments, formats, ingress
 from swarmlet.state.allocator import FIRST_PORT
@@ -199,6 +199,24 @@ def test_ingress_networks_count_as_one_until_the_pools_are_used_up():
     assert ingress.free_capacity(world.store, "id-ingress", world.now) == 0
     world.create("last", slot=10)
     assert "no free address" in world.place("last", "n1").status.err
+    world.report("t9", TaskState.FAILED)  # its address rests
+    assert "no free address" in world.place("last", "n1").status.err
+
+
+@pytest.mark.parametrize(("level", "has_advice"), [(formats.FIRST, False), (formats.V0_2, True)])
+def test_all_managers_store_the_same_reason_for_a_full_network(level, has_advice):
+    world = new_world(level)
+    world.networks(a_network(subnet="10.9.0.0/30"))
+    world.service(a_service(networks=("net",)))
+    world.create("t1", slot=1)
+    assert ("--network-add" in world.place("t1", "n1").status.err) is has_advice
+
+
+def test_no_service_names_the_ingress_network_or_removes_it_from_under_another():
+    world = new_world()
+    assert "cannot be explicitly" in world.refusal(world.put(a_service(networks=("ingress",))))
+    published(world, port())
+    assert "name-web depends on it" in world.refusal(DeleteNetwork(id="id-ingress"))
 
 
 # --- containers -----------------------------------------------------------------------------------
@@ -213,6 +231,13 @@ def test_a_refused_address_names_its_owner():
     owners = "service name-web", "task name-web.1.t1", "container box on node host-n1"
     for host, owner in enumerate(owners, 2):
         assert world.refusal(attach("new", f"10.9.0.{host}")).endswith(owner)
+
+
+def test_a_network_that_services_have_filled_blames_no_node():
+    world = new_world()
+    world.networks(a_network(subnet="10.9.0.0/30", attachable=True))
+    world.service(a_service(networks=("net",)))
+    assert world.refusal(attach("box")) == "network net has no free address in 10.9.0.0/30"
 
 
 def test_no_container_joins_an_ingress_network_even_if_that_is_attachable():

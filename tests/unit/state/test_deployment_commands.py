@@ -5,7 +5,8 @@ from msgspec.structs import replace
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.deployments import DeploymentState as State
 from swarmlet.model.objects import THE_CLUSTER, UpdateState, UpdateStatus
-from swarmlet.state import deployments, http_routes
+from swarmlet.model.specs import PortConfig
+from swarmlet.state import deployments, formats, http_routes
 from swarmlet.state.commands import (
     BeginDeployment,
     DeleteDeployments,
@@ -165,6 +166,13 @@ def test_a_rollback_of_a_service_is_no_version_while_its_deployment_is_open(
     assert len(history(world)) == count
 
 
+def test_the_writes_of_two_authors_or_of_an_earlier_deployment_are_versions_of_their_own(world):
+    world.ok(begin("first"), begin("second"))
+    write(world, member("web"), "first")
+    write(world, member("db"), author=replace(ANN, user="bob"))
+    assert [list(deployment.changes) for deployment in history(world)] == [[], [], ["web"], ["db"]]
+
+
 def test_a_service_without_a_stack_has_no_deployments(world):
     write(world, a_service())
     assert not world.store.deployments
@@ -244,6 +252,24 @@ def test_only_a_deployment_that_still_writes_may_take_a_name(world):
     world.refusal(world.put(site("new", "a.test")))
     world.ok(tell("first", State.CONVERGING))
     world.refusal(world.put(site("new", "a.test"), deployment="first"))
+
+
+def test_a_deployment_without_routes_frees_the_old_names_at_once(world):
+    write(world, site("web", "a.test"))
+    world.ok(begin("first"))
+    write(world, member("web"), "first")
+    assert not world.store.routes
+
+
+def test_the_end_of_a_deployment_returns_no_name_that_is_taken_and_skips_other_stacks(world):
+    world.level = formats.V0_2
+    world.service(a_service(ports=(PortConfig(target_port=80),), labels=route_labels("x.test")))
+    world.level = formats.V0_3
+    write(world, site("old", "a.test"))
+    world.ok(begin("first"))
+    write(world, site("new", "a.test"), "first")
+    world.ok(tell("first", State.CONVERGING))
+    assert list(world.store.routes) == ["new"]
 
 
 def test_the_names_that_a_service_gives_up_do_not_count_for_the_limit(world, monkeypatch):

@@ -7,6 +7,7 @@ from swarmlet.model.specs import Availability, Role
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import events, snapshot
 from swarmlet.state.commands import DeleteService, PutService
+from swarmlet.state.store import ServiceNotice
 
 from tests.fakes.world import World, a_node, a_service
 
@@ -92,3 +93,17 @@ def test_installed_snapshot_yields_one_event_for_each_changed_object():
     actions = [(e.action, e.id) for e in events.events_between(old, world.store)]
     assert actions == [("create", "api"), ("remove", "web")]
     assert events.events_between(world.store, world.store) == []
+
+
+def test_a_features_message_joins_the_update_event_of_its_service_or_is_an_event_itself():
+    web = a_service()
+    notices = [
+        ServiceNotice(web, "scaling", text, text == "second") for text in ("first", "second")
+    ]
+    found = events.entry_events([(None, web), (web, web)], notices, AT)
+    shown = [(e.action, e.attributes.get("message"), e.attributes.get("level")) for e in found]
+    assert shown == [
+        ("create", None, None),
+        ("update", "first", "info"),
+        ("update", "second", "warning"),
+    ]

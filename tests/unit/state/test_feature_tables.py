@@ -6,7 +6,7 @@ from swarmlet.model.access import ClientRole
 from swarmlet.model.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
 from swarmlet.model.deployments import Deployment
-from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
+from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor, ScheduleStatus
 from swarmlet.model.notifications import (
     NotificationReceiver,
     ReceiverForm,
@@ -176,6 +176,7 @@ def test_an_image_gets_a_new_version_only_from_a_change_that_changes_it(world):
     assert change(unused_for=5)
     assert change(remove_tag="a")
     assert not change(remove_tag="a")
+    assert world.store.images.resolve("app:other@sha256:1") == image(world, 1)
     assert (image(world, 1).unused_for, world.store.images.find("app", "a")) == (5, None)
 
 
@@ -318,6 +319,20 @@ def test_old_runs_are_dropped_except_open_ones_and_the_last_of_each_result(world
     states = "running", "failed", "failed", "complete", "skipped", "skipped"
     record(world, *(run(number, RunState(state)) for number, state in enumerate(states)))
     assert [kept.number for kept in world.store.schedule("web").runs] == [0, 2, 3, 5]
+
+
+def test_an_ended_task_is_kept_while_its_run_is_open_or_lacks_its_log(world):
+    assert world.create("t", slot=1, run=1) is None
+    record(world, run(1, RunState.RUNNING))
+    task = world.create("t", slot=1, run=1)
+    for kept, expected in (
+        (run(1, RunState.STOPPING), True),
+        (run(1, RunState.FAILED, task_id="t", log=None), True),
+        (run(1, RunState.FAILED, task_id="t", log="saved"), False),
+        (run(1, RunState.FAILED, task_id="other", log=None), False),
+        (run(2, RunState.RUNNING), False),
+    ):
+        assert schedules.run_needs(ScheduleStatus(runs=(kept,)), task) is expected
 
 
 def test_a_running_run_gets_a_task_for_each_slot_until_one_completes(world):

@@ -9,9 +9,11 @@ from swarmlet.model.objects import (
     EvictionState,
     Fallback,
     JobStatus,
+    NodeState,
     Release,
     ScalingStatus,
     TaskState,
+    TaskStatus,
     UpdateState,
     UpdateStatus,
 )
@@ -32,7 +34,7 @@ from swarmlet.state.commands import (
 
 from tests.fakes.routes import route_labels
 from tests.fakes.world import START, a_job, a_network, a_node, a_service, counted
-from tests.unit.state.checked import CheckedWorld
+from tests.unit.state.checked import CheckedWorld, with_spec
 
 POLICY = {"swarmlet.policy.from": "none"}
 ON_CHANGE = {"swarmlet.job.rerun": "on-change"}
@@ -91,7 +93,18 @@ def test_an_update_runs_a_job_again_by_the_rule_of_its_format(level, change, exp
     world = new_world(level)
     world.service(a_job())
     assert replaces_tasks(world, a_job(**change)) is expected
-    assert world.found().job_status.iteration == expected
+    assert world.create("t1", slot=1).job_iteration == expected
+
+
+def test_a_write_that_keeps_the_execution_does_not_run_a_job_again(world):
+    world.service(a_job())
+    assert not replaces_tasks(world, with_spec(world.found(), labels={}), keeps_execution=True)
+
+
+def test_a_service_cannot_take_the_name_of_another(world):
+    world.service(a_service())
+    world.service(a_service("other"))
+    assert "already exists" in world.refusal(world.put(with_spec(a_service(), name="name-other")))
 
 
 @pytest.mark.parametrize(
@@ -119,8 +132,9 @@ def test_a_stopped_job_runs_again_unless_it_had_completed(world, total, states, 
     assert replaces_tasks(world, job) is runs_again
 
 
-def test_a_status_that_starts_no_update_keeps_the_spec_version(world):
+def test_only_a_status_that_starts_an_update_changes_the_spec_version(world):
     world.service(a_service())
+    assert replaces_tasks(world, replace(a_service(), update_status=UPDATING))
     done = replace(UPDATING, state=UpdateState.COMPLETED)
     assert not replaces_tasks(world, replace(a_service(), update_status=done))
     assert replaces_tasks(world, replace(a_service(), update_status=UPDATING))
@@ -135,6 +149,7 @@ def test_tasks_may_have_the_fallback_version_and_no_other_old_one(world):
     status = replace(UPDATING, fallback=Fallback(old.spec, old.spec_version))
     world.ok(world.put(replace(a_service(image="app:2"), update_status=status)))
     world.refusal(create(old.spec_version - 1))
+    world.refusal(replace(create(old.spec_version), service_id="gone"))
     world.ok(create(old.spec_version))
     assert world.task("t").spec.container.image == "app:1"
 
@@ -151,6 +166,13 @@ def begin_release(world):
     world.ok(world.put(new))
     assert world.notices == [("web", "step 1", False)]
     world.start("canary", "n1", slot=1)
+
+
+def test_tasks_of_the_stable_version_can_be_created_during_a_release(world):
+    begin_release(world)
+    version, tasks = world.task("stable").spec_version, (NewTask(id="t", slot=2),)
+    world.ok(CreateTasks(service_id="web", spec_version=version, tasks=tasks))
+    assert world.task("t").spec.container.image == "app:1"
 
 
 def test_canaries_stay_through_a_write_that_keeps_their_release(world):
@@ -246,11 +268,31 @@ def test_a_job_gets_one_task_for_a_slot_and_no_more_than_may_run_at_once(world):
         return [task.slot for task in world.wanted()]
 
     world.service(a_job(total=9, at_a_time=3))
-    world.start("stopping", "n1", slot=1)
+    world.create("stopping", slot=1)
+    world.place("stopping", "n1")
     world.change_task("stopping", desired=TaskState.SHUTDOWN)
     assert create(1, 2, 2, 3, 4) == [2, 3]
     world.report("stopping", TaskState.COMPLETE)
     assert create(1, 2, 4) == [2, 3, 4]
+
+
+def test_a_slot_of_a_job_is_open_after_a_failure_a_lost_node_or_an_update(world):
+    world.service(a_job())
+    for slot, state in enumerate((TaskState.FAILED, TaskState.COMPLETE, TaskState.RUNNING), 1):
+        world.start(f"t{slot}", "n1", slot=slot)
+        world.report(f"t{slot}", state)
+    world.change_task("t3", desired=TaskState.SHUTDOWN)
+    world.node_state("n1", NodeState.DOWN)
+    assert [slot for slot in (1, 2, 3) if world.create(f"new{slot}", slot=slot)] == [1, 3]
+    world.service(a_job(at_a_time=3))
+    assert world.create("again", slot=2) is not None
+
+
+def test_a_manager_can_end_a_placed_task_which_frees_its_generic_resource(world):
+    world.service(a_service(generic=counted("gpu", 1)))
+    world.start("first", "n1", slot=1)
+    world.change_task("first", status=TaskStatus(state=TaskState.ORPHANED, at=world.now))
+    assert world.start("second", "n1", slot=1).generic_resources == counted("gpu", 1)
 
 
 @pytest.mark.parametrize(

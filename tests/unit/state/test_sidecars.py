@@ -1,13 +1,30 @@
 """The state machine keeps a main task's group in step with its sidecars, in the same entry."""
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import Author, ScalingStatus, TaskState
+from swarmlet.model.objects import (
+    Author,
+    Fallback,
+    ScalingStatus,
+    TaskState,
+    TaskStatus,
+    UpdateState,
+    UpdateStatus,
+)
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import PortConfig, RestartPolicy
 from swarmlet.model.volumes import VolumeGroup
 from swarmlet.state import formats, sidecars, volumes
-from swarmlet.state.commands import DeleteService, DeleteTasks, ReplaceVolumeGroups, ScaleService
+from swarmlet.state.commands import (
+    DeleteService,
+    DeleteTasks,
+    ReplaceVolumeGroups,
+    ReportTasks,
+    ScaleService,
+    SetUpdateStatus,
+    TaskReport,
+)
 
 from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_job, a_network, a_node, a_service
@@ -98,8 +115,11 @@ def test_the_label_of_a_sidecar_means_nothing_before_its_format():
 )
 def test_a_sidecar_shows_the_replicas_of_a_main_service_that_it_may_join(main, replicas):
     main = with_spec(main, name="shop_name-web", labels={STACK_LABEL: "shop"} | main.spec.labels)
-    world = new_world(beside(a_service("log", labels={STACK_LABEL: "shop"})), main)
+    world = new_world(main, beside(a_service("log", labels={STACK_LABEL: "shop"})))
     assert world.found("log").spec.replicas == replicas
+    assert bool(sidecars.sidecars_of(world.store, world.found())) is (
+        replicas > 0 or main.spec.is_job
+    )
     world.ok(DeleteService(id="web"))
     assert world.found("log").spec.replicas == 0
 
@@ -217,3 +237,48 @@ def test_the_managed_volume_of_a_new_sidecar_binds_a_main_task_that_has_opted_ou
     assert [mount.source for mount in mounts] == ["logs"]
     world.ok(DeleteService(id="log"))
     assert [task.id for task in volumes.tasks_of(world.store, "logs")] == ["side"]
+
+
+def test_a_group_gets_no_connections_while_a_sidecar_is_halted(world):
+    status = TaskStatus(state=TaskState.RUNNING, at=world.now, halted=True)
+    world.ok(ReportTasks(node_id="n1", reports=(TaskReport("side", status),)))
+    assert missing(world) == ["log"]
+
+
+def test_a_new_sidecar_holds_no_room_and_is_not_missed_before_it_has_run(world):
+    world.service(beside(a_service("new", memory=7)))
+    assert (missing(world), world.task("main").reservations.memory_bytes) == ([], 5)
+
+
+def test_a_waiting_group_plans_with_the_fallback_of_a_sidecar_whose_update_pauses(world):
+    old = world.found("log")
+    fallback = Fallback(old.spec, old.spec_version)
+    status = UpdateStatus(state=UpdateState.UPDATING, started_at=world.now, fallback=fallback)
+    world.ok(world.put(replace(beside(a_service("log", memory=9)), update_status=status)))
+    assert world.create("waiting", slot=2).reservations.memory_bytes == 9
+    paused = replace(status, state=UpdateState.PAUSED)
+    world.ok(SetUpdateStatus(id="log", expect=world.found("log").version, update_status=paused))
+    assert world.task("waiting").reservations.memory_bytes == 5
+
+
+def test_an_ended_main_task_keeps_the_group_that_it_had(world):
+    group = world.task("main").group
+    world.report("main", TaskState.FAILED)
+    world.report("main", TaskState.FAILED, err="a late report")
+    assert world.task("main").group == group
+
+
+def test_the_volumes_of_a_global_group_belong_to_its_node():
+    world = new_world(a_service(replicas=None), beside(with_volumes("log", "logs")))
+    assert world.create("main", node_id="n1").sidecar_volumes == ()
+
+
+def test_a_sidecars_successor_is_placed_beside_the_task_whose_volume_it_takes_over():
+    world = new_world(a_service(), beside(with_volumes("log", "logs")))
+    world.ok(ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=("logs",), primary="n1"),)))
+    world.start("main", "n1", slot=1)
+    start_sidecar(world)
+    world.service(beside(with_volumes("log", "logs", "more")))
+    world.ok(ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=("more",), primary="n1"),)))
+    world.create("next", "log", slot=1, node_id="n1", main_task="main")
+    assert volumes.affinity(world.store, world.task("next")) == ("n1", "")

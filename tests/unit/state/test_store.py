@@ -29,6 +29,7 @@ from swarmlet.state.commands import (
     NodeChange,
     PutCluster,
     PutImage,
+    PutSecret,
     ReplaceVolumeGroups,
     ReportContainers,
     ReportTasks,
@@ -38,7 +39,7 @@ from swarmlet.state.store import ChangeSet, full_change_set
 
 from tests.fakes.routes import routed
 from tests.fakes.world import a_config, a_network, a_node, a_secret, a_service
-from tests.unit.state.checked import CheckedWorld
+from tests.unit.state.checked import CheckedWorld, with_spec
 
 
 @pytest.fixture
@@ -154,7 +155,7 @@ def test_lookups_of_nodes_forget_old_addresses_keys_and_numbers(world):
     def announce(*keys):
         description = replace(a_node("n1").description, tunnel=TunnelKeys(lanes=keys))
         change = NodeChange(id="n1", description=description, manager_addr="10.0.0.1:2377")
-        world.ok(ChangeNodes(changes=(NodeChange(id="gone"), change)))
+        world.ok(ChangeNodes(changes=(replace(change, id="gone"), change)))
         return {key for key in ("", "k1", "k2") if "n1" in world.store.tunnel_key_owners(key)}
 
     assert announce("k1", "k2") == {"k1", "k2"}
@@ -177,6 +178,12 @@ def test_only_a_users_change_of_the_cluster_is_its_last_edit(world):
     assert world.store.last_edit_index(cluster.id) == world.store.index
 
 
+def test_a_secret_gets_new_labels_under_its_own_name(world):
+    world.secrets(a_secret())
+    world.ok(PutSecret(secret=with_spec(a_secret(), labels={"a": "b"}), expect=world.store.index))
+    assert world.store.secrets.by_name("key").spec.labels == {"a": "b"}
+
+
 def test_a_removed_network_or_secret_leaves_nothing_behind(world):
     world.secrets(a_secret())
     world.ok(DeleteNetwork(id="id-a"), DeleteSecret(id="id-key"))
@@ -185,6 +192,9 @@ def test_a_removed_network_or_secret_leaves_nothing_behind(world):
     assert [network.id for network in store.ingress_networks()] == ["id-ingress"]
     assert store.free_addresses("id-a", world.now) == store.allocated_addresses("id-a") == 0
     assert (store.address_owners("id-a"), store.address_holders("id-a")) == ({}, ())
+    assert "not found" in world.refusal(DeleteNetwork(id="id-a"))
+    world.ok(DeleteNetwork(id="id-ingress"))
+    assert store.ingress_networks() == []
 
 
 def test_a_container_is_written_only_if_a_command_of_its_node_changes_it(world):

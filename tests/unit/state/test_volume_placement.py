@@ -150,6 +150,12 @@ def test_a_slot_has_one_writer_of_a_volume(level, update, waits):
     assert world.place("new", "n1").node_id == "n1"
 
 
+def test_a_task_starts_during_the_first_pass_of_a_move():
+    world = new_world(replace(DATA, operation=MOVE))
+    world.service(with_volumes("web", "data"))
+    assert obstacle(world, "n1") == ""
+
+
 def test_a_placed_task_is_not_held_back_by_a_later_change_of_its_group():
     world = new_world(DATA)
     world.service(with_volumes("web", "data"))
