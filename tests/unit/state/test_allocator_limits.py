@@ -92,6 +92,20 @@ def test_the_ports_that_this_cluster_uses_can_be_published_only_in_host_mode(num
     assert published(world, port(number, protocol=protocol, publish_mode="host")) == [number]
 
 
+def test_a_chosen_udp_port_avoids_the_services_own():
+    ports = port(protocol="udp"), port(FIRST_PORT, target=81, protocol="udp")
+    assert published(new_world(), *ports) == [FIRST_PORT + 1, FIRST_PORT]
+
+
+def test_a_service_that_leaves_its_own_network_does_not_join_the_ingress_network():
+    world = new_world(formats.V0_2)
+    world.networks(a_network())
+    world.service(a_service(networks=("net",), labels=route_labels("no name")))
+    world.level = formats.V0_3
+    world.service(a_service(labels=route_labels("no name")))
+    assert world.found().attachments == ()
+
+
 def test_a_service_may_change_the_mode_of_its_own_port():
     world = new_world()
     for mode in ("host", "ingress", "ingress", "host"):
@@ -147,7 +161,9 @@ def test_the_refused_removal_of_a_network_names_the_first_of_its_users():
         world.start(f"task-{name}", "n1", name, slot=1)
         world.ok(attach(f"box-{name}"))
     assert world.refusal(removal).endswith("in use by service name-x and 1 more")
-    world.ok(DeleteService(id="x"), DeleteService(id="y"))
+    world.ok(DeleteService(id="x"))
+    assert world.refusal(removal).endswith("in use by service name-y")
+    world.ok(DeleteService(id="y"))
     assert world.refusal(removal).endswith("task name-x.1.task-x and 1 more")
     for name in "yx":
         world.store.delete_task(f"task-{name}")

@@ -313,6 +313,13 @@ def test_a_task_whose_room_another_has_taken_stays_pending(world, needs, reason)
     assert world.place("second", "n1") == second
 
 
+def test_a_task_that_is_stopped_before_it_is_placed_has_an_end_time(world):
+    world.service(a_service())
+    world.create("t1", slot=1)
+    now = world.now
+    assert world.change_task("t1", desired=TaskState.SHUTDOWN).ended_at == now
+
+
 def annotate(world, **fields):
     annotations = TaskAnnotation(id="gone"), TaskAnnotation(id="t1", **fields)
     world.ok(AnnotateTasks(annotations=annotations))

@@ -60,6 +60,14 @@ def test_a_released_address_rests_unless_the_clock_has_gone_back(now, hosts, is_
     assert drain(pool, now) == hosts
 
 
+def test_an_address_that_is_requested_while_it_rests_counts_once():
+    pool = AddressPool("10.0.0.0/29", "", ())
+    address = pool.allocate("x", 0)
+    pool.release("x", address, 0)
+    pool.reserve("x", address)
+    assert drain(pool, 0) == [2, 3, 4, 5, 6]
+
+
 def test_addresses_are_handed_out_in_a_ring_also_after_a_snapshot():
     pool, restored = (AddressPool("10.0.0.0/29", "", ()) for _ in range(2))
     pool.release("x", pool.allocate("x", 0), 0)

@@ -282,3 +282,10 @@ def test_a_sidecars_successor_is_placed_beside_the_task_whose_volume_it_takes_ov
     world.ok(ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=("more",), primary="n1"),)))
     world.create("next", "log", slot=1, node_id="n1", main_task="main")
     assert volumes.affinity(world.store, world.task("next")) == ("n1", "")
+
+
+def test_a_sidecar_without_volume_labels_does_not_make_its_volumes_managed():
+    world = new_world(a_service(), beside(with_volumes("log", "logs")))
+    assert world.start("main", "n1", slot=1).node_id == "n1"
+    start_sidecar(world)
+    assert not volumes.must_stop_first(world.store, world.found(), world.task("main"))

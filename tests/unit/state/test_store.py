@@ -241,3 +241,23 @@ def test_all_services_are_looked_at_again_when_the_format_rises_and_it_never_fal
     restored = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     assert world.store.format == world.store.effective_format == formats.V0_3
     assert restored.format == restored.effective_format == formats.V0_3
+
+
+def test_states_that_differ_in_one_object_have_different_digests(world):
+    before = snapshot.digest(world.store)()
+    world.store.delete_node("n1")
+    assert snapshot.digest(world.store)() != before
+
+
+def test_format_5_refuses_a_name_that_is_taken():
+    world = CheckedWorld(formats.FIRST)
+    world.secrets(a_secret())
+    assert "already exists" in world.refusal(
+        PutSecret(secret=replace(a_secret(), id="2"), expect=0)
+    )
+
+
+def test_an_address_that_its_owner_keeps_through_a_write_is_never_released(world):
+    world.ok(attach("box", "a"), world.put(a_service(networks=("a",))))
+    world.ok(attach("box", "b"), world.put(a_service(networks=("a", "b"))))
+    assert not any(pool.resting for pool in world.store.snapshot_pools())

@@ -150,6 +150,19 @@ def test_a_slot_has_one_writer_of_a_volume(level, update, waits):
     assert world.place("new", "n1").node_id == "n1"
 
 
+def test_a_new_volume_is_bound_to_the_node_of_the_tasks_other_volumes():
+    world = new_world(DATA, VolumeGroup(names=("logs",)))
+    world.service(with_volumes("web", "data", "logs"))
+    assert obstacle(world, "n1") == ""
+    assert world.store.volumes.get("logs").primary == "n1"
+
+
+def test_tasks_of_one_slot_may_overlap_if_their_volumes_are_in_no_group():
+    world = new_world()
+    world.service(with_volumes("web", "data"))
+    assert obstacle(world, "n1", "old") == obstacle(world, "n2") == ""
+
+
 def test_a_task_starts_during_the_first_pass_of_a_move():
     world = new_world(replace(DATA, operation=MOVE))
     world.service(with_volumes("web", "data"))
@@ -219,7 +232,7 @@ def test_outdated_overlapping_and_empty_groups_are_refused(command):
 @pytest.mark.parametrize(("level", "is_exclusive"), [(formats.V0_2, False), (formats.V0_3, True)])
 def test_one_group_at_a_time_works_on_a_backup_repository(level, is_exclusive):
     waiting = replace(DATA, names=("cache",), operation=MOVE, requested=backup_to("/other"))
-    user = replace(DATA, operation=backup_to("/repo"))
+    user = replace(DATA, operation=backup_to("/repo"), background=MOVE)
     world = new_world(user, waiting, level=level)
     world.ok(over(world, user))
     logs = replace(DATA, names=("logs",), operation=backup_to("/other"))
@@ -244,6 +257,7 @@ def test_a_group_is_found_by_all_that_it_refers_to_until_it_is_removed():
     world.ok(replace(over(world, group), groups=()))
     assert world.change.volumes == {"data"}
     assert not any(map(world.store.volumes.related, references))
+    assert world.store.volumes.get("data") is None
 
 
 def test_an_event_of_a_group_goes_to_its_owners_and_present_users():
