@@ -173,9 +173,11 @@ def test_the_writes_of_two_authors_or_of_an_earlier_deployment_are_versions_of_t
     assert [list(deployment.changes) for deployment in history(world)] == [[], [], ["web"], ["db"]]
 
 
-def test_a_service_without_a_stack_has_no_deployments(world):
+def test_a_service_without_a_stack_is_in_no_deployment(world):
     write(world, a_service())
     assert not world.store.deployments
+    world.ok(begin("first"))
+    assert [deployment.id for deployment in history(world)] == ["first"]
 
 
 @pytest.mark.parametrize("state", [UpdateState.PAUSED, UpdateState.COMPLETED])
@@ -210,6 +212,7 @@ def test_a_displaced_service_keeps_its_other_names_and_gets_the_rest_back(world)
     world.ok(begin("first"))
     write(world, site("new", "a.test,c.test"), "first")
     assert names(world, "old") == [(("b.test", "d.test"), "auto", False)]
+    assert world.found("old").version == world.store.index
     world.ok(DeleteService(id="new", deployment="first"))
     assert names(world, "old") == [(("a.test", "b.test", "c.test", "d.test"), "auto", False)]
 
@@ -285,3 +288,16 @@ def test_a_secret_stays_while_a_route_has_its_certificate_from_it(world):
     world.service(routed("web", "a.test", tls="secret:pem"))
     assert "in use by the following service: name-web" in world.refusal(DeleteSecret(id="id-pem"))
     world.ok(DeleteSecret(id="id-other"))
+
+
+def test_a_route_without_tls_is_served_on_port_80(world):
+    world.service(routed("web", "a.test", tls="off"))
+    assert names(world, "web") == [(("a.test",), "off", True)]
+
+
+def test_labels_that_are_not_in_effect_excuse_no_new_conflict(world):
+    world.level = formats.V0_2
+    world.service(routed("web", "a.test"))
+    world.level = formats.V0_3
+    world.service(routed("owner", "b.test"))
+    assert "used by service name-owner" in world.refusal(world.put(routed("web", "b.test")))

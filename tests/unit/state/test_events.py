@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, NodeStatus, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import Availability, Role
 from swarmlet.runtime.clock import SECOND, Instant
@@ -107,3 +108,9 @@ def test_a_features_message_joins_the_update_event_of_its_service_or_is_an_event
         ("update", "first", "info"),
         ("update", "second", "warning"),
     ]
+
+
+def test_the_event_of_an_object_has_its_stack_and_that_of_a_node_has_none():
+    service = a_service(labels={STACK_LABEL: "shop"})
+    stacks = [events.object_event(None, subject, AT).stack for subject in (service, a_node("n"))]
+    assert stacks == ["shop", None]

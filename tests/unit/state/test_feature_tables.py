@@ -160,6 +160,11 @@ def test_a_second_push_adds_tags_and_holders_and_makes_a_cached_image_a_pushed_o
     assert image(world, 1).holders == ("n3",)
 
 
+def test_the_tags_of_an_image_are_sorted_and_a_pushed_image_never_becomes_a_cached_one(world):
+    world.ok(push(1, *"hgfedcba"), push(1, cached=True))
+    assert (image(world, 1).tags, image(world, 1).cached) == (tuple("abcdefgh"), False)
+
+
 def test_an_image_has_a_limit_of_tags(world, monkeypatch):
     monkeypatch.setattr(images, "MAX_TAGS", 2)
     world.ok(push(1, "a", "b"))
@@ -251,7 +256,7 @@ def test_a_problem_is_reported_once_and_forgotten_without_a_message(world):
 
 def test_a_receiver_fails_since_its_first_error_and_never_gets_a_message_again(world):
     world.ok(add_receiver("a"))
-    world.refusal(log.RecordDelivery(name="a", expect=1))
+    world.refusal(log.RecordDelivery(name="a", expect=0))
     world.refusal(log.RecordDelivery(name="gone", expect=0))
     first, _, since = report(world, "x"), report(world, "y"), world.now
     deliver(world, "a", error="500")
@@ -300,7 +305,10 @@ def record(world, *runs, **cursor):
 
 def test_a_run_is_announced_and_counted_once_for_each_change(world):
     assert record(world, run(1, RunState.RUNNING)) == ["run 1 started"]
+    assert world.notices == [("web", "run 1 started", False)]
     assert record(world, run(1, RunState.FAILED)) == ["run 1 failed"]
+    assert world.notices == [("web", "run 1 failed", True)]
+    assert record(world) == []
     assert record(world, run(1, RunState.FAILED, log="text"), suspended=True) == ["suspended"]
     assert record(world) == ["resumed"]
     assert world.store.schedule("web").totals == {RunState.FAILED: 1}

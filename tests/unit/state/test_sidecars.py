@@ -289,3 +289,13 @@ def test_a_sidecar_without_volume_labels_does_not_make_its_volumes_managed():
     assert world.start("main", "n1", slot=1).node_id == "n1"
     start_sidecar(world)
     assert not volumes.must_stop_first(world.store, world.found(), world.task("main"))
+
+
+def test_the_spec_of_a_group_reserves_the_room_of_its_sidecars(world):
+    spec = sidecars.group_spec(world.store, world.found())
+    assert spec.task_template.reservations.memory_bytes == 5
+
+
+def test_a_group_gets_no_connections_once_a_sidecar_should_stop(world):
+    world.change_task("side", desired=TaskState.SHUTDOWN)
+    assert missing(world) == ["log"]
