@@ -3,7 +3,6 @@
 import enum
 import posixpath
 import re
-from typing import Final
 
 import msgspec
 
@@ -12,8 +11,6 @@ from swarmlet.model.retention import Retention
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volume_labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
 from swarmlet.runtime.clock import Instant
-
-WRITTEN_BY: Final = "a volume of this name is written there by container "
 
 
 class OperationKind(enum.StrEnum):
@@ -136,14 +133,17 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
     names: tuple[str, ...]
     snapshot: int
     data_at: Instant
-    #: Why no task could start there: the error of a pull, or WRITTEN_BY and a container's name.
+    #: Why that node cannot get the images of the tasks; "" if it can.
     image_error: str = ""
+    #: A plain container that writes to a volume of the same name on that node; "" for none.
+    writer: str = ""
 
     @property
-    def writer(self) -> str:
-        """A plain container that writes to a volume of the same name on that node; "" for none."""
-        is_written = self.image_error.startswith(WRITTEN_BY)
-        return self.image_error.removeprefix(WRITTEN_BY) if is_written else ""
+    def obstacle(self) -> str:
+        """Why no task could start from this copy; "" if one could."""
+        if self.writer:
+            return f"container {self.writer} writes to a volume of this name on its node; stop it"
+        return self.image_error and f"its node cannot get the image: {self.image_error}"
 
 
 class StaleData(msgspec.Struct, frozen=True):

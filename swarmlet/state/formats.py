@@ -39,8 +39,10 @@ V0_2: Final = 6
 #: nodes, IPv6 publish addresses and client limits. Volume groups have stamps and a background
 #: operation, and only one group at a time uses a backup repository.
 V0_3: Final = 7
+#: The format of swarmlet 0.4. A standby copy names a plain container that would block its takeover.
+V0_4: Final = 8
 #: The newest format that this version reads.
-NEWEST: Final = V0_3
+NEWEST: Final = V0_4
 
 #: The format that added each field of a stored object, if that is not the first format.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
@@ -74,7 +76,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     },
     TaskStatus: {"failed_check": V0_3},
     BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
-    VolumeCopy: {"image_error": V0_3},
+    VolumeCopy: {"image_error": V0_3, "writer": V0_4},
     VolumeOperation: {"is_background": V0_3, "warnings": V0_3},
     VolumeGroup: dict.fromkeys(
         (

@@ -23,6 +23,7 @@ from swarmlet.model.volumes import (
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.runtime.clock import Instant, format_time
+from swarmlet.state import formats
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
@@ -117,21 +118,22 @@ def without_backoff(group: VolumeGroup, kind: Kind) -> VolumeGroup:
 
 
 def note_copy(
-    view: StoreView, group: VolumeGroup, copy: VolumeCopy, *, is_there: bool, image_error: str
+    view: StoreView, group: VolumeGroup, copy: VolumeCopy, found: VolumeCopy | None
 ) -> ReplaceVolumeGroups | None:
     """The command that records a lost copy, or a change of what keeps tasks from it, if any."""
     node = node_name(view, copy.node_id)
-    if not is_there and copy in group.copies:
-        return write(
+    if found is None:
+        lost = write(
             without_copy(group, copy.node_id), f"node {node} has lost its copy", warning=True
         )
+        return lost if copy in group.copies else None
+    error, writer = found.image_error, found.writer if view.format >= formats.V0_4 else ""
     own = [other for other in group.copies if other.node_id == copy.node_id]
-    noted = replace(copy, image_error=image_error)
-    if all(bool(c.image_error) == bool(image_error) and c.writer == noted.writer for c in own):
+    if all(bool(c.image_error) == bool(error) and c.writer == writer for c in own):
         return None
-    copies = tuple(replace(c, image_error=image_error) if c in own else c for c in group.copies)
-    event = image_error and f"no task could start from the copy on {node}: {image_error}"
-    return write(replace(group, copies=copies), event, warning=True)
+    copies = (replace(c, image_error=error, writer=writer) if c in own else c for c in group.copies)
+    event = found.obstacle and f"no task could start from the copy on {node}: {found.obstacle}"
+    return write(replace(group, copies=tuple(copies)), event, warning=True)
 
 
 # --- results ------------------------------------------------------------------------------------
@@ -211,8 +213,8 @@ def _completed(
     group = replace(group, stamp=reply.stamp and max(group.stamp, reply.stamp), outdated=False)
     if op.kind is Kind.COPY:
         # The target stays stale, so that the snapshot before this one is removed.
-        image_error = next((c.image_error for c in group.copies if c.node_id == op.target), "")
-        copy = VolumeCopy(op.target, op.names, op.attempt, op.data_at, image_error)
+        obstacles = ((c.image_error, c.writer) for c in group.copies if c.node_id == op.target)
+        copy = VolumeCopy(op.target, op.names, op.attempt, op.data_at, *next(obstacles, ("", "")))
         return replace(group, copies=(*without_copy(group, op.target).copies, copy))
     if op.backup is None:
         return replace(group, protected=True)

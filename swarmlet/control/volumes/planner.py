@@ -427,7 +427,7 @@ class _Planner:
             return None
         last = group.result(Kind.FAILOVER)
         failing = last.target if last and last.failures else ""
-        usable.sort(key=lambda c: (bool(c.image_error), c.node_id == failing, -c.snapshot))
+        usable.sort(key=lambda c: (bool(c.obstacle), c.node_id == failing, -c.snapshot))
         copy = next(self._useful_copies(usable), None)
         if copy is None or (copy.node_id == failing and not self._may_retry(Kind.FAILOVER)):
             return None

@@ -270,8 +270,8 @@ def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
         return "its node was removed"
     if reason := settings.unsuitable_reason(view, group, node):
         return f"its node {reason}"
-    if error := copy.image_error:
-        return f"{error}; stop it" if copy.writer else f"its node cannot get the image: {error}"
+    if copy.obstacle:
+        return copy.obstacle
     if not settings.can_start_on(view, group, node.id) and not settings.choose_target(
         view, group, Kind.MOVE, lambda _: True
     ):

@@ -21,7 +21,6 @@ from swarmlet.manager.core.assignments import all_payloads, build_assignment, se
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.volume_requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
 from swarmlet.model.volumes import (
-    WRITTEN_BY,
     OperationKind,
     OperationPhase,
     VolumeCopy,
@@ -259,33 +258,30 @@ class VolumeController(LeaderTask):
     async def _check_copy(self, ident: str, copy: VolumeCopy, request: PrefetchImages) -> None:
         """Record whether a standby copy exists, and whether its node can pull the tasks' images."""
         with suppress(SwarmletError):
-            is_there, error = await self._probe_copy(copy, request)
+            found = await self._probe_copy(copy, request)
             while group := self._group(ident):
-                view = self._replica.view
-                command = operations.note_copy(
-                    view, group, copy, is_there=is_there, image_error=error
-                )
+                command = operations.note_copy(self._replica.view, group, copy, found)
                 if command is None or await self._propose(command):
                     break
         self._checking.remove((ident, copy.node_id))
         self._mark_dirty([ident])
 
-    async def _probe_copy(self, copy: VolumeCopy, request: PrefetchImages) -> tuple[bool, str]:
-        """Whether a copy exists, and why no task could start on it. Raises SwarmletError."""
+    async def _probe_copy(self, copy: VolumeCopy, request: PrefetchImages) -> VolumeCopy | None:
+        """A copy with its present obstacles; None if it is gone. Raises SwarmletError."""
         addrs = await self._client.addresses()
         listed = (await self._client.call(copy.node_id, ListVolumes(), addrs)).volumes
         if not {v.name for v in listed if copy.snapshot in v.snapshots}.issuperset(copy.names):
-            return False, copy.image_error
-        for volume in (volume for volume in listed if volume.name in copy.names):
-            if running := [name for name, runs in volume.writers.items() if runs]:
-                return True, WRITTEN_BY + min(running)[:_MAX_MESSAGE]
+            return None
+        own = (volume for volume in listed if volume.name in copy.names)
+        writers = (name for volume in own for name, runs in volume.writers.items() if runs)
+        copy = replace(copy, writer=min(writers, default="")[:_MAX_MESSAGE])
         if not request.tasks:
-            return True, "" if copy.writer else copy.image_error
+            return copy
         try:
             await self._client.call(copy.node_id, request, addrs)
         except FailedPrecondition as exc:
-            return True, exc.message[:_MAX_MESSAGE]
-        return True, ""
+            return replace(copy, image_error=exc.message[:_MAX_MESSAGE])
+        return replace(copy, image_error="")
 
 
 def _prefetch_request(view: StoreView, group: VolumeGroup, *, in_use: bool) -> PrefetchImages:

@@ -259,8 +259,10 @@ def test_an_old_copy_takes_over_only_if_the_settings_allow_its_age(settings, pri
     assert world.group().primary == primary
 
 
-def note_copy(world, **answer):
-    world.ok(operations.note_copy(world.store, world.group(), world.group().copies[0], **answer))
+def note_copy(world, *, is_there, image_error):
+    copy = world.group().copies[0]
+    found = replace(copy, image_error=image_error) if is_there else None
+    world.ok(operations.note_copy(world.store, world.group(), copy, found))
 
 
 def test_a_volume_copy_that_its_node_has_lost_does_not_count():

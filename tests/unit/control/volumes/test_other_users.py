@@ -6,7 +6,8 @@ from swarmlet.control.volumes import notes, operations, planner
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.specs import Global, ServiceMode
 from swarmlet.model.volume_requests import VolumeReply
-from swarmlet.model.volumes import WRITTEN_BY, OperationKind, OperationPhase
+from swarmlet.model.volumes import OperationKind, OperationPhase
+from swarmlet.state import formats
 
 from tests.fakes.volumes import with_volumes
 from tests.unit.control.test_volume_protection import ask_restore, backed_up, problems
@@ -88,11 +89,14 @@ def test_a_reader_gets_a_new_task_once_the_files_under_it_were_replaced(kind):
 
 def test_a_plain_writer_on_the_node_of_a_copy_is_a_problem_also_after_an_image_error():
     world = deployed(**COPIES)
-    for error in ("No such image", f"{WRITTEN_BY}look"):
-        group = world.group()
-        world.ok(
-            operations.note_copy(
-                world.store, group, *group.copies, is_there=True, image_error=error
-            )
-        )
-    assert f"would not take over: {WRITTEN_BY}look; stop it" in problems(world)
+    for obstacle in ({"image_error": "No such image"}, {"writer": "look"}):
+        [copy] = (group := world.group()).copies
+        world.ok(operations.note_copy(world.store, group, copy, replace(copy, **obstacle)))
+    assert "would not take over: container look writes to a volume of this name" in problems(world)
+
+
+def test_a_plain_writer_is_not_recorded_while_a_manager_has_an_older_release():
+    world = deployed(**COPIES)
+    world.store.format = formats.V0_3
+    [copy] = (group := world.group()).copies
+    assert operations.note_copy(world.store, group, copy, replace(copy, writer="look")) is None

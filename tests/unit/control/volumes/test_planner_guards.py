@@ -113,7 +113,7 @@ def test_a_late_report_of_a_missing_snapshot_does_not_drop_a_newer_copy():
     world = deployed(**COPIES)
     earlier = replace(world.group().copies[0], snapshot=1)
     store, group = world.store, world.group()
-    assert operations.note_copy(store, group, earlier, is_there=False, image_error="") is None
+    assert operations.note_copy(store, group, earlier, None) is None
 
 
 # --- installs -------------------------------------------------------------------------------------
