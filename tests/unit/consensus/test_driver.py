@@ -365,7 +365,7 @@ async def test_last_member_cannot_be_removed(tmp_path, autojump_clock):
     """A cluster without members could never change again."""
     async with running(tmp_path, "a") as cluster:
         leader = await cluster.leader()
-        with pytest.raises(FailedPrecondition):
+        with pytest.raises(FailedPrecondition, match="the last manager"):
             await leader.remove_member("a")
 
 

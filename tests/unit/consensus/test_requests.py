@@ -200,6 +200,31 @@ async def test_a_leader_that_is_cut_off_gives_no_read_index(three, autojump_cloc
     assert not a.has_lease()
 
 
+async def test_a_lease_ends_before_the_leader_knows_that_it_is_cut_off(three, autojump_clock):
+    a = three.members["a"]
+    await three.isolate("a")
+    await trio.sleep(LAN.election_min)
+    assert (a.leadership.is_leader, a.has_lease()) == (True, False)
+
+
+async def test_a_read_does_not_wait_for_the_next_heartbeat(three, autojump_clock):
+    a = three.members["a"]
+    for _ in range(3):
+        await trio.sleep(0.01)
+        with trio.fail_after(0.001):
+            assert await a.read_index() == a.applied
+
+
+async def test_a_read_fails_if_a_new_leader_never_commits(three, autojump_clock):
+    a, b, _ = three.members.values()
+    lose_messages(b, lambda m: isinstance(m, AppendEntries))
+    Call(three, a.transfer_leadership, "b")
+    await trio.sleep(0.01)
+    assert b.leadership.leader == "b"
+    calls = [Call(three, b.read_index), Call(three, b.remove_member, "c")]
+    assert [type(await call.wait()) for call in calls] == [NotLeader] * 2
+
+
 async def test_a_follower_gives_no_read_index(three, autojump_clock):
     with pytest.raises(NotLeader) as caught, trio.fail_after(0.001):
         await three.members["b"].read_index()
