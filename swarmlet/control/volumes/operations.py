@@ -123,10 +123,8 @@ def note_copy(
     """The command that records a lost copy, or a change of what keeps tasks from it, if any."""
     node = node_name(view, copy.node_id)
     if found is None:
-        lost = write(
-            without_copy(group, copy.node_id), f"node {node} has lost its copy", warning=True
-        )
-        return lost if copy in group.copies else None
+        rest, event = without_copy(group, copy.node_id), f"node {node} has lost its copy"
+        return write(rest, event, warning=True) if copy in group.copies else None
     error, writer = found.image_error, found.writer if view.format >= formats.V0_4 else ""
     own = [other for other in group.copies if other.node_id == copy.node_id]
     if all(bool(c.image_error) == bool(error) and c.writer == writer for c in own):
