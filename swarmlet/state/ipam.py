@@ -88,6 +88,14 @@ class AddressPool:
                 return self._text(offset)
         return ""
 
+    def allocate_out_of_turn(self, owner: str, now: Instant) -> str:
+        """Allocate an address whose quarantine ended before that of an earlier one; or ""."""
+        for offset, since in self._quarantined.items():
+            if self._in_ring(offset) and not _is_quarantined(since, now):
+                self.reserve(owner, address := self._text(offset))
+                return address
+        return ""
+
     def has(self, address: str) -> bool:
         """Whether an address is in the subnet and is not reserved, as the gateway is."""
         offset = self._offset(address)

@@ -480,8 +480,12 @@ class Store(StoreView):
 
     def allocate_address(self, network_id: str, owner: str) -> str:
         """Allocate an address of a network to ``owner``; return "" if none is free."""
-        pool = self._pools.get(network_id)
-        return "" if pool is None else pool.allocate(owner, self.at)
+        if (pool := self._pools.get(network_id)) is None:
+            return ""
+        address = pool.allocate(owner, self.at)
+        if not address and self.effective_format >= formats.V0_4:
+            return pool.allocate_out_of_turn(owner, self.at)
+        return address
 
     def is_allocatable(self, network_id: str, address: str) -> bool:
         """Whether an address is in a network's subnet and not reserved; it may be in use."""

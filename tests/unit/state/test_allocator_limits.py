@@ -269,3 +269,22 @@ def test_limits_do_not_apply_to_what_a_container_has_already(monkeypatch):
     world.networks(a_network(subnet="10.9.0.0/30", attachable=True))
     world.ok(attach("box"), attach("box"), attach("box", "10.9.0.2"))
     assert world.store.address_owners("id-net") == {"10.9.0.2": "box"}
+
+
+@pytest.mark.parametrize(("level", "address"), [(formats.V0_3, ""), (formats.V0_4, "10.9.0.4")])
+def test_the_last_free_address_is_allocated_though_the_clock_stepped_back(level, address):
+    """Format 7 must keep its wrong result: managers of 0.3.0 apply the same entries."""
+    world = CheckedWorld()
+    world.nodes(a_node("n1"))
+    world.networks(a_network(subnet="10.9.0.0/29"))
+    world.service(a_service(networks=("net",)))
+    for slot in range(1, 5):
+        world.start(f"t{slot}", "n1", slot=slot)
+    world.report("t1", TaskState.FAILED)
+    world.pass_time(2)
+    world.report("t2", TaskState.FAILED)
+    world.pass_time(-1)
+    world.store.effective_format = level
+    [network] = (n for n in world.store.networks() if n.spec.name == "net")
+    world.store.at = world.now
+    assert world.store.allocate_address(network.id, "new") == address
