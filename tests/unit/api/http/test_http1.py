@@ -364,8 +364,9 @@ async def test_a_long_unread_body_ends_the_connection_a_short_one_does_not():
     server = HttpServer(ignore, limits=HttpLimits(leftover_bytes=100))
     async with connected(server) as client:
         await client.ask("POST", "/", b"z" * 50)
-        await client.ask("POST", "/", b"z" * 5000)
-        assert isinstance(await client.event(), h11.ConnectionClosed)
+        await client.ask("POST", "/", b"z" * 200_000)  # more than arrives in one read
+        with trio.fail_after(30):  # before an idle connection would end
+            assert isinstance(await client.event(), h11.ConnectionClosed)
 
 
 # --- isolation, drain ---
