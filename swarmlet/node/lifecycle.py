@@ -220,7 +220,7 @@ class MembershipOperations:
                 membership = await self._membership_state.start(admission.identity)
             except BaseException:
                 if admission is not None:
-                    await join.withdraw(admission)
+                    await join.withdraw(admission)  # noqa: ASYNC102 - it shields itself
                 self._state.wipe()  # else the next start of the daemon would try it again
                 raise
             with trio.move_on_after(JOIN_TIMEOUT) as scope:
