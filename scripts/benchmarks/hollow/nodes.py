@@ -293,7 +293,11 @@ class HollowNodes:
         while True:
             try:
                 return await node_join.join_cluster(
-                    managers, token, addr="", availability=Availability.ACTIVE, now=clock.wall_clock
+                    managers,
+                    token,
+                    addr=":2377",
+                    availability=Availability.ACTIVE,
+                    now=clock.wall_clock,
                 )
             except node_join.JoinUnreachable:
                 self._counters["failed joins"] += 1
