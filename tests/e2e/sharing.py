@@ -53,6 +53,8 @@ class SharedCluster(Cluster):
         for host in self.hosts:
             for container in self.client(host).get("/containers/json", {"all": "1"}):
                 eventually(partial(self._remove_container, host, container["Id"]), "it is gone")
+            # A new connection with the port of an old, unanswered one would go to a removed task.
+            self.playground.run(host, "conntrack", "--delete", "--dst-nat", check=False)
         self.remove_networks()
         for kind in ("secrets", "configs"):
             for item in manager.get(f"/{kind}"):
