@@ -230,7 +230,7 @@ async def test_a_plain_writer_beside_a_copy_is_a_problem_until_it_is_removed(wor
     mounts = [{"Type": "volume", "Source": "data"}]
     plain = n1.engine._create("look", {"Image": "serves:1", "HostConfig": {"Mounts": mounts}})
     n1.engine._start(n1.engine.containers[plain["Id"]])
-    assert "written there by container look" in await problems()
+    assert "container look writes to a volume" in await problems()
     del n1.engine.containers[plain["Id"]]
     assert await problems() == "[]"
 
