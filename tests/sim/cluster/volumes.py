@@ -55,7 +55,8 @@ class Volumes:
             file.write(f"{number}\n")
         machine.engine.disk.sync(folder / WRITES, folder)
         self.written_at[number] = trio.current_time()
-        self.accounts[volume].on_write(machine, number)
+        if volume in self.accounts:  # not the temporary volume of a verification
+            self.accounts[volume].on_write(machine, number)
 
     def on_state(self, view) -> None:
         self.machine_of("")
