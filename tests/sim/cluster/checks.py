@@ -325,19 +325,29 @@ class Checks:
             self.require(not is_again, 7, f"{name} runs again, though its job was complete")
 
     def _note_original(self, view) -> None:
-        for task in view.active_tasks(db.id) if (db := view.service_by_name("db")) else ():
+        tasks = view.active_tasks(db.id) if (db := view.service_by_name("db")) else ()
+        active = {f"/{task.name}": task for task in tasks}
+        for name, task in active.items():
             if task.status.state >= TaskState.STARTING:
-                self._db_nodes.setdefault(f"/{task.name}", task.node_id)
+                self._db_nodes.setdefault(name, task.node_id)
+        for replacement in self._running_dbs()[1:]:
+            if replacement["Name"] not in active:  # it gave way, though its node may hear that late
+                self._db_nodes[replacement["Name"]] = ""
         for name, node_id in self._db_nodes.items():
             if not (node := view.node(node_id)) or node.spec.availability == "drain":
                 self._db_nodes[name] = ""
+
+    def _running_dbs(self) -> list[dict]:
+        """The running containers of ``db``, the oldest first."""
+        containers = (c for m in self.world.machines.values() for c in m.engine.running("db"))
+        return sorted(containers, key=lambda container: container["CreatedAt"])
 
     def on_container_stop(self, machine, container: dict) -> None:
         """Check that the original ``db``, which has the data, does not stop for a replacement."""
         self._stopped.add(container["Name"])
         if self._db_nodes.get(container["Name"]) != machine.last_node_id or machine in self.wiping:
             return  # no client was sent to it, or a user has given it up
-        others = [c for m in self.world.machines.values() for c in m.engine.running("db")]
+        others = self._running_dbs()
         if any(other["CreatedAt"] < container["CreatedAt"] for other in others):
             return  # it is a replacement itself, and gives way to the original
         for successor in others:
