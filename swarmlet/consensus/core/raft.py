@@ -899,7 +899,7 @@ class RaftCore(SyncObjAdapter):
                 raise
             return False
         mark = snapshot.mark
-        self._store.adopt(snapshot._replace(state=b"", sessions=[]), blob)
+        self._store.adopt(snapshot, blob)
         self._snapshot_to_install = (mark, blob)
         if self.wal.holds(mark):
             self.wal.trim(mark.index, durable=mark)
@@ -1222,7 +1222,6 @@ class RaftCore(SyncObjAdapter):
             return
         if self.now > self._successor_until or successor not in self.voters:
             self._successor = None
-            self._resend = True  # send what was held back
         elif (
             self.match_index[successor] == self.wal.last
             and self.now - self._timeout_now_sent_at > self.settings.heartbeat

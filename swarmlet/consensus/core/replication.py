@@ -150,7 +150,6 @@ def match_append(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     if prev < wal.first:  # older than anything held: a snapshot covers it, so it is the leader's
         entries = [entry for entry in entries if entry[1] > wal.first]
         prev, prev_term = wal.first, wal.at(wal.first)[2]
-        end = max(prev, end)
     if prev > wal.last:
         return AppendMatch(prev, prev_term, [], commit, wal.last + 1)
     if wal.at(prev)[2] != prev_term:
