@@ -1,7 +1,7 @@
 """After a quorum is lost for good, one Raft member continues alone with its whole log."""
 
 import pytest
-from swarmlet.consensus.core.messages import AppendEntries, RemovalRejected
+from swarmlet.consensus.core.messages import AppendEntries, PreVote, PreVoteReply, RemovalRejected
 from swarmlet.consensus.core.raft import SPLIT_PEER_TTL, RaftCore
 from swarmlet.consensus.core.replication import FORCED_TERM_GAP, generation_of
 
@@ -231,3 +231,69 @@ def test_a_member_of_the_forced_cluster_follows_a_leader_whose_promotion_it_miss
     lab.beat(2)
     b.deliver("d", AppendEntries(b.term + 1, 0, b.wal.last, b.term, [], lab.now), lab.now)
     assert b.leader_id == "d"
+
+
+def test_a_forced_cluster_skips_terms_from_the_latest_that_its_member_has_seen():
+    lab = led("abc")
+    lab.campaign("b")
+    term = lab.cores["b"].term
+    assert lab.start("b", alone=True).term == term + FORCED_TERM_GAP
+
+
+def notify(lab: Lab, member: str) -> None:
+    """Give a former member the notice of ``b``, which has continued alone."""
+    lab.cores[member].deliver("b", lab.start("b").removal_notice(member), lab.now)
+    lab.stop("b")
+
+
+def test_a_former_leader_that_accepts_its_removal_has_no_second_vote_in_its_term():
+    lab = parted(write=False)
+    leader = lab.leaders()
+    (follower,) = set("ac") - {leader}
+    term = lab.cores[leader].term
+    for member in "ac":
+        notify(lab, member)
+    assert (lab.cores[leader].term, lab.cores[follower].term) == (term + 1, term)
+
+
+def test_a_former_member_accepts_its_removal_though_its_own_list_has_a_higher_index():
+    lab = parted(write=False)
+    assert lab.reconfigure(lab.leaders(), "ac")
+    notify(lab, "a")
+    assert lab.cores["a"].removed
+
+
+def test_a_former_member_takes_back_its_removal_for_a_write_that_it_acknowledged_since():
+    lab = parted(write=False)
+    leader = lab.leaders()
+    (name,) = set("ac") - {leader}
+    follower = lab.cores[name]
+    notify(lab, name)
+    lab.write(leader, 7)
+    lab.stop(leader)
+    lab.beat(5)
+    assert (follower.removed, lab.answers[-1]) == (True, 7)
+    notify(lab, name)
+    assert not follower.removed
+    assert follower.deadline <= lab.now + lab.settings.election_max
+
+
+def test_the_notices_of_the_other_side_of_a_split_do_not_postpone_an_election():
+    lab = parted(write=True)
+    deadline = lab.cores["a"].deadline
+    notify(lab, "a")
+    assert lab.cores["a"].deadline == deadline
+
+
+@pytest.mark.parametrize("votes", [False, True])
+def test_a_former_member_that_is_added_again_is_told_the_term_of_the_forced_cluster(votes):
+    lab = led("abc")
+    lost(lab, "b")
+    b = lab.start("b", alone=True)
+    lab.beat(2)
+    b.add_learner("a")
+    if votes:
+        assert lab.reconfigure("b", "ab")
+    b.deliver("a", PreVote(2, 3, 1), lab.now)
+    replies = [m for _, m in lab.round("b").now if isinstance(m, PreVoteReply)]
+    assert [reply.current for reply in replies] == [b.term]

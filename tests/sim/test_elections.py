@@ -1,9 +1,16 @@
-"""The first election after a leader is lost."""
+"""When members campaign, and how an election after a lost leader is kept short."""
 
 import pytest
+from swarmlet.consensus.core.messages import (
+    PreVote,
+    PreVoteReply,
+    StaleTerm,
+    VoteGranted,
+    VoteRequest,
+)
 from swarmlet.consensus.interface import LAN
 
-from tests.sim.lab import led
+from tests.sim.lab import Lab, led
 
 
 @pytest.mark.parametrize("ids", ["abc", "abcde"])
@@ -52,3 +59,70 @@ def test_follower_with_a_longer_log_wins_against_an_earlier_name():
         lab.round(member)
     lab.settle()
     assert lab.cores["c"].is_leader
+
+
+def test_only_a_member_without_others_campaigns_at_its_start():
+    assert Lab("ab").round("a").now == []
+    alone = Lab("a")
+    alone.round("a")
+    assert alone.leaders() == "a"
+
+
+def test_members_that_start_or_fail_together_do_not_campaign_together():
+    lab = Lab("abcde")
+    deadlines = [core.deadline for core in lab.cores.values()]
+    assert max(deadlines) - min(deadlines) > 0.1
+    lab.elect("a")
+    lab.now += LAN.election_max
+    for member in "bcde":
+        lab.round(member)
+    deadlines = [lab.cores[member].deadline for member in "bcde"]
+    assert max(deadlines) - min(deadlines) > 0.1
+    assert {lab.cores[member].leader_id for member in "bcde"} == {None}
+
+
+def test_a_leader_does_not_campaign_nor_at_the_moment_when_it_loses_its_majority():
+    lab = led("abc")
+    lab.beat(8)
+    assert lab.cores["a"].leader_id == "a"
+    while lab.leaders():
+        lab.beat(ids="a", among="a")
+    lab.round("a")
+    assert not any(isinstance(message, PreVote) for message in lab.queues["a", "b"])
+
+
+def test_a_campaign_after_a_timeout_does_not_pass_for_a_transfer():
+    """Members vote for a successor even while their leader has a lease."""
+    lab = led("abc")
+    lab.now += LAN.election_max
+    lab.round("b")
+    lab.flow("b", "c")
+    lab.flow("c", "b")
+    assert [m.transfer for m in lab.queues["b", "c"] if isinstance(m, VoteRequest)] == [False]
+
+
+def test_a_restarted_candidate_ignores_the_answers_to_its_earlier_campaign():
+    lab = led("abc")
+    lab.campaign("b")
+    b = lab.start("b")
+    term = b.term
+    for voter in "ac":
+        b.deliver(voter, VoteGranted(term), lab.now)
+        b.deliver(voter, PreVoteReply(term + 1, granted=True, current=term), lab.now)
+    lab.round("b")
+    assert (b.is_leader, b.term) == (False, term)
+
+
+def test_a_candidate_wins_again_with_the_same_voter():
+    lab = Lab("abc")
+    assert [lab.wins(member, asking="c") for member in "aa"] == [True, True]
+    lab.settle()
+    lab.elect("b")
+    assert lab.wins("a", asking="c")
+
+
+def test_a_request_for_a_vote_in_an_old_term_is_answered_with_the_present_one():
+    lab = led("abc")
+    c = lab.cores["c"]
+    c.deliver("b", VoteRequest(c.term - 1, c.wal.last, c.term, transfer=True), lab.now)
+    assert lab.round("c").now == [("b", StaleTerm(c.term))]

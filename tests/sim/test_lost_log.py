@@ -203,3 +203,30 @@ def test_a_member_takes_no_entries_and_does_not_stop_for_the_report_of_an_earlie
     late = AppendEntries(a.term, a.commit, last, a.term, entries, lab.now, acked=last + 1, lost=1.0)
     c.deliver("a", late, lab.now)
     assert c.wal.last == last
+
+
+def test_a_member_stops_if_a_majority_on_old_disks_has_used_the_term_of_its_entry_again():
+    """Index and term then agree, so only the checksum shows that the entries differ."""
+    lab = Lab("abc")
+    old = {i: copied(lab, i) for i in "ab"}
+    lab.elect("a")
+    lab.write("a", 1)
+    lab._ledger = None  # these two break its rules
+    for i, files in old.items():
+        restored(lab, i, files)
+    assert lab.wins("a", asking="b")
+    lab.write("a", 2, among="ab")
+    assert lab.wins("b", asking="a")
+    with pytest.raises(RolledBack, match="same index and term"):
+        lab.flow("b", "c")
+
+
+def test_members_that_lost_entries_get_no_more_and_are_reported_until_they_are_removed():
+    lab = led("abcde")
+    a = lab.cores["a"]
+    lab.write("a", 2, among="abc")
+    for member in "ed":
+        a.deliver(member, AppendResponse(a.term, 2, False, lab.now, lost=lab.now), lab.now)
+    assert (lab.round("a").now, a.regressed_ids()) == ([], ["d", "e"])
+    assert lab.reconfigure("a", "abcd", among="a")
+    assert a.regressed_ids() == ["d"]

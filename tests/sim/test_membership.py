@@ -1,7 +1,7 @@
 """Changes of the list of voters never allow two majorities that do not overlap."""
 
 import pytest
-from swarmlet.consensus.core.messages import AppendEntries
+from swarmlet.consensus.core.messages import AppendEntries, MemberRemoved, PreVote, RaftHeartbeat
 
 from tests.sim.lab import SMALL, Lab, led
 
@@ -298,3 +298,98 @@ def test_a_learner_gets_no_snapshot_from_before_the_newest_list():
     assert (lab.cores["a"].snapshot_index, voters(lab, "d")) == (1, "")
     lab.beat(2)
     assert voters(lab, "d") == "ab"
+
+
+def test_founders_have_the_same_list_in_whatever_order_they_were_named():
+    assert voters(Lab("cab"), "a") == "abc"
+
+
+def test_a_former_leader_may_not_begin_a_change():
+    lab = led("abc")
+    assert lab.wins("b", asking="a")
+    assert not lab.cores["a"].may_change
+
+
+def test_a_learner_catches_up_without_waiting_for_a_heartbeat():
+    lab = led("abc")
+    assert lab.reconfigure("a", "ab")
+    lab.join("d")
+    lab.cores["a"].add_learner("d")
+    lab.round("a")
+    lab.round("a")
+    lab.settle()
+    assert lab.cores["a"].has_caught_up("d")
+
+
+def test_a_learner_that_was_dropped_must_catch_up_again():
+    lab = led("abc")
+    a = lab.cores["a"]
+    lab.add_learner("a", "d")
+    a.drop_learner("d")
+    a.add_learner("d")
+    assert not a.has_caught_up("d")
+
+
+def test_a_promoted_member_is_not_listed_among_the_learners():
+    lab = led("a")
+    a = lab.cores["a"]
+    for member in "ihgfedcb":
+        a.add_learner(member)
+    lab.add_learner("a", "j")
+    assert lab.reconfigure("a", "aj")
+    assert a.learner_ids() == list("bcdefghi")
+
+
+def test_a_voter_that_was_never_a_learner_counts_as_having_nothing():
+    lab = led("a")
+    assert lab.reconfigure("a", "ab")
+    lab.write("a", 2)
+    lab.beat()
+    assert (lab.leaders(), lab.answers) == ("a", [1])
+
+
+def test_a_learner_gets_only_heartbeats_while_its_snapshot_cannot_be_taken():
+    lab = led("abc")
+    assert lab.reconfigure("a", "ab", among="a")
+    lab.join("d")
+    lab.cores["a"].add_learner("d")
+    lab.write("a", 2, among="a")
+    lab.beat(ids="a", among="a")
+    assert [type(message) for message in lab.queues["a", "d"]] == [RaftHeartbeat]
+
+
+def test_a_member_dials_a_leader_that_its_own_list_lacks():
+    lab = led("abc")
+    c = lab.cores["c"]
+    c.deliver("d", AppendEntries(c.term + 1, 0, c.wal.last, c.term, [], lab.now), lab.now)
+    assert c.contact_ids() == {"a", "b", "d"}
+
+
+def test_a_removed_member_with_the_whole_log_gets_a_notice_and_no_pre_vote():
+    lab = led("abc")
+    assert lab.reconfigure("a", "ab")
+    b = lab.cores["b"]
+    b.deliver("c", PreVote(b.term + 1, b.wal.last, b.term), lab.now)
+    assert [type(message) for _, message in lab.round("b").now] == [MemberRemoved]
+
+
+def test_neither_a_learner_nor_a_member_that_knows_of_its_removal_asks_for_votes():
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    assert lab.reconfigure("a", "ab")
+    lab.cores["c"].deliver("a", lab.cores["a"].removal_notice("c"), lab.now)
+    lab.now += 2 * lab.settings.election_max
+    assert lab.round("c").now == lab.round("d").now == []
+
+
+def test_a_late_notice_of_an_earlier_removal_does_not_take_back_the_latest():
+    lab = led("abc")
+    notices = []
+    for _ in range(2):
+        lab.add_learner("a", "d")
+        assert lab.reconfigure("a", "abcd")
+        assert lab.reconfigure("a", "abc")
+        notices.append(lab.cores["a"].removal_notice("d"))
+    for notice in reversed(notices):
+        lab.cores["d"].deliver("a", notice, lab.now)
+    assert lab.cores["d"].removed

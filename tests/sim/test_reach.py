@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 import pytest
-from swarmlet.consensus.core.messages import TimeoutNow
+from swarmlet.consensus.core.messages import PreVote, TimeoutNow
 
 from tests.sim.lab import Lab, led
 
@@ -158,3 +158,78 @@ def test_an_unreachable_member_is_elected_if_the_reachable_one_does_not_campaign
         lab.cores["b"].deadline = lab.now + 1
         lab.beat()
     assert lab.cores["c"].term > term
+
+
+@pytest.mark.parametrize("asked", ["c", "f"], ids=["undialable", "learner"])
+def test_a_member_that_could_not_lead_either_supports_a_candidate_that_nobody_can_dial(asked):
+    lab = led("abcde")
+    lab.add_learner("a", "f")
+    close(lab, "c")
+    close(lab, "b", to=asked)
+    core = lab.cores[asked]
+    lab.now += lab.settings.election_min + 0.001
+    core.deadline = lab.now + 1
+    core.deliver("b", PreVote(core.term + 1, core.wal.last, core.term), lab.now)
+    assert [reply.granted for _, reply in lab.round(asked).now] == [True]
+
+
+def test_members_that_are_down_make_nobody_undialable():
+    lab = led("abc")
+    lose(lab, "b")
+    lose(lab, "c")
+    lab.beat(SOON)
+    assert all(map(lab.cores["a"].is_dialable, "abc"))
+
+
+def test_a_follower_notices_that_nobody_can_dial_it():
+    lab = led("abc")
+    close(lab, "c")
+    lab.beat(SOON)
+    assert not lab.cores["c"].is_dialable("c")
+
+
+def test_a_leader_hands_over_after_the_removal_of_the_only_member_that_could_dial_it():
+    lab = led("abc")
+    close(lab, "a", to="c")
+    lab.beat()
+    assert lab.reconfigure("a", "ac")
+    lab.beat(SOON)
+    assert lab.leaders() == "c"
+
+
+def test_a_leader_stays_if_the_others_can_soon_dial_it_again():
+    lab = led("abc")
+    close(lab, "a", noticed=False)
+    lab.beat()
+    for member in "bc":
+        lab.cores[member].set_streams("a", dials=True, dialled=True)
+    lab.beat(SOON)
+    assert lab.leaders() == "a"
+
+
+def test_a_leader_that_nobody_can_dial_keeps_the_successor_that_was_asked_for():
+    lab = led("abc")
+    close(lab, "a")
+    lab.cores["a"].start_transfer("c", until=lab.now + 2)
+    lab.now += 0.75
+    assert [to for to, m in lab.round("a").now if isinstance(m, TimeoutNow)] == ["c"]
+
+
+def test_a_follower_that_the_leader_cannot_dial_is_its_last_choice():
+    lab = led("abcde")
+    close(lab, "b", to="a")
+    lab.beat(4)
+    assert lab.cores["a"].successors() == ["c", "d", "e", "b"]
+    assert lab.cores["c"].successors() == ["a", "b", "d", "e"]
+
+
+def test_a_member_that_waits_to_be_added_has_no_contact_with_a_majority():
+    lab = led("a")
+    assert not lab.join("b").has_quorum_contact(lab.now)
+
+
+@pytest.mark.parametrize("call", ["heartbeats", "has_quorum_contact"])
+def test_a_leader_whose_rounds_are_held_up_notices_that_a_follower_is_silent(call):
+    lab = led("abc")
+    getattr(lab.cores["a"], call)(lab.now + lab.settings.election_max)
+    assert not lab.cores["a"].is_responsive("b")

@@ -197,3 +197,12 @@ def test_a_leader_with_work_runs_whole_rounds(work):
         a.start_transfer("d", until=lab.now + 1)
     assert not a.is_idle_leader(lab.now)
     assert a.idle_heartbeats(lab.now) == []
+
+
+def test_a_follower_that_answers_twice_is_not_asked_in_place_of_two():
+    lab = led("abcde")
+    lab.beat(ids="a", among="ab")
+    lab.post("a", lab.cores["a"].heartbeats(lab.now))
+    lab.settle("ab")
+    lab.settle("ac")
+    assert ask(lab)[1] == {"b", "c"}

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.consensus.core import replication
 from swarmlet.consensus.core.entries import Proposal, TooNew
-from swarmlet.consensus.core.messages import AppendEntries, ChunkAck, SnapshotChunk
+from swarmlet.consensus.core.messages import AppendEntries, ChunkAck, RaftHeartbeat, SnapshotChunk
 from swarmlet.consensus.interface import RaftSettings
 from swarmlet.errors import Damaged
 
@@ -408,3 +408,59 @@ def test_a_late_append_from_before_a_members_snapshot_changes_nothing():
     lab.post("a", [("c", late)])
     lab.settle()
     assert (lab.cores["c"].wal[:], lab.shown()) == (before, {44})
+
+
+def test_a_snapshot_is_installed_and_written_once_though_it_arrives_twice():
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    deliver(lab, "c", chunks)
+    for chunk in chunks:
+        lab.cores["c"].deliver("a", chunk, lab.now)
+    assert lab.round("c").jobs == []
+
+
+def test_a_follower_gets_exactly_the_entries_after_the_snapshot_that_it_has_installed():
+    lab = left_behind()
+    deliver(lab, "c", chunks_for(lab, "c"))
+    lab.flow("c", "a")
+    (append,) = lab.queues["a", "c"]
+    assert append.prev_index == lab.cores["c"].snapshot_index
+
+
+def test_a_snapshot_frees_the_entries_of_a_follower_that_had_them_already():
+    lab = left_behind()
+    chunks = chunks_for(lab, "c")
+    a, c = lab.cores["a"], lab.cores["c"]
+    for index in range(c.wal.last + 1, a.snapshot_index + 1):
+        c.wal.add(b"\1", index, a.term)
+    deliver(lab, "c", chunks)
+    assert c.wal.first == a.snapshot_index
+
+
+def test_a_follower_gets_heartbeats_while_its_window_of_chunks_is_full():
+    lab = left_behind()
+    chunks_for(lab, "c")
+    lab.beat(2, ids="a", among="ab")
+    assert [type(message) for message in lab.queues["a", "c"]] == [RaftHeartbeat, SnapshotChunk]
+
+
+def test_an_acknowledged_chunk_from_a_member_that_was_sent_nothing_changes_nothing():
+    lab = led("abc")
+    b = lab.cores["b"]
+    b.set_streams("c", dials=False, dialled=False)
+    assert lab.wins("b", asking="a")
+    b.deliver("c", ChunkAck(b.term, 1, 10, lab.now), lab.now)
+    assert lab.round("b").now == []
+
+
+def test_large_entries_cause_no_snapshot_before_they_are_committed_nor_a_second_one():
+    lab = led("abc", settings=replace(SMALL, snapshot_bytes=1000, retain_entries=5))
+    a = lab.cores["a"]
+    lab.put("a", 2, key="x" * 1000)
+    lab.round("a")
+    lab.put("a", 3, key="x" * 500)
+    assert [lab.round("a").background for _ in range(2)] == [None, None]
+    lab.settle()
+    taken = a.snapshot_index
+    lab.write("a", 4)
+    assert a.snapshot_index == taken

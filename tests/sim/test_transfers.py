@@ -100,3 +100,42 @@ def test_an_order_to_take_over_counts_only_from_the_leader_in_its_term_and_for_a
         lab.cut.clear()
         lab.beat()
         assert (lab.leaders(), a.term) == ("a", term)
+
+
+def orders(lab: Lab) -> list[str]:
+    return [to for to in "bc" for m in lab.queues["a", to] if isinstance(m, TimeoutNow)]
+
+
+def test_each_successor_gets_its_order_at_once_and_once_for_each_heartbeat():
+    lab = led("abc")
+    hand_over(lab, "b")
+    lab.round("a")
+    hand_over(lab, "c")
+    assert orders(lab) == ["b", "c"]
+
+
+def test_a_successor_that_has_just_connected_gets_its_entries_before_the_next_heartbeat():
+    lab = led("abc")
+    lab.cores["a"].set_streams("c", dials=False, dialled=False)
+    lab.write("a", 2)
+    lab.cores["a"].set_streams("c", dials=True, dialled=True)
+    hand_over(lab, "c")
+    lab.settle()
+    assert lab.leaders() == "c"
+
+
+def test_a_leader_that_loses_its_majority_during_a_transfer_refuses_the_waiting_write():
+    lab = led("abc")
+    hand_over(lab, "b")
+    lab.put("a", 2)
+    lab.now += lab.settings.leader_timeout + 0.01
+    assert [entry.index for entry in lab.round("a").appended] == [None]
+
+
+def test_a_successor_campaigns_by_the_list_that_arrived_together_with_its_order():
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    assert lab.reconfigure("a", "abcd", among="a")
+    lab.post("a", [("b", TimeoutNow(lab.cores["a"].term))])
+    lab.flow("a", "b")
+    assert len(lab.queues["b", "d"]) == 1

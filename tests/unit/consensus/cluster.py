@@ -50,6 +50,18 @@ async def inline(call: Callable[[], T], /) -> T:
     return call()
 
 
+def hold_disk(member: SyncObjConsensus) -> trio.Event:
+    """Make a member's writes wait until the returned event is set."""
+    released = trio.Event()
+
+    async def held(call):
+        await released.wait()
+        return call()
+
+    member._run_blocking = held
+    return released
+
+
 class Cluster:
     """Raft members by name, with faults that isolate them or close their ports."""
 
@@ -67,7 +79,7 @@ class Cluster:
         self._scopes: dict[str, trio.CancelScope] = {}
         self._streams: list[tuple[str, str, trio.abc.Stream]] = []
 
-    def make(self, me: str, bootstrap: list[str] | None) -> SyncObjConsensus:
+    def make(self, me: str, bootstrap: list[str] | None, **options) -> SyncObjConsensus:
         """Make a member that the test itself runs."""
         self.journals[me] = Journal()
         member = self.members[me] = SyncObjConsensus(
@@ -79,12 +91,12 @@ class Cluster:
             dial=self._dialler(me),
             rng=random.Random(me),
             settings=self.settings,
-            run_blocking=inline,
+            **{"run_blocking": inline, **options},
         )
         return member
 
-    async def start(self, me: str, bootstrap: list[str] | None) -> SyncObjConsensus:
-        member = self.make(me, bootstrap)
+    async def start(self, me: str, bootstrap: list[str] | None, **options) -> SyncObjConsensus:
+        member = self.make(me, bootstrap, **options)
         scope = self._scopes[me] = trio.CancelScope()
         await self.nursery.start(self._run, member, scope)
         return member

@@ -2,6 +2,7 @@
 
 import errno
 import os
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -64,3 +65,65 @@ def test_a_failed_replacement_leaves_the_old_file(tmp_path):
     with failing, pytest.raises(DiskFailed):
         disk.replace("snapshot", b"new")
     assert (tmp_path / "snapshot").read_bytes() == b"old"
+
+
+def test_an_append_is_whole_and_synced_though_the_kernel_takes_it_in_pieces(tmp_path):
+    disk, pwrite, synced = FileDisk(tmp_path), os.pwrite, []
+    disk.replace("wal", b"head")
+    disk.append("wal", b"one")
+    with mock.patch.multiple(
+        os,
+        pwrite=lambda fd, data, offset: pwrite(fd, data[:2], offset),
+        fdatasync=lambda _: synced.append(disk.read("wal").rstrip(b"\0")),
+    ):
+        disk.append("wal", b"second")
+    assert synced == [b"headonesecond"]
+    disk.close()
+
+
+def test_a_growing_file_keeps_its_data_and_doubles_up_to_a_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr("swarmlet.consensus.disk.FIRST_GROWTH", 8)
+    monkeypatch.setattr("swarmlet.consensus.disk.FULL_GROWTH", 20)
+    disk, sizes = FileDisk(tmp_path), []
+    disk.replace("wal", b"head")
+    for count in (8, 1, 12, 50):
+        disk.append("wal", b"x" * count)
+        sizes.append(len(disk.read("wal")))
+    assert (sizes, disk.read("wal").rstrip(b"\0")) == ([12, 24, 44, 94], b"head" + b"x" * 71)
+    disk.close()
+
+
+def test_an_append_after_a_replacement_goes_to_the_new_file(tmp_path):
+    """A change of the key replaces files."""
+    disk = FileDisk(tmp_path)
+    for content in (b"old", b"newer"):
+        disk.replace("wal", content)
+        disk.append("wal", b"!")
+    assert disk.read("wal").rstrip(b"\0") == b"newer!"
+    disk.close()
+
+
+def test_no_file_stays_open_after_its_sync_its_removal_or_the_end(tmp_path):
+    """A removed file that is open keeps its space."""
+
+    def open_files():
+        targets = (link.resolve() for link in Path("/proc/self/fd").iterdir())
+        return [target.name for target in targets if target.parent == tmp_path.resolve()]
+
+    disk = FileDisk(tmp_path)
+    for name in ("old", "new"):
+        disk.replace(name, b"head")
+        disk.append(name, b"x")
+    disk.sync(["new"])
+    disk.remove("old")
+    assert open_files() == disk.names() == ["new"]
+    disk.close()
+    assert open_files() == []
+
+
+def test_files_are_listed_in_order_and_without_directories(tmp_path):
+    names = [f"wal-{number}" for number in range(10)]
+    for name in names[::2] + names[1::2]:
+        (tmp_path / name).touch()
+    (tmp_path / "lost+found").mkdir()
+    assert FileDisk(tmp_path).names() == names

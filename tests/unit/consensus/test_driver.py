@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import threading
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import Any
@@ -13,9 +14,18 @@ import pytest
 import trio
 import trio.testing
 from structlog.testing import capture_logs
+from swarmlet.consensus import driver
 from swarmlet.consensus.core import raft
 from swarmlet.consensus.core.entries import FORMAT, REGULAR, TooNew
-from swarmlet.consensus.core.messages import FrameReader, Ping, Pong, encode_frame
+from swarmlet.consensus.core.messages import (
+    FrameReader,
+    MemberRemoved,
+    Ping,
+    Pong,
+    RemovalRejected,
+    StaleTerm,
+    encode_frame,
+)
 from swarmlet.consensus.core.snapshot import take_snapshot
 from swarmlet.consensus.core.storage import reseal
 from swarmlet.consensus.driver import BATCH_DELAY, SyncObjConsensus
@@ -41,7 +51,8 @@ from swarmlet.errors import (
 )
 
 from tests.unit.consensus import cluster as cluster_module
-from tests.unit.consensus.cluster import Cluster, running
+from tests.unit.consensus.cluster import Cluster, hold_disk, running
+from tests.unit.consensus.faults import KEY
 from tests.waiting import eventually
 
 
@@ -646,3 +657,74 @@ async def test_large_entries_are_applied_in_separate_rounds(tmp_path, autojump_c
         core.apply_committed()
         assert len(journal.items) == before + 1 < 5
         cluster.members["a"]._stop()
+
+
+async def test_a_member_does_not_start_with_invalid_settings(tmp_path):
+    async with running(tmp_path, settings=RaftSettings(heartbeat=1.0)) as cluster:
+        with pytest.raises(InvalidInput, match="heartbeat"):
+            cluster.make("a", ["a"])
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"election_min": 0.0, "heartbeat": 0.0}, {"election_min": LAN.election_max}],
+)
+def test_election_timeouts_need_a_length_and_a_spread(fields):
+    assert len(RaftSettings(**fields).problems()) == 1
+
+
+async def test_a_start_finishes_an_interrupted_change_of_the_key(tmp_path, autojump_clock):
+    async with running(tmp_path, "a") as cluster:
+        await (await cluster.leader()).propose(b"kept")
+        await cluster.stop("a")
+        cluster.keys["a"] = bytes(32)
+        await cluster.start("a", None, former_key=KEY)
+        await cluster.leader()
+        assert cluster.journals["a"].items == [b"kept"]
+
+
+async def test_a_member_writes_to_its_disk_outside_the_event_loop(tmp_path):
+    threads = set()
+    async with running(tmp_path) as cluster:
+        await cluster.start("a", ["a"], run_blocking=None)
+        leader = await cluster.leader()
+        with mock.patch.multiple(os, fdatasync=lambda _: threads.add(threading.current_thread())):
+            await leader.propose(b"x")
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+@pytest.mark.parametrize("peer", ["a", "gone"])
+async def test_only_a_former_member_is_told_of_its_removal_and_may_refuse_it(
+    tmp_path, autojump_clock, peer
+):
+    async with running(tmp_path) as cluster:
+        member = await cluster.start("a", ["a", "gone"], alone=True)
+        await cluster.leader()
+        near, far = trio.testing.memory_stream_pair()
+        later_term = StaleTerm(member.leadership.term * 2)
+        await near.send_all(encode_frame(later_term) + encode_frame(RemovalRejected(1)))
+        await near.send_eof()
+        await member.notify_removed(peer, far)
+        await far.aclose()
+        told = [type(message) for message in FrameReader().feed(await near.receive_some())]
+        await trio.sleep(0.01)
+        assert told == ([MemberRemoved] if peer == "gone" else [])
+        assert member.split_peers() == [peer]
+        assert member.leadership.term < later_term.term
+
+
+async def test_a_full_inbox_holds_back_the_streams_and_loses_nothing(
+    three, autojump_clock, monkeypatch
+):
+    leader = await three.leader()
+    name, member = await follower(three)
+    monkeypatch.setattr(driver, "INBOX", 2)
+    disk = hold_disk(member)
+    for _ in range(5):
+        last = await leader.propose(b"x")
+    assert len(member._inbox) == 2
+    disk.set()
+    with trio.fail_after(0.001):
+        await member.wait_applied(last.index)
+    assert three.journals[name].items == [b"x"] * 5

@@ -1,23 +1,29 @@
 """What the callers of a member get while disks are slow, and while leaders and members change."""
 
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
+from swarmlet.consensus import driver
+from swarmlet.consensus.core.entries import MAX_COMMAND_BYTES, Proposal
 from swarmlet.consensus.core.messages import AppendEntries, TimeoutNow
 from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.consensus.interface import (
     LAN,
+    Leadership,
     NoSuccessor,
     NotLeader,
     OutcomeUnknown,
     ProposalId,
     ReadRequester,
 )
+from swarmlet.consensus.requests import LeadershipNotifier, PendingProposals, RoundNotifier
 from swarmlet.errors import SwarmletError, Unavailable
 
-from tests.unit.consensus.cluster import Cluster, running
+from tests.sim.lab import led
+from tests.unit.consensus.cluster import Cluster, hold_disk, running
 
 
 @pytest.fixture
@@ -56,18 +62,6 @@ class Call:
             except SwarmletError as exc:
                 self.outcome = exc
         self._done.set()
-
-
-def hold_disk(member: SyncObjConsensus) -> trio.Event:
-    """Make a member's writes wait until the returned event is set."""
-    released = trio.Event()
-
-    async def held(call):
-        await released.wait()
-        return call()
-
-    member._run_blocking = held
-    return released
 
 
 def lose_messages(member: SyncObjConsensus, is_lost: Callable[[object], bool]) -> None:
@@ -167,6 +161,43 @@ async def test_all_callers_of_a_member_that_stops_get_an_error(three, autojump_c
     assert (a.leadership.leader, a.has_lease()) == (None, False)
 
 
+def test_large_writes_do_not_share_an_entry_that_no_frame_could_carry():
+    pending = PendingProposals()
+    for seq in range(3):
+        pending.queue(Proposal("client", seq, 0, bytes(MAX_COMMAND_BYTES // 2)))
+    assert [len(pending.next_batch(limit=10)[1]) for _ in range(2)] == [2, 1]
+
+
+async def test_a_write_of_exactly_the_limit_is_applied(three, autojump_clock):
+    assert (await three.members["a"].propose(bytes(MAX_COMMAND_BYTES))).value == b"2"
+
+
+@pytest.mark.parametrize("stays", [True, False])
+async def test_writes_beyond_the_limit_of_the_queue_wait_outside(
+    three, autojump_clock, monkeypatch, stays
+):
+    monkeypatch.setattr(driver, "MAX_WAITING", 2)
+    a = three.members["a"]
+    disk = hold_disk(a)
+    Call(three, a.propose, b"appended")
+    await trio.sleep(0.02)
+    writes = [Call(three, a.propose, b"x") for _ in range(5)]
+    await trio.sleep(0.02)
+    assert a.statistics().waiting == 3
+    if not stays:
+        await three.stop("a")
+    disk.set()
+    assert {isinstance(await write.wait(), OutcomeUnknown) for write in writes} == {not stays}
+
+
+async def test_the_answers_to_a_members_finished_writes_are_forgotten(three, autojump_clock):
+    a = three.members["a"]
+    for _ in range(5):
+        await a.propose(b"x")
+    ((_, _, answers),) = a._core._sessions.snapshot()
+    assert len(answers) == 1
+
+
 # -- reads
 
 
@@ -231,6 +262,25 @@ async def test_a_follower_gives_no_read_index(three, autojump_clock):
     assert caught.value.leader == "a"
 
 
+async def test_a_read_that_a_follower_has_confirmed_costs_no_message(three, autojump_clock):
+    a = three.members["a"]
+    rounds = a.statistics().rounds
+    await a.read_index(ReadRequester("b", a.leadership.term))
+    await trio.sleep(0.001)
+    assert a.statistics().rounds == rounds
+
+
+def test_a_request_does_not_continue_in_a_later_term_of_the_same_leader():
+    """Another leader may have committed entries in between."""
+    lab = led("abc")
+    rounds, term = RoundNotifier(lab.cores["a"]), lab.cores["a"].term
+    rounds.require_term(term)
+    lab.elect("b")
+    lab.elect("a")
+    with pytest.raises(NotLeader):
+        rounds.require_term(term)
+
+
 # -- members
 
 
@@ -285,6 +335,17 @@ async def test_a_follower_refers_changes_of_members_to_the_leader(three, autojum
             await call(member)
 
 
+async def test_a_change_of_members_does_not_wait_for_the_next_heartbeat(three, autojump_clock):
+    a = three.members["a"]
+    with trio.fail_after(0.001):
+        await a.remove_member("c")
+    await three.start("d", None)
+    await trio.sleep(0.01)
+    Call(three, a.add_member, "d")
+    await trio.sleep(0.001)
+    assert [m.id for m in a.members() if m.reachable] == ["a", "b", "d"]
+
+
 # -- transfers
 
 
@@ -332,7 +393,80 @@ async def test_a_transfer_waits_for_a_successor_that_is_connecting_again(three, 
     assert (await transfer.wait(), a.leadership.leader) == (None, "b")
 
 
+async def test_a_transfer_that_fails_is_reported_when_the_leader_gives_it_up(three, autojump_clock):
+    a = three.members["a"]
+    lose_messages(a, lambda m: isinstance(m, TimeoutNow))
+    with pytest.raises(Unavailable, match="did not take over"):
+        with trio.fail_after(3 * LAN.election_max):
+            await a.transfer_leadership("b")
+
+
+async def test_a_member_that_stays_away_cannot_be_the_successor(three, autojump_clock):
+    await three.isolate("b")
+    await trio.sleep(0.01)
+    with pytest.raises(NoSuccessor):
+        await three.members["a"].transfer_leadership("b")
+
+
+async def test_a_transfer_that_waits_for_a_successor_ends_with_the_leadership(
+    three, autojump_clock
+):
+    await three.isolate("a")
+    await trio.sleep(0.01)
+    with pytest.raises(NotLeader):
+        await three.members["a"].transfer_leadership()
+
+
 # -- status
+
+
+async def test_only_a_leader_reports_the_lag_and_the_last_answer_of_others(three, autojump_clock):
+    a, b, _ = three.members.values()
+    await three.isolate("c")
+    await a.propose(b"x")
+    assert [(m.lag, m.answered_at == math.inf) for m in a.members()] == [
+        (0, True),
+        (0, False),
+        (1, False),
+    ]
+    assert {m.lag for m in b.members()} == {0}
+
+
+async def test_only_a_voter_reports_that_nobody_can_dial_it(three, autojump_clock):
+    a, b, c = three.members.values()
+    await three.close_port("c")
+    await trio.sleep(1)
+    assert (b.is_dialable(), c.is_dialable()) == (True, False)
+    d = await three.start("d", None)
+    d._core.is_dialable = lambda _: False
+    assert (a.is_dialable(), d.is_dialable()) == (True, True)
+
+
+async def test_work_for_a_leader_is_cancelled_when_it_is_replaced_and_not_before(
+    three, autojump_clock
+):
+    a, _, c = three.members.values()
+
+    async def work_for(leader):
+        with c.while_led_by(leader):
+            await trio.Event().wait()
+
+    for_a, for_b = Call(three, work_for, "a"), Call(three, work_for, "b")
+    change = Call(three, c.wait_leadership_change, math.inf)
+    await a.propose(b"x")
+    await trio.sleep(1)
+    assert (for_a.is_done, for_b.is_done, change.is_done) == (False, True, False)
+    await a.transfer_leadership("b")
+    await for_a.wait()
+    await change.wait()
+    assert not c._leadership._leader_scopes
+
+
+async def test_work_for_a_new_leader_goes_on_when_it_becomes_ready():
+    notifier = LeadershipNotifier(Leadership(2, leader="a", is_leader=False))
+    with notifier.while_led_by("a"):
+        notifier.publish(Leadership(2, leader="a", is_leader=True))
+        assert trio.current_effective_deadline() == math.inf
 
 
 async def test_a_member_is_not_reachable_while_only_its_port_answers(three, autojump_clock):

@@ -70,3 +70,31 @@ def test_snapshot_transfer_ends_when_the_follower_acknowledges_its_index():
     assert progress.transfer is not None
     progress.acknowledge(9)
     assert progress.transfer is None
+
+
+def test_a_repeated_acknowledgement_is_neither_a_loss_nor_progress(transfer):
+    drain(transfer)
+    transfer.rewind_if_stuck()
+    transfer.acknowledge(0)
+    assert drain(transfer) == []
+    transfer.rewind_if_stuck()
+    assert drain(transfer) == [0, 10, 20]
+
+
+def test_a_new_connection_gets_the_chunks_that_were_in_flight(transfer):
+    progress = Progress()
+    progress.transfer = transfer
+    drain(transfer)
+    transfer.acknowledge(10)
+    progress.reset_inflight()
+    assert drain(transfer) == [10, 20, 30]
+
+
+def test_a_message_stays_in_the_window_until_its_own_acknowledgement(monkeypatch):
+    monkeypatch.setattr(replication, "WINDOW_MESSAGES", 1)
+    progress = Progress()
+    progress.record_sent([(b"\1", 2, 1)])
+    progress.acknowledge(1)
+    assert not progress.has_room()
+    progress.reset_inflight()
+    assert progress.has_room()

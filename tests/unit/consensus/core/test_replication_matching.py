@@ -3,9 +3,16 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.consensus.core.entries import LogEntry
+from swarmlet.consensus.core.entries import LogEntry, encode_proposals
 from swarmlet.consensus.core.messages import AppendEntries
-from swarmlet.consensus.core.replication import entry_checksum, has_lost_entries, match_append
+from swarmlet.consensus.core.replication import (
+    FORCED_TERM_GAP,
+    entry_checksum,
+    fork_term,
+    has_lost_entries,
+    has_own_writes,
+    match_append,
+)
 from swarmlet.consensus.core.wal import LogPosition, Wal
 from swarmlet.errors import RolledBack
 
@@ -129,3 +136,54 @@ def test_different_entries_with_the_same_index_and_term_stop_the_follower(prev):
     message = AppendEntries(2, 5, prev, leader.at(prev)[2], part, 0.0, prev_checksum=checksum)
     with pytest.raises(RolledBack, match="same index and term"):
         match_append(follower, 4, message)
+
+
+def test_a_snapshot_that_contradicts_an_acknowledged_entry_counts_as_lost():
+    mine = log([1, 1, 3])
+    mine.trim(3, durable=LogPosition(3, 1))
+    assert has_lost_entries(mine, 6, heartbeat(3, 6, acked=4))
+
+
+@pytest.mark.parametrize(
+    "message",
+    [heartbeat(3, 6, acked=0), AppendEntries(6, 0, 2, 1, [(b"\1", 3, 6)], 0.0)],
+    ids=["before the entries", "among the entries"],
+)
+def test_only_an_entry_that_is_not_committed_may_differ_from_the_leaders(message):
+    mine = log([1, 1, 3])
+    assert match_append(mine, 2, message).matched == 2 + len(message.entries)
+    with pytest.raises(RolledBack, match="committed"):
+        match_append(mine, 3, message)
+
+
+@pytest.mark.parametrize(
+    ("commit", "prev", "wanted"), [(1, 9, 7), (1, 6, 4), (1, 4, 4), (4, 6, 5), (1, 3, 2)]
+)
+def test_a_refusal_names_the_first_missing_or_uncommitted_entry_of_the_term(commit, prev, wanted):
+    assert match_append(log([1, 1, 3, 3, 3]), commit, heartbeat(prev, 6, acked=0)).hint == wanted
+
+
+def test_the_entry_that_stands_for_a_snapshot_is_not_compared_with_the_leaders():
+    follower, leader = log([]), log([1])
+    follower.reset(LogPosition(3, 1))
+    for index in (3, 4):
+        leader.add(b"\1real", index, 1)
+    for prev in (2, 3):
+        part, checksum = entries(leader, prev + 1, 5), entry_checksum(leader, prev)
+        message = AppendEntries(1, 4, prev, 1, part, 0.0, prev_checksum=checksum)
+        assert match_append(follower, 3, message).entries == [leader[-1]]
+
+
+def test_a_term_belongs_to_the_cluster_before_the_first_fork_that_skipped_it():
+    forks = [5, FORCED_TERM_GAP + 8]
+    terms = (5, FORCED_TERM_GAP + 4, FORCED_TERM_GAP + 5, 2 * FORCED_TERM_GAP + 8)
+    assert [fork_term(forks, term) for term in terms] == [5, 5, forks[1], None]
+
+
+def test_only_commands_and_snapshots_from_after_a_fork_count_as_own_writes():
+    mine = log([])
+    mine.add(encode_proposals([]), 2, 1)
+    mine.add(b"\1", 3, 2)
+    assert (has_own_writes(mine, 1), has_own_writes(mine, 0)) == (False, True)
+    mine.reset(LogPosition(3, 2))
+    assert has_own_writes(mine, 1)

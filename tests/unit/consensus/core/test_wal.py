@@ -3,7 +3,7 @@
 import zlib
 
 import pytest
-from swarmlet.consensus.core.entries import TooNew
+from swarmlet.consensus.core.entries import TooNew, encode_members
 from swarmlet.consensus.core.segments import SegmentWriter
 from swarmlet.consensus.core.wal import LogPosition, Wal
 from swarmlet.consensus.disk import FileDisk
@@ -299,3 +299,103 @@ def test_a_log_that_a_snapshot_replaced_stays_replaced_after_a_restart():
     again = Wal(disk, KEY)
     assert (indexes(again), again.last_term, again.vote) == ([2], 5, "a")
     assert (wal.size, len(disk.names())) == (0, 1)
+
+
+def test_a_replaced_log_stays_replaced_if_a_crash_brings_its_segments_back():
+    disk = MemoryDisk()
+    wal = Wal(disk, KEY)
+    wal.add(encode_members(["a"]), 1, 1)
+    run(wal)
+    wal = write(disk, [2])
+    old = dict(disk.files)
+    wal.reset(LogPosition(7, 5))
+    run(wal)
+    again = Wal(MemoryDisk(old | disk.files), KEY)
+    assert (indexes(again), again.configurations, again.size) == ([7], [], 0)
+
+
+def test_a_log_opens_with_a_truncation_of_entries_whose_segment_is_gone():
+    disk = MemoryDisk()
+    wal = write(disk, [1, 2, 3])
+    wal.rekey(KEY)  # begins a segment
+    wal.deleteEntriesFrom(2)
+    for index in (3, 4):
+        wal.add(b"\1", index, 2)
+    run(wal)
+    wal.trim(3, durable=LogPosition(3, 2))
+    run(wal)
+    assert indexes(Wal(disk, KEY)) == [3, 4]
+
+
+def test_compaction_drops_the_entries_and_lists_before_the_snapshot_and_no_others():
+    wal = Wal(MemoryDisk(), KEY)
+    for index in range(1, 5):
+        wal.add(encode_members(["a"]), index, 1)
+    wal.trim(4, durable=LogPosition(2, 1))
+    assert (indexes(wal), [c.index for c in wal.configurations]) == ([2, 3, 4], [3, 4])
+
+
+@pytest.mark.parametrize(
+    ("mark", "kept"), [(LogPosition(3, 1), [(2, 1), (3, 1)]), (LogPosition(2, 5), [(2, 5)])]
+)
+def test_a_snapshot_may_be_at_either_end_of_the_log(mark, kept):
+    wal = write(MemoryDisk(), [2, 3])
+    wal.anchor(mark)
+    assert [entry[1:] for entry in wal[:]] == kept
+
+
+def test_the_commit_index_survives_the_rewriting_of_the_log_at_a_start():
+    disk = MemoryDisk()
+    wal = write(disk, [1, 2])
+    wal.committed = 2
+    wal.add(b"\1", 3, 1)
+    run(wal)
+    assert wal.final_write() is None
+    run(Wal(disk, KEY))
+    assert Wal(disk, KEY).committed == 2
+
+
+def test_an_unchanged_term_and_vote_cause_no_write():
+    wal = write(MemoryDisk(), [1])
+    wal.setCurrentTerm(1, "a")
+    assert wal.pending_write() is None
+
+
+def test_a_segment_stays_while_any_of_its_frames_has_an_entry_after_the_snapshot():
+    disk = MemoryDisk()
+    write(disk, [1, 2, 3])
+    wal = write(disk, [4, 5], [])
+    for last in (2, 4):
+        wal.trim(last, durable=LogPosition(last, 1))
+        run(wal)
+        assert {last + 1, 5} <= set(indexes(Wal(disk, KEY)))
+
+
+def test_a_frame_that_was_repeated_is_not_read_twice():
+    disk = MemoryDisk()
+    wal = write(disk, [1])
+    (name,) = disk.names()
+    end = len(disk.files[name])
+    wal.add(b"\1", 2, 1)
+    run(wal)
+    disk.files[name] += disk.files[name][end:]
+    assert indexes(Wal(disk, KEY)) == [1, 2]
+
+
+@pytest.mark.parametrize("content", [b"SWARMWAL", b"another kind of file" * 5])
+def test_a_segment_without_a_whole_header_is_damage(content):
+    with pytest.raises(Damaged, match="no segment header"):
+        Wal(MemoryDisk({"wal-0000000000000001": content}), KEY)
+
+
+def test_zeros_after_the_last_frame_do_not_count_as_torn():
+    disk = MemoryDisk()
+    write(disk, [1])
+    (name,) = disk.names()
+    assert Wal(MemoryDisk({name: disk.files[name] + bytes(64)}), KEY).torn == 0
+    assert Wal(MemoryDisk({name: disk.files[name] + b"torn" + bytes(64)}), KEY).torn == 4
+
+
+def test_a_log_counts_the_bytes_that_it_writes():
+    disk = MemoryDisk()
+    assert write(disk, [1], [2]).bytes_written == sum(map(len, disk.files.values()))

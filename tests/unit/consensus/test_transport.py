@@ -1,0 +1,127 @@
+"""The streams to one peer, whose far ends the test holds."""
+
+import random
+
+import pytest
+import trio
+import trio.testing
+from swarmlet.consensus import transport
+from swarmlet.consensus.core.messages import (
+    FrameReader,
+    Ping,
+    Pong,
+    RaftHeartbeat,
+    StaleTerm,
+    encode_frame,
+)
+from swarmlet.consensus.transport import ANSWER, REDIAL_AFTER, SILENCE, RaftTransport
+
+
+class Member:
+    """A transport, with what it has dialled, received, and reported about its streams."""
+
+    def __init__(self, nursery) -> None:
+        self.nursery = nursery
+        self.dialled, self.received, self.reports = [], [], []
+        self.receiving_takes = 0
+        self.transport = RaftTransport(
+            dial=self._dial, rng=random.Random(1), received=self._receive, changed=self._changed
+        )
+
+    async def dial(self):
+        self.transport.set_peers({"b"}, self.nursery)
+        await trio.sleep(0.001)
+        return self.dialled[-1]
+
+    async def accept(self):
+        near, far = trio.testing.memory_stream_pair()
+        self.nursery.start_soon(self.transport.serve, "b", near)
+        await trio.sleep(0.001)
+        return far
+
+    async def _dial(self, _peer):
+        await trio.lowlevel.checkpoint()
+        near, far = trio.testing.memory_stream_pair()
+        self.dialled.append(far)
+        return near
+
+    async def _receive(self, _peer, message) -> None:
+        await trio.sleep(self.receiving_takes)
+        self.received.append(message)
+
+    def _changed(self, peer) -> None:
+        self.reports.append((self.transport.has_outbound(peer), self.transport.has_inbound(peer)))
+
+
+@pytest.fixture
+def member(nursery):
+    return Member(nursery)
+
+
+async def read(stream):
+    await trio.sleep(0.001)
+    with trio.fail_after(0.001):
+        return list(FrameReader().feed(await stream.receive_some()))
+
+
+async def test_only_messages_of_raft_are_passed_on(member, autojump_clock):
+    stream = await member.accept()
+    await stream.send_all(b"".join(map(encode_frame, (Ping(), Pong(), StaleTerm(1)))))
+    assert (await read(stream), member.received) == ([Pong()], [StaleTerm(1)])
+
+
+async def test_messages_take_the_dialled_stream_and_each_is_sent_once(member, autojump_clock):
+    await member.accept()
+    stream = await member.dial()
+    assert await read(stream) == [Ping()]
+    for messages in ([RaftHeartbeat(1, 0.0)], [StaleTerm(1), StaleTerm(2)]):
+        for message in messages:
+            member.transport.send("b", message)
+        assert await read(stream) == messages
+
+
+async def test_messages_beyond_the_limit_of_the_queue_are_dropped_until_it_is_sent(
+    member, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(transport, "OUTBOX_BYTES", 2 * len(encode_frame(StaleTerm(0))))
+    stream = await member.accept()
+    for _ in range(2):
+        for term in range(3):
+            member.transport.send("b", StaleTerm(term))
+        assert await read(stream) == [StaleTerm(0), StaleTerm(1)]
+
+
+async def test_a_former_peer_is_hung_up_on_and_not_dialled_again(member, autojump_clock):
+    await member.dial()
+    member.transport.set_peers(set(), member.nursery)
+    await trio.sleep(1)
+    assert (len(member.dialled), member.reports) == (1, [(True, False), (False, False)])
+
+
+async def test_a_stream_that_the_peer_closes_is_dialled_again_after_a_pause(member, autojump_clock):
+    await (await member.dial()).send_eof()
+    await trio.sleep(REDIAL_AFTER / 2)
+    assert not member.transport.has_outbound("b")
+    await trio.sleep(2 * REDIAL_AFTER)
+    assert len(member.dialled) == 2
+
+
+async def test_both_streams_are_replaced_when_a_restarted_peer_dials(member, autojump_clock):
+    old = await member.accept()
+    await old.send_all(encode_frame(Pong()))  # an earlier answer proves nothing
+    await member.dial()
+    new = await member.accept()
+    await trio.sleep(ANSWER + 2 * REDIAL_AFTER)
+    assert (len(member.dialled), member.reports[-1]) == (2, (True, True))
+    assert (await read(old), await read(old)) == ([Ping()], [])
+    await new.send_all(encode_frame(Ping()))
+    assert await read(new) == [Pong()]
+
+
+async def test_a_stream_does_not_count_as_silent_while_its_messages_wait_for_the_member(
+    member, autojump_clock
+):
+    member.receiving_takes = 2 * SILENCE
+    await (await member.accept()).send_all(encode_frame(StaleTerm(1)))
+    await trio.sleep(2.5 * SILENCE)
+    assert (member.received, member.reports) == ([StaleTerm(1)], [(False, True)])
