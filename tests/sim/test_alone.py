@@ -297,3 +297,11 @@ def test_a_former_member_that_is_added_again_is_told_the_term_of_the_forced_clus
     b.deliver("a", PreVote(2, 3, 1), lab.now)
     replies = [m for _, m in lab.round("b").now if isinstance(m, PreVoteReply)]
     assert [reply.current for reply in replies] == [b.term]
+
+
+def test_the_managers_of_the_other_side_are_listed_by_name():
+    lab = led("abc")
+    b = lab.start("b", alone=True)
+    for member in "ca":
+        b.deliver(member, RemovalRejected(1), lab.now)
+    assert b.split_peers(lab.now) == ["a", "c"]

@@ -62,7 +62,9 @@ def test_follower_with_a_longer_log_wins_against_an_earlier_name():
 
 
 def test_only_a_member_without_others_campaigns_at_its_start():
-    assert Lab("ab").round("a").now == []
+    pair = Lab("ab")
+    pair.round("a")
+    assert not pair.queues
     alone = Lab("a")
     alone.round("a")
     assert alone.leaders() == "a"
@@ -114,10 +116,8 @@ def test_a_restarted_candidate_ignores_the_answers_to_its_earlier_campaign():
 
 
 def test_a_candidate_wins_again_with_the_same_voter():
-    lab = Lab("abc")
-    assert [lab.wins(member, asking="c") for member in "aa"] == [True, True]
-    lab.settle()
-    lab.elect("b")
+    lab = led("abc")
+    assert lab.elect("b").is_leader
     assert lab.wins("a", asking="c")
 
 
@@ -126,3 +126,16 @@ def test_a_request_for_a_vote_in_an_old_term_is_answered_with_the_present_one():
     c = lab.cores["c"]
     c.deliver("b", VoteRequest(c.term - 1, c.wal.last, c.term, transfer=True), lab.now)
     assert lab.round("c").now == [("b", StaleTerm(c.term))]
+
+
+def test_of_two_members_whose_pre_votes_cross_only_the_first_by_name_campaigns():
+    lab = led("abc")
+    term = lab.cores["a"].term
+    lab.now += LAN.election_max
+    for member in "bc":
+        lab.round(member)
+    lab.flow("c", "b")
+    lab.flow("b", "c")
+    assert lab.cores["c"].term == term
+    lab.flow("c", "b")
+    assert lab.cores["b"].term == term + 1

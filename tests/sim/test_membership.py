@@ -333,11 +333,11 @@ def test_a_learner_that_was_dropped_must_catch_up_again():
 def test_a_promoted_member_is_not_listed_among_the_learners():
     lab = led("a")
     a = lab.cores["a"]
-    for member in "ihgfedcb":
+    for member in "pg":
         a.add_learner(member)
     lab.add_learner("a", "j")
     assert lab.reconfigure("a", "aj")
-    assert a.learner_ids() == list("bcdefghi")
+    assert a.learner_ids() == ["g", "p"]
 
 
 def test_a_voter_that_was_never_a_learner_counts_as_having_nothing():
@@ -393,3 +393,22 @@ def test_a_late_notice_of_an_earlier_removal_does_not_take_back_the_latest():
     for notice in reversed(notices):
         lab.cores["d"].deliver("a", notice, lab.now)
     assert lab.cores["d"].removed
+
+
+def test_a_notice_from_before_the_newest_list_that_has_a_member_does_not_remove_it():
+    lab = led("abcd")
+    assert lab.reconfigure("a", "abc")
+    c = lab.cores["c"]
+    c.deliver("b", MemberRemoved(c.term, c.configuration.index - 1), lab.now)
+    assert not c.removed
+
+
+def test_a_member_that_knew_of_its_removal_takes_part_once_it_is_added_again():
+    lab = led("abc")
+    a, c = lab.cores["a"], lab.cores["c"]
+    assert lab.reconfigure("a", "ab")
+    c.deliver("a", a.removal_notice("c"), lab.now)
+    a.add_learner("c")
+    lab.beat(3)
+    assert lab.reconfigure("a", "abc")
+    assert not c.removed

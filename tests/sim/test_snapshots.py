@@ -458,7 +458,7 @@ def test_large_entries_cause_no_snapshot_before_they_are_committed_nor_a_second_
     a = lab.cores["a"]
     lab.put("a", 2, key="x" * 1000)
     lab.round("a")
-    lab.put("a", 3, key="x" * 500)
+    lab.put("a", 3, key="x" * 1100)
     assert [lab.round("a").background for _ in range(2)] == [None, None]
     lab.settle()
     taken = a.snapshot_index

@@ -1,6 +1,7 @@
 """A leader hands over to a chosen successor, without a timeout and without losing a write."""
 
-from swarmlet.consensus.core.messages import TimeoutNow
+import pytest
+from swarmlet.consensus.core.messages import RaftHeartbeat, TimeoutNow
 
 from tests.sim.lab import Lab, led
 
@@ -139,3 +140,18 @@ def test_a_successor_campaigns_by_the_list_that_arrived_together_with_its_order(
     lab.post("a", [("b", TimeoutNow(lab.cores["a"].term))])
     lab.flow("a", "b")
     assert len(lab.queues["b", "d"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("sender", "receiver", "behind"), [("a", "c", 1), ("b", "c", 0), ("a", "d", 0)]
+)
+def test_a_member_goes_on_following_the_heartbeats_after_an_order_that_does_not_count(
+    sender, receiver, behind
+):
+    """As a successor, it would campaign in spite of them, and get votes during the lease."""
+    lab = led("abc")
+    lab.add_learner("a", "d")
+    core, later = lab.cores[receiver], lab.now + 0.5
+    core.deliver(sender, TimeoutNow(core.term - behind), lab.now)
+    core.answer_heartbeat("a", RaftHeartbeat(core.term, later), later)
+    assert core.deadline >= later + lab.settings.election_min

@@ -728,3 +728,75 @@ async def test_a_full_inbox_holds_back_the_streams_and_loses_nothing(
     with trio.fail_after(0.001):
         await member.wait_applied(last.index)
     assert three.journals[name].items == [b"x"] * 5
+
+
+async def test_a_follower_whose_disk_hangs_confirms_no_heartbeat_and_still_names_its_leader(
+    three, autojump_clock
+):
+    """A leader must not keep its lease by members that can store nothing."""
+    leader = await three.leader()
+    name, member = await follower(three)
+    hold_disk(member)
+    await leader.propose(b"x")
+    for _ in range(8):
+        await trio.sleep(1)
+        leader._send(leader._core.heartbeats(trio.current_time()))
+        await trio.sleep(0.001)
+        assert [m.answers for m in leader.members() if m.id == name] == [False]
+    assert member.leadership.leader == leader.leadership.leader
+
+
+async def test_a_backlog_of_entries_is_applied_without_a_pause(three, autojump_clock, monkeypatch):
+    monkeypatch.setattr(raft, "APPLY_AT_ONCE", 1)
+    leader = await three.leader()
+    for _ in range(10):
+        last = await leader.propose(b"x")
+    name = leader.leadership.leader
+    for other in "abc":
+        await three.stop(other)
+    member = await three.start(name, None)
+    with trio.fail_after(0.01):
+        await member.wait_applied(last.index)
+
+
+async def test_an_idle_member_changes_its_key_at_once_and_counts_the_sync(tmp_path, autojump_clock):
+    async with running(tmp_path, "a") as cluster:
+        member = await cluster.leader()
+        await trio.sleep(0.01)
+        before, disk = member.statistics(), hold_disk(member)
+        cluster.nursery.start_soon(member.rekey, bytes(32))
+        await trio.sleep(0.1)
+        disk.set()
+        await trio.sleep(0.001)
+        after = member.statistics()
+        assert after.syncs == before.syncs + 1
+        assert after.sync_seconds == pytest.approx(before.sync_seconds + 0.1)
+
+
+async def test_a_member_that_has_stopped_keeps_no_file_open(tmp_path, autojump_clock):
+    async with running(tmp_path, "a") as cluster:
+        member = await cluster.leader()
+        await member.propose(b"x")
+        assert member._disk._logs
+    assert not member._disk._logs
+
+
+async def test_a_leader_refuses_a_change_that_it_may_not_make_without_naming_itself(
+    three, autojump_clock
+):
+    leader = await three.leader()
+    with pytest.raises(FailedPrecondition, match="membership change"):
+        await leader._membership._change({"x", "y"})
+
+
+async def test_a_follower_answers_no_heartbeat_in_the_middle_of_a_write(three, autojump_clock):
+    """The write may hold the term that the answer would confirm."""
+    leader = await three.leader()
+    name, member = await follower(three)
+    await trio.sleep(0.01)
+    hold_disk(member)
+    three.nursery.start_soon(member.rekey, bytes(32))
+    await trio.sleep(0.001)
+    leader._send(leader._core.heartbeats(sent := trio.current_time()))
+    await trio.sleep(0.001)
+    assert [m.id for m in leader.members() if m.answered_at < sent] == [name]

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 import trio
-from swarmlet.consensus.core.messages import FrameReader, Ping, RaftHeartbeat
+from swarmlet.consensus.core.messages import FrameReader, Ping, RaftHeartbeat, SnapshotChunk
 from swarmlet.consensus.driver import SLOW_DISK_SECONDS
 from swarmlet.consensus.interface import LAN
 from swarmlet.consensus.transport import SILENCE
@@ -164,3 +164,18 @@ async def test_heartbeat_uses_the_inbound_stream_if_the_outbound_is_full(cluster
     leader._transport.send(name, beat)
     far_end = cluster.members[name]._transport._outbound[leader.leadership.leader]
     assert (leader.leadership.leader, beat) in far_end.receive_nowait(trio.current_time())
+
+
+@pytest.mark.parametrize("is_being_written", [False, True])
+async def test_a_message_does_not_cut_into_one_that_the_socket_took_only_in_part(
+    cluster, autojump_clock, is_being_written
+):
+    leader, name = await cluster.leader(), follower(cluster)
+    connection = leader._transport._outbound[name]
+    connection.send(SnapshotChunk(0, 1, 0, 0, 7 << 20, bytes(7 << 20), 0.0))
+    for _ in range(2 * is_being_written):
+        await trio.lowlevel.checkpoint()
+    assert connection.has_backlog
+    with mock.patch.object(connection._stream, "send_nowait") as send_nowait:
+        connection.send(Ping())
+    send_nowait.assert_not_called()

@@ -257,7 +257,7 @@ async def test_a_read_fails_if_a_new_leader_never_commits(three, autojump_clock)
 
 
 async def test_a_follower_gives_no_read_index(three, autojump_clock):
-    with pytest.raises(NotLeader) as caught, trio.fail_after(0.001):
+    with pytest.raises(NotLeader, match="the leader is a") as caught, trio.fail_after(0.001):
         await three.members["b"].read_index()
     assert caught.value.leader == "a"
 
@@ -404,8 +404,14 @@ async def test_a_transfer_that_fails_is_reported_when_the_leader_gives_it_up(thr
 async def test_a_member_that_stays_away_cannot_be_the_successor(three, autojump_clock):
     await three.isolate("b")
     await trio.sleep(0.01)
-    with pytest.raises(NoSuccessor):
+    with pytest.raises(NoSuccessor, match="b cannot take over"):
         await three.members["a"].transfer_leadership("b")
+
+
+async def test_the_only_member_has_no_successor(tmp_path, autojump_clock):
+    async with running(tmp_path, "a") as cluster:
+        with pytest.raises(NoSuccessor, match="no other manager"):
+            await (await cluster.leader()).transfer_leadership()
 
 
 async def test_a_transfer_that_waits_for_a_successor_ends_with_the_leadership(

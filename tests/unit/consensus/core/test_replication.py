@@ -98,3 +98,10 @@ def test_a_message_stays_in_the_window_until_its_own_acknowledgement(monkeypatch
     assert not progress.has_room()
     progress.reset_inflight()
     assert progress.has_room()
+
+
+def test_a_follower_that_acknowledges_entries_again_does_not_count_as_having_lost_some():
+    progress = Progress()
+    progress.regressed = 1.0
+    progress.acknowledge(2)
+    assert not progress.regressed

@@ -94,3 +94,11 @@ def test_receiver_accepts_only_consecutive_chunks_of_one_snapshot():
     assert incoming.feed(LogPosition(6, 1), 2, b"zz") == 0
     assert incoming.feed(LogPosition(6, 1), 0, b"new") == 3
     assert incoming.complete() == b"new"
+
+
+def test_a_snapshot_is_on_disk_before_the_log_is_cut_and_in_memory_only_once():
+    disk = MemoryDisk()
+    saved = take_snapshot(SnapshotStore(disk, KEY), SNAPSHOT, lambda: b"newer state")
+    assert SnapshotStore(disk, KEY).load() == decode_snapshot(saved.blob)
+    assert decode_snapshot(saved.blob).state == b"newer state"
+    assert (saved.snapshot.state, saved.snapshot.sessions) == (b"", [])

@@ -310,6 +310,7 @@ def test_a_replaced_log_stays_replaced_if_a_crash_brings_its_segments_back():
     old = dict(disk.files)
     wal.reset(LogPosition(7, 5))
     run(wal)
+    assert old.keys().isdisjoint(disk.files)
     again = Wal(MemoryDisk(old | disk.files), KEY)
     assert (indexes(again), again.configurations, again.size) == ([7], [], 0)
 
@@ -378,7 +379,7 @@ def test_a_frame_that_was_repeated_is_not_read_twice():
     end = len(disk.files[name])
     wal.add(b"\1", 2, 1)
     run(wal)
-    disk.files[name] += disk.files[name][end:]
+    disk.files[name] += 2 * disk.files[name][end:]
     assert indexes(Wal(disk, KEY)) == [1, 2]
 
 
@@ -399,3 +400,17 @@ def test_zeros_after_the_last_frame_do_not_count_as_torn():
 def test_a_log_counts_the_bytes_that_it_writes():
     disk = MemoryDisk()
     assert write(disk, [1], [2]).bytes_written == sum(map(len, disk.files.values()))
+
+
+def test_old_segments_are_removed_in_parts_with_the_following_writes(monkeypatch):
+    monkeypatch.setattr("swarmlet.consensus.core.segments.REMOVED_AT_ONCE", 1)
+    disk = MemoryDisk()
+    write(disk, [1])
+    wal = write(disk, [2])
+    wal.trim(2, durable=LogPosition(2, 1))
+    counts = []
+    for index in (3, 4):
+        wal.add(b"\1", index, 1)
+        run(wal)
+        counts.append(len(disk.files))
+    assert counts == [2, 1]
