@@ -354,3 +354,13 @@ def test_replaced_entries_do_not_count_towards_the_size_of_the_log():
     assert lab.wins("b", asking="c")
     lab.settle()
     assert lab.cores["a"].wal.size == lab.cores["b"].wal.size
+
+
+def test_a_follower_does_not_apply_the_new_entry_that_brings_the_commit_of_an_earlier_one():
+    lab = led("abc")
+    lab.write("a", 2, among="a")
+    lab.flow("a", "b")
+    lab.put("a", 3)
+    lab.flow("b", "a")
+    lab.flow("a", "b")
+    assert (lab.answers, lab.values("b")) == ([1, 2], {"k": 2})
