@@ -5,6 +5,7 @@ from swarmlet.consensus.interface import ApplyResult, ProposalId
 from swarmlet.manager.proposer import MAX_BATCH, MAX_COMMANDS, Committer
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.state.commands import DeleteTasks, ReportTasks, TaskReport
+from swarmlet.state.formats import V0_2
 
 from tests.unit.manager.rig import NOW, Rig
 
@@ -82,3 +83,10 @@ async def test_the_committer_waits_for_more_commands_only_after_a_partial_batch(
     await trio.sleep(0.5)
     await committer.submit(command).wait()
     assert (trio.current_time(), rig.consensus.applied) == (1, 3)
+
+
+async def test_a_checkpoint_is_an_entry_and_only_an_adoption_raises_the_format(autojump_clock):
+    rig = Rig()
+    await rig.proposer.adopt_format(V0_2)
+    await rig.proposer.propose_checkpoint()
+    assert (rig.consensus.applied, rig.replica.view.format) == (2, V0_2)

@@ -6,7 +6,7 @@ from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import NODE_POOL, Ipam, IpamConfig
 from swarmlet.model.objects import AttachedContainer, TaskState
 from swarmlet.model.specs import PortConfig
-from swarmlet.state import allocator, attachments, formats, ingress
+from swarmlet.state import allocator, attachments, formats, ingress, snapshot
 from swarmlet.state.allocator import FIRST_PORT
 from swarmlet.state.commands import (
     AttachContainer,
@@ -288,3 +288,65 @@ def test_the_last_free_address_is_allocated_though_the_clock_stepped_back(level,
     [network] = (n for n in world.store.networks() if n.spec.name == "net")
     world.store.at = world.now
     assert world.store.allocate_address(network.id, "new") == address
+
+
+def crowded_ingress():
+    """Networks of five addresses, and services that have filled several ingress networks."""
+    world = new_world(subnet_size=29)
+    world.networks(a_network("ingress-2"))
+    for number in range(16):
+        published(world, port(), service_id=f"s{number}")
+    return world
+
+
+def test_further_ingress_networks_get_free_names_and_keep_their_order_in_a_snapshot():
+    world = crowded_ingress()
+    restored = snapshot.restore_store(snapshot.snapshot_store(world.store)())
+    for store in (world.store, restored):
+        names = [network.spec.name for network in store.ingress_networks()]
+        assert names == ["ingress", "ingress-3", "ingress-4", "ingress-5"]
+
+
+def test_a_service_and_its_tasks_stay_in_their_ingress_network_while_it_has_room():
+    world = crowded_ingress()
+    world.ok(DeleteService(id="s0"))
+    world.now += 3600 * 10**9
+    before = world.found("s15").attachments
+    published(world, port(), service_id="s15")
+    assert world.found("s15").attachments == before
+    (attachment,) = world.start("task", "n1", "s15", slot=1).attachments
+    assert attachment.network_id == before[0].network_id
+
+
+def test_a_task_gets_no_ingress_address_in_place_of_one_of_a_full_network():
+    world = new_world()
+    world.networks(a_network("tiny", subnet="10.9.0.0/30"))
+    world.service(a_service(networks=("tiny",)))
+    assert ingress.network_with_capacity(world.store, "id-tiny") == "id-tiny"
+
+
+def test_an_ingress_network_that_cannot_grow_is_not_replaced_when_it_is_full():
+    world = CheckedWorld()
+    world.networks(a_network("ingress", subnet="10.9.0.0/30"))
+    published(world, port())
+    assert ingress.network_with_capacity(world.store, "id-ingress") == "id-ingress"
+
+
+def test_the_check_before_a_write_refuses_only_what_the_write_would():
+    world = new_world()
+    published(world, port(81))
+
+    def check(number):
+        new = a_service("other", ports=(port(number),))
+        return allocator.allocation_refusal(world.store, new, None, world.now)
+
+    assert (check(82), check(81) is None) == (None, False)
+
+
+def test_a_service_leaves_the_ingress_network_only_when_its_tasks_are_replaced_anyway():
+    world = new_world()
+    world.service(routed("web", "shop.test"))
+    world.service(a_service())
+    assert world.found().attachments
+    world.service(a_service(image="app:2"))
+    assert not world.found().attachments

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.deployments import Deployment
+from swarmlet.model.deployments import Deployment, decode_spec
 from swarmlet.model.deployments import DeploymentState as State
 from swarmlet.model.objects import THE_CLUSTER, UpdateState, UpdateStatus
 from swarmlet.model.specs import PortConfig
@@ -18,7 +18,7 @@ from swarmlet.state.commands import (
 from tests.fakes.routes import route_labels, routed
 from tests.fakes.stacks import ANN, member
 from tests.fakes.world import a_network, a_secret, a_service
-from tests.unit.state.checked import CheckedWorld
+from tests.unit.state.checked import CheckedWorld, with_spec
 
 
 @pytest.fixture
@@ -301,3 +301,135 @@ def test_labels_that_are_not_in_effect_excuse_no_new_conflict(world):
     world.level = formats.V0_3
     world.service(routed("owner", "b.test"))
     assert "used by service name-owner" in world.refusal(world.put(routed("web", "b.test")))
+
+
+def test_a_deployment_takes_no_name_from_another_stack(world):
+    world.service(routed("foreign", "a.test"))
+    world.ok(begin("first"))
+    assert "used by service" in world.refusal(world.put(site("new", "a.test"), deployment="first"))
+
+
+def test_a_deployment_takes_from_a_service_that_it_has_written_only_its_old_names(world):
+    write(world, site("web", "old.test"))
+    world.ok(begin("first"))
+    write(world, site("web", "new.test"), "first")
+    world.refusal(world.put(site("api", "new.test"), deployment="first"))
+    write(world, site("api", "old.test"), "first")
+    assert names(world, "web") == [(("new.test",), "auto", False)]
+
+
+def test_a_displaced_name_gets_the_new_tls_and_a_displaced_redirect_ends(world):
+    write(world, site("old", "a.test", redirect_from="c.test", tls="off"))
+    world.ok(begin("first"))
+    write(world, site("new", "a.test,c.test", path="/api"), "first")
+    assert names(world, "old") == [(("a.test",), "auto", False)]
+
+
+def test_the_end_of_a_deployment_returns_a_name_that_its_taker_has_given_up(world):
+    write(world, site("old", "a.test"))
+    world.ok(begin("first"))
+    write(world, site("new", "a.test"), "first")
+    write(world, site("new", "b.test"), "first")
+    assert names(world, "old") == []
+    world.ok(tell("first", State.CONVERGING))
+    assert names(world, "old") == [(("a.test",), "auto", False)]
+
+
+def test_all_managers_give_a_free_name_to_the_same_of_two_displaced_services(world):
+    write(world, site("z", "a.test"))
+    for ident, name in (("first", "m"), ("second", "new")):
+        world.ok(begin(ident))
+        write(world, site(name, "a.test"), ident)
+    world.ok(DeleteService(id="new", deployment="second"))
+    assert list(world.store.routes) == ["m"]
+
+
+def test_all_managers_name_the_same_of_several_services_in_a_refusal(world):
+    for name, path in (("z", "/z"), ("a", "/a")):
+        world.service(routed(name, "shop.test", path=path))
+    assert "service name-a " in world.refusal(world.put(routed("new", "shop.test", tls="off")))
+    publisher = a_service("new", ports=(PortConfig(target_port=80, published_port=80),))
+    assert "service name-a and 1 more;" in world.refusal(world.put(publisher))
+    world.ok(DeleteService(id="z"))
+    assert "service name-a;" in world.refusal(world.put(publisher))
+    world.ok(DeleteService(id="a"))
+    for name, number in (("z", 80), ("b", 443)):
+        world.service(a_service(name, ports=(PortConfig(target_port=80, published_port=number),)))
+    assert "service name-b;" in world.refusal(world.put(routed("new", "shop.test")))
+
+
+def test_only_a_first_route_that_is_accepted_gives_a_service_its_first_network(world):
+    world.service(a_service())
+    world.service(routed("other", "taken.test"))
+
+    def needs(service_id, new):
+        return http_routes.needs_first_network(world.store, world.found(service_id), new.spec)
+
+    assert needs("web", routed("web", "free.test"))
+    assert not needs("web", routed("web", "taken.test"))
+    assert not needs("web", a_service())
+    assert not needs("other", routed("other", "free.test"))
+
+
+def test_a_route_without_a_path_strips_none(world):
+    world.service(routed("web", "a.test", strip_path="true"))
+    assert [route.strip_path for route in world.store.routes.of("web")] == [False]
+
+
+# --- versions -------------------------------------------------------------------------------------
+
+
+def test_a_deployment_records_the_last_spec_of_each_service_and_nothing_for_a_removed_one(world):
+    for name in ("web", "gone"):
+        write(world, member(name))
+    world.ok(begin("first"))
+    write(world, member("web", "app:2"), "first")
+    world.ok(DeleteService(id="gone", deployment="first"))
+    changes = history(world)[-1].changes
+    assert (decode_spec(changes["web"].after), changes["gone"].after) == (world.found().spec, b"")
+
+
+def test_a_spec_whose_labels_only_changed_their_order_is_no_change(world):
+    write(world, member("web", labels={"a": "1", "b": "2"}))
+    world.ok(begin("first"))
+    write(world, member("web", labels={"b": "2", "a": "1"}), "first")
+    assert not history(world)[-1].has_changes
+
+
+def test_a_forced_restart_is_no_version(world):
+    write(world, web := member("web"))
+    write(world, with_spec(web, task_template=replace(web.spec.task_template, force_update=1)))
+    assert len(history(world)) == 1
+
+
+def test_a_failed_deployment_stays_in_the_history_though_it_changed_nothing(world):
+    world.ok(begin("first"), tell("first", State.SUCCEEDED))
+    world.ok(begin("second"), tell("second", State.FAILED))
+    assert [deployment.id for deployment in history(world)] == ["first", "second"]
+
+
+def test_a_write_for_a_deployment_that_was_deleted_is_a_version_of_its_own(world):
+    write(world, member("web"), "deleted")
+    assert [deployment.inferred for deployment in history(world)] == [True]
+
+
+@pytest.mark.parametrize("fields", [{"atomic": True}, {"author": THE_CLUSTER}])
+def test_failed_atomic_deployments_and_rollbacks_push_out_no_version(world, monkeypatch, fields):
+    monkeypatch.setattr(deployments, "KEPT", 1)
+    world.ok(begin("real"), tell("real", State.SUCCEEDED))
+    for ident in "abc":
+        world.ok(begin(ident, **fields), tell(ident, State.FAILED))
+    assert history(world)[0].id == "real"
+
+
+def test_a_stack_counts_as_removed_once_a_client_has_deleted_its_last_service(world):
+    def is_removed():
+        return deployments.is_removed(world.store, "shop")
+
+    assert not is_removed()
+    write(world, member("web"))
+    assert not is_removed()
+    world.ok(DeleteService(id="web", author=ANN))
+    assert is_removed()
+    world.ok(begin("first"))
+    assert not is_removed()

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.model.access import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, NodeStatus, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import Availability, Role
@@ -114,3 +115,50 @@ def test_the_event_of_an_object_has_its_stack_and_that_of_a_node_has_none():
     service = a_service(labels={STACK_LABEL: "shop"})
     stacks = [events.object_event(None, subject, AT).stack for subject in (service, a_node("n"))]
     assert stacks == ["shop", None]
+
+
+def test_a_caller_sees_the_events_of_nodes_and_of_its_own_stacks():
+    caller = Caller(role=ClientRole.VIEWER, stacks=("shop",))
+    subjects = NODE, *(a_service(labels={STACK_LABEL: stack}) for stack in ("shop", "other"))
+    visible = [events.object_event(None, s, AT).is_visible_to(caller) for s in subjects]
+    assert visible == [True, True, False]
+
+
+def test_the_event_of_a_node_has_the_name_that_a_user_gave_it():
+    node = replace(NODE, spec=replace(NODE.spec, name="db"))
+    assert events.object_event(None, node, AT).attributes == {"name": "db"}
+
+
+@pytest.mark.parametrize("is_promoted", [True, False])
+def test_only_a_node_that_stays_a_manager_changes_its_reachability(is_promoted):
+    manager = replace(NODE, manager_addr="10.0.0.1:4000", status=NodeStatus(state=NodeState.DOWN))
+    before, after = (NODE, manager) if is_promoted else (manager, NODE)
+    assert "reachability.new" not in events.object_event(before, after, AT).attributes
+
+
+@pytest.mark.parametrize(
+    ("leads", "old", "new"), [(True, "false", "true"), (False, "true", "false")]
+)
+def test_the_event_of_a_leadership_has_both_values(leads, old, new):
+    attributes = events.leader_event(NODE, AT, leads=leads).attributes
+    assert (attributes["leader.old"], attributes["leader.new"]) == (old, new)
+
+
+def test_a_features_message_does_not_join_the_creation_of_its_service():
+    found = events.entry_events([(None, WEB)], [ServiceNotice(WEB, "scaling", "text", False)], AT)
+    assert [event.action for event in found] == ["create", "update"]
+
+
+def test_the_events_of_a_snapshot_never_go_back_in_time():
+    world = World()
+    for name in "abc":
+        world.now += 1
+        world.service(a_service(name))
+    old, start = snapshot.restore_store(snapshot.snapshot_store(world.store)()), world.now
+    world.ok(DeleteService(id="c"))
+    assert [event.at for event in events.events_between(old, world.store)] == [start]
+    for name in "ba":
+        world.now += 1
+        world.service(a_service(name, image="app:2"))
+    found = [(event.id, event.at - start) for event in events.events_between(old, world.store)]
+    assert found == [("b", 1), ("a", 2), ("c", 2)]

@@ -392,3 +392,10 @@ def test_a_new_session_ends_expired_ones_and_its_clients_oldest(world, monkeypat
     assert sorted(world.store.web_sessions) == ["bob", "newer", "newest"]
     world.ok(log.DeleteWebSessions(ids=("gone", "bob")))
     assert sorted(world.store.web_sessions) == ["newer", "newest"]
+
+
+def test_an_expired_session_does_not_count_for_its_clients_limit(world, monkeypatch):
+    monkeypatch.setattr(web_sessions, "MAX_SESSIONS", 2)
+    world.ok(*login("old"), *login("expired", created_at=1, expires_at=world.now + 1))
+    world.ok(*login("new", created_at=2))
+    assert sorted(world.store.web_sessions) == ["new", "old"]

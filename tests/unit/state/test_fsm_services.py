@@ -353,3 +353,9 @@ def test_an_annotation_sets_keeps_or_clears_each_field(world):
     assert annotate(world) == task
     task = annotate(world, nominated_node="", usage=Resources())
     assert (task.nominated_node, task.usage) == ("", None)
+
+
+def test_a_release_can_end_without_a_status(world):
+    begin_release(world)
+    world.ok(world.put(replace(world.found(), update_status=None)))
+    assert (world.notices, world.task("canary").is_active) == ([], False)

@@ -122,3 +122,23 @@ def test_older_snapshots_with_fewer_tables_still_load(fields):
     again = snapshot.restore_store(msgspec.msgpack.encode(whole[:fields]))
     assert again.service("web") == world.found()
     assert len(again.history("web")) == (1 if fields == 12 else 0)
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_specs_that_exactly_fill_the_limit_are_kept(monkeypatch, count):
+    world = World()
+    put(world, labelled("0"))
+    monkeypatch.setattr(history, "SPEC_BYTES", len(msgspec.msgpack.encode(world.found().spec)))
+    for number in range(1, count):
+        put(world, labelled(str(number)))
+    assert world.store.history("web")[-1].before
+
+
+def test_a_revision_shows_its_own_replicas_unless_its_spec_was_dropped(monkeypatch):
+    world = World()
+    put(world, labelled("1"))
+    history.pin_replicas(world.store, a_service(replicas=7))
+    assert recorded_changes(world)[0][2].replicas == 7
+    monkeypatch.setattr(history, "SPEC_BYTES", 0)
+    put(world, labelled("2"))
+    assert recorded_changes(world)[1][2] is None

@@ -299,3 +299,132 @@ def test_the_spec_of_a_group_reserves_the_room_of_its_sidecars(world):
 def test_a_group_gets_no_connections_once_a_sidecar_should_stop(world):
     world.change_task("side", desired=TaskState.SHUTDOWN)
     assert missing(world) == ["log"]
+
+
+@pytest.mark.parametrize("leaves", ["label", "removal"])
+def test_a_waiting_main_task_needs_no_room_for_a_sidecar_that_has_left_its_group(leaves):
+    world = new_world(a_service(), beside(a_service("log", memory=5)))
+    assert world.create("main", slot=1).reservations.memory_bytes == 5
+    if leaves == "label":
+        world.service(a_service("log", memory=5))
+    else:
+        world.ok(DeleteService(id="log"))
+    assert world.task("main").group is None
+
+
+def test_a_main_service_that_moves_to_another_stack_leaves_its_sidecars():
+    main = with_spec(a_service(labels={STACK_LABEL: "shop"}), name="shop_name-web")
+    world = new_world(main, beside(a_service("log", labels={STACK_LABEL: "shop"})))
+    assert world.create("main", slot=1).group is not None
+    world.service(with_spec(main, labels={STACK_LABEL: "other"}))
+    assert world.task("main").group is None
+
+
+def test_a_write_of_a_sidecar_does_not_change_its_earlier_revision():
+    world = new_world(a_service(replicas=3))
+    for image in ("log:1", "log:2"):
+        sidecar = beside(a_service("log", replicas=9, image=image))
+        world.ok(world.put(sidecar, author=Author(user="ann")))
+    assert [revision.replicas for revision in world.store.history("log")] == [None, None]
+
+
+def test_a_group_serves_on_after_its_finished_sidecar_task_is_deleted():
+    restart = RestartPolicy(condition="none")
+    world = new_world(a_service(), beside(a_service("log", restart=restart)))
+    world.start("main", "n1", slot=1)
+    start_sidecar(world)
+    world.report("side", TaskState.COMPLETE)
+    world.ok(DeleteTasks(ids=("side",)))
+    assert missing(world) == []
+
+
+def test_a_main_task_is_not_written_for_a_sidecars_report_that_changes_nothing_for_it(world):
+    main = world.task("main")
+    world.report("side", TaskState.RUNNING, err="a warning")
+    assert world.task("main") == main
+
+
+def test_a_stopping_main_task_keeps_the_group_that_it_had(world):
+    main = world.change_task("main", desired=TaskState.SHUTDOWN)
+    world.ok(DeleteService(id="log"))
+    assert world.task("main") == main
+
+
+def test_a_stopping_task_gets_no_group_from_a_later_sidecar():
+    world = new_world(a_service())
+    world.start("main", "n1", slot=1)
+    world.change_task("main", desired=TaskState.SHUTDOWN)
+    world.service(beside(a_service("log")))
+    assert world.change_task("main", desired=TaskState.REMOVE).group is None
+
+
+def test_the_start_of_a_main_task_does_not_start_a_sidecar_task_that_should_wait():
+    world = new_world(a_service(), beside(a_service("log")))
+    world.create("main", slot=1, desired=TaskState.READY)
+    world.place("main", "n1")
+    world.create("side", "log", slot=1, node_id="n1", main_task="main", desired=TaskState.READY)
+    world.change_task("main", desired=TaskState.RUNNING)
+    assert world.task("side").desired is TaskState.READY
+
+
+def test_a_main_task_runs_only_once_it_and_all_its_sidecars_do():
+    world = new_world(a_service(), beside(a_service("z")), beside(a_service("log")))
+    world.create("main", slot=1)
+    assert world.place("main", "n1").status.state is TaskState.ASSIGNED
+    members = world.task("main").group.members
+    assert [(m.service_id, m.planned_version) for m in members] == [("log", 0), ("z", 0)]
+    world.report("main", TaskState.RUNNING)
+    start_sidecar(world)
+    world.create("last", "z", slot=1, node_id="n1", main_task="main")
+    world.place("last", "n1")
+    assert world.task("main").status.state is TaskState.STARTING
+    world.report("last", TaskState.RUNNING)
+    assert world.task("main").status.state is TaskState.RUNNING
+
+
+def test_a_main_task_that_has_run_is_not_held_again_and_misses_a_sidecar_that_has_run(world):
+    world.service(beside(a_service("new")))
+    start_sidecar(world, "added", "new")
+    world.report("added", TaskState.FAILED)
+    world.report("main", TaskState.RUNNING, err="a warning")
+    assert (world.task("main").status.state, missing(world)) == (TaskState.RUNNING, ["new"])
+
+
+def test_a_held_main_task_that_should_stop_stays_held_without_its_sidecars():
+    world = new_world(a_service(), beside(a_service("log")))
+    world.start("main", "n1", slot=1)
+    world.change_task("main", desired=TaskState.SHUTDOWN)
+    world.ok(DeleteService(id="log"))
+    assert world.change_task("main", desired=TaskState.REMOVE).group.is_held
+
+
+def test_a_task_of_a_removed_service_has_no_sidecars(world):
+    world.ok(DeleteService(id="web"))
+    world.report("main", TaskState.RUNNING, err="a warning")
+    assert world.task("main").group is None
+
+
+def test_a_task_beside_a_sidecar_that_may_not_join_it_has_no_group():
+    world = new_world(a_service(), beside(a_service("log", labels={STACK_LABEL: "other"})))
+    assert world.create("main", slot=1).group is None
+    assert sidecars.group_spec(world.store, world.found()) == world.found().spec
+
+
+def test_the_placement_of_a_sidecar_task_does_not_claim_data_that_is_on_another_node():
+    world = new_world(a_service())
+    world.start("main", "n1", slot=1)
+    group = VolumeGroup(names=("logs",), primary="n2", idle_since=1)
+    world.ok(ReplaceVolumeGroups(expect={}, groups=(group,)))
+    world.service(beside(with_volumes("log", "logs")))
+    world.create("side", "log", slot=1, node_id="n1", main_task="main")
+    world.place("side", "n1")
+    assert world.store.volumes.get("logs").primary == "n2"
+
+
+def test_the_task_of_a_removed_sidecar_does_not_make_its_main_task_stop_first():
+    world = new_world(a_service(), beside(with_volumes("log", "logs")))
+    world.start("main", "n1", slot=1)
+    start_sidecar(world)
+    main = world.task("main")
+    world.ok(DeleteService(id="log"))
+    assert not volumes.must_stop_first(world.store, world.found(), main)

@@ -1,13 +1,16 @@
 """Snapshots are encoded in pieces, and read without a copy of the spec for each task."""
 
+from unittest import mock
+
 import msgspec
 import pytest
 from swarmlet.consensus.core.entries import pack, pack_with_blob
 from swarmlet.security import sealed
-from swarmlet.state import fsm, snapshot
+from swarmlet.state import formats, fsm, snapshot
 from swarmlet.state.commands import DeleteService
 
 from tests.fakes.world import World, a_node, a_service
+from tests.unit.state.checked import CheckedWorld
 
 
 @pytest.fixture
@@ -51,3 +54,23 @@ def test_a_new_leader_finishes_the_removal_of_a_large_service(world, monkeypatch
     world.run()
     assert not list(world.store.tasks())
     assert world.store.removed_labels("web") is None
+
+
+def test_a_snapshot_has_only_the_tables_that_managers_of_its_format_know():
+    def table_count(level):
+        world = CheckedWorld(level)
+        world.do()
+        return len(msgspec.msgpack.decode(snapshot.snapshot_store(world.store)()))
+
+    assert table_count(formats.FIRST) < table_count(formats.V0_2) < table_count(formats.V0_3)
+
+
+def test_other_threads_get_a_turn_after_each_piece_of_a_large_state(world):
+    def turns(**sizes):
+        with mock.patch.multiple(snapshot, checkpoint=mock.DEFAULT, **sizes) as patched:
+            snapshot.digest(world.store)()
+        return patched["checkpoint"].call_count
+
+    whole = turns(_PIECE=100, _SORT_RUN=100)
+    assert turns(_PIECE=100, _SORT_RUN=15) == whole + 2
+    assert turns(_PIECE=15, _SORT_RUN=100) == whole + 3 + 2  # merged, and then encoded

@@ -261,3 +261,41 @@ def test_an_address_that_its_owner_keeps_through_a_write_is_never_released(world
     world.ok(attach("box", "a"), world.put(a_service(networks=("a",))))
     world.ok(attach("box", "b"), world.put(a_service(networks=("a", "b"))))
     assert not any(pool.resting for pool in world.store.snapshot_pools())
+
+
+def test_a_network_that_is_gone_has_no_addresses_and_takes_none_back(world):
+    """A command that names it may arrive late, and must not stop the managers."""
+    store = world.store
+    assert store.allocated_addresses("gone") == 0
+    assert store.allocate_address("gone", "box") == store.address_owner("gone", "10.0.0.2") == ""
+    assert not store.is_allocatable("gone", "10.0.0.2")
+    places = (Attachment("gone", "10.0.0.2"),)
+    for attachments in (places, ()):
+        store.put_container(AttachedContainer(id="box", node_id="n1", attachments=attachments))
+    assert store.container("box").attachments == ()
+
+
+def test_a_message_about_a_service_wakes_its_watchers(world):
+    world.service(a_service())
+    world.store.announce(world.found(), "volume", "moved")
+    assert world.store.take_change().services == {"web"}
+
+
+def test_a_write_that_no_loop_watches_or_that_changes_no_route_wakes_none(world):
+    world.store.delete(world.store.web_sessions, "session")
+    world.store.put_routes("web", ())
+    assert not world.store.take_change()
+
+
+def test_the_other_paths_of_a_host_stay_when_one_service_is_removed(world):
+    world.service(routed("web", "shop.test"))
+    world.service(routed("api", "shop.test", path="/api"))
+    world.ok(DeleteService(id="api"))
+    assert [owner for owner, _ in world.store.routes.of_host("shop.test").values()] == ["web"]
+
+
+def test_names_that_differ_in_case_conflict_from_format_6_on():
+    world = CheckedWorld(formats.FIRST)
+    world.secrets(a_secret("key"), a_secret("Key"))
+    world.level = formats.V0_2
+    assert "Key" in world.refusal(PutSecret(secret=a_secret("KEY"), expect=0))

@@ -14,7 +14,7 @@ from swarmlet.model.volumes import (
     VolumeOperation,
     repository_key,
 )
-from swarmlet.state import formats, volumes
+from swarmlet.state import formats, fsm, volumes
 from swarmlet.state.commands import DeleteNode, DeleteService, DeleteTasks, ReplaceVolumeGroups
 
 from tests.fakes.volumes import with_volumes
@@ -272,3 +272,55 @@ def test_an_event_of_a_group_goes_to_its_owners_and_present_users():
     assert world.notices == []
     world.ok(over(world, group, event="lost", warning=True))
     assert world.notices == [("owner", "lost", True), ("user", "lost", True)]
+
+
+def test_a_placed_task_does_not_wait_for_itself():
+    world = new_world(DATA)
+    world.service(with_volumes("web", "data"))
+    assert volumes.affinity(world.store, world.start("only", "n1", slot=1)) == ("n1", "")
+
+
+def test_a_placement_that_arrives_after_the_removal_of_its_service_stops_no_manager(monkeypatch):
+    monkeypatch.setattr(fsm, "REMOVED_AT_ONCE", 0)
+    world = new_world(DATA)
+    world.service(with_volumes("web", "data"))
+    world.start("old", "n1", slot=1)
+    world.service(with_volumes("web", "data", "logs"))
+    world.ok(ReplaceVolumeGroups(expect={}, groups=(replace(DATA, names=("logs",)),)))
+    world.create("new", slot=1)
+    world.ok(DeleteService(id="web"))
+    assert volumes.affinity(world.store, world.task("new")) == ("n1", "")
+
+
+def test_a_task_without_mounts_need_not_stop_for_a_successor_that_has_some():
+    world = new_world(DATA)
+    world.service(a_service(replicas=1))
+    task = world.start("old", "n1", slot=1)
+    world.service(with_volumes("web", "data"))
+    assert not volumes.must_stop_first(world.store, world.found(), task)
+
+
+def test_of_two_decisions_about_one_version_of_a_group_the_second_is_refused():
+    world = new_world(DATA)
+    first, second = (over(world, replace(DATA, primary=node)) for node in ("n2", "n1"))
+    world.ok(first)
+    assert world.store.volumes.get("data").version == world.store.index
+    world.refusal(second)
+
+
+def test_all_managers_list_groups_and_their_tasks_in_one_order():
+    names = list("abcdefgh")
+    world = new_world(*(replace(DATA, names=(name,)) for name in names))
+    world.service(with_volumes("web", "a"))
+    for slot, name in enumerate(names, 1):
+        world.create(name, slot=slot)
+    assert [group.id for group in volumes.related_groups(world.store, "n1")] == names
+    assert [task.id for task in volumes.tasks_of(world.store, "a")] == names
+
+
+def test_the_first_owner_by_name_decides_a_label_of_a_group():
+    world = new_world()
+    for name, policy in (("a", "stay"), ("b", "move")):
+        world.service(with_volumes(name, "data", volumes_policy=policy))
+    group = replace(DATA, owners=(("a", 1), ("b", 1)))
+    assert volumes.group_labels(world.store, group) == {"swarmlet.volumes.policy": "stay"}

@@ -1,0 +1,61 @@
+"""The state machine runs each slot of a job once, and no more tasks at a time than it allows."""
+
+import pytest
+from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.state import placement
+from swarmlet.state.commands import CreateTasks, NewTask
+
+from tests.fakes.world import a_job, a_node, a_service, counted
+from tests.unit.state.checked import CheckedWorld
+
+
+@pytest.fixture
+def world():
+    world = CheckedWorld()
+    world.nodes(a_node("n1"))
+    world.service(a_job(total=5, at_a_time=2))
+    return world
+
+
+def test_one_command_gets_one_task_for_a_slot(world):
+    tasks = NewTask(id="first", slot=1), NewTask(id="second", slot=1)
+    world.ok(CreateTasks(service_id="web", spec_version=world.found().spec_version, tasks=tasks))
+    assert [task.id for task in world.wanted()] == ["first"]
+
+
+def test_the_tasks_of_earlier_commands_count_for_the_limit(world):
+    created = [world.create(f"task{slot}", slot=slot) is not None for slot in (1, 2, 3)]
+    assert created == [True, True, False]
+
+
+def test_a_job_that_allows_no_task_at_a_time_and_wants_none_is_complete(world):
+    world.service(a_job("none", total=0, at_a_time=0))
+    assert world.create("task", "none", slot=1) is None
+    assert placement.has_completed(world.store, world.found("none"))
+
+
+def test_only_a_task_that_is_placed_on_a_living_node_may_have_a_process(world):
+    assert not placement.may_run(world.store, world.create("task", slot=1, node_id="n1"))
+    task = world.place("task", "n1")
+    assert placement.may_run(world.store, task)
+    world.node_state("n1", NodeState.DOWN)
+    assert not placement.may_run(world.store, task)
+    world.store.delete_node("n1")
+    assert not placement.may_run(world.store, task)
+
+
+def test_a_completed_task_finishes_the_slot_only_of_a_job(world):
+    world.service(a_service("app"))
+    for name in ("web", "app"):
+        world.start(name, "n1", name, slot=1)
+        world.report(name, TaskState.COMPLETE)
+        assert placement.is_done(world.found(name), world.task(name)) is (name == "web")
+
+
+def test_a_node_that_is_gone_has_no_resources_to_claim():
+    assert placement.node_inventory(None).choose(counted("gpu", 1)) is None
+
+
+def test_an_update_of_a_job_begins_its_next_execution(world):
+    world.service(a_job(total=5, at_a_time=2, image="app:2"))
+    assert world.found().job_status.iteration == 1
