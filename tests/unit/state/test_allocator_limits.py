@@ -350,3 +350,15 @@ def test_a_service_leaves_the_ingress_network_only_when_its_tasks_are_replaced_a
     assert world.found().attachments
     world.service(a_service(image="app:2"))
     assert not world.found().attachments
+
+
+def test_a_node_that_has_reported_nothing_yet_does_not_keep_the_ingress_network_from_growing():
+    world = new_world()
+    world.nodes(replace(a_node("new"), description=None))
+    room = world.store.free_addresses("id-ingress", world.now)
+    assert ingress.free_capacity(world.store, "id-ingress", world.now) > room
+
+
+def test_a_new_service_takes_an_ingress_network_that_has_room():
+    world = crowded_ingress()
+    assert ingress.ingress_for_service(world.store, None, world.now).spec.name == "ingress-5"

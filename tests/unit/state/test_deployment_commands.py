@@ -433,3 +433,13 @@ def test_a_stack_counts_as_removed_once_a_client_has_deleted_its_last_service(wo
     assert is_removed()
     world.ok(begin("first"))
     assert not is_removed()
+
+
+def test_the_rollback_of_a_service_whose_stack_has_no_history_begins_one(world):
+    write(world, member("web"), reason="it failed")
+    assert len(history(world)) == 1
+
+
+def test_a_service_whose_routes_are_in_effect_has_no_inactive_ones(world):
+    world.service(web := routed("web", "a.test"))
+    assert not http_routes.has_inactive_routes(world.store, world.found(), web.spec)

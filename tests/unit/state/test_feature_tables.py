@@ -396,6 +396,7 @@ def test_a_new_session_ends_expired_ones_and_its_clients_oldest(world, monkeypat
 
 def test_an_expired_session_does_not_count_for_its_clients_limit(world, monkeypatch):
     monkeypatch.setattr(web_sessions, "MAX_SESSIONS", 2)
-    world.ok(*login("old"), *login("expired", created_at=1, expires_at=world.now + 1))
-    world.ok(*login("new", created_at=2))
+    link, session = login("new", created_at=2)
+    world.ok(*login("old"), *login("expired", created_at=1, expires_at=world.now + 1), link)
+    world.ok(session)
     assert sorted(world.store.web_sessions) == ["new", "old"]

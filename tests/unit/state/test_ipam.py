@@ -121,3 +121,15 @@ def test_a_wide_route_is_ignored_only_if_no_subnet_is_left_otherwise(foreign, av
 )
 def test_the_site_around_a_hosts_subnet_is_avoided_if_the_pools_have_room(pools, expected):
     assert with_safety_margin(pools, 24, ["172.16.0.0/12", "10.200.1.0/24"]) == expected
+
+
+def test_a_released_address_outside_the_range_is_never_allocated_nor_counted():
+    pool, later = AddressPool("10.0.0.0/24", "10.0.0.8/31", ("10.0.0.1",)), 10**15
+    room = pool.free(0)
+    pool.reserve("box", "10.0.0.100")
+    pool.release("box", "10.0.0.100", 0)
+    assert pool.allocate_out_of_turn("other", later) == ""
+    pool.reserve("box", "10.0.0.8")
+    pool.release("box", "10.0.0.8", later)
+    assert pool.allocate("other", later) == "10.0.0.9"
+    assert pool.free(later) == room - 2

@@ -2,11 +2,12 @@
 
 import pytest
 from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.specs import ReplicatedJob, ServiceMode
 from swarmlet.state import placement
-from swarmlet.state.commands import CreateTasks, NewTask
+from swarmlet.state.commands import CreateTasks, DeleteTasks, NewTask
 
 from tests.fakes.world import a_job, a_node, a_service, counted
-from tests.unit.state.checked import CheckedWorld
+from tests.unit.state.checked import CheckedWorld, with_spec
 
 
 @pytest.fixture
@@ -59,3 +60,18 @@ def test_a_node_that_is_gone_has_no_resources_to_claim():
 def test_an_update_of_a_job_begins_its_next_execution(world):
     world.service(a_job(total=5, at_a_time=2, image="app:2"))
     assert world.found().job_status.iteration == 1
+
+
+def test_a_slot_is_taken_as_soon_as_a_task_is_planned_for_it(world):
+    first, second = (world.create(name, slot=slot).slot_key for slot, name in enumerate("ab", 1))
+    world.ok(DeleteTasks(ids=("a", "b")))
+    slots = placement.JobSlots(world.store, world.found())
+    slots.occupy(first)
+    assert (slots.is_available(first), slots.is_available(second)) == (False, True)
+
+
+def test_a_job_without_numbers_runs_nothing_and_stops_no_manager(world):
+    mode = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=None, total_completions=None))
+    job = with_spec(world.found(), mode=mode)
+    assert placement.JobSlots(world.store, job).capacity == 0
+    assert placement.has_completed(world.store, job)

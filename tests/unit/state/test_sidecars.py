@@ -109,6 +109,7 @@ def test_the_label_of_a_sidecar_means_nothing_before_its_format():
         (a_service(replicas=4), 4),
         (a_service(replicas=None), 1),
         (a_job(), 0),
+        (a_job(total=None), 0),
         (a_service(labels={STACK_LABEL: "other"}), 0),
         (beside(a_service(labels={STACK_LABEL: "shop"}), "third"), 0),
     ],
@@ -247,6 +248,7 @@ def test_a_group_gets_no_connections_while_a_sidecar_is_halted(world):
 
 def test_a_new_sidecar_holds_no_room_and_is_not_missed_before_it_has_run(world):
     world.service(beside(a_service("new", memory=7)))
+    world.report("main", TaskState.RUNNING, err="a warning")
     assert (missing(world), world.task("main").reservations.memory_bytes) == ([], 5)
 
 
@@ -428,3 +430,20 @@ def test_the_task_of_a_removed_sidecar_does_not_make_its_main_task_stop_first():
     main = world.task("main")
     world.ok(DeleteService(id="log"))
     assert not volumes.must_stop_first(world.store, world.found(), main)
+
+
+def test_a_sidecar_task_does_not_wait_for_the_one_beside_the_previous_main_task():
+    world = new_world(a_service(), beside(with_volumes("log", "logs")))
+    world.ok(ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=("logs",), primary="n1"),)))
+    world.start("main", "n1", slot=1)
+    successor = replace(start_sidecar(world), id="next")
+    assert volumes.affinity(world.store, successor) == ("n1", "")
+
+
+def test_a_placed_task_that_has_not_run_yet_waits_for_a_new_sidecar():
+    world = new_world(a_service())
+    world.create("main", slot=1)
+    world.place("main", "n1")
+    world.service(beside(a_service("log")))
+    world.report("main", TaskState.RUNNING)
+    assert world.task("main").status.state is TaskState.STARTING

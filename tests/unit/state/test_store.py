@@ -35,7 +35,7 @@ from swarmlet.state.commands import (
     ReportTasks,
     TaskReport,
 )
-from swarmlet.state.store import ChangeSet, full_change_set
+from swarmlet.state.store import ChangeSet, full_change_set, ingress_ports
 
 from tests.fakes.routes import routed
 from tests.fakes.world import a_config, a_network, a_node, a_secret, a_service
@@ -266,7 +266,8 @@ def test_an_address_that_its_owner_keeps_through_a_write_is_never_released(world
 def test_a_network_that_is_gone_has_no_addresses_and_takes_none_back(world):
     """A command that names it may arrive late, and must not stop the managers."""
     store = world.store
-    assert store.allocated_addresses("gone") == 0
+    world.ok(attach("other", "a"))
+    assert (store.allocated_addresses("id-a"), store.allocated_addresses("gone")) == (1, 0)
     assert store.allocate_address("gone", "box") == store.address_owner("gone", "10.0.0.2") == ""
     assert not store.is_allocatable("gone", "10.0.0.2")
     places = (Attachment("gone", "10.0.0.2"),)
@@ -299,3 +300,18 @@ def test_names_that_differ_in_case_conflict_from_format_6_on():
     world.secrets(a_secret("key"), a_secret("Key"))
     world.level = formats.V0_2
     assert "Key" in world.refusal(PutSecret(secret=a_secret("KEY"), expect=0))
+
+
+def test_a_report_keeps_the_order_of_tasks_in_which_format_5_releases_their_addresses():
+    world = CheckedWorld(formats.FIRST)
+    world.nodes(a_node("n1"))
+    world.service(a_service())
+    for name in "ba":
+        task = world.start(name, "n1", slot=1)
+    world.report("b", TaskState.RUNNING, err="a warning")
+    for tasks in (world.store.active_tasks("web"), world.store.tasks_in_slot(task.slot_key)):
+        assert [task.id for task in tasks] == ["b", "a"]
+
+
+def test_a_port_without_a_number_is_published_nowhere():
+    assert ingress_ports((PortConfig(target_port=80),)) == []
