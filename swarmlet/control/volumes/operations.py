@@ -220,7 +220,12 @@ def _completed(
         earlier = group.backup_record(op.backup.repository)
         record = reply.record or earlier or BackupRecord(repository=op.backup.repository)
         group = with_record(group, record)
-    group = replace(group, backed_up_at=op.data_at)
+    # A verification came before this backup, whatever date a wrong clock has given to it.
+    results = tuple(
+        replace(r, at=Instant(op.data_at - 1)) if r.kind is Kind.VERIFY and r.at > op.data_at else r
+        for r in group.results
+    )
+    group = replace(group, backed_up_at=op.data_at, results=results)
     return group if op.request_id else replace(group, scheduled_at=now)
 
 

@@ -428,6 +428,23 @@ def test_a_scheduled_verification_does_not_clear_a_failed_manual_one():
     assert (world.group().verified_id, problems(world)) == ("2", "")
 
 
+@pytest.mark.parametrize("verify", ["true", "false"])
+def test_a_failed_verification_under_a_clock_far_ahead_ends_with_the_next_backup(verify):
+    year = 365 * 86_400
+    world = backed_up(backup_verify=verify)
+    world.jump(year)
+    world.rest()
+    world.failing = {Phase.TRIAL}
+    ask_verify(world)
+    world.failing.clear()
+    world.jump(-year)
+    wait(world, 10)
+    assert "was restored, but refused" in problems(world)
+    wait(world, 3600)
+    wait(world, 1800)
+    assert problems(world) == ""
+
+
 def test_a_scheduled_verification_runs_beside_a_manual_one_of_another_group():
     world = backed_up(backup_verify="true")
     world.service(with_volumes("two", "other", backup_to="/b", backup_secret="key"))
