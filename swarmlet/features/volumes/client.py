@@ -1,5 +1,6 @@
 """A manager's client for the volume requests of nodes."""
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -58,8 +59,10 @@ class VolumeClient:
                 f"the node does not answer, or runs an older release ({exc.message})"
             ) from exc
 
-    async def survey(self, name: str = "", *, sizes: bool = False) -> VolumeSurvey:
-        """List the volumes on all live nodes, optionally only those with one name."""
+    async def survey(
+        self, name: str = "", *, sizes: bool = False, seconds: float = math.inf
+    ) -> VolumeSurvey:
+        """List the volumes on the live nodes that answer in time; with ``name``, only that one."""
         survey = VolumeSurvey({}, {})
 
         async def list_on(peer: Peer) -> None:
@@ -68,7 +71,8 @@ class VolumeClient:
             except SwarmletError as exc:
                 survey.errors[peer.id] = exc.message
 
-        await for_each_node(await self._nodes.directory.live_nodes(), list_on)
+        with trio.move_on_after(seconds):
+            await for_each_node(await self._nodes.directory.live_nodes(), list_on)
         return survey
 
     async def list_on(self, node_id: str) -> Sequence[NodeVolume]:

@@ -34,6 +34,9 @@ else:
 #: Attempts at a change, since the leader updates a volume group several times per operation.
 TRIES: Final = 10
 
+#: Seconds in which nodes must name their plain containers, so that none holds up ``doctor``.
+_WRITERS_WITHIN: Final = 3.0
+
 _LIST_ALL: Final = "swarmlet volume ls lists all volumes"
 
 
@@ -263,11 +266,14 @@ def _protection(view: StoreView, group: VolumeGroup, now: Instant, survey: Volum
 
 
 async def list_protection(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volume-protection``: the recorded copies and backups of managed volumes."""
-    view, now = await fresh_view(call), call.backend.now()
+    """``GET /swarmlet/volume-protection``: the copies, backups and problems of managed volumes."""
+    survey = VolumeSurvey({}, {})
+    if (await fresh_view(call)).volumes:
+        survey = await VolumeClient(call.backend.nodes()).survey(seconds=_WRITERS_WITHIN)
+    view, now = call.backend.view(), call.backend.now()
     entries = (
         {"Names": group.names, "Node": node_name(view, group.primary)}
-        | _protection(view, group, now, VolumeSurvey({}, {}))
+        | _protection(view, group, now, survey)
         for group in view.volumes.ordered()
     )
     return ApiResponse(await run_steps(entries))

@@ -5,7 +5,9 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+import trio
 from swarmlet.api.backend import LocalState
+from swarmlet.cli.system.doctor import ALIVE_WITHIN
 from swarmlet.control.volumes import operations
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node.part import NodeVolumes
@@ -86,8 +88,20 @@ async def test_a_volumes_status_names_the_plain_containers_that_would_block_it(
     cluster.engines[node_id].users = [{"Names": ["/look"], "State": state, "Mounts": mounts}]
     answer = (await ask(cluster.api, "GET", "/swarmlet/volumes/data")).json
     (problems,) = (at["Protection"]["Problems"] for at in answer["Locations"] if at["Protection"])
-    for texts in (answer["Status"], [problem["Message"] for problem in problems]):
+    (for_doctor,) = (await ask(cluster.api, "GET", "/swarmlet/volume-protection")).json
+    for texts in (answer["Status"], map(str, problems), map(str, for_doctor["Problems"])):
         assert [said in text for text in texts if "look" in text] == [True] * bool(said)
+
+
+async def test_the_protection_of_volumes_is_listed_although_an_engine_hangs(
+    cluster, autojump_clock
+):
+    async def hang(_names):
+        await trio.sleep_forever()
+
+    cluster.engines["n1"].volume_users = hang
+    with trio.fail_after(ALIVE_WITHIN):
+        assert (await ask(cluster.api, "GET", "/swarmlet/volume-protection")).json
 
 
 # --- removal --------------------------------------------------------------------------------------
