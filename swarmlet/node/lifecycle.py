@@ -244,6 +244,7 @@ class MembershipOperations:
     async def leave(self, *, force: bool) -> None:
         """Leave the cluster: stop this node's tasks and delete its cluster state."""
         async with self._lock:
+            self._state.require_writable()  # else the next daemon would be a member again
             if self._membership_state.locked is not None:
                 await self._leave_locked(self._membership_state.locked, force=force)
                 return

@@ -16,6 +16,8 @@
     unfinished    exists during an init, a join or a leave
 """
 
+import errno
+import os
 import shutil
 from collections.abc import Sequence
 from contextlib import suppress
@@ -142,6 +144,12 @@ class StateDir:
         return [
             path.name for path in paths if path.is_file() or (path.is_dir() and any(path.iterdir()))
         ]
+
+    def require_writable(self) -> None:
+        """Raise DiskFailed if the disk is read-only. A full one still lets files be deleted."""
+        with durable.write_errors(self.root):
+            if os.statvfs(self.root).f_flag & os.ST_RDONLY:
+                raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
     def mark_incomplete(self) -> None:
         """Mark an init, join or leave as running: after a crash, the directory is wiped."""

@@ -19,7 +19,7 @@ from swarmlet.model.paths import name_some
 from swarmlet.model.tunnels import TunnelKeys, lane_ports
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.facts import LocalTunnel
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, fallback
 from swarmlet.runtime.clock import Seconds, WallClock
 from swarmlet.runtime.lazy import RestartNeeded
 from swarmlet.security import key_operations, key_process
@@ -127,7 +127,7 @@ class TunnelKeyManager:
     def discard_keys(self) -> None:
         """Delete the keys and stop rotating them, when the node leaves."""
         self._stopped, self._ring, self._public_keys = True, None, {}
-        self._file.unlink(missing_ok=True)
+        fallback.remove(self._file)
 
     async def _try_start(self) -> None:
         error = await self._forwarder.encryption_unsupported_reason()

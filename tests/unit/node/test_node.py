@@ -29,6 +29,7 @@ from swarmlet.host.core.facts import EngineFacts, HostFacts
 from swarmlet.manager.proposer import NO_QUORUM_AFTER
 from swarmlet.model.specs import Role
 from swarmlet.node import bootstrap, join, lifecycle, transport
+from swarmlet.node.agent import Agent
 from swarmlet.node.membership import REMOVAL_CHECK, Membership
 from swarmlet.node.node import LocalNode
 from swarmlet.runtime.clock import wall_clock
@@ -41,6 +42,7 @@ from swarmlet.state.store import Store
 
 from tests.fakes.identity import manager
 from tests.sim.cluster.users import service_spec
+from tests.small_disk import small_disk
 from tests.unit.node.scenario import SETTLED, local_state, scenario, start, update
 
 INIT = InitRequest(advertise_addr="127.0.0.1:7946", listen_addr="127.0.0.1:7946")
@@ -245,6 +247,23 @@ async def test_a_locked_manager_starts_and_delays_wrong_unlock_keys(tmp_path, au
         with pytest.raises(AlreadyInSwarm):
             await node.lifecycle.init(INIT)
         nursery.cancel_scope.cancel()
+
+
+async def test_a_node_with_a_read_only_disk_refuses_to_leave_before_it_stops_a_task(tmp_path):
+    with small_disk(tmp_path) as disk, mock.patch.object(Agent, "abandon") as stop_tasks:
+        manager(tmp_path / "identity")
+        keyring = Keyring(tmp_path / "raft.key")
+        keyring.open()
+        keyring.rotate(UNLOCK_KEY)
+        node = node_in(tmp_path)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(node.run)
+            disk.fail("read-only")
+            with pytest.raises(DiskFailed, match="Read-only") as caught:
+                await node.lifecycle.leave(force=True)
+            assert "remount,rw" in caught.value.advice
+            assert (stop_tasks.called, node.local_state().state) == (False, "locked")
+            nursery.cancel_scope.cancel()
 
 
 @scenario("Worker")

@@ -301,6 +301,14 @@ async def test_a_leaving_node_deletes_its_keys_and_creates_no_new_ones(
     assert not (rig.directory / FILE).exists()
 
 
+async def test_a_removed_node_discards_its_keys_although_its_disk_is_read_only(rig):
+    key_manager = rig.key_manager()
+    await key_manager._try_start()
+    with mock.patch.object(Path, "unlink", side_effect=OSError("Read-only file system")):
+        key_manager.discard_keys()
+    assert key_manager.public is None
+
+
 async def test_keys_discarded_during_a_rotation_step_stay_discarded(rig):
     key_manager = rig.key_manager()
     await key_manager._try_start()
