@@ -15,7 +15,7 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import CliError
 from swarmlet.client.api import Json, RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.host.core import network_checks
+from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.runtime.plain_text import one_line
 
@@ -81,7 +81,7 @@ def doctor(app: App, style: str, *, fix: bool) -> None:
     if any(finding.result == network_checks.PROBLEM for finding in findings):
         problems = network_checks.format_problem_count(findings)
         raise ChecksFailed(problems, advice="the last column says what to do")
-    app.note(f"{len(findings)} checks, no problem.")
+    app.note(f"{len(findings)} checks, {checks.summarize_results([f.result for f in findings])}.")
 
 
 def check_all_networks(app: App, *, fix: bool = False) -> Sequence[CheckResult]:

@@ -86,6 +86,13 @@ def test_network_doctor_names_problems_and_exits_with_1(api, cli):
     assert "error: 2 problems" in result.err
 
 
+def test_the_last_line_of_network_doctor_counts_warnings(api, cli):
+    api.on(f"GET {CHECK}", lambda r: report(Unsaved="the disk is full"))
+    result = cli("network", "doctor")
+    assert result.status == 0
+    assert result.err.endswith(" checks, 2 warnings.\n")
+
+
 def test_network_doctor_fix_repairs_every_node(api, cli):
     api.on(f"POST {CHECK}", lambda r: report(Repaired=["route x is missing"]))
     result = cli("network", "doctor", "--fix")
