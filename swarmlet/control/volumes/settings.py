@@ -10,7 +10,7 @@ from swarmlet.control.filters import TaskRequirements, explain, is_eligible
 from swarmlet.control.nodeset import host_ports, load_of
 from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.sidecar_status import suits_group
-from swarmlet.errors import InvalidInput
+from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
 from swarmlet.model.retention import Retention
@@ -271,6 +271,11 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
             "a repository of restic needs a password",
             advice="create a secret with a line RESTIC_PASSWORD=…, and name it with --secret",
         )
+    try:
+        secret_id = "" if labels.is_archive(repository) else find_secret(view, secret).id
+    except NotFound as exc:
+        advice = f"create it with the repository's RESTIC_PASSWORD: swarmlet secret create {secret}"
+        raise NotFound(exc.message, advice=f"{advice} FILE") from None
     # A command runs in the service whose label it is, which may be another stack's than the rest.
     command = group_labels(view, group).get(labels.COMMAND.name)
     services = sorted(
@@ -284,7 +289,7 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
     is_number = keep == Retention(last=keep.last)
     return BackupSpec(
         repository=repository,
-        secret_id="" if labels.is_archive(repository) else find_secret(view, secret).id,
+        secret_id=secret_id,
         service_id=next((s.id for s in services if labels.COMMAND.name in s.spec.labels), ""),
         command=labels.COMMAND.get(settings, ""),
         pause=labels.PAUSE.get(settings, default=True),

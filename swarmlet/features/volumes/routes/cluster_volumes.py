@@ -211,7 +211,8 @@ def _volume_role(
         return "set aside", f"to use it: swarmlet volume restore {former} --from {volume.name}"
     if group and group.primary:
         name, node = volume.name, node_name(view, node_id)
-        return "local", f"to use it: swarmlet volume restore {name} --from {name} --node {node}"
+        command = f"swarmlet volume restore {name} --from {name} --node {node}"
+        return "local", "empty" if volume.size == 0 else f"to use it: {command}"
     return "local", "verifies a backup" if VERIFY_LABEL in volume.labels else ""
 
 

@@ -93,6 +93,21 @@ async def test_a_volumes_status_names_the_plain_containers_that_would_block_it(
         assert [said in text for text in texts if "look" in text] == [True] * bool(said)
 
 
+async def test_an_empty_volume_of_the_same_name_is_not_offered_for_a_restore(cluster):
+    await cluster.create("data", "n2", "n3")
+    folder = (await cluster.engines["n2"].volume("data"))["Mountpoint"]
+    await trio.Path(folder, "rows").write_text("one")
+    locations = (await ask(cluster.api, "GET", "/swarmlet/volumes/data")).json["Locations"]
+    statuses = {at["Node"]: at["Status"] for at in locations if at["Role"] == "local"}
+    assert statuses["host-n2"].startswith("to use it")
+    assert statuses["host-n3"] == "empty"
+
+
+async def test_a_backup_without_its_secret_says_how_to_create_it(cluster):
+    answer = await cluster.post("data/backup", Repository="/b", Secret="key")
+    assert "swarmlet secret create key" in answer.json["advice"]
+
+
 async def test_the_protection_of_volumes_is_listed_although_an_engine_hangs(
     cluster, autojump_clock
 ):
