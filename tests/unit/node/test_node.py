@@ -32,6 +32,7 @@ from swarmlet.node import bootstrap, join, lifecycle, transport
 from swarmlet.node.agent import Agent
 from swarmlet.node.membership import REMOVAL_CHECK, Membership
 from swarmlet.node.node import LocalNode
+from swarmlet.node.state_dir import NodeFile, StateDir
 from swarmlet.runtime.clock import wall_clock
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
@@ -255,6 +256,8 @@ async def test_a_node_with_a_read_only_disk_refuses_to_leave_before_it_stops_a_t
         keyring = Keyring(tmp_path / "raft.key")
         keyring.open()
         keyring.rotate(UNLOCK_KEY)
+        addr = "127.0.0.1:2377"
+        StateDir(tmp_path).save_node(NodeFile(listen_addr=addr, advertise_addr=addr))
         node = node_in(tmp_path)
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run)
