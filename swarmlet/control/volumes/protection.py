@@ -224,7 +224,17 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     if settings.is_lost(view, group.primary):
         state = "is down" if view.node(group.primary) else "was removed"
         doubt = ", and its first task may have written there" if group.empty else ""
-        yield Problem(f"its node {node} {state}{doubt}", recovery_advice(view, group))
+        advice, op = recovery_advice(view, group), group.operation
+        # A copy that is being installed is not among the copies, but it is newer than a backup.
+        if (
+            op
+            and op.kind is Kind.FAILOVER
+            and op.blocks_tasks
+            and settings.is_ready(view, op.target)
+        ):
+            target = node_name(view, op.target)
+            advice = f"the copy on {target} still takes over when nothing blocks it; or {advice}"
+        yield Problem(f"its node {node} {state}{doubt}", advice)
     elif group.outdated:
         yield Problem(
             f"node {node} has lost the data, or has older data in its place, so it is not copied",

@@ -388,6 +388,17 @@ def test_stamps_and_backup_records_of_a_group_are_dropped_in_format_6():
     }
 
 
+def test_a_blocked_failover_is_named_before_the_older_backup():
+    world = backed_up(**COPIES)
+    world.failing = {Phase.INSTALL}
+    lose(world)
+    assert "the copy on host-n2 still takes over when nothing blocks it; or to start from the " in (
+        problems(world)
+    )
+    world.node_state("n2", NodeState.DOWN)
+    assert "still takes over" not in problems(world)
+
+
 def test_each_backup_is_verified_on_another_node_and_a_failure_stays_visible():
     world = backed_up(backup_verify="true")
     assert (world.group().verified_id, world.group().result(Kind.VERIFY).target) == ("1", "n2")
