@@ -72,6 +72,17 @@ def test_a_request_is_refused_beside_a_writer_and_done_beside_a_reader(request_i
     assert [result.failures for result in world.group().results if result.request_id] == [0]
 
 
+def test_a_restore_beside_a_reader_on_an_older_node_fails_before_a_task_stops(monkeypatch):
+    world = backed_up()
+    world.service(on_each_node("global", read_only=True))
+    world.run()
+    monkeypatch.setattr(world, "format_of", lambda _: formats.V0_3)
+    before = world.running()
+    ask_restore(world)
+    assert "service name-logs has the volume open, and the node runs an older" in problems(world)
+    assert world.running() == before
+
+
 @pytest.mark.parametrize("kind", ["global", "policy none"])
 def test_a_reader_gets_a_new_task_once_the_files_under_it_were_replaced(kind):
     world = deployed(**COPIES)
