@@ -39,7 +39,7 @@ _WORK: Final = ".work"
 #: Timeout in seconds for the engine to remove a verification's containers and volumes.
 _REMOVAL_TIMEOUT: Final = 600.0
 
-_STOPPED: Final = frozenset({"created", "exited", "dead", "stopped"})
+_STOPPED: Final = frozenset({"created", "exited", "dead", "stopped", "removing"})
 _LAST_INSTANT: Final = 2**63 - 1
 
 

@@ -125,13 +125,14 @@ async def test_a_volume_of_a_running_task_or_a_plain_container_is_not_removed(
     assert (node.file.read_text(), len(node.engine.users)) == ("precious", 1)
 
 
-async def test_a_snapshot_is_installed_only_when_no_container_runs_on_the_volume(node):
+@pytest.mark.parametrize("ended", ["exited", "removing"])
+async def test_a_snapshot_is_installed_only_when_no_container_runs_on_the_volume(node, ended):
     node.add_snapshots(5)
     node.engine.mount("running", is_task=True)
     with pytest.raises(FailedPrecondition, match="uses the volume"):
         await node.install(5)
     assert node.file.read_text() == "precious"
-    node.engine.mount("exited", is_task=True)
+    node.engine.mount(ended, is_task=True)
     await node.install(5)
     assert node.file.read_text() == "snapshot"
 
