@@ -388,6 +388,17 @@ def test_stamps_and_backup_records_of_a_group_are_dropped_in_format_6():
     }
 
 
+def test_a_blocked_failover_is_named_before_the_older_backup():
+    world = backed_up(**COPIES)
+    world.failing = {Phase.INSTALL}
+    lose(world)
+    assert "the copy on host-n2 still takes over when nothing blocks it; or to start from the " in (
+        problems(world)
+    )
+    world.node_state("n2", NodeState.DOWN)
+    assert "still takes over" not in problems(world)
+
+
 def test_each_backup_is_verified_on_another_node_and_a_failure_stays_visible():
     world = backed_up(backup_verify="true")
     assert (world.group().verified_id, world.group().result(Kind.VERIFY).target) == ("1", "n2")
@@ -426,6 +437,23 @@ def test_a_scheduled_verification_does_not_clear_a_failed_manual_one():
     assert "the latest backup, 2, has failed" in problems(world)
     ask_verify(world)
     assert (world.group().verified_id, problems(world)) == ("2", "")
+
+
+@pytest.mark.parametrize("verify", ["true", "false"])
+def test_a_failed_verification_under_a_clock_far_ahead_ends_with_the_next_backup(verify):
+    year = 365 * 86_400
+    world = backed_up(backup_verify=verify)
+    world.jump(year)
+    world.rest()
+    world.failing = {Phase.TRIAL}
+    ask_verify(world)
+    world.failing.clear()
+    world.jump(-year)
+    wait(world, 10)
+    assert "was restored, but refused" in problems(world)
+    wait(world, 3600)
+    wait(world, 1800)
+    assert problems(world) == ""
 
 
 def test_a_scheduled_verification_runs_beside_a_manual_one_of_another_group():
