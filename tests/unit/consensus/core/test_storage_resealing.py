@@ -61,7 +61,7 @@ def test_interrupted_reseal_is_completed_by_running_it_again():
 def test_reseal_leaves_a_damaged_file_unchanged():
     disk = filled()
     name = disk.names()[1]
-    disk.files[name] = disk.files[name][:-1] + b"?"
+    disk.files[name] = disk.files[name][:-1] + bytes([disk.files[name][-1] ^ 1])
     damaged = disk.files[name]
     reseal(disk, old=KEY, new=NEW)
     assert disk.files[name] == damaged
