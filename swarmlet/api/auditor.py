@@ -17,7 +17,7 @@ from swarmlet.api.core import audit_actions, bodies
 from swarmlet.api.core.audit_actions import RequestAction, changed_fields
 from swarmlet.api.core.versions import split_version
 from swarmlet.api.handler import parse_query
-from swarmlet.api.http.exchange import Exchange
+from swarmlet.api.http.exchange import ClientGone, Exchange
 from swarmlet.api.local_user import identify_local_user
 from swarmlet.api.routes.remote_containers import exec_id, find_container_task
 from swarmlet.api.routing import Router, is_swarm_path, split_path
@@ -374,11 +374,15 @@ def _set_result(entry: AuditEntry, exchange: Exchange, error: BaseException | No
     has_failed = entry.action in audit_actions.PROGRESS_ACTIONS and (
         b'"errorDetail"' in exchange.last_chunk
     )
+    # A terminal that is cut off was open, and a download that is cut off was read.
+    was_served = entry.status == 101 or (
+        exchange.request.method == "GET" and exchange.started and isinstance(error, ClientGone)
+    )
     if isinstance(error, _UNDECIDED):
         entry.result = AuditResult.UNKNOWN
     elif entry.status >= 400 or has_failed:
         entry.result = AuditResult.FAILED
-    elif error is None or entry.status == 101:  # a terminal that is cut off was open all the same
+    elif error is None or was_served:
         entry.result = AuditResult.OK
     else:
         entry.result = AuditResult.UNKNOWN

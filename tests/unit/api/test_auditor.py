@@ -2,6 +2,7 @@
 
 import base64
 
+import h11
 import pytest
 import trio
 from swarmlet.api.server import Api
@@ -16,7 +17,7 @@ from swarmlet.obs.audit_entry import MAX_FIELDS, MAX_TEXT, AuditQuery
 from swarmlet.obs.audit_log import AuditLog
 from swarmlet.state import formats
 
-from tests.unit.api.http_client import ask, ask_as
+from tests.unit.api.http_client import ask, ask_as, connected
 
 VALUE = "hunter2"
 DEPLOYER = Caller(role=ClientRole.DEPLOYER, name="ci", stacks=("shop",), address="192.0.2.7")
@@ -207,6 +208,19 @@ async def test_a_change_without_a_quorum_has_an_unknown_result(api, backend, log
     monkeypatch.setattr(backend, "propose", lose_quorum)
     await ask(api, "POST", "/secrets/create", secret("key"))
     assert [(entry.result, entry.error) for entry in entries(log)] == [("unknown", "no-quorum")]
+
+
+async def test_a_download_is_ok_if_the_client_hangs_up_before_its_last_byte(api, engine, log):
+    async def send_archive(visit):
+        await visit.send(h11.Response(status_code=200, headers=[]), h11.Data(data=b"archive"))
+        await visit.stream.receive_some(1)
+
+    engine.scripts["/v1.41/containers/web/archive"] = send_archive
+    request = h11.Request(method="GET", target="/containers/web/archive", headers=[("Host", "x")])
+    async with connected(api.http) as client:
+        await client.send(request, h11.EndOfMessage())
+        await client.event()
+    assert summary(log) == [("container.cp.out", "web", "ok")]
 
 
 async def test_an_unwritable_log_refuses_only_changes_of_limited_clients(api, backend, log):
