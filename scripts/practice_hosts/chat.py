@@ -1,4 +1,7 @@
-"""A stand-in for a chat service: POST stores a notification, GET waits for one and lists all."""
+"""A stand-in for a chat service: POST stores a notification, GET lists all.
+
+GET waits for the message of a rollback. On a busy machine, others may come before it.
+"""
 
 import json
 import sys
@@ -8,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 WAIT_SECONDS = 120
 
 lines = []
-has_message = threading.Event()
+has_rollback = threading.Event()
 
 
 class Chat(BaseHTTPRequestHandler):
@@ -16,11 +19,13 @@ class Chat(BaseHTTPRequestHandler):
         message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         lines.append(message["Title"])
         lines.extend(f"  {problem['Reason']}" for problem in message["Problems"])
-        has_message.set()
+        if any(problem["Kind"] == "stack-rollback" for problem in message["Problems"]):
+            has_rollback.set()
         self.respond("ok")
 
     def do_GET(self) -> None:
-        self.respond("\n".join(lines) if has_message.wait(WAIT_SECONDS) else "no message so far")
+        has_rollback.wait(WAIT_SECONDS)
+        self.respond("\n".join(lines) or "no message so far")
 
     def respond(self, text: str) -> None:
         self.send_response(200)
