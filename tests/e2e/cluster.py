@@ -42,6 +42,9 @@ FOREVER: Final = ("sh", "-c", "trap 'exit 0' TERM; while :; do sleep 1000 & wait
 #: For tests of placement and pace: a network namespace is half of the cost of a container.
 HOST_NETWORK: Final = "--network=host"
 
+#: A health check costs a twentieth of a second of processor time, as long as its task runs.
+HEALTH_INTERVAL: Final = "--health-interval=4s"
+
 #: Exceptions that mean that a polled condition is not true yet.
 NOT_YET: Final = (
     SwarmletError,
@@ -64,7 +67,7 @@ def eventually(
     seen: Callable[[], object] | None = None,
 ) -> T:
     """Poll until ``claim`` returns a truthy value, and return it. Common errors are retried."""
-    deadline = time.monotonic() + within
+    began = time.monotonic()
     trouble = ""
     while True:
         asked_at = time.monotonic()
@@ -76,11 +79,11 @@ def eventually(
             trouble = f"{type(exc).__name__}: {exc}"
         if result:
             return result
-        if time.monotonic() > deadline:
+        if time.monotonic() > began + within:
             view = seen() if seen is not None else ""
             pytest.fail(f"not within {within:g} s: {what}; {trouble}\n{view}")
-        # Poll an expensive condition less often, to leave the processor to the cluster.
-        time.sleep(min(max(0.1, time.monotonic() - asked_at), 0.5))
+        # Poll an expensive or a slow condition less often, to leave the processor to the cluster.
+        time.sleep(min(max(0.1, time.monotonic() - asked_at, (asked_at - began) / 4), 0.5))
 
 
 class Cluster:

@@ -10,7 +10,7 @@ import pytest
 from scripts.benchmarks import image
 from swarmlet.errors import FailedPrecondition
 
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import HEALTH_INTERVAL, Cluster, eventually
 from tests.e2e.visitor import Visitors
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
@@ -37,7 +37,7 @@ SERVER: Final = (
 IDLE: Final = ("/bin/busybox", "sh", "-c", "trap 'exit 0' TERM; busybox sleep 1000000 & wait")
 HEALTHY: Final = (
     "--health-cmd=busybox wget -q -O /dev/null http://127.0.0.1/",
-    "--health-interval=1s",
+    HEALTH_INTERVAL,
     "--health-retries=20",
 )
 

@@ -11,7 +11,7 @@ from typing import Final
 import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import HEALTH_INTERVAL, Cluster, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, engines_of
 from tests.e2e.crowd import Crowd
 
@@ -33,7 +33,7 @@ wait""",
 #: Options for a health check that requests a page from the server.
 HEALTHY: Final = (
     "--health-cmd=wget -q -O /dev/null http://127.0.0.1/name",
-    "--health-interval=1s",
+    HEALTH_INTERVAL,
     "--health-retries=20",
 )
 
@@ -116,7 +116,7 @@ class Visitor(Crowd):
         self._threads = [threading.Thread(target=self._visit, args=(p,)) for p in places]
 
     def _visit(self, place: tuple[str, int]) -> None:
-        while not self._stop.wait(0.01):
+        while not self._stop.wait(0.02 * len(self._places)):
             try:
                 self.answered[who(*place, "/name")[1]] += 1
             except (OSError, http.client.HTTPException, ValueError) as exc:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.cluster import eventually
+from tests.e2e.cluster import HEALTH_INTERVAL, eventually
 from tests.e2e.test_mesh import answer
 from tests.e2e.visitor import Visitors
 
@@ -14,7 +14,7 @@ HOSTS = (1, 1)
 SERVER = ("sh", "-c", "echo a b > /tmp/index.html; exec httpd -f -p 80 -h /tmp")
 WEB = (
     *("--init", "--publish=8080:80", "--update-order=start-first", "--update-monitor=1s"),
-    *("--health-cmd=wget -q -O /dev/null http://127.0.0.1/", "--health-interval=1s"),
+    *("--health-cmd=wget -q -O /dev/null http://127.0.0.1/", HEALTH_INTERVAL),
     "--health-retries=50",
 )
 

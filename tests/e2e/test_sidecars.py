@@ -20,7 +20,7 @@ services:
     image: {IMAGE}
     init: true
     command: [sh, -c, "cd /log; hostname > new; mv new index.html; exec httpd -f -p 81"]
-    healthcheck: {{test: "wget -qO- 127.0.0.1:80", interval: 500ms, retries: 60}}
+    healthcheck: {{test: "wget -qO- 127.0.0.1:80", interval: 3s, retries: 60}}
     volumes: ["log:/log"]
     ports: ["8080:80"]
     deploy:
@@ -34,7 +34,7 @@ services:
     network_mode: service:web
     depends_on: {{web: {{condition: service_started}}}}
     command: [httpd, -f, -p, "80", -h, /log]
-    healthcheck: {{test: "wget -qO- 127.0.0.1:81", interval: 500ms, retries: 60}}
+    healthcheck: {{test: "wget -qO- 127.0.0.1:81", interval: 3s, retries: 60}}
     volumes: ["log:/log:ro"]
     deploy:
       update_config: {{monitor: 1s}}
@@ -59,7 +59,7 @@ x-tunnel: &tunnel
   cap_add: [NET_ADMIN]
   command: [sh, -c, '{tunnel}']
   volumes: ["/usr:/usr:ro", "/lib:/lib:ro", "/lib64:/lib64:ro"]
-  healthcheck: {{test: "wget -qO- 127.0.0.1", interval: 500ms, retries: 120}}
+  healthcheck: {{test: "wget -qO- 127.0.0.1", interval: 3s, retries: 120}}
 services:
   provider:
     <<: *tunnel

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import IMAGE, PATIENCE, Cluster, eventually
+from tests.e2e.cluster import HEALTH_INTERVAL, IMAGE, PATIENCE, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -26,7 +26,7 @@ PORT = 8080
 START_FIRST = (
     "--update-order=start-first",
     "--health-cmd=wget -qO- http://127.0.0.1:8000/",
-    "--health-interval=2s",
+    HEALTH_INTERVAL,
 )
 
 

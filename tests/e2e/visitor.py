@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Any, Final, Self
 
 #: Seconds between two requests of each kind. With several addresses, the clients take turns.
-PAUSE: Final = 0.005
+PAUSE: Final = 0.02
 PATIENCE: Final = 10.0
 
 CONTENT_LENGTH: Final = re.compile(rb"content-length: *(\d+)")

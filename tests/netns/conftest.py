@@ -5,6 +5,9 @@ from tests.netns.rig import Lan, lan_of
 
 MODES = ("bridge-nf off", "bridge-nf on")
 
+#: For tests of a host's processes and devices, which need not run once in each mode.
+MIXED = ["bridge-nf on at host 1"]
+
 
 @pytest.fixture(scope="module", params=MODES)
 def lan(request):
@@ -41,7 +44,8 @@ def empty():
 def bridge_nf(lan: Lan, mode: str) -> None:
     """Set whether bridged packets pass iptables. Hosts of both kinds exist."""
     for host in lan.hosts.values():
-        host.space.sysctl("net/bridge/bridge-nf-call-iptables", "1" if "on" in mode else "0")
+        is_on = mode in {"bridge-nf on", f"bridge-nf on at host {host.number}"}
+        host.space.sysctl("net/bridge/bridge-nf-call-iptables", str(int(is_on)))
 
 
 def populate(lan: Lan) -> None:

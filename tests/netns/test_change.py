@@ -15,6 +15,7 @@ from swarmlet.model.forwarding import Attachment, PublishedPort, Reachability
 from swarmlet.net.kernel.host import SAVED_SYSCTLS
 from swarmlet.net.plan.shards import SHARD_SIZE
 
+from tests.netns.conftest import MIXED
 from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, tcp, udp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -57,6 +58,7 @@ def test_connections_to_a_removed_task_or_lost_node_are_reset(fresh, way):
         tcp(client_space, "10.10.9.12", 80)
 
 
+@pytest.mark.parametrize("fresh", MIXED, indirect=True)
 def test_a_large_service_is_balanced_over_its_shards(fresh):
     """Each node's task is in a shard of its own. The other tasks have no address yet."""
     for n in range(SHARD_SIZE):
@@ -270,6 +272,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.parametrize("fresh", MIXED, indirect=True)
 def test_damage_by_other_programs_is_repaired_and_logged(fresh):
     host = fresh.hosts[1]
     client_space = fresh.containers["web1"].space
@@ -306,6 +309,7 @@ def test_a_connection_survives_a_ruleset_flush_and_a_crash_of_the_daemon(fresh):
     sock.close()
 
 
+@pytest.mark.parametrize("fresh", MIXED, indirect=True)
 def test_a_restarted_daemon_removes_the_routes_and_flows_of_tasks_that_ended_meanwhile(fresh):
     host = fresh.hosts[1]
     fresh.change("web1", serving=False)
@@ -365,6 +369,7 @@ def test_clear_restores_the_hosts_network_configuration_and_can_be_repeated(empt
     assert host.order("differences") == ["bridge sl-red (network red) is missing"]
 
 
+@pytest.mark.parametrize("fresh", MIXED, indirect=True)
 def test_an_identified_container_gets_an_arp_entry_and_a_static_fdb_entry(fresh):
     fresh.settle()
     host, mac = fresh.hosts[1].space, "02:42:0a:0a:09:0b"

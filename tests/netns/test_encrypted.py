@@ -20,7 +20,7 @@ from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.tunnels import TunnelKeys, lane_ports
 from swarmlet.net.plan.constants import ENCRYPTED_VNI, VNI
 
-from tests.netns.conftest import MODES, bridge_nf
+from tests.netns.conftest import MIXED, MODES, bridge_nf
 from tests.netns.rig import Lan, connect, eventually, exchange, lan_of, tcp, udp
 from tests.netns.sniffer import Sniffer
 from tests.netns.test_firewalls import UFW
@@ -220,6 +220,7 @@ def test_a_node_that_lost_its_tunnels_and_its_daemon_leaks_no_plaintext(lan, wir
 
 
 @pytest.mark.parametrize("number", [1, 2], ids=["the client's", "the server's"])
+@pytest.mark.parametrize("lan", MIXED, indirect=True)
 def test_a_dead_or_hung_wireguard_go_is_replaced_and_connections_continue(lan, number):
     host = lan.hosts[number]
     with connect(lan.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
@@ -249,6 +250,7 @@ def wireguard_pid(lan: Lan, number: int) -> int:
     return 0
 
 
+@pytest.mark.parametrize("lan", MIXED, indirect=True)
 def test_tunnels_survive_a_crash_of_the_daemon_and_the_next_one_keeps_them(lan):
     host, pid = lan.hosts[1], wireguard_pid(lan, 1)
     with connect(lan.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
@@ -304,6 +306,7 @@ def test_a_tunnel_gives_no_access_to_the_ports_of_its_host(shared):
     secret.close()
 
 
+@pytest.mark.parametrize("lan", MIXED, indirect=True)
 def test_keys_are_rotated_without_losing_a_packet(lan, wire):
     first, second = (lan.containers[name].space for name in ("secret1", "secret2"))
     stop, lost, sent = threading.Event(), [0], [0]
@@ -353,6 +356,7 @@ def rotate(lan: Lan, number: int) -> None:
     assert msgspec.convert(host.order("keys"), TunnelKeys).lanes[before.lane] == ""
 
 
+@pytest.mark.parametrize("lan", MIXED, indirect=True)
 def test_tunnel_devices_and_processes_are_removed_with_the_last_encrypted_task(lan):
     for name in ("secret1", "secret2"):
         del lan.tables.tasks[name]
