@@ -8,6 +8,7 @@ swarmkit. Sources: swarmkit's orchestrator/restart, and the Engine API's ``Resta
 from collections.abc import Iterable
 from typing import Final
 
+from swarmlet.control.decision import is_far_ahead
 from swarmlet.model.defaults import (
     GUARD_PERIOD,
     GUARD_STARTS,
@@ -34,14 +35,14 @@ def newest_attempt(attempts: Iterable[Task]) -> Task | None:
     A replacement that was stopped because a down node came back is newer than the task that stayed.
     But once the task that stayed has exited, it counts as the latest.
     """
-    tasks = list(attempts)
-    newest = max(tasks, key=_age, default=None)
+    tasks = _oldest_first(attempts)[::-1]
+    newest = next(iter(tasks), None)
     if newest is None or not newest.ended_at or ended_by_itself(newest):
         return newest
     survivors = (
         task for task in tasks if ended_by_itself(task) and task.ended_at > newest.ended_at
     )
-    return max(survivors, key=_age, default=newest)
+    return next(survivors, newest)
 
 
 def next_start(
@@ -57,7 +58,7 @@ def next_start(
     ``attempts`` are the tasks in the slot that the store still has, in any order. ``from_end``:
     the delay counts from the end of the last attempt, since the next one is made only when due.
     """
-    history = sorted((t for t in attempts if t.spec_version == spec_version), key=_age)
+    history = _oldest_first(task for task in attempts if task.spec_version == spec_version)
     last = newest_attempt(history)
     if last is None or not ended_by_itself(last):
         return now
@@ -65,8 +66,8 @@ def next_start(
         return None
     # A rejected task ended while it was prepared, where its successor would end as well and at
     # once: that one is not made before its time, so the delay counts from the end, not from now.
-    since = min(last.status.at, now) if was_rejected(last) or from_end else now
-    return Instant(max(since + policy.delay, _backoff_until(history, now), now))
+    since = last.status.at if was_rejected(last) or from_end else now
+    return Instant(max(_wait_end(since, policy.delay, now), _backoff_until(history, now), now))
 
 
 def was_rejected(task: Task) -> bool:
@@ -74,8 +75,18 @@ def was_rejected(task: Task) -> bool:
     return task.status.state is TaskState.REJECTED
 
 
-def _age(task: Task) -> tuple[int, Instant, str]:
-    return (task.spec_version, task.created_at, task.id)
+def _oldest_first(attempts: Iterable[Task]) -> list[Task]:
+    """Sort tasks by their creation, also if the clock was set back in between.
+
+    A task that is dated after the last change of any of them got its date from the earlier clock.
+    """
+    tasks = list(attempts)
+    if len(tasks) < 2:
+        return tasks
+    _, last_change = max((t.version, max(t.created_at, t.updated_at)) for t in tasks)
+    return sorted(
+        tasks, key=lambda t: (t.spec_version, t.created_at <= last_change, t.created_at, t.id)
+    )
 
 
 def should_restart(policy: EffectiveRestartPolicy, last: Task) -> bool:
@@ -100,13 +111,18 @@ def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task], last: Tas
         return False
     restarts = [task for task in history if ended_by_itself(task)][1:]
     if policy.window:
-        since = max(last.status.at, last.created_at) - policy.window
-        restarts = [task for task in restarts if task.created_at >= since]
+        end = max(last.status.at, last.created_at)
+        restarts = [task for task in restarts if abs(end - task.created_at) <= policy.window]
     return len(restarts) >= policy.attempts
 
 
 def _backoff_until(history: list[Task], now: Instant) -> int:
-    """The earliest start that the restart rate limit allows; bounded even if clocks jumped."""
+    """The earliest start that the restart rate limit allows."""
     if len(history) < GUARD_STARTS:
         return now
-    return min(history[-GUARD_STARTS].created_at, now) + GUARD_PERIOD
+    return _wait_end(history[-GUARD_STARTS].created_at, GUARD_PERIOD, now)
+
+
+def _wait_end(since: Instant, period: int, now: Instant) -> int:
+    """When a wait ends: within ``period`` from now, and at once if the clock was set back."""
+    return now if is_far_ahead(since + period, period, now) else min(since, now) + period

@@ -155,11 +155,9 @@ class _SidecarReconciler:
 
     def _next_start(self, pair: _Pair, version: Service) -> Instant | None:
         policy = restart_policy(version.spec.task_template)
-        start = restart.next_start(
+        return restart.next_start(
             policy, pair.tasks, spec_version=version.spec_version, now=self._now, from_end=True
         )
-        is_clock_behind = any(task.ended_at > self._now for task in pair.tasks)
-        return self._now if start is not None and is_clock_behind else start
 
     def _may_start(self, pair: _Pair, version: Service) -> bool:
         start = self._next_start(pair, version)

@@ -40,3 +40,34 @@ async def test_a_certificate_is_ready_again_when_a_fast_clock_is_corrected(world
     n1.clock_error = YEAR
     await world.until(lambda: state() == "failed")
     n1.clock_error = 0
+
+
+@story()
+async def test_rejected_tasks_are_retried_at_the_usual_pace_after_a_clock_was_ahead(world, n1):
+    n1.clock_error = YEAR
+    await world.request("POST", "/services/create", service_spec("web", "serves:9"))
+    await world.until(lambda: world.counts["pull-failed"] == 6)  # they fill the task history
+    await trio.sleep(1.0)
+    n1.clock_error = 0
+    await trio.sleep(40.0)
+    assert 6 <= world.counts["pull-failed"] - 6 <= 9  # the restart delay is 5 s
+    n1.engine.images.add("serves:9")
+
+
+@story()
+async def test_a_completed_task_is_not_restarted_for_failures_under_a_fast_clock(world, n1):
+    async def end_task(status):
+        (container,) = await world.until(lambda: n1.engine.running("import"))
+        n1.engine.end(container["Id"], status)
+        await trio.sleep(1.0)  # the node reports it
+
+    on_failure = {"RestartPolicy": {"Condition": "on-failure"}}
+    n1.clock_error = YEAR
+    await world.create(service_spec("import", "serves:1", template=on_failure))
+    await end_task(1)
+    n1.clock_error = 0
+    await end_task(1)
+    await end_task(0)
+    await trio.sleep(10.0)
+    assert not world.running("import")
+    await world.request("DELETE", "/services/import")

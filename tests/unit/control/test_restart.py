@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from swarmlet.control.restart import next_start
 from swarmlet.model.defaults import GUARD_PERIOD, GUARD_STARTS, EffectiveRestartPolicy
 from swarmlet.model.objects import Task, TaskState, TaskStatus
@@ -118,6 +119,25 @@ def test_the_first_restarts_are_not_rate_limited():
 def test_a_fast_crash_loop_is_rate_limited():
     quick = failures(*(999 + i / 10 for i in range(GUARD_STARTS)))
     assert decide(policy(delay=0), quick) == 999 * SECOND + GUARD_PERIOD
+
+
+def in_log_order(*attempts: Task) -> list[Task]:
+    """The tasks as the store has them, if they ended in this order."""
+    return [replace(t, version=n, updated_at=t.status.at) for n, t in enumerate(attempts)]
+
+
+def test_a_task_that_completes_after_the_clock_was_set_back_is_still_the_last_attempt():
+    completed = attempt(TaskState.COMPLETE, created=2_000, ended=990)
+    assert decide(policy("on-failure"), in_log_order(*failures(900), completed)) is None
+
+
+def test_restarts_under_a_clock_that_was_ahead_are_outside_the_window():
+    attempts = in_log_order(*failures(9_000, 9_010, 990))
+    assert decide(policy(attempts=2, window=60), attempts) is not None
+
+
+def test_restarts_under_a_clock_that_was_ahead_do_not_count_for_the_rate_limit():
+    assert decide(policy(delay=0), failures(*range(9_000, 9_000 + GUARD_STARTS))) == NOW
 
 
 @given(
