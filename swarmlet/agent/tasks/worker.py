@@ -190,10 +190,16 @@ class Worker:
         return {handle.task.task_id: handle.task for handle in self._handles if not handle.gone}
 
     async def alive(self) -> tuple[str, ...]:
-        """The IDs of the tasks that have a process. Waits for the first resync with the engine."""
+        """The IDs of the tasks that have a process, also of those that are missing on the disk.
+
+        Waits for the first resync with the engine.
+        """
         await self._containers_listed.wait()
-        halted = self._handles.halted()
-        return tuple(task.task_id for task, _ in self.running() if task.task_id not in halted)
+        return tuple(
+            handle.task.task_id
+            for handle in (*self._handles, *self._handles.orphans.values())
+            if (container := handle.observed.container) and container.running and not handle.halted
+        )
 
     def running(self) -> list[tuple[Assignment, Container]]:
         """The tasks that have a process, with their containers."""

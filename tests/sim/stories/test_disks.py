@@ -3,6 +3,7 @@
 import trio
 
 from tests.sim.cluster.story import story
+from tests.sim.cluster.users import service_spec
 
 
 @story(
@@ -15,6 +16,20 @@ async def test_a_worker_with_a_full_disk_outlives_a_rotation_of_the_ca(world, n1
     await world.admin.rotate_ca(n1)
     await world.until_logged("certificate-not-saved")
     n2.disk.is_full = False
+
+
+@story(workers=1)
+async def test_a_task_that_a_full_disk_kept_from_being_saved_outlives_its_daemon(world, n1, n2):
+    await world.admin.edit_node(n1.node_id, Availability="pause")
+    n2.disk.is_full = True
+    await world.create(service_spec("db", "serves:1"))
+    await world.admin.edit_node(n1.node_id, Availability="active")
+    with world.isolated(n2):
+        n2.kill()
+        await world.until(lambda: world.running("db") == [n1, n2])
+        await trio.sleep(1.0)  # n1 reports that its task runs
+        n2.disk.is_full = False
+    await world.until(lambda: world.running("db") == [n2])
 
 
 @story(reaches=("unlocked",))
