@@ -155,6 +155,29 @@ async def test_a_drained_node_is_switched_off_after_its_last_copy_and_nothing_is
     n2.power_on()
 
 
+@story(workers=1)
+async def test_a_node_that_boots_after_a_failover_does_not_start_its_task_again(world, n2):
+    account = await database(world, n2, COPIES)
+    (old,) = n2.engine.running("store")
+    started_at = old["RunsSince"]
+    await fail_over(world, account)
+    n2.power_on()
+    await world.until_logged("volume-data-set-aside")
+    assert old["RunsSince"] == started_at
+
+
+@story(workers=1)
+async def test_what_a_node_writes_that_boots_cut_off_after_a_failover_is_set_aside(world, n1, n2):
+    account = await database(world, n2, COPIES)
+    await fail_over(world, account)
+    before = account.writes_on(n2)
+    with world.isolated(n2):
+        n2.power_on()
+        await world.until(lambda: account.writes_on(n2) - before)
+    await world.until_logged("volume-data-set-aside")
+    assert (account.home, world.running("store")) == (n1, [n1])
+
+
 @story(workers=2, breaks={"any-copy-is-a-last-copy": 4})
 async def test_no_copy_takes_over_from_a_drained_node_that_made_no_last_copy(world, n2, n3):
     account = await database(world, n2, COPIES, template=ON_WORKERS)
@@ -278,6 +301,19 @@ async def test_a_container_does_not_start_again_on_a_volume_that_went_back_in_a_
     with world.volumes.damaging(n1):
         n1.engine.disk.restore(empty)
     n1.power_on()
+    await trio.sleep(10)
+
+
+@story(workers=1, breaks={"volume-known-by-name": 4})
+async def test_a_container_does_not_start_again_on_data_from_before_the_last_copy(world, n2):
+    account = await database(world, n2, COPIES | {"swarmlet.volumes.failover-after": "1h"})
+    snapshot = n2.engine.disk.durable()
+    await new_copy(world, account)
+    await new_copy(world, account)
+    n2.power_off()
+    with world.volumes.damaging(n2):
+        n2.engine.disk.restore(snapshot)
+    n2.power_on()
     await trio.sleep(10)
 
 
