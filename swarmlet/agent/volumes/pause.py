@@ -13,6 +13,7 @@ from swarmlet.agent.core.counters import parse_freezer
 from swarmlet.agent.volumes import pause_guard
 from swarmlet.agent.volumes.ledger import PauseRecord, VolumeLedger
 from swarmlet.engine.client import Engine
+from swarmlet.engine.core import convert
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volume_labels import MAX_PAUSE
 from swarmlet.runtime import clock
@@ -94,8 +95,7 @@ class ContainerPauser:
             freezers = {
                 container["Id"]: await self._find_freezer(container["Id"])
                 for container in await self._engine.volume_users(names)
-                if container["State"] == "running"
-                and any(m.get("Name") in names and m.get("RW") for m in container["Mounts"])
+                if container["State"] == "running" and convert.can_write(container, names)
             }
             if freezers:
                 async with self._recorded(freezers), _guard(freezers.values(), seconds) as group:

@@ -2,7 +2,7 @@
 
 import base64
 import datetime as dt
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -558,6 +558,11 @@ def _offset(text: str) -> int:
 def task_id_of(summary: Mapping[str, Any]) -> str:
     """The task ID of an entry of ``GET /containers/json``; "" if the container is not a task."""
     return str((summary.get("Labels") or {}).get(TASK_LABEL, ""))
+
+
+def can_write(summary: Mapping[str, Any], volumes: Collection[str]) -> bool:
+    """Whether an entry of ``GET /containers/json`` mounts one of these volumes read-write."""
+    return any(m.get("Name") in volumes and m.get("RW") for m in summary.get("Mounts") or ())
 
 
 def orphan_slot(summary: Mapping[str, Any]) -> tuple[str, str, str]:

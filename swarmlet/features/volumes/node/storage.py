@@ -333,15 +333,16 @@ def container_name(container: Json) -> str:
 
 
 def _only_reads(container: Json, names: Collection[str]) -> bool:
-    mounts = [mount for mount in container.get("Mounts") or () if mount.get("Name") in names]
-    return bool(mounts) and not any(mount.get("RW") for mount in mounts)
+    """Whether a container is known to be harmless: the engine lists its mount, as read-only."""
+    is_listed = any(mount.get("Name") in names for mount in container.get("Mounts") or ())
+    return is_listed and not convert.can_write(container, names)
 
 
 def _writers(containers: list[Json], name: str) -> dict[str, bool]:
     return {
         container_name(container): container["State"] not in _STOPPED
         for container in containers
-        if any(m.get("Name") == name and m.get("RW") for m in container.get("Mounts") or ())
+        if convert.can_write(container, [name])
     }
 
 
