@@ -82,7 +82,7 @@ def _with_unchecked(values):
     )
 
 
-def _unbound(with_first_use):
+def _moved_when_node_is_down(with_first_use):
     """Give a new volume to another node when its first one is down."""
 
     def decide(view, group, tasks):
@@ -138,7 +138,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (grouping, "_with_first_use", lambda _, g, __: replace(g, empty=False))
     ],
     "unreported-volume-is-empty": [
-        (grouping, "_with_first_use", _unbound(grouping._with_first_use))
+        (grouping, "_with_first_use", _moved_when_node_is_down(grouping._with_first_use))
     ],
     "first-node-not-asked": [(grouping, "must_ask_primary", lambda *_: False)],
     "tokens-outlive-their-log": [

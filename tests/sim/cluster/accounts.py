@@ -1,6 +1,6 @@
 """Which writes each volume must have, through failovers, restores and lost disks (promises 3 to 5).
 
-An event excuses the writes that docs/volumes.md says it may cost, and no others.
+After each of these events, a volume may lack only the writes that docs/volumes.md allows.
 """
 
 from typing import NamedTuple
@@ -18,10 +18,11 @@ from tests.sim.cluster.engine import read_writes, volumes_of
 NOTICED_WITHIN = 15
 
 
-class Due(NamedTuple):
+class Required(NamedTuple):
     """The writes that a copy or backup must have: those of the volume when it began."""
 
     writes: frozenset[int] = frozenset()
+    #: How often the volume had been restored by then.
     restores: int = 0
 
 
@@ -30,24 +31,25 @@ def is_drained(view, node_id: str) -> bool:
 
 
 class Account:
-    """The writes of one volume."""
+    """The record of one volume's writes, against which its data, copies and backups are checked."""
 
     def __init__(self, world, name: str) -> None:
         self.world, self.name = world, name
-        #: The time of each write that no lost disk has taken with it.
+        #: The time of each write, except those that a fault or a user has destroyed.
         self.written: dict[int, float] = {}
-        #: The writes that the primary must have, and its machine.
+        #: The writes that the volume must have on its primary node.
         self.expected: set[int] = set()
+        #: The machine of the primary node, and the cluster's record of the volume.
         self.home = None
         self.group = None
-        #: The machine whose own data a user has chosen.
+        #: The machine that a user has named in ``volume move --from``.
         self.chosen = None
-        self._may_start_empty = False
-        #: Machines whose data has given way to other data, and whose tasks may not know it yet.
-        self._deposed: set = set()
+        self._is_removed_by_user = False
+        #: Former primaries, whose tasks may write until they hear of the failover or restore.
+        self._former_homes: set = set()
         #: Machines whose volume was removed or rolled back: no task may start on it.
         self.damaged: set = set()
-        self._due: dict[int, Due] = {}
+        self._required: dict[int, Required] = {}
         self._backed_up: frozenset[int] = frozenset()
         self._restores = 0
         self._era = world.era
@@ -76,14 +78,14 @@ class Account:
 
     def on_write(self, machine, number: int) -> None:
         self.written[number] = trio.current_time()
-        if machine not in self._deposed:
+        if machine not in self._former_homes:
             self.expected.add(number)
             self._require_at(machine)
 
-    def held_by(self, machine) -> dict[str, set[int]]:
-        """What the cluster counts on a machine's disk: the volume, its stamp and its copies."""
+    def stored_on(self, machine) -> dict[str, set[int]]:
+        """The data on a machine that the cluster relies on: the volume, its stamp and its copy."""
         group, held = self.group, {}
-        if machine is self.home and self._is_in_place():
+        if machine is self.home and self._is_intact():
             held["the volume"] = self.writes_on(machine)
             held["the stamp"] = {min(self.stamp_on(machine), group.stamp)}
         for copy in group.copies if group else ():
@@ -91,7 +93,7 @@ class Account:
                 held["the copy"] = self.writes_on(machine, copy.snapshot)
         return held
 
-    def _is_in_place(self) -> bool:
+    def _is_intact(self) -> bool:
         """Whether the primary is a member whose data is neither damaged nor being replaced."""
         group, home = self.group, self.home
         is_member = group and home and home.last_node_id == group.primary != ""
@@ -105,13 +107,13 @@ class Account:
         if machine.last_node_id and self.stamp_on(machine) >= (
             self.group.stamp if self.group else 0
         ):
-            self.expected &= self.writes_on(machine)  # no stamp tells this data from the later one
+            self.expected &= self.writes_on(machine)  # the same stamp: swarmlet cannot notice it
         else:
             self.damaged.add(machine)
 
     def on_removal(self) -> None:
         """A user removes the volume, so that its service starts empty."""
-        self._may_start_empty = True
+        self._is_removed_by_user = True
         removed = self.writes_on(self.home)
         self.written = {n: at for n, at in self.written.items() if n not in removed}
 
@@ -125,7 +127,7 @@ class Account:
         if group == before and (self._era == self.world.era or not group):
             return
         self.group = group
-        self._note(before, group)
+        self._log_change(before, group)
         if group and group.primary and self._era != self.world.era:
             self._era = self.world.era
             self._on_old_state()
@@ -135,29 +137,31 @@ class Account:
             return
         self.home = self._machine(group.primary)
         stale = {self._machine(data.node_id) for data in group.stale if data.volumes}
-        self._deposed = {m for m in self._deposed - {self.home} if m in stale or self._uses(m)}
+        self._former_homes = {
+            m for m in self._former_homes - {self.home} if m in stale or self._has_writer_on(m)
+        }
         for op in group.operations:
             if op.attempt and not (before and op in before.operations):
                 self._on_attempt(op)
-        if self._is_in_place():
+        if self._is_intact():
             self.world.checks.require(not group.outdated, 4, f"{self.name} is taken for outdated")
             self._require_at(self.home)
 
-    def _note(self, before, group) -> None:
+    def _log_change(self, before, group) -> None:
         for result in group.results if group else ():
             if result.message and not (before and result in before.results):
                 self.world.note(None, f"{self.name}:", result=result.message)
         if group and group.primary != (before and before.primary):
             self.world.note(None, f"{self.name}:", primary=self._machine(group.primary))
 
-    def is_in(self, container: dict) -> bool:
+    def is_mounted_by(self, container: dict) -> bool:
         return any(mount["Name"] == self.name for mount in container["Mounts"])
 
-    def _uses(self, machine) -> bool:
+    def _has_writer_on(self, machine) -> bool:
         return any(self.name in volumes_of(c) for c in machine.engine.containers.values())
 
     def _on_old_state(self) -> None:
-        """A cluster that continues from an old state knows nothing of later moves."""
+        """Expect the data of the primary in a restored state, which knows of no later move."""
         machine = self._machine(self.group.primary)
         if machine is not self.home:
             self._replace_data(machine, self.writes_on(machine))
@@ -167,12 +171,12 @@ class Account:
     def _on_attempt(self, op) -> None:
         writes = frozenset(self.expected)
         if op.kind is Kind.BACKUP:
-            self._backed_up &= writes  # it may become the latest one, and never be reported
+            self._backed_up &= writes  # this backup may succeed without being reported
         elif op.kind is Kind.RESTORE and op.backup.repository:
             writes = self._backed_up
         elif op.kind is Kind.RESTORE and self._machine(op.target) is not self.home:
             writes = frozenset()
-        self._due[op.attempt] = Due(writes, self._restores)
+        self._required[op.attempt] = Required(writes, self._restores)
 
     def _on_change(self, view, before) -> None:
         group = self.group
@@ -182,8 +186,8 @@ class Account:
             is_regrouped = group.names != before.names and not op.blocks_tasks
             if is_new and op.attempt and not (result.failures or is_regrouped):
                 self._on_done(view, before, op)
-        if self._may_start_empty and before.primary and not group.primary:
-            self._may_start_empty = False
+        if self._is_removed_by_user and before.primary and not group.primary:
+            self._is_removed_by_user = False
             self._replace_data(None, set())
         elif group.restored_as != before.restored_as and self.chosen is self._machine(
             group.primary
@@ -194,29 +198,31 @@ class Account:
 
     def _on_done(self, view, before, op) -> None:
         target = self._machine(op.target)
-        due = self._due.get(op.snapshot or op.attempt, Due())
+        required = self._required.get(op.snapshot or op.attempt, Required())
         restic = self.world.volumes.restic
         if op.kind is Kind.BACKUP and restic.snapshots:
-            self._require(due.writes, set(restic.latest(self.name)), 5, "the backup")
-            self._backed_up = due.writes
+            self._require(required.writes, set(restic.latest(self.name)), 5, "the backup")
+            self._backed_up = required.writes
         elif op.kind is Kind.COPY:
-            self._require(due.writes, self.writes_on(target, op.attempt), 4, "the copy")
+            self._require(required.writes, self.writes_on(target, op.attempt), 4, "the copy")
         elif op.kind is Kind.MOVE:
             self.damaged.discard(target)
         elif op.kind in {Kind.FAILOVER, Kind.RESTORE}:
             held = self.writes_on(target)
-            self._require(due.writes, held, 5 if op.kind is Kind.RESTORE else 4, f"the {op.kind}")
+            self._require(
+                required.writes, held, 5 if op.kind is Kind.RESTORE else 4, f"the {op.kind}"
+            )
             if op.kind is Kind.FAILOVER:
                 self.world.counts["volume failover"] += 1
             if op.kind is Kind.FAILOVER and not op.request_id:
-                is_recent = due.restores == self._restores
+                is_recent = required.restores == self._restores
                 self.world.checks.require(is_recent, 4, "a copy from before a restore takes over")
-                self._require_young(view, before, self.expected - held)
+                self._require_within_max_age(view, before, self.expected - held)
             self._restores += op.kind is Kind.RESTORE
             self._replace_data(target, held)
 
-    def _require_young(self, view, before, lost: set[int]) -> None:
-        """Check the time of the writes that an automatic failover has cost, by the true clock."""
+    def _require_within_max_age(self, view, before, lost: set[int]) -> None:
+        """Check that an automatic failover lost at most ``max-age`` of writes, in true time."""
         volumes = self.world.volumes
         down_at, was_drained = volumes.lost.get(before.primary, (trio.current_time(), False))
         if was_drained and is_drained(view, before.primary):
@@ -226,7 +232,7 @@ class Account:
         self.world.checks.require(is_allowed, 4, f"a copy takes over without {lacking:.0f} s")
 
     def _replace_data(self, machine, writes: set[int]) -> None:
-        self._deposed |= {self.home} - {machine, None}
+        self._former_homes |= {self.home} - {machine, None}
         self.damaged.discard(machine)
         self.home, self.expected = machine, set(writes)
 
@@ -235,5 +241,5 @@ class Account:
         folders = [engine.folder(name) for engine in engines for name in engine.volumes]
         gone = set(self.written).difference(*map(read_writes, folders))
         self.world.checks.require(not gone, 3, f"no volume has the writes {sorted(gone)}")
-        if self._is_in_place():
+        if self._is_intact():
             self._require_at(self.home)

@@ -7,8 +7,8 @@ class Admin:
     def __init__(self, world) -> None:
         self.world = world
         self._busy: set = set()
-        #: Set while a fault needs the roles as they are.
-        self.keeps_roles = False
+        #: While set, no node is promoted or demoted.
+        self.are_roles_frozen = False
 
     async def run(self, actions: list[str]) -> None:
         while True:
@@ -26,7 +26,7 @@ class Admin:
         return await self.world.call("POST", path, spec | changes), spec
 
     async def set_role(self, machine, role: str) -> bool:
-        if machine in self._busy or self.keeps_roles:
+        if machine in self._busy or self.are_roles_frozen:
             return False
         world, node_id, era = self.world, machine.last_node_id, self.world.era
         self._busy.add(machine)
@@ -76,10 +76,10 @@ class Admin:
         await self.world.call("POST", f"/swarmlet/nodes/{machine.last_node_id or 'none'}/lead")
 
     def replace_leader_after_crash(self, machine) -> None:
-        """Crash a manager before it has stored that it must stop, and let another one lead.
+        """Crash a manager that has just noticed its old disk, and make another one the leader.
 
-        It then catches up under that leader. Otherwise the operator always demotes it, which also
-        ends whatever the other managers remember of it.
+        It then catches up under that leader and stays a manager. Without the crash, the operator
+        would demote it, which would hide a wrong status that the former leader keeps for it.
         """
         world, leader = self.world, self.world.leader()
         machine.kill()

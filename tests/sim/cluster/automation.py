@@ -69,7 +69,7 @@ class Automation:
         self._specs: dict[str, dict] = {}
 
     async def create(self, *names: str) -> None:
-        """Create some of the services. The checks at the end look at these."""
+        """Create the named services of ``_specs``, and include them in the final checks."""
         self._specs |= {spec["Name"]: spec for spec in _specs() if spec["Name"] in names}
         for name in names:
             await self._insist("POST", "/services/create", self._specs[name], also=409)

@@ -101,7 +101,7 @@ class Checks:
         self._starts = Counter()
         #: The containers that an agent has stopped.
         self._stopped: set[str] = set()
-        #: The node of each container of ``db`` whose start the true state has; "" once given up.
+        #: The node of each ``db`` container that the managers saw start; "" once it may stop.
         self._db_nodes: dict[str, str] = {}
         #: By service: the slots that had a broken version when its update paused.
         self.broken_at_pause: dict[str, set] = {}
@@ -261,7 +261,7 @@ class Checks:
                 self.require(has_cause, 10, f"{service.spec.name} has not failed: {status.message}")
 
     def _has_failed(self, view, task) -> bool:
-        """Whether a task or one of its group has a bad image or volume, or has ended unasked."""
+        """Whether a task or one of its group has a bad image or volume, or ended by itself."""
         if self.world.volumes.lacks_data(task):
             return True
         main = task.main_task or task.id
@@ -331,7 +331,7 @@ class Checks:
             if task.status.state >= TaskState.STARTING:
                 self._db_nodes.setdefault(name, task.node_id)
         for replacement in self._running_dbs()[1:]:
-            if replacement["Name"] not in active:  # it gave way, though its node may hear that late
+            if replacement["Name"] not in active:  # stopped, but its node may not know yet
                 self._db_nodes[replacement["Name"]] = ""
         for name, node_id in self._db_nodes.items():
             if not (node := view.node(node_id)) or node.spec.availability == "drain":

@@ -79,7 +79,7 @@ class Disk:
 
 
 class VolumeDisk:
-    """The disk of an engine. It keeps no more than POSIX promises, so that each sync counts.
+    """The disk of an engine's volumes. A power cut loses all that was not explicitly synced.
 
     A sync makes durable the contents of one file, or the names in one folder.
     """

@@ -111,7 +111,7 @@ class Faults:
         """Power off or isolate the node of a volume with a copy, until that copy has taken over."""
         account = self.world.volumes.accounts["data"]
         machine = account.home
-        if not (account.group and account.group.copies and self.is_only() and machine):
+        if not (account.group and account.group.copies and self.is_only_fault() and machine):
             return
         if self.world.keeper.is_maintaining and self.rng.random() < 0.8:
             return  # most drains reach their last copy
@@ -149,7 +149,7 @@ class Faults:
     async def flipped_bit(self, machine) -> None:
         """Corrupt the state in a manager's memory."""
         manager = machine.manager
-        if manager and manager.is_ready() and len(self.world.voters()) > 2 and self.is_only():
+        if manager and manager.is_ready() and len(self.world.voters()) > 2 and self.is_only_fault():
             store = manager.replica._store
             if secrets := store.secrets.ordered():
                 store.secrets.put(replace(secrets[0], created_at=secrets[0].created_at + 1))
@@ -157,7 +157,7 @@ class Faults:
                 if (leader := self.world.leader()) and self.rng.random() < 0.3:  # out of Raft
                     self.world.on_next_log(leader, "member-removed", lambda _: machine.kill())
 
-    def is_only(self) -> bool:
+    def is_only_fault(self) -> bool:
         return self._active == 1
 
     # The network.
@@ -228,7 +228,7 @@ class Faults:
         """Wait until other faults end and all is replicated; returns False on a timeout."""
         self._is_exclusive = True
         with trio.move_on_after(60):
-            while not (self.is_only() and self.world.is_settled()):  # noqa: ASYNC110
+            while not (self.is_only_fault() and self.world.is_settled()):  # noqa: ASYNC110
                 await trio.sleep(0.5)
             return True
         self._is_exclusive = False
@@ -309,7 +309,7 @@ class Faults:
             world.checks.require(not leads, 2, f"{machine} leads a second cluster from an old disk")
 
     async def lost_writes(self, _machine) -> None:
-        """Take a follower's last writes off its disk, while the leader knows that it had them."""
+        """Roll a follower's disk back to before log entries that it has acknowledged."""
         world = self.world
         if not await self._wait_settled():
             return
@@ -320,7 +320,7 @@ class Faults:
             return
         same = [m for m in images if m.manager and m.node_id == ids[m] and m is not world.leader()]
         if len(same) > 1:
-            machine, world.admin.keeps_roles = self.rng.choice(same), True
+            machine, world.admin.are_roles_frozen = self.rng.choice(same), True
             await self._replace_disks({machine: images[machine]})
             world.checks.doubted.add(machine)
             if self.rng.random() < 0.7:
@@ -330,7 +330,7 @@ class Faults:
             machine.power_on()
             await trio.sleep(4.0)
             await check_agreement(world)
-            world.admin.keeps_roles = False
+            world.admin.are_roles_frozen = False
         self._is_exclusive = False
 
     async def lost_disk(self, machine) -> None:

@@ -21,7 +21,7 @@ def _reserving(cpus: float) -> dict:
 class GroupUser:
     def __init__(self, world) -> None:
         self.world = world
-        #: Each sidecar's ID with the main tasks that it ran beside, or whose start it preceded.
+        #: Pairs of a sidecar service and a main task that must not serve without it.
         self._members: set[tuple[str, str]] = set()
         self._era = 0
 
@@ -97,7 +97,7 @@ class GroupUser:
     def on_state(self, view) -> None:
         """Check that a group is on one node, and serves only while its members run."""
         mains = view.active_tasks(main.id) if (main := view.service_by_name(MAIN)) else ()
-        if self._era != self.world.era:  # the state that had these members may be lost
+        if self._era != self.world.era:  # the cluster went back to an older state
             self._era, self._members = self.world.era, set()
         for sidecar in filter(None, map(view.service_by_name, SIDECARS)):
             running = set()

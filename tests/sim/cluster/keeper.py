@@ -66,7 +66,7 @@ class VolumeKeeper:
         assert answer.status != 400, answer
         actions = rng.sample(
             (
-                *(self.update, self.create_anew, self._update_in_vain, self._add_reader),
+                *(self.update, self.recreate_service, self._update_and_revert, self._add_reader),
                 *(self._lose_and_recover, self._break_store, self._take_snapshot),
             ),
             3,
@@ -121,11 +121,11 @@ class VolumeKeeper:
     async def update(self) -> None:
         await self.deploy(f"writes:{self.world.rng.randint(1, 2)}", self.NAME)
 
-    async def create_anew(self) -> None:
+    async def recreate_service(self) -> None:
         await self.world.call("DELETE", "/services/store")
         await self.update()
 
-    async def _update_in_vain(self) -> None:
+    async def _update_and_revert(self) -> None:
         """Update with a new volume and a missing or crashing image, then go back."""
         await self.deploy(self.world.rng.choice(("missing:1", "crashes:1")), self.NAME, "logs")
         await self.world.pause(8.0)
@@ -183,12 +183,12 @@ class VolumeKeeper:
             moving = await world.call("GET", f"{path}/moving-volumes")
             losses = await world.call("GET", f"{path}/volume-losses")
             if moving.ok and losses.ok and not (moving.body or losses.body or losses.is_stale):
-                self._require_elsewhere(written & self.account.expected, machine)
+                self._require_last_copy(written & self.account.expected, machine)
                 break
         self.is_maintaining = False
         await world.admin.edit_node(group.primary, Availability="active")
 
-    def _require_elsewhere(self, written: set[int], machine) -> None:
+    def _require_last_copy(self, written: set[int], machine) -> None:
         account, machine_of = self.account, self.world.volumes.machine_of
         if account.group and account.home is machine and not account.group.operation:
             held = [
@@ -198,7 +198,7 @@ class VolumeKeeper:
             is_safe = any(written <= writes for writes in held)
             self.world.checks.require(is_safe, 4, "a drain has ended without a last copy")
 
-    async def lose_volume(self) -> None:
+    async def recreate_on_engine(self) -> None:
         """Delete and recreate the volume directly on its engine, while no task runs."""
         await self.deploy("writes:1", self.NAME, replicas=0)
         for _ in range(20):
@@ -206,8 +206,8 @@ class VolumeKeeper:
             group, machine = self.account.group, self.account.home
             is_idle = group and group.stamp and not group.operations
             is_idle = is_idle and machine and machine.is_up
-            if is_idle and not any(map(self.account.is_in, machine.engine.running())):
-                self._make_anew(machine)
+            if is_idle and not any(map(self.account.is_mounted_by, machine.engine.running())):
+                self._recreate(machine)
                 break
         await self.update()
 
@@ -215,16 +215,18 @@ class VolumeKeeper:
         """Lose the volume and start from a copy. Without one, it may stay lost until the end."""
         group = self.account.group
         if (group and group.copies) or self.world.rng.random() < 0.3:
-            await self.lose_volume()
+            await self.recreate_on_engine()
             await trio.sleep(2.0)
         group = self.account.group
         if group and group.outdated and group.copies:
             node = group.copies[0].node_id
             await self.request("move", {"Node": node, "Source": node})
 
-    def _make_anew(self, machine) -> None:
+    def _recreate(self, machine) -> None:
         self.world.note(machine, "volume made anew")
-        for container in list(filter(self.account.is_in, machine.engine.containers.values())):
+        for container in list(
+            filter(self.account.is_mounted_by, machine.engine.containers.values())
+        ):
             machine.engine._handle("DELETE", f"/containers/{container['Id']}", {}, {})
         with self.world.volumes.damaging(machine, self.NAME):
             shutil.rmtree(machine.engine.folder(self.NAME).parent, ignore_errors=True)
@@ -276,7 +278,7 @@ class VolumeKeeper:
             await self.request("restore", {}, name)
 
     async def _choose_data(self, advice: str, account) -> None:
-        """Take the volume that a machine still has, or else what the advice names."""
+        """Recover a lost volume from a machine that has all writes, or else as the advice says."""
         world, name, home = self.world, account.name, account.home
         other = world.rng.choice(list(world.machines))
         is_whole = (
@@ -296,12 +298,14 @@ class VolumeKeeper:
             await self.start_empty(name)
 
     async def choose(self, machine, name: str = NAME) -> None:
+        """Make a machine's data the volume's, as ``volume move --from --force`` does."""
         self.world.volumes.accounts[name].chosen = machine
         await self.request(
             "move", {"Node": machine.name, "Source": machine.name, "Force": True}, name
         )
 
     async def start_empty(self, name: str = NAME) -> None:
+        """Give up the volume's data, as ``volume rm -f`` does."""
         world, account = self.world, self.world.volumes.accounts[name]
         world.note(None, "volume rm", name=name)
         await world.call("DELETE", "/services/reader")

@@ -143,7 +143,7 @@ class Operator:
             if node["ID"] not in present and node["Status"]["State"] == "down":
                 await world.admin.edit_node(node["ID"], Role="worker")
                 answer = await world.call("DELETE", f"/nodes/{node['ID']}")
-                if not answer.ok and " volume " in str(answer.body):  # it goes on without them
+                if not answer.ok and " volume " in str(answer.body):  # give up its volumes
                     await world.call("DELETE", f"/nodes/{node['ID']}?force=1")
             elif self._lasts(node["ID"], node["Status"].get("Message") == STATE_DIFFERS):
                 await world.admin.edit_node(node["ID"], Role="worker")

@@ -36,8 +36,10 @@ async def _find_problem(world) -> str:
     if not (nodes.ok and services.ok and world.leader()) or nodes.is_stale:
         return f"there is no leader, or a manager does not hear it: {str(nodes.body)[:200]}"
     async with world.operator.lock:
-        ripe = [service for service in services.body if not _lacks_replicas(world, service["ID"])]
-        await world.operator.tidy_up(nodes.body, ripe)
+        correctable = [
+            service for service in services.body if not _lacks_replicas(world, service["ID"])
+        ]
+        await world.operator.tidy_up(nodes.body, correctable)
     return (
         _node_problem(world, nodes.body)
         or await _disagreement(world)
@@ -50,7 +52,7 @@ async def _find_problem(world) -> str:
 
 
 def _lacks_replicas(world, service_id: str) -> bool:
-    """Whether a service with a paused update runs less than it must before anybody corrects it.
+    """Whether a service with a paused update has too few working replicas.
 
     Only replicas that the update has replaced by a broken version may be missing.
     """
@@ -100,7 +102,7 @@ def _node_problem(world, nodes: list[dict]) -> str:
 
 
 async def check_agreement(world) -> None:
-    """Check promise 8 for the nodes in mid-run, before a later fault erases a wrong verdict."""
+    """Check that all managers list the nodes alike, before a later fault resets a wrong status."""
     for _ in range(10):
         await trio.sleep(0.5)
         if not (world.is_settled() and (problem := await _disagreement(world))):

@@ -75,17 +75,17 @@ class Pipeline:
             return
         view = self.world.leader().manager.replica.view
         history = view.deployments.get("app", ())
-        # A fault may break the first deployment or a rollback. The history then says so, and the
-        # stack is in doubt until an atomic deployment has succeeded.
-        is_sound = False
+        # A fault may make the first deployment or a rollback fail. The services may then have
+        # different versions, until an atomic deployment succeeds.
+        must_be_consistent = False
         for deployment in history:
             if deployment.atomic:
-                is_sound |= deployment.state is DeploymentState.SUCCEEDED
+                must_be_consistent |= deployment.state is DeploymentState.SUCCEEDED
             elif deployment.state is DeploymentState.FAILED:
-                is_sound = False
+                must_be_consistent = False
             else:
-                is_sound |= deployment is history[0]
-        if not is_sound:
+                must_be_consistent |= deployment is history[0]
+        if not must_be_consistent:
             return
         if any(d.returns_to for d in history):
             self.world.counts["stack rolled back"] += 1

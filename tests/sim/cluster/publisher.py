@@ -23,7 +23,7 @@ class Publisher:
         self.ca.on_step = self._on_step
         #: Steps of an order at which the leader crashes, once each.
         self.crashes_at: set[str] = set()
-        #: The era of each order that the cluster must remember, by its number.
+        #: The ``World.era`` in which each order was placed; a later era may repeat the order.
         self._eras: dict[int, int] = {}
         self._delivered: dict[object, dict[str, bytes]] = {}
 
@@ -45,7 +45,7 @@ class Publisher:
             await self.world.pause(2.0)
 
     async def publish(self, name: str) -> None:
-        """Name the CA, unless that is done, and create a service with a route to NAME.test."""
+        """Set the cluster's ACME directory, and create a service with a route to NAME.test."""
         call = self.world.call
         cluster = await call("GET", "/swarm")
         if cluster.ok and not cluster.body["Spec"].get("Labels"):
@@ -70,7 +70,7 @@ class Publisher:
             here().kill()
 
     def on_state(self, view) -> None:
-        """Excuse names without a route under a wrong clock, which may end their retention."""
+        """Allow a second order for a name without a route: a wrong clock may delete its record."""
         if any(machine.clock_error for machine in self.world.machines.values()):
             hosts, orders = set(view.routes.hosts()), self.ca.orders
             self._eras = {n: era for n, era in self._eras.items() if orders[n].host in hosts}

@@ -1,6 +1,6 @@
-"""Stories: scripted runs of the simulated cluster, which end with the checks of every run.
+"""Stories: scripted tests on the simulated cluster, with the same checks as a random run.
 
-A story holds for every seed. ``STORY_SEEDS=20 pytest tests/sim/stories`` tries twenty.
+A story must pass with every seed. ``STORY_SEEDS=20 pytest tests/sim/stories`` tries twenty.
 """
 
 import inspect
@@ -24,13 +24,13 @@ from tests.sim.cluster.world import World, simulate
 SEEDS = range(int(os.environ.get("STORY_SEEDS", "1")))
 
 #: Seconds that a story waits for a condition.
-PATIENCE = 120.0
+WAIT_TIMEOUT = 120.0
 
 
 class StoryWorld(World):
-    """A cluster in which only the story acts. The operator comes when it has ended.
+    """A cluster without random users or faults. The simulated operator starts after the story.
 
-    ``uses`` adds the checks and edges of "automation", "certificates", "pipeline", "policies" or
+    ``uses`` adds the checks and fakes for "automation", "certificates", "pipeline", "policies" or
     "sidecars". ``raft`` has settings of Raft.
     """
 
@@ -43,7 +43,7 @@ class StoryWorld(World):
         self.pipeline = Pipeline(self) if uses == "pipeline" else None
         self.publisher = Publisher(self) if uses == "certificates" else None
         self.groups = GroupUser(self) if uses == "sidecars" else None
-        #: What the story itself has raised.
+        #: The exception that the story's script has raised.
         self.error: Exception | None = None
         self._script, self._managers = script, managers
 
@@ -73,7 +73,7 @@ class StoryWorld(World):
 
     @property
     def view(self):
-        """The state of the manager that has most of it, whether somebody leads or not."""
+        """The cluster state of the most up-to-date manager, with or without a leader."""
         views = (machine.manager.replica.view for machine in self._trusted_managers())
         return max(views, key=lambda view: view.index)
 
@@ -81,21 +81,21 @@ class StoryWorld(World):
         """The machine of each running container of a service."""
         return [m for m in self.machines.values() for _ in m.engine.running(service)]
 
-    async def until(self, condition, within: float = PATIENCE, *, every: float = 0.05):
+    async def until(self, condition, within: float = WAIT_TIMEOUT, *, every: float = 0.05):
         """Wait until ``condition()`` is true, and return its value."""
         deadline = trio.current_time() + within
         while not (value := condition()):
-            assert trio.current_time() < deadline, f"the story waits in vain for {within:g} s"
+            assert trio.current_time() < deadline, f"the condition was not met in {within:g} s"
             await trio.sleep(every)
         return value
 
     async def expect(self, promise: int, text: str, condition, within: float) -> None:
-        """Wait for what a promise demands; ``text`` says what it means if that does not come."""
+        """Wait for a condition; on a timeout, report the promise as broken, with ``text``."""
         with trio.move_on_after(within):
             await self.until(condition, math.inf)
         self.checks.require(condition(), promise, text)
 
-    async def until_logged(self, event: str, within: float = PATIENCE) -> None:
+    async def until_logged(self, event: str, within: float = WAIT_TIMEOUT) -> None:
         """Wait until any node has logged an event at least once."""
         await self.until(lambda: self.counts[event], within)
 
@@ -130,8 +130,9 @@ def story(*, breaks: dict[str, int] | None = None, reaches: tuple[str, ...] = ()
     """Make a test of ``async def script(world, n1, n3)``, which gets the machines that it names.
 
     The managers come first, and ``n1`` leads.
-    The story must keep all promises and reach the rare states in ``reaches``. It is also run
-    without each guard in ``breaks``, and must then break the promise of that number.
+    The story must keep the promises of docs/design/simulation.md, and reach the ``RARE_STATES``
+    named in ``reaches``. ``breaks`` maps safety guards of ablations.py to promise numbers: the
+    story runs again with each guard disabled, and must then break that promise.
     ``cluster`` has the options of :class:`StoryWorld`.
     """
     promises = breaks or {}

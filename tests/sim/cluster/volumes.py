@@ -67,17 +67,17 @@ class Volumes:
             account.on_state(view)
 
     def lose_unsynced(self, machine) -> None:
-        """Lose what a power cut may lose. The cluster must not have counted on any of it."""
-        before = {name: account.held_by(machine) for name, account in self.accounts.items()}
+        """Drop all unsynced data, and check that the cluster relied on none of it."""
+        before = {name: account.stored_on(machine) for name, account in self.accounts.items()}
         machine.engine.disk.restore(machine.engine.disk.durable())
         for name, account in self.accounts.items():
-            for part, held in account.held_by(machine).items():
+            for part, held in account.stored_on(machine).items():
                 text = f"{part} of {name} on {machine} was not synced"
                 self.world.checks.require(held >= before[name][part], 4, text)
 
     @contextmanager
     def damaging(self, machine, *names: str):
-        """Tell the checks that the block destroys data of these volumes of a machine, or of all."""
+        """Record the writes that the block destroys in a machine's named volumes, or in all."""
         engine = machine.engine
         before = {n for name in engine.volumes for n in read_writes(engine.folder(name))}
         yield

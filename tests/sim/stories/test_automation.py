@@ -1,4 +1,7 @@
-"""Stories of services that swarmlet scales, moves, releases and starts; see automation.py."""
+"""Stories of autoscaling, sleep, preemption, canary releases and scheduled jobs.
+
+tests/sim/cluster/automation.py defines the services, and fixes broken specs when a story ends.
+"""
 
 import trio
 
@@ -27,14 +30,14 @@ async def test_an_idle_service_sleeps_and_a_client_wakes_it(world):
 
 
 @story(uses="automation", breaks={"sleep-while-busy": 11})
-async def test_a_service_that_computes_without_clients_stays_awake(world):
+async def test_a_service_that_uses_cpu_without_clients_does_not_sleep(world):
     await start(world, "shop", "worker")
     await world.until(lambda: not replicas(world, "shop"))
     await trio.sleep(15.0)
 
 
 @story(uses="automation", breaks={"no-version-to-fall-back-on": 10}, reaches=("grew while paused",))
-async def test_a_service_whose_update_is_paused_grows_with_the_version_that_works(world):
+async def test_a_service_with_a_paused_update_scales_up_with_the_old_version(world):
     await start(world, "shop")
     assert await world.automation.edit("shop", image="missing:1")
     await world.until(lambda: world.view.service_by_name("shop").update_status.state.paused)
@@ -42,7 +45,7 @@ async def test_a_service_whose_update_is_paused_grows_with_the_version_that_work
 
 
 @story(workers=1, uses="automation", breaks={"shrink-without-figures": 11})
-async def test_a_service_does_not_shrink_while_the_node_with_its_requests_is_silent(world, n2):
+async def test_a_service_does_not_scale_down_while_its_request_rate_is_unknown(world, n2):
     world.nursery.start_soon(world.automation.report_requests)
     await start(world, "site")
     await trio.sleep(4.0)
@@ -74,7 +77,7 @@ async def test_a_task_that_runs_once_is_not_rebalanced(world, n2):
 
 
 @story(uses="automation", breaks={"step-without-evidence": 12}, reaches=("step without clients",))
-async def test_a_step_does_not_pass_while_the_only_client_keeps_its_old_connection(world):
+async def test_a_canary_step_does_not_pass_while_no_client_uses_the_new_version(world):
     await start(world, "api")
     world.automation.kept_connection = await world.until(lambda: connect(world, API_PORT))
     await trio.sleep(REPORTED_WITHIN)
@@ -83,11 +86,11 @@ async def test_a_step_does_not_pass_while_the_only_client_keeps_its_old_connecti
 
 
 @story(uses="automation", breaks={"run-without-time-limit": 13}, reaches=("run timed out",))
-async def test_a_scheduled_job_that_hangs_completes_after_its_correction(world):
+async def test_a_scheduled_job_that_hangs_completes_once_its_spec_is_fixed(world):
     await start(world, "backup")
 
 
 @story(uses="automation", breaks={"waiting-run-keeps-its-spec": 13})
-async def test_a_scheduled_job_that_fits_no_node_completes_after_its_correction(world):
+async def test_a_scheduled_job_that_fits_no_node_completes_once_its_spec_is_fixed(world):
     await world.automation.create("report")
     await world.until(lambda: list(world.view.tasks()))

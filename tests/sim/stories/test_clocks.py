@@ -18,7 +18,7 @@ async def test_a_manager_whose_clock_is_a_year_behind_keeps_its_certificate(worl
 
 
 @story(workers=1, breaks={"age-by-clock": 4})
-async def test_a_replacement_that_a_slow_clock_dates_earlier_gives_way(world, n1, n2):
+async def test_the_original_task_stays_if_a_slow_clock_backdates_its_replacement(world, n1, n2):
     await world.admin.edit_node(n1.node_id, Availability="pause")
     await world.create(service_spec("db", "serves:1"))
     await world.admin.edit_node(n1.node_id, Availability="active")

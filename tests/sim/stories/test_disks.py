@@ -11,7 +11,7 @@ from tests.sim.cluster.users import service_spec
     breaks={"renewal-needs-disk": 8},
     reaches=("certificate-not-saved", "certificate-renewed"),
 )
-async def test_a_worker_with_a_full_disk_outlives_a_rotation_of_the_ca(world, n1, n2):
+async def test_a_worker_with_a_full_disk_survives_a_rotation_of_the_ca(world, n1, n2):
     n2.disk.is_full = True
     await world.admin.rotate_ca(n1)
     await world.until_logged("certificate-not-saved")
@@ -19,7 +19,7 @@ async def test_a_worker_with_a_full_disk_outlives_a_rotation_of_the_ca(world, n1
 
 
 @story(workers=1)
-async def test_a_task_that_a_full_disk_kept_from_being_saved_outlives_its_daemon(world, n1, n2):
+async def test_a_task_started_on_a_full_disk_survives_a_crash_of_the_daemon(world, n1, n2):
     await world.admin.edit_node(n1.node_id, Availability="pause")
     n2.disk.is_full = True
     await world.create(service_spec("db", "serves:1"))
@@ -33,7 +33,7 @@ async def test_a_task_that_a_full_disk_kept_from_being_saved_outlives_its_daemon
 
 
 @story(reaches=("unlocked",))
-async def test_a_locked_manager_opens_with_the_clusters_key_after_a_power_cut(world, n1):
+async def test_an_autolocked_manager_can_be_unlocked_after_a_power_cut(world, n1):
     await world.admin._edit_cluster(n1, {"EncryptionConfig": {"AutoLockManagers": True}})
     await world.until(n1.membership.role_manager._keys_in_sync)
     await world.faults.power_cut(n1)
@@ -43,7 +43,7 @@ async def test_a_locked_manager_opens_with_the_clusters_key_after_a_power_cut(wo
     workers=1,
     reaches=("crash at a chosen step", "power_cut at a chosen step", "full_disk at a chosen step"),
 )
-async def test_changes_of_a_role_survive_faults_between_two_syncs(world, n2):
+async def test_promotions_and_demotions_complete_despite_a_fault_in_the_middle(world, n2):
     for trap, role in (("crash", "manager"), ("power_cut", "worker"), ("full_disk", "manager")):
         world.faults.traps = [trap]
         async with trio.open_nursery() as world.faults._nursery:

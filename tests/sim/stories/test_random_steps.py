@@ -1,4 +1,4 @@
-"""Each fault and each action of the random runs, once: a few seeds draw only some of them."""
+"""Runs each fault and administrator's action once, since the suite's few seeds miss some."""
 
 from contextlib import asynccontextmanager
 from itertools import chain
@@ -11,8 +11,8 @@ from tests.sim.cluster.world import ACTIONS, FAULTS
 
 
 @asynccontextmanager
-async def operated(world):
-    """A cluster with a database, whose operator follows the advice of its nodes."""
+async def database_with_operator(world):
+    """Start a database, and an operator who does what the nodes' error messages advise."""
     await world.create(service_spec("db", "serves:1"))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(world.operator.run)
@@ -22,7 +22,7 @@ async def operated(world):
 
 @story(managers=3)
 async def test_the_cluster_recovers_from_each_fault_alone(world):
-    async with operated(world):
+    async with database_with_operator(world):
         # The node of a lost disk stays a voter until the operator tidies up, at the end.
         for name in sorted(dict.fromkeys(chain(*FAULTS)), key=lambda name: name == "lost_disk"):
             await world.until(world.is_settled)
@@ -34,7 +34,7 @@ async def test_the_cluster_recovers_from_each_fault_alone(world):
 
 @story(managers=2, workers=1)
 async def test_the_cluster_follows_each_action_of_the_administrator(world, n2):
-    async with operated(world):
+    async with database_with_operator(world):
         for name in dict.fromkeys(chain(*ACTIONS)):
             await getattr(world.admin, name)(n2)
             await world.writers._write()

@@ -36,7 +36,7 @@ async def test_a_demoted_manager_keeps_its_log(world, n2):
 
 
 @story(managers=3, breaks={"empty-member-votes": 2})
-async def test_a_manager_with_an_empty_log_gives_no_vote_to_one_that_was_away(world, n1, n2, n3):
+async def test_a_manager_with_an_empty_log_does_not_vote_for_a_demoted_one(world, n1, n2, n3):
     n3.power_off()
     assert await world.admin.set_role(n3, "worker")
     assert await world.admin.set_role(n2, "worker")
@@ -51,7 +51,7 @@ async def test_a_manager_with_an_empty_log_gives_no_vote_to_one_that_was_away(wo
 
 
 @story(managers=3, breaks={"repair-not-written-down": 8}, reaches=("manager-resyncing",))
-async def test_a_manager_that_crashes_during_its_repair_finishes_it(world, n3):
+async def test_a_manager_that_crashes_while_it_resyncs_its_state_finishes_later(world, n3):
     await corrupt_state(world, n3)
     await world.until_logged("manager-state-differs")
     await world.until(lambda: n3.node_id not in world.voters(), every=0.0005)
@@ -60,7 +60,7 @@ async def test_a_manager_that_crashes_during_its_repair_finishes_it(world, n3):
 
 
 @story(managers=2)
-async def test_two_managers_that_differ_say_so_until_the_operator_repairs_one(world, n2):
+async def test_two_managers_with_different_states_report_it_until_one_is_repaired(world, n2):
     await corrupt_state(world, n2)
     await world.until(lambda: world.view.node(n2.node_id).status.message == STATE_DIFFERS)
 

@@ -24,7 +24,7 @@ async def test_a_completed_job_does_not_run_again_after_a_power_cut(world, n1):
 @story(
     uses="pipeline", breaks={"return-to-interrupted-deployment": 14}, reaches=("stack rolled back",)
 )
-async def test_a_broken_deployment_also_takes_back_the_half_that_it_interrupted(world):
+async def test_a_failed_deployment_rolls_back_past_an_unfinished_one(world):
     pipeline = world.pipeline
     assert await pipeline.deploy(0, is_broken=False)
     await world.until(lambda: world.view.deployments["app"][-1].state is DeploymentState.SUCCEEDED)
@@ -42,7 +42,7 @@ async def test_an_update_whose_tasks_work_does_not_pause(world):
 
 
 @story(breaks={"no-version-to-fall-back-on": 8})
-async def test_old_replicas_that_die_during_a_pause_return_before_any_correction(world, n1):
+async def test_old_replicas_that_die_during_a_paused_update_are_replaced(world, n1):
     await world.create(service_spec("web", "serves:1", 2))
     assert await world.automation.edit("web", image="missing:1")
     await world.until(lambda: world.view.service_by_name("web").update_status.state.paused)
@@ -63,7 +63,7 @@ async def test_a_second_service_does_not_get_a_host_name_that_is_taken(world):
     breaks={"order-not-continued": 15},
     reaches=("leader lost during an order",),
 )
-async def test_an_order_that_a_crash_interrupts_is_continued_and_not_placed_again(world):
+async def test_a_certificate_order_is_continued_after_a_crash_and_not_repeated(world):
     world.publisher.crashes_at = {"valid"}
     await world.publisher.publish("site")
     await world.until_logged("order downloaded")
@@ -86,7 +86,7 @@ async def test_a_manager_that_starts_from_a_snapshot_gives_out_no_address_twice(
 
 
 @story(uses="policies", breaks={"policy-without-address": 17})
-async def test_a_task_without_a_network_starts_under_its_policy(world):
+async def test_a_network_policy_also_applies_to_a_task_without_a_network(world):
     await world.create(service_spec("web", "serves:1", Labels={"swarmlet.policy.to": "none"}))
 
 
@@ -110,7 +110,7 @@ async def test_a_main_task_waits_for_a_sidecar_that_is_slow_to_stop(world, n1):
 
 
 @story(uses="sidecars", breaks={"group-serves-without-sidecar": 18}, reaches=("group complete",))
-async def test_a_group_does_not_serve_while_its_sidecar_is_dead(world, n1):
+async def test_a_task_gets_no_traffic_while_its_sidecar_is_dead(world, n1):
     await start_group(world)
     (sidecar,) = n1.engine.running("app")
     n1.engine.end(sidecar["Id"], 137)

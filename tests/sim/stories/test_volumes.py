@@ -10,8 +10,11 @@ STAY = {"swarmlet.volumes.policy": "stay"}
 ON_WORKERS = {"Placement": {"Constraints": ["node.role==worker"]}}
 
 
-async def database(world, machine, labels, *, service="store", volume="data", **more):
-    """Start a service on a machine; return its volume's account once it has writes and a stamp."""
+async def start_database(world, machine, labels, *, service="store", volume="data", **more):
+    """Start a service that writes to a volume on a machine, and return the record of its writes.
+
+    Waits until the volume is protected and, if the labels ask for one, has a copy.
+    """
     account, spec = world.volumes.accounts[volume], writer_spec(service, volume, labels, **more)
     if service == "store":
         world.keeper.spec = spec
@@ -20,16 +23,16 @@ async def database(world, machine, labels, *, service="store", volume="data", **
     await world.create(spec)
     await world.until(lambda: account.expected and account.group.stamp)
     if COPIES.keys() & labels.keys():
-        await new_copy(world, account)
+        await wait_for_copy(world, account)
     return account
 
 
-async def new_copy(world, account):
+async def wait_for_copy(world, account):
     before = account.group.copies
     await world.until(lambda: account.group.copies not in {before, ()})
 
 
-async def new_write(world, account):
+async def wait_for_write(world, account):
     before = set(account.expected)
     await world.until(lambda: account.expected - before)
 
@@ -39,14 +42,14 @@ async def fail_over(world, account):
     lost = account.home
     lost.power_off()
     await world.expect(8, "no copy takes over", lambda: account.home is not lost, 40)
-    await new_write(world, account)
+    await wait_for_write(world, account)
 
 
 async def back_up_and_restore(world, account):
     assert await world.keeper.request("backup", {})
-    await new_write(world, account)
+    await wait_for_write(world, account)
     assert await world.keeper.request("restore", {})
-    await new_write(world, account)
+    await wait_for_write(world, account)
 
 
 async def cut_power(world, machine):
@@ -56,12 +59,12 @@ async def cut_power(world, machine):
     await world.until(lambda: machine.is_up)
 
 
-def keep_from_copying(world, source, target):
+def cut_link(world, source, target):
     world.network.cuts |= {(source.name, target.name), (target.name, source.name)}
     world.network.changed()
 
 
-def heal(world):
+def restore_links(world):
     world.network.cuts.clear()
     world.network.changed()
 
@@ -70,19 +73,19 @@ def heal(world):
 
 
 @story(breaks={"start-beside-ending-task": 4})
-async def test_a_service_that_is_made_anew_starts_when_the_old_task_has_stopped(world, n1):
-    await database(world, n1, STAY)
+async def test_a_recreated_service_starts_only_after_its_old_task_has_stopped(world, n1):
+    await start_database(world, n1, STAY)
     n1.engine.shutdown_seconds = (5, 5)
-    await world.keeper.create_anew()
+    await world.keeper.recreate_service()
 
 
 @story(breaks={"start-first-on-one-volume": 4})
-async def test_an_update_that_should_start_first_stops_the_only_writer_first(world, n1):
-    await database(world, n1, STAY, UpdateConfig={"Order": "start-first"})
+async def test_a_start_first_update_stops_the_writer_of_a_volume_first(world, n1):
+    await start_database(world, n1, STAY, UpdateConfig={"Order": "start-first"})
     await world.keeper.deploy("writes:2", "data")
 
 
-# The first task.
+# A new volume whose node is lost before it reports the first task.
 
 
 async def start_unreported(world, *workers):
@@ -93,7 +96,7 @@ async def start_unreported(world, *workers):
             for other in workers:
                 other.engine.on_create = None
             for other in world.machines.values():
-                keep_from_copying(world, worker, other)
+                cut_link(world, worker, other)
 
         worker.engine.on_create = cut_off
     world.keeper.spec = writer_spec("store", "data", STAY, template=ON_WORKERS)
@@ -108,10 +111,10 @@ async def start_unreported(world, *workers):
 async def test_a_new_volume_waits_for_a_node_that_was_lost_before_it_reported(world, n2, n3):
     account = await start_unreported(world, n2, n3)
     account.home.power_off()
-    await world.keeper.create_anew()
+    await world.keeper.recreate_service()
     await trio.sleep(10)
     assert not world.running("store")
-    heal(world)
+    restore_links(world)
     account.home.power_on()
 
 
@@ -121,11 +124,11 @@ async def test_a_user_may_start_empty_instead_of_waiting_for_the_first_node(worl
     first = account.home
     await world.keeper.start_empty()
     await world.until(lambda: account.home not in {first, None} and account.expected)
-    heal(world)
+    restore_links(world)
 
 
 @story(workers=2, breaks={"first-node-not-asked": 8})
-async def test_a_first_node_that_returns_without_the_volume_holds_nothing_up(world, n2, n3):
+async def test_a_new_volume_goes_elsewhere_if_its_node_returns_without_it(world, n2, n3):
     account = world.volumes.accounts["data"]
     await world.admin.edit_node(n3.node_id, Availability="drain")
     node_id, spec = n2.node_id, writer_spec("store", "data", STAY, template=ON_WORKERS)
@@ -144,9 +147,9 @@ async def test_a_first_node_that_returns_without_the_volume_holds_nothing_up(wor
 
 @story(workers=1, reaches=("last copy", "volume failover"))
 async def test_a_drained_node_is_switched_off_after_its_last_copy_and_nothing_is_lost(world, n2):
-    account = await database(world, n2, COPIES)
+    account = await start_database(world, n2, COPIES)
     await world.keeper.maintain()
-    await new_write(world, account)
+    await wait_for_write(world, account)
     await world.admin.edit_node(n2.node_id, Availability="drain")
     await world.until(lambda: not world.running("store"))
     await world.until(lambda: 0 < account.group.idle_since < account.group.copies[0].snapshot)
@@ -157,7 +160,7 @@ async def test_a_drained_node_is_switched_off_after_its_last_copy_and_nothing_is
 
 @story(workers=1)
 async def test_a_node_that_boots_after_a_failover_does_not_start_its_task_again(world, n2):
-    account = await database(world, n2, COPIES)
+    account = await start_database(world, n2, COPIES)
     (old,) = n2.engine.running("store")
     started_at = old["RunsSince"]
     await fail_over(world, account)
@@ -167,8 +170,8 @@ async def test_a_node_that_boots_after_a_failover_does_not_start_its_task_again(
 
 
 @story(workers=1)
-async def test_what_a_node_writes_that_boots_cut_off_after_a_failover_is_set_aside(world, n1, n2):
-    account = await database(world, n2, COPIES)
+async def test_writes_of_a_node_that_boots_isolated_after_a_failover_are_set_aside(world, n1, n2):
+    account = await start_database(world, n2, COPIES)
     await fail_over(world, account)
     before = account.writes_on(n2)
     with world.isolated(n2):
@@ -180,22 +183,24 @@ async def test_what_a_node_writes_that_boots_cut_off_after_a_failover_is_set_asi
 
 @story(workers=2, breaks={"any-copy-is-a-last-copy": 4})
 async def test_no_copy_takes_over_from_a_drained_node_that_made_no_last_copy(world, n2, n3):
-    account = await database(world, n2, COPIES, template=ON_WORKERS)
-    keep_from_copying(world, n2, n3)
-    await new_write(world, account)
+    account = await start_database(world, n2, COPIES, template=ON_WORKERS)
+    cut_link(world, n2, n3)
+    await wait_for_write(world, account)
     await world.admin.edit_node(n2.node_id, Availability="drain")
     await world.until(lambda: not world.running("store"))
     n2.power_off()
     await world.until(world.view.down_nodes)
     await trio.sleep(10)
-    heal(world)
+    restore_links(world)
     n2.power_on()
 
 
 @story(workers=2, breaks={"copy-of-any-age": 4})
-async def test_an_old_copy_does_not_take_over_also_after_a_clock_was_wrong(world, n1, n2, n3):
-    await database(world, n2, COPIES | {"swarmlet.volumes.max-age": "5s"}, template=ON_WORKERS)
-    keep_from_copying(world, n2, n3)
+async def test_a_copy_older_than_max_age_does_not_take_over_after_a_clock_jump(world, n1, n2, n3):
+    await start_database(
+        world, n2, COPIES | {"swarmlet.volumes.max-age": "5s"}, template=ON_WORKERS
+    )
+    cut_link(world, n2, n3)
     n1.clock_error = 600 * SECOND
     await trio.sleep(5)
     n1.clock_error = 0
@@ -203,29 +208,29 @@ async def test_an_old_copy_does_not_take_over_also_after_a_clock_was_wrong(world
     n2.power_off()
     await world.until(world.view.down_nodes)
     await trio.sleep(10)
-    heal(world)
+    restore_links(world)
     n2.power_on()
 
 
 @story(workers=2, breaks={"groups-never-split": 8})
-async def test_a_copy_takes_over_after_an_update_with_another_volume_was_undone(world, n2, n3):
-    account = await database(
+async def test_a_copy_takes_over_after_a_second_volume_was_added_and_removed(world, n2, n3):
+    account = await start_database(
         world, n2, COPIES | {"swarmlet.volumes.max-age": "1h"}, template=ON_WORKERS
     )
-    keep_from_copying(world, n2, n3)
+    cut_link(world, n2, n3)
     await world.keeper.deploy("writes:2", "data", "logs")
     await world.until(lambda: "logs" in account.group.names)
     await world.keeper.deploy("writes:1", "data")
     await world.until(lambda: [c for c in n2.engine.running() if c["Image"] == "writes:1"])
     await trio.sleep(2)
     await fail_over(world, account)
-    heal(world)
+    restore_links(world)
     n2.power_on()
 
 
 @story(workers=1, breaks={"unused-volume-counts": 8})
-async def test_copies_go_on_while_an_update_with_another_volume_gets_no_container(world, n2):
-    account = await database(world, n2, COPIES)
+async def test_copies_go_on_while_an_update_that_adds_a_volume_cannot_start(world, n2):
+    account = await start_database(world, n2, COPIES)
     await world.keeper.deploy("missing:1", "data", "logs")
     await trio.sleep(10)
     before = account.group.copies
@@ -233,8 +238,8 @@ async def test_copies_go_on_while_an_update_with_another_volume_gets_no_containe
 
 
 @story(workers=1, breaks={"readers-block": 8, "readers-keep-old-files": 8})
-async def test_a_copy_takes_over_under_a_global_reader_which_then_starts_anew(world, n1, n2):
-    account = await database(world, n2, COPIES)
+async def test_a_failover_restarts_a_global_service_that_reads_the_volume(world, n1, n2):
+    account = await start_database(world, n2, COPIES)
     await world.request("POST", "/services/create", reader_spec("data"))
     (reader,) = await world.until(lambda: n1.engine.running("reader"))
     await fail_over(world, account)
@@ -243,13 +248,13 @@ async def test_a_copy_takes_over_under_a_global_reader_which_then_starts_anew(wo
 
 
 @story(workers=1)
-async def test_a_plain_writer_beside_a_copy_is_a_problem_until_it_is_removed(world, n1, n2):
+async def test_a_plain_container_that_blocks_a_failover_is_listed_as_a_problem(world, n1, n2):
     async def problems():
-        await new_copy(world, account)
+        await wait_for_copy(world, account)
         await trio.sleep(1)
         return str((await world.request("GET", "/swarmlet/volume-protection"))[0]["Problems"])
 
-    account = await database(world, n2, COPIES)
+    account = await start_database(world, n2, COPIES)
     mounts = [{"Type": "volume", "Source": "data"}]
     plain = n1.engine._create("look", {"Image": "serves:1", "HostConfig": {"Mounts": mounts}})
     n1.engine._start(n1.engine.containers[plain["Id"]])
@@ -258,32 +263,32 @@ async def test_a_plain_writer_beside_a_copy_is_a_problem_until_it_is_removed(wor
     assert await problems() == "[]"
 
 
-# Data that is gone. The checks go on after a failover and after a restore.
+# Volumes that are removed or rolled back behind swarmlet's back.
 
 
 @story(workers=1, breaks={"volume-known-by-name": 4}, reaches=("volume made anew",))
-async def test_no_task_starts_on_a_volume_that_was_made_anew_after_a_failover(world, n2):
-    account = await database(world, n2, COPIES)
+async def test_no_task_starts_on_a_volume_that_was_recreated_after_a_failover(world, n2):
+    account = await start_database(world, n2, COPIES)
     await fail_over(world, account)
     n2.power_on()
-    await new_copy(world, account)
-    await world.keeper.lose_volume()
+    await wait_for_copy(world, account)
+    await world.keeper.recreate_on_engine()
     await trio.sleep(5)
 
 
 @story(breaks={"volume-known-by-name": 4}, reaches=("volume restore done",))
-async def test_no_task_starts_on_a_volume_that_was_made_anew_after_a_restore(world, n1):
-    await back_up_and_restore(world, await database(world, n1, BACKUPS))
-    await world.keeper.lose_volume()
+async def test_no_task_starts_on_a_volume_that_was_recreated_after_a_restore(world, n1):
+    await back_up_and_restore(world, await start_database(world, n1, BACKUPS))
+    await world.keeper.recreate_on_engine()
     await trio.sleep(5)
 
 
 @story(workers=1, breaks={"volume-known-by-name": 4}, reaches=("volumes lost with a disk",))
 async def test_no_task_starts_on_volumes_that_went_back_to_a_snapshot(world, n2):
-    account = await database(world, n2, COPIES | {"swarmlet.volumes.failover-after": "1h"})
+    account = await start_database(world, n2, COPIES | {"swarmlet.volumes.failover-after": "1h"})
     snapshot = n2.engine.image()
-    await new_copy(world, account)
-    await new_copy(world, account)
+    await wait_for_copy(world, account)
+    await wait_for_copy(world, account)
     n2.power_off()
     world.faults.replace_volumes(n2, snapshot)
     n2.power_on()
@@ -291,12 +296,12 @@ async def test_no_task_starts_on_volumes_that_went_back_to_a_snapshot(world, n2)
 
 
 @story(breaks={"volume-known-by-name": 4})
-async def test_a_container_does_not_start_again_on_a_volume_that_went_back_in_a_reboot(world, n1):
+async def test_a_container_does_not_restart_on_a_volume_that_is_empty_after_a_boot(world, n1):
     empty = n1.engine.disk.durable() | {"volumes/data": None, "volumes/data/_data": None}
-    account = await database(world, n1, STAY)
+    account = await start_database(world, n1, STAY)
     await world.keeper.deploy("writes:2", "data")
     await world.until(lambda: [c for c in n1.engine.running() if c["Image"] == "writes:2"])
-    await new_write(world, account)
+    await wait_for_write(world, account)
     n1.power_off()
     with world.volumes.damaging(n1):
         n1.engine.disk.restore(empty)
@@ -305,11 +310,11 @@ async def test_a_container_does_not_start_again_on_a_volume_that_went_back_in_a_
 
 
 @story(workers=1, breaks={"volume-known-by-name": 4})
-async def test_a_container_does_not_start_again_on_data_from_before_the_last_copy(world, n2):
-    account = await database(world, n2, COPIES | {"swarmlet.volumes.failover-after": "1h"})
+async def test_a_container_does_not_restart_on_data_from_before_the_last_copy(world, n2):
+    account = await start_database(world, n2, COPIES | {"swarmlet.volumes.failover-after": "1h"})
     snapshot = n2.engine.disk.durable()
-    await new_copy(world, account)
-    await new_copy(world, account)
+    await wait_for_copy(world, account)
+    await wait_for_copy(world, account)
     n2.power_off()
     with world.volumes.damaging(n2):
         n2.engine.disk.restore(snapshot)
@@ -319,7 +324,7 @@ async def test_a_container_does_not_start_again_on_data_from_before_the_last_cop
 
 @story(workers=1)
 async def test_a_node_that_was_removed_and_joins_again_brings_back_all_writes(world, n2):
-    account = await database(world, n2, STAY)
+    account = await start_database(world, n2, STAY)
     await world.admin.remove(n2)
     world.nursery.start_soon(world.operator.run)
     await world.check_end()
@@ -328,7 +333,7 @@ async def test_a_node_that_was_removed_and_joins_again_brings_back_all_writes(wo
 
 @story(workers=1)
 async def test_the_backup_of_a_volume_whose_disk_is_lost_is_restored_elsewhere(world, n1, n2):
-    account = await database(world, n2, BACKUPS)
+    account = await start_database(world, n2, BACKUPS)
     saved = set(account.expected)
     assert await world.keeper.request("backup", {})
     await world.faults._replace_disks({n2: {}})
@@ -342,12 +347,12 @@ async def test_the_backup_of_a_volume_whose_disk_is_lost_is_restored_elsewhere(w
 
 @story(workers=2, breaks={"tokens-outlive-their-log": 8})
 async def test_copies_go_on_after_the_only_manager_went_back_to_an_old_disk(world, n1, n2):
-    account = await database(world, n2, COPIES, template=ON_WORKERS)
+    account = await start_database(world, n2, COPIES, template=ON_WORKERS)
     world.faults.take_snapshot()
     for number in range(150):
         await world.request("POST", "/configs/create", {"Name": f"later{number}", "Data": "eA=="})
-    await new_copy(world, account)
-    await new_copy(world, account)
+    await wait_for_copy(world, account)
+    await wait_for_copy(world, account)
     await world.faults._replace_disks({n1: world.faults._snapshot[n1][1]})
     world.begin_era({n1}, forgive=False)
     n1.power_on()
@@ -364,8 +369,8 @@ async def test_copies_go_on_after_the_only_manager_went_back_to_an_old_disk(worl
 
 
 @story(workers=1, reaches=("volume move done",))
-async def test_a_moved_volume_survives_a_power_cut_under_a_reader(world, n1, n2):
-    await database(world, n1, STAY)
+async def test_a_volume_that_moved_while_it_was_read_survives_a_power_cut(world, n1, n2):
+    await start_database(world, n1, STAY)
     await world.request("POST", "/services/create", reader_spec("data"))
     await world.until(lambda: len(world.running("reader")) == 2)
     assert await world.keeper.request("move", {"Node": "n2"})
@@ -375,20 +380,20 @@ async def test_a_moved_volume_survives_a_power_cut_under_a_reader(world, n1, n2)
 
 @story(workers=1, breaks={"copy-not-flushed": 4, "rename-not-synced": 4})
 async def test_a_copy_survives_a_power_cut(world, n1, n2):
-    account = await database(world, n1, COPIES)
-    await new_copy(world, account)
+    account = await start_database(world, n1, COPIES)
+    await wait_for_copy(world, account)
     await cut_power(world, n2)
 
 
 @story(breaks={"stamp-not-synced": 4})
-async def test_a_stamp_survives_a_power_cut(world, n1):
-    await database(world, n1, STAY)
+async def test_the_version_stamp_of_a_volume_survives_a_power_cut(world, n1):
+    await start_database(world, n1, STAY)
     await cut_power(world, n1)
 
 
 @story(breaks={"rename-not-synced": 3})
 async def test_a_restored_volume_and_its_new_writes_survive_a_power_cut(world, n1):
-    await back_up_and_restore(world, await database(world, n1, BACKUPS))
+    await back_up_and_restore(world, await start_database(world, n1, BACKUPS))
     await cut_power(world, n1)
 
 
@@ -396,17 +401,17 @@ async def test_a_restored_volume_and_its_new_writes_survive_a_power_cut(world, n
 
 
 @story(workers=1, breaks={"repository-for-all": 5}, reaches=("volume backup done",))
-async def test_two_volumes_take_turns_at_a_new_repository(world, n1, n2):
-    await database(world, n1, BACKUPS)
-    await database(world, n2, BACKUPS, service="spare", volume="other")
+async def test_two_backups_do_not_create_one_repository_at_the_same_time(world, n1, n2):
+    await start_database(world, n1, BACKUPS)
+    await start_database(world, n2, BACKUPS, service="spare", volume="other")
     async with trio.open_nursery() as nursery:
         for name in ("data", "other"):
             nursery.start_soon(world.keeper.request, "backup", {}, name)
 
 
 @story(breaks={"repository-made-anew": 5})
-async def test_a_repository_that_has_vanished_is_not_made_anew_unasked(world, n1):
-    await database(world, n1, BACKUPS)
+async def test_a_backup_fails_instead_of_recreating_a_vanished_repository(world, n1):
+    await start_database(world, n1, BACKUPS)
     assert await world.keeper.request("backup", {})
     world.volumes.restic.may_be_made = False
     world.volumes.restic.vanish()
@@ -415,7 +420,7 @@ async def test_a_repository_that_has_vanished_is_not_made_anew_unasked(world, n1
 
 @story(breaks={"any-snapshot-is-a-backup": 5}, reaches=("backup verified",))
 async def test_a_backup_that_could_not_read_all_files_is_not_restored(world, n1):
-    await database(world, n1, BACKUPS)
+    await start_database(world, n1, BACKUPS)
     assert await world.keeper.request("backup", {})
     world.volumes.restic.has_read_errors = True
     assert not await world.keeper.request("backup", {})
