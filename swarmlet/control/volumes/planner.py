@@ -347,12 +347,13 @@ class _Planner:
         is_recent = op.kind is Kind.VERIFY or (op.backup is not None and bool(op.backup.sources))
         if is_recent and is_ready(view, op.target) and not self._has_stamps(op.target):
             raise FailedPrecondition("the node runs an older release of swarmlet; upgrade it")
-        if op.kind is Kind.RESTORE and 0 < self._inputs.format_of(op.target) < formats.V0_4:
-            # That node would refuse the install beside a reader, after the tasks have stopped.
-            for task, _ in settings.other_users(view, op.names, op.target):
+        node_id = {Kind.RESTORE: op.target, Kind.MOVE: group.primary}.get(op.kind)
+        if node_id and 0 < self._inputs.format_of(node_id) < formats.V0_4:
+            # That node would refuse to go on beside a reader, after the tasks have stopped.
+            for task, _ in settings.other_users(view, op.names, node_id):
                 raise FailedPrecondition(
-                    f"service {task.service_name} has the volume open, and the node runs an older "
-                    "release of swarmlet; upgrade it, or remove that mount"
+                    f"service {task.service_name} has the volume open on {node_name(view, node_id)}"
+                    ", which runs an older release of swarmlet; upgrade it, or remove that mount"
                 )
         if op.kind is not Kind.VERIFY:
             return op

@@ -72,14 +72,20 @@ def test_a_request_is_refused_beside_a_writer_and_done_beside_a_reader(request_i
     assert [result.failures for result in world.group().results if result.request_id] == [0]
 
 
-def test_a_restore_beside_a_reader_on_an_older_node_fails_before_a_task_stops(monkeypatch):
+@pytest.mark.parametrize(
+    "request_it", [ask_restore, lambda w: move(w, "data", "n3")], ids=["restore", "move"]
+)
+def test_a_request_beside_a_reader_on_an_older_node_fails_before_a_task_stops(
+    monkeypatch, request_it
+):
     world = backed_up()
     world.service(on_each_node("global", read_only=True))
     world.run()
-    monkeypatch.setattr(world, "format_of", lambda _: formats.V0_3)
+    old = {world.group().primary: formats.V0_3}
+    monkeypatch.setattr(world, "format_of", lambda node: old.get(node, formats.NEWEST))
     before = world.running()
-    ask_restore(world)
-    assert "service name-logs has the volume open, and the node runs an older" in problems(world)
+    request_it(world)
+    assert "which runs an older release of swarmlet; upgrade it" in problems(world)
     assert world.running() == before
 
 
