@@ -6,13 +6,13 @@ from swarmlet.api import streaming
 from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.control.connectivity import Gaps, find_gaps
-from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.objects import Node
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
 from swarmlet.model.validate.specs import node_problems, raise_problems
 from swarmlet.runtime.pacing import run_step
-from swarmlet.state.lookup import find_node
+from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
 
 
@@ -101,12 +101,17 @@ def _spec_of(requested: NodeUpdate) -> NodeSpec:
 
 async def transfer_leadership(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/nodes/{id}/lead``: make a manager the leader."""
-    node = find_node(await fresh_view(call), call.params["id"])
+    node = find_node(view := await fresh_view(call), call.params["id"])
+    name = node_name(view, node.id)
     if node.role is not Role.MANAGER:
         raise FailedPrecondition(
-            f"node {node.id} is not a manager", advice=f"swarmlet node promote {node.id}"
+            f"node {name} is not a manager", advice=f"swarmlet node promote {name}"
         )
-    await call.backend.transfer_leadership(node.id)
+    try:
+        await call.backend.transfer_leadership(node.id)
+    except SwarmletError as exc:
+        exc.message = exc.message.replace(node.id, name)  # Raft knows only IDs
+        raise
     return ApiResponse()
 
 

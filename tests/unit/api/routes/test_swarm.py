@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.core import bodies, messages
 from swarmlet.api.server import Api
+from swarmlet.consensus.interface import NoSuccessor
 from swarmlet.control.roles import role_change_pending
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
@@ -473,6 +474,17 @@ async def test_leadership_can_be_transferred_to_a_manager_but_not_to_a_worker(ap
     own = backend.local_state().node_id
     assert (await ask(api, "POST", f"/swarmlet/nodes/{own}/lead")).status == 200
     assert backend.led_by == own
+
+
+async def test_a_failed_transfer_of_leadership_names_the_host(api, backend, monkeypatch):
+    async def refuse(node_id):
+        raise NoSuccessor(node_id)
+
+    monkeypatch.setattr(backend, "transfer_leadership", refuse)
+    own = backend.store.node(backend.local_state().node_id)
+    assert own.hostname not in {"", own.id}
+    refused = await ask(api, "POST", f"/swarmlet/nodes/{own.id}/lead")
+    assert refused.message.startswith(f"{own.hostname} cannot take over now")
 
 
 async def test_refused_demotions_and_removals_reach_the_client_in_dockers_words(api, backend):
