@@ -6,7 +6,7 @@ The outside is the namespace of the playground's router. Nothing is sent to the 
 import json
 import socket
 import subprocess
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import product
 
@@ -276,9 +276,10 @@ def test_service_why_counts_refusals_and_a_trial_refuses_nothing(lab):
 def _ends(sock):
     """Whether a connection is closed or reset, although its client sends nothing."""
     sock.settimeout(30)
-    with suppress(ConnectionResetError):
+    try:
         return not sock.recv(99)
-    return True
+    except (ConnectionResetError, TimeoutError) as exc:
+        return isinstance(exc, ConnectionResetError)
 
 
 def test_a_tightened_policy_ends_only_the_connections_that_it_forbids(lab):

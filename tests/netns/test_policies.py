@@ -1,11 +1,13 @@
 """Network policies while nodes differ: in their releases, or in the records that they have."""
 
+import socket
+
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, NetworkPolicy, PublishedPort
 from swarmlet.model.network_policy import FROM
 
-from tests.netns.rig import tcp
+from tests.netns.rig import connect, tcp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -81,3 +83,20 @@ def test_changed_policies_match_the_plan_and_the_last_one_leaves_nothing(lan):
         for word in ("policy_", "named_", "refused_", "allowed_", "ip6 swarmlet")
         if word in ruleset
     ]
+
+
+def test_a_connection_that_is_redirected_to_the_node_survives_a_restart_of_the_daemon(lan):
+    """With a policy, containers reach their own node's proxy in this way, at their gateway."""
+    host = lan.hosts[1]
+    chain = "chain c { type nat hook prerouting priority -150; tcp dport 81 redirect; }"
+    host.space.run("nft", f"table ip redirection {{ {chain}; }}")
+    with host.space.socket(socket.SOCK_STREAM) as server:
+        server.bind(("", 81))
+        server.listen()
+        client = connect(lan.containers["db1"].space, ("10.88.0.2", 81))
+        with client, server.accept()[0] as accepted:
+            host.kill()
+            host.start()
+            host.give(lan.tables)
+            accepted.sendall(b"news")
+            assert client.recv(99) == b"news"

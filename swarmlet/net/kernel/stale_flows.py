@@ -74,7 +74,7 @@ async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPl
         if is_refused(flow) or (is_udp and routes.is_stale(flow)):
             return True
         if flow.reply_address not in live:
-            return not is_udp and routes.overlay(flow.reply_address)
+            return not is_udp and routes.is_task_address(flow.reply_address)
         if flow.redirected:
             (udp_targets if is_udp else targets).add(flow.reply_address)
             if flow.protocol == socket.IPPROTO_TCP and not routes.overlay(flow.server):
@@ -195,6 +195,10 @@ class UdpRoutes:
         # A container's outgoing flow that began before the masquerading rule existed.
         is_direct = flow.client == flow.seen_client and self.overlay(flow.client)
         return is_direct and self._is(flow.server, RouteType.ELSEWHERE)
+
+    def is_task_address(self, address: str) -> bool:
+        """Whether an address is in an overlay network, and is not this node's own gateway."""
+        return self.overlay(address) and not self._is(address, RouteType.LOCAL)
 
     def _frontend(self, flow: Flow) -> str:
         """The virtual address or published port that a flow was sent to, or ""."""
