@@ -362,3 +362,12 @@ def test_a_node_that_has_reported_nothing_yet_does_not_keep_the_ingress_network_
 def test_a_new_service_takes_an_ingress_network_that_has_room():
     world = crowded_ingress()
     assert ingress.ingress_for_service(world.store, None, world.now).spec.name == "ingress-5"
+
+
+def test_a_host_route_that_covers_one_of_two_pools_does_not_keep_ingress_networks_out_of_it():
+    world = new_world(address_pools=("172.20.0.0/24", "192.168.0.0/24"), subnet_size=29)
+    node = a_node("n2")
+    world.nodes(replace(node, description=replace(node.description, subnets=("172.16.0.0/12",))))
+    for number in range(6):
+        published(world, port(), service_id=f"s{number}")
+    assert world.store.ingress_networks()[1].subnet == "172.20.0.8/29"

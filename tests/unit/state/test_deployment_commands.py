@@ -371,6 +371,51 @@ def test_only_a_first_route_that_is_accepted_gives_a_service_its_first_network(w
     assert not needs("other", routed("other", "free.test"))
 
 
+def write_before_routes_existed(world, service):
+    """Write a service in the format of 0.2, in which its route labels have no effect."""
+    world.networks(a_network())
+    world.level = formats.V0_2
+    world.service(service)
+    world.level = formats.V0_3
+
+
+def test_old_route_labels_take_effect_when_a_service_of_the_stack_changes_its_routes(world):
+    """The first route of a service frees no host name, so it does not have this effect."""
+    write_before_routes_existed(
+        world, member("old", networks=("net",), labels=route_labels("a.test"))
+    )
+    world.service(site("web", "b.test"))
+    assert set(world.store.routes) == {"web"}
+    world.service(site("web", "c.test"))
+    assert set(world.store.routes) == {"web", "old"}
+
+
+def test_old_route_labels_outside_a_stack_ignore_the_changes_of_other_services(world):
+    write_before_routes_existed(
+        world, a_service("old", networks=("net",), labels=route_labels("a.test"))
+    )
+    for host in ("b.test", "c.test"):
+        world.service(routed("web", host))
+    assert set(world.store.routes) == {"web"}
+
+
+def test_old_route_labels_of_a_service_without_a_network_do_not_take_effect(world):
+    write_before_routes_existed(world, site("old", "a.test"))
+    for host in ("b.test", "c.test"):
+        world.service(site("web", host))
+    assert set(world.store.routes) == {"web"}
+
+
+def test_a_deployment_that_has_written_all_its_services_changes_no_more_routes(world):
+    write_before_routes_existed(
+        world, member("old", networks=("net",), labels=route_labels("a.test"))
+    )
+    world.ok(begin("first"), tell("first", State.CONVERGING))
+    world.service(routed("other", "b.test"))
+    world.ok(tell("first", State.SUCCEEDED))
+    assert set(world.store.routes) == {"other"}
+
+
 def test_a_route_without_a_path_strips_none(world):
     world.service(routed("web", "a.test", strip_path="true"))
     assert [route.strip_path for route in world.store.routes.of("web")] == [False]
@@ -413,7 +458,7 @@ def test_a_write_for_a_deployment_that_was_deleted_is_a_version_of_its_own(world
     assert [deployment.inferred for deployment in history(world)] == [True]
 
 
-@pytest.mark.parametrize("fields", [{"atomic": True}, {"author": THE_CLUSTER}])
+@pytest.mark.parametrize("fields", [{"atomic": True, "author": ANN}, {"author": THE_CLUSTER}])
 def test_failed_atomic_deployments_and_rollbacks_push_out_no_version(world, monkeypatch, fields):
     monkeypatch.setattr(deployments, "KEPT", 1)
     world.ok(begin("real"), tell("real", State.SUCCEEDED))

@@ -17,7 +17,7 @@ from swarmlet.model.notifications import (
 from swarmlet.model.objects import ApiClient, RootCa, StoredImage, TaskState
 from swarmlet.model.web_sessions import WebSession
 from swarmlet.state import commands as log
-from swarmlet.state import formats, grants, images, notifications, schedules, web_sessions
+from swarmlet.state import formats, grants, images, notifications, schedules, snapshot, web_sessions
 
 from tests.fakes.stacks import ANN, member
 from tests.fakes.world import START, a_job, a_node, a_service
@@ -165,6 +165,11 @@ def test_the_tags_of_an_image_are_sorted_and_a_pushed_image_never_becomes_a_cach
     assert (image(world, 1).tags, image(world, 1).cached) == (tuple("abcdefgh"), False)
 
 
+def test_an_image_that_is_cached_twice_does_not_count_as_pushed(world):
+    world.ok(push(1, cached=True), push(1, cached=True))
+    assert image(world, 1).cached
+
+
 def test_an_image_has_a_limit_of_tags(world, monkeypatch):
     monkeypatch.setattr(images, "MAX_TAGS", 2)
     world.ok(push(1, "a", "b"))
@@ -276,6 +281,15 @@ def test_a_full_outbox_drops_the_oldest_messages_and_counts_them(world, monkeypa
     assert waiting(world, "a") == ["ef", "gh"]
     assert deliver(world, "a", error="500", delivered=3).dropped == 2
     assert deliver(world, "a", delivered=last).dropped == 0
+
+
+def test_waiting_messages_keep_their_order_after_a_snapshot(world):
+    world.ok(add_receiver("a"))
+    world.store.index = 8  # as keys, "10" sorts before "9"
+    for name in "xy":
+        report(world, name)
+    world.store = snapshot.restore_store(snapshot.snapshot_store(world.store)())
+    assert waiting(world, "a") == ["x", "y"]
 
 
 def test_only_silences_that_last_count_for_their_limit(world, monkeypatch):

@@ -133,3 +133,25 @@ def test_a_released_address_outside_the_range_is_never_allocated_nor_counted():
     pool.release("box", "10.0.0.8", later)
     assert pool.allocate("other", later) == "10.0.0.9"
     assert pool.free(later) == room - 2
+
+
+def test_taking_and_releasing_a_reserved_address_does_not_change_the_free_count():
+    pool = AddressPool("10.0.0.0/29", "", ("10.0.0.1",))
+    pool.reserve("x", "10.0.0.1")
+    assert pool.free(0) == 5
+    pool.release("x", "10.0.0.1", 0)
+    assert drain(pool, REST) == [2, 3, 4, 5, 6]
+
+
+def test_a_release_outside_the_range_does_not_end_the_quarantine_of_another_address():
+    pool = AddressPool("10.0.0.0/28", "10.0.0.4/30", ())
+    for host, at in ((9, 100), (4, 50)):  # the clock steps back
+        pool.reserve("x", f"10.0.0.{host}")
+        pool.release("x", f"10.0.0.{host}", at)
+    assert drain(pool, 60) == [5, 6, 7]
+
+
+def test_the_avoided_subnets_have_the_same_order_in_every_process():
+    """They are written to the log, and the order of a set of strings differs between processes."""
+    sites = [f"172.{number}.0.0/16" for number in range(16, 32)]
+    assert with_safety_margin(("10.0.0.0/16",), 24, sites[::-1]) == tuple(sites)

@@ -447,3 +447,16 @@ def test_a_placed_task_that_has_not_run_yet_waits_for_a_new_sidecar():
     world.service(beside(a_service("log")))
     world.report("main", TaskState.RUNNING)
     assert world.task("main").status.state is TaskState.STARTING
+
+
+def test_a_main_task_without_mounts_need_not_stop_first_for_a_volume_that_its_sidecar_reads():
+    reader = with_volumes("log", "data")
+    template = reader.spec.task_template
+    mounts = tuple(replace(mount, read_only=True) for mount in template.container.mounts)
+    template = replace(template, container_spec=replace(template.container, mounts=mounts))
+    world = new_world(a_service(replicas=1), beside(with_spec(reader, task_template=template)))
+    world.ok(ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=("data",), primary="n1"),)))
+    world.start("main", "n1", slot=1)
+    start_sidecar(world)
+    world.service(with_volumes("web", "data"))
+    assert not volumes.must_stop_first(world.store, world.found(), world.task("main"))

@@ -256,7 +256,7 @@ def test_a_group_is_found_by_all_that_it_refers_to_until_it_is_removed():
     assert not world.store.volumes.related("")
     world.ok(replace(over(world, group), groups=()))
     assert world.change.volumes == {"data"}
-    assert not any(map(world.store.volumes.related, references))
+    assert not world.store.volumes._related  # empty sets would pile up
     assert world.store.volumes.get("data") is None
 
 
