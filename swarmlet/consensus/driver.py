@@ -530,11 +530,10 @@ class SyncObjConsensus:
 
     async def _receive(self, peer: str, message: RaftMessage) -> None:
         core = self._core
-        is_quiet = self._rounds.is_asleep and not self._inbox and core.leader_id == peer
+        is_quiet = self._rounds.is_asleep and core.leader_id == peer
         if is_quiet and isinstance(message, RaftHeartbeat):
             self._send(core.answer_heartbeat(peer, message, trio.current_time()))
             self._rounds.postpone(core.next_deadline)
-            self._reset_overdue()
             return
         while len(self._inbox) >= INBOX:
             self._rounds.wake()

@@ -314,7 +314,7 @@ class MembershipChanger:
         core.start_transfer(successor, until=now + time_limit)
         self._rounds.wake()
         with trio.move_on_at(now + 2 * time_limit):
-            while (core.is_leader and core.transferring) or core.leader_id is None:
+            while core.transferring or core.leader_id is None:
                 await self._rounds.wait_round()
         if core.is_leader:
             raise Unavailable(f"{successor} did not take over in time")
