@@ -364,3 +364,13 @@ def test_a_follower_does_not_apply_the_new_entry_that_brings_the_commit_of_an_ea
     lab.flow("b", "a")
     lab.flow("a", "b")
     assert (lab.answers, lab.values("b")) == ([1, 2], {"k": 2})
+
+
+def test_a_new_leader_sends_its_no_op_entry_at_once_and_no_older_entry():
+    """This holds even if it sent a heartbeat in an earlier term a moment ago."""
+    lab = led("abc")
+    assert lab.wins("b", asking="a")
+    lab.settle()
+    assert lab.wins("a", asking="b")
+    (append,) = lab.queues["a", "b"]
+    assert [index for _, index, _ in append.entries] == [lab.cores["a"].no_op_index]

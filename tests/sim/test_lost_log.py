@@ -230,3 +230,13 @@ def test_members_that_lost_entries_get_no_more_and_are_reported_until_they_are_r
     assert (lab.round("a").now, a.regressed_ids()) == ([], ["d", "e"])
     assert lab.reconfigure("a", "abcd", among="a")
     assert a.regressed_ids() == ["d"]
+
+
+def test_members_that_lost_entries_are_listed_by_name():
+    lab = led("bcd")
+    lab.add_learner("b", "a")
+    leader = lab.cores["b"]
+    for member in "ca":
+        report = AppendResponse(leader.term, 2, matched=False, sent=lab.now, lost=lab.now)
+        leader.deliver(member, report, lab.now)
+    assert leader.regressed_ids() == ["a", "c"]

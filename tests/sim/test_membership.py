@@ -412,3 +412,10 @@ def test_a_member_that_knew_of_its_removal_takes_part_once_it_is_added_again():
     lab.beat(3)
     assert lab.reconfigure("a", "abc")
     assert not c.removed
+
+
+def test_a_leader_keeps_no_record_of_a_removed_member_whose_stream_closes():
+    lab = led("abc")
+    assert lab.reconfigure("a", "ab")
+    lab.cores["a"].set_streams("c", dials=False, dialled=False)
+    assert [peer.id for peer in lab.cores["a"]._progress] == ["b"]

@@ -233,3 +233,22 @@ def test_a_leader_whose_rounds_are_held_up_notices_that_a_follower_is_silent(cal
     lab = led("abc")
     getattr(lab.cores["a"], call)(lab.now + lab.settings.election_max)
     assert not lab.cores["a"].is_responsive("b")
+
+
+def test_the_pause_between_transfers_ends_when_the_leader_can_be_dialled_again():
+    lab = led("abc")
+    a = lab.cores["a"]
+    for _ in range(2):
+        close(lab, "a")
+        lab.beat(3, among="a")
+        assert a.transferring
+        a.start_transfer("b", until=0)  # the transfer times out
+        lab.queues.clear()
+        for member in "bc":
+            a.set_streams(member, dials=True, dialled=True)
+            lab.cores[member].set_streams("a", dials=True, dialled=True)
+        lab.beat()
+
+
+def test_equally_good_successors_are_ordered_by_name():
+    assert led("abhp").cores["a"].successors() == ["b", "h", "p"]

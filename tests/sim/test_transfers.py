@@ -155,3 +155,13 @@ def test_a_member_goes_on_following_the_heartbeats_after_an_order_that_does_not_
     core.deliver(sender, TimeoutNow(core.term - behind), lab.now)
     core.answer_heartbeat("a", RaftHeartbeat(core.term, later), later)
     assert core.deadline >= later + lab.settings.election_min
+
+
+def test_a_successor_does_not_campaign_if_it_hears_of_a_newer_leader_first():
+    lab = led("abc")
+    b, old_term = lab.cores["b"], lab.cores["a"].term
+    assert lab.wins("c", asking="a")
+    b.deliver("a", TimeoutNow(old_term), lab.now)
+    lab.queues["c", "b"].popleft()  # the vote request is lost
+    lab.flow("c", "b")
+    assert (b.leader_id, b.term) == ("c", old_term + 1)

@@ -408,6 +408,7 @@ def test_a_member_that_loses_all_streams_after_its_pre_vote_waits_for_a_timeout(
     b = lab.cores["b"]
     for other in "abc":
         b.set_streams(other, dials=False, dialled=False)
+    term = b.term
     lab.flow("c", "b")
     lab.round("b")
-    assert b.next_deadline > lab.now
+    assert (b.next_deadline > lab.now, b.term) == (True, term)

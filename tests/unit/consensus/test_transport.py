@@ -16,6 +16,8 @@ from swarmlet.consensus.core.messages import (
 )
 from swarmlet.consensus.transport import ANSWER, REDIAL_AFTER, SILENCE, RaftTransport
 
+from tests.unit.rpc.test_tls_stream import connected
+
 
 class Member:
     """A transport, with what it has dialled, received, and reported about its streams."""
@@ -33,8 +35,8 @@ class Member:
         await trio.sleep(0.001)
         return self.dialled[-1]
 
-    async def accept(self):
-        near, far = trio.testing.memory_stream_pair()
+    async def accept(self, *, tls=False):
+        near, far = await connected() if tls else trio.testing.memory_stream_pair()
         self.nursery.start_soon(self.transport.serve, "b", near)
         await trio.sleep(0.001)
         return far
@@ -125,3 +127,57 @@ async def test_a_stream_does_not_count_as_silent_while_its_messages_wait_for_the
     await (await member.accept()).send_all(encode_frame(StaleTerm(1)))
     await trio.sleep(2.5 * SILENCE)
     assert (member.received, member.reports) == ([StaleTerm(1)], [(False, True)])
+
+
+# -- TLS streams, which can be written and read without waiting
+
+
+@pytest.fixture
+async def tls(member):
+    async with await member.accept(tls=True) as far:
+        yield far
+
+
+async def start_polling(member, stream):
+    member.transport.set_polling(enabled=True)
+    await stream.send_all(encode_frame(Pong()))  # the reader task stops after its next read
+    await trio.sleep(0.001)
+
+
+async def test_a_message_that_the_socket_takes_whole_leaves_no_backlog(member, tls, autojump_clock):
+    member.transport.send("b", StaleTerm(1))
+    assert not member.transport._inbound["b"].has_backlog
+    assert await read(tls) == [StaleTerm(1)]
+
+
+async def test_a_poll_closes_a_stream_that_the_peer_has_closed(member, tls, autojump_clock):
+    await start_polling(member, tls)
+    await tls.aclose()
+    assert member.transport.poll(trio.current_time()) == []
+    assert not member.transport._polled  # it stays readable, so the poll would spin
+    await trio.sleep(0.001)
+    assert not member.transport.has_inbound("b")
+
+
+async def test_a_poll_reads_nothing_from_a_stream_that_has_timed_out(member, tls, autojump_clock):
+    await start_polling(member, tls)
+    later = trio.current_time() + 2 * SILENCE
+    member.transport.poll(later)
+    tls.send_nowait(encode_frame(StaleTerm(1)))
+    assert member.transport.poll(later) == []
+
+
+async def test_a_message_that_a_poll_has_read_keeps_its_stream_open(member, tls, autojump_clock):
+    await trio.sleep(0.75 * SILENCE)
+    tls.send_nowait(encode_frame(StaleTerm(1)))
+    assert member.transport.poll_all(trio.current_time()) == [("b", StaleTerm(1))]
+    await trio.sleep(0.75 * SILENCE)
+    assert member.transport.has_inbound("b")
+
+
+async def test_turning_polling_on_again_wakes_no_reader(member, tls, autojump_clock):
+    await start_polling(member, tls)
+    member.transport.set_polling(enabled=True)
+    await tls.send_all(encode_frame(StaleTerm(1)))
+    await trio.sleep(0.001)
+    assert member.transport.poll(trio.current_time()) == [("b", StaleTerm(1))]
