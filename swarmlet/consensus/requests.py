@@ -163,6 +163,7 @@ class RoundNotifier:
         self._work = Wakeup()
         self._timer: trio.CancelScope | None = None
         self._round_done = trio.lowlevel.ParkingLot()
+        self._waiter_count = 0
         self._stopped: SwarmletError | None = None
 
     # -- what the loop does
@@ -213,8 +214,8 @@ class RoundNotifier:
 
     @property
     def has_waiters(self) -> bool:
-        """Whether any task waits for the end of a round."""
-        return bool(self._round_done)
+        """Whether any task waits for the end of a round, or was woken and may wait again."""
+        return self._waiter_count > 0
 
     def wake(self) -> None:
         """Wake the loop, because there is work."""
@@ -224,7 +225,11 @@ class RoundNotifier:
         """Wait until a round has ended. Raises the error that stopped the member, if any."""
         if self._stopped is not None:
             raise self._stopped
-        await self._round_done.park()
+        self._waiter_count += 1
+        try:
+            await self._round_done.park()
+        finally:
+            self._waiter_count -= 1
 
     def require_leader(self) -> None:
         """Raise NotLeader unless this member leads, or the error that stopped the member."""
