@@ -371,6 +371,19 @@ def test_only_a_first_route_that_is_accepted_gives_a_service_its_first_network(w
     assert not needs("other", routed("other", "free.test"))
 
 
+def test_only_the_first_route_of_a_cluster_is_refused_for_a_published_port_80(world):
+    """Format 7 lets a service that lacks one of its host names publish that port."""
+    world.level, labels = formats.V0_3, route_labels("a.test,b.test", port="80")
+    write(world, member("old", labels=labels))
+    world.ok(begin("first"))
+    write(world, site("new", "a.test"), "first")
+    world.service(with_spec(member("new"), labels={}))  # it leaves the stack, and returns no name
+    ports = (PortConfig(target_port=80, published_port=80),)
+    world.service(member("old", labels=labels, ports=ports))
+    world.service(routed("other", "c.test"))
+    assert set(world.store.routes) == {"old", "other"}
+
+
 def write_before_routes_existed(world, service):
     """Write a service in the format of 0.2, in which its route labels have no effect."""
     world.networks(a_network())
