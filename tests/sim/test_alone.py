@@ -194,12 +194,12 @@ def test_a_forced_new_cluster_still_detects_the_split_after_restarts():
 
 
 @pytest.mark.parametrize("known", [0, 1, 2])
-def test_a_forced_new_cluster_is_later_than_the_one_that_its_node_has_obeyed(known):
+def test_a_forced_new_cluster_gets_a_higher_generation_than_any_that_its_node_knows(known):
     b = led("abc").start("b", alone=True, known_generation=known)
     assert generation_of(b.term) == known + 1
 
 
-def test_the_other_side_of_a_split_is_reported_until_it_falls_silent():
+def test_the_other_half_of_a_split_cluster_is_reported_until_its_messages_stop():
     lab = parted(write=True)
     lab.start("b")
     meet(lab, 3)
@@ -209,7 +209,7 @@ def test_the_other_side_of_a_split_is_reported_until_it_falls_silent():
     assert rivals(lab) == {"a": [], "b": [], "c": []}
 
 
-def test_former_members_that_removed_the_survivor_still_dial_it():
+def test_the_old_cluster_still_dials_a_removed_member_that_has_forced_a_new_cluster():
     lab = parted(write=True)
     assert lab.reconfigure(lab.leaders(), "ac")
     assert lab.cores["a"].contact_ids() == {"c"}
@@ -218,13 +218,13 @@ def test_former_members_that_removed_the_survivor_still_dial_it():
     assert lab.cores["a"].contact_ids() == {"b", "c"}
 
 
-def test_a_cluster_that_was_never_forced_ignores_a_refused_removal():
+def test_a_rejected_removal_counts_as_a_split_only_after_force_new_cluster():
     lab = led("abc")
     lab.cores["a"].deliver("d", RemovalRejected(1), lab.now)
     assert lab.cores["a"].split_peers(lab.now) == []
 
 
-def test_a_member_of_the_forced_cluster_follows_a_leader_whose_promotion_it_missed():
+def test_a_member_of_a_forced_cluster_follows_a_leader_that_is_not_in_its_configuration():
     lab = led("abc")
     lost(lab, "b")
     b = lab.start("b", alone=True)
@@ -233,7 +233,7 @@ def test_a_member_of_the_forced_cluster_follows_a_leader_whose_promotion_it_miss
     assert b.leader_id == "d"
 
 
-def test_a_forced_cluster_skips_terms_from_the_latest_that_its_member_has_seen():
+def test_force_new_cluster_counts_from_the_current_term_not_that_of_the_last_entry():
     lab = led("abc")
     lab.campaign("b")
     term = lab.cores["b"].term
@@ -246,7 +246,7 @@ def notify(lab: Lab, member: str) -> None:
     lab.stop("b")
 
 
-def test_a_former_leader_that_accepts_its_removal_has_no_second_vote_in_its_term():
+def test_a_leader_that_a_forced_cluster_removes_steps_down_into_a_new_term():
     lab = parted(write=False)
     leader = lab.leaders()
     (follower,) = set("ac") - {leader}
@@ -256,14 +256,14 @@ def test_a_former_leader_that_accepts_its_removal_has_no_second_vote_in_its_term
     assert (lab.cores[leader].term, lab.cores[follower].term) == (term + 1, term)
 
 
-def test_a_former_member_accepts_its_removal_though_its_own_list_has_a_higher_index():
+def test_a_member_accepts_removal_by_a_forced_cluster_though_its_configuration_is_newer():
     lab = parted(write=False)
     assert lab.reconfigure(lab.leaders(), "ac")
     notify(lab, "a")
     assert lab.cores["a"].removed
 
 
-def test_a_former_member_takes_back_its_removal_for_a_write_that_it_acknowledged_since():
+def test_a_removed_member_rejects_its_removal_once_it_has_acknowledged_a_new_write():
     lab = parted(write=False)
     leader = lab.leaders()
     (name,) = set("ac") - {leader}
@@ -278,7 +278,7 @@ def test_a_former_member_takes_back_its_removal_for_a_write_that_it_acknowledged
     assert follower.deadline <= lab.now + lab.settings.election_max
 
 
-def test_the_notices_of_the_other_side_of_a_split_do_not_postpone_an_election():
+def test_removal_notices_from_the_other_half_of_a_split_cluster_do_not_delay_an_election():
     lab = parted(write=True)
     deadline = lab.cores["a"].deadline
     notify(lab, "a")
@@ -299,7 +299,7 @@ def test_a_former_member_that_is_added_again_is_told_the_term_of_the_forced_clus
     assert [reply.current for reply in replies] == [b.term]
 
 
-def test_the_managers_of_the_other_side_are_listed_by_name():
+def test_the_managers_of_the_other_half_of_a_split_cluster_are_sorted_by_name():
     lab = led("abc")
     b = lab.start("b", alone=True)
     for member in "ca":

@@ -58,7 +58,7 @@ def test_an_acknowledgement_that_arrives_twice_counts_once():
     assert lab.answers == [1]
 
 
-def test_a_refused_append_does_not_count_as_a_copy():
+def test_a_rejected_append_does_not_count_towards_the_commit():
     """The follower's log is as long as the leader's, but ends with other entries."""
     lab = led("abc")
     lab.write("a", 2, 3, 4, 5, among="a")
@@ -102,7 +102,9 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting_its_copies(sin
     assert lab.shown() == {3}
 
 
-def test_an_entry_of_an_earlier_term_is_committed_with_one_of_the_leaders_own(single_entries):
+def test_an_entry_of_an_earlier_term_is_committed_along_with_one_of_the_current_term(
+    single_entries,
+):
     lab = old_entry_on_a_majority()
     lab.beat(ids="a", among="abc")
     assert lab.values("a") == {"k": 2}
@@ -136,7 +138,7 @@ def test_the_write_of_a_replaced_leader_is_neither_acknowledged_nor_kept():
     assert (lab.answers, lab.shown()) == ([1, 4], {4})
 
 
-def test_a_late_append_of_a_replaced_leader_does_not_stop_a_member():
+def test_a_late_append_from_a_deposed_leader_is_not_mistaken_for_lost_data():
     """It contradicts what is committed, as the append of a leader on an old disk would."""
     lab = led("abc")
     lab.write("a", 2, among="a")
@@ -148,19 +150,19 @@ def test_a_late_append_of_a_replaced_leader_does_not_stop_a_member():
     assert (lab.leaders(), lab.shown()) == ("b", {3})
 
 
-def test_a_follower_with_a_slow_disk_sends_no_heartbeats():
+def test_a_follower_sends_no_heartbeats():
     lab = led("abc")
     assert lab.cores["b"].heartbeats(lab.now) == []
 
 
-def test_a_follower_appends_nothing_for_its_own_clients():
+def test_a_follower_does_not_append_a_clients_proposal():
     lab = led("abc")
     lab.put("b", 2)
     assert [entry.index for entry in lab.round("b").appended] == [None]
     assert log(lab, "b") == log(lab, "a")
 
 
-def test_copies_from_an_earlier_leadership_of_the_same_member_do_not_count():
+def test_a_reelected_leader_forgets_the_match_indexes_of_its_earlier_term():
     """``b`` had acknowledged entries at these indexes, but another leader replaced them."""
     lab = led("abcde")
     lab.write("a", 2, 3, 4, 5, among="ab")
@@ -171,7 +173,7 @@ def test_copies_from_an_earlier_leadership_of_the_same_member_do_not_count():
     assert (lab.answers, lab.shown()) == ([1], {1})
 
 
-def test_an_acknowledgement_from_an_earlier_leadership_of_the_same_member_does_not_count():
+def test_a_reelected_leader_ignores_an_acknowledgement_from_its_earlier_term():
     lab = led("abcde")
     lab.write("a", 2, 3, 4, 5, among="a")
     lab.flow("a", "b")
@@ -185,7 +187,7 @@ def test_an_acknowledgement_from_an_earlier_leadership_of_the_same_member_does_n
     assert (lab.answers, lab.shown()) == ([1], {1})
 
 
-def test_a_follower_does_not_apply_its_own_entries_up_to_the_leaders_commit_index():
+def test_a_follower_commits_only_entries_that_are_known_to_match_the_leaders():
     """The message proves only that the logs are equal before those entries."""
     lab = led("abc")
     shared = lab.cores["a"].wal.last
@@ -209,7 +211,7 @@ def test_a_follower_applies_an_entry_only_after_the_leader_has_committed_it():
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2, 0), (2, 1, 0, 1, 2), (1, 0, 0, 2, 1, 2, 1)], ids=str)
-def test_late_and_repeated_appends_take_no_acknowledged_write_from_a_follower(order):
+def test_late_and_repeated_appends_do_not_truncate_acknowledged_entries(order):
     lab = led("abc")
     lab.write("a", 2, 3, 4, among="a")
     sent = list(lab.queues.pop(("a", "b")))
@@ -233,7 +235,7 @@ def test_a_late_append_does_not_lower_a_followers_commit_index():
     assert lab.cores["b"].commit == lab.cores["a"].commit
 
 
-def test_a_late_acknowledgement_does_not_take_back_a_later_one():
+def test_a_late_acknowledgement_does_not_lower_the_match_index():
     lab = led("abcde")
     lab.write("a", 2, 3, among="a")
     lab.flow("a", "b")
@@ -263,7 +265,7 @@ def test_a_new_leader_makes_each_log_equal_to_its_own(terms):
     assert lab.start("b").wal[:] == log(lab, "a")
 
 
-def test_a_log_is_repaired_though_the_refusals_of_several_appends_arrive_together(single_entries):
+def test_a_followers_log_is_repaired_when_several_rejections_arrive_together(single_entries):
     """Only the first one names the conflict; the others say where that log ends."""
     lab = led("abc")
     lab.write("a", 2, among="a")
@@ -287,7 +289,7 @@ def test_a_followers_copy_counts_only_once_it_is_on_its_disk():
     assert lab.answers == [1]
 
 
-def test_a_leader_sends_an_entry_during_its_own_write_and_may_lose_it():
+def test_a_leader_replicates_an_entry_before_its_own_sync_and_may_lose_it_in_a_crash():
     lab = led("abc")
     lab.put("a", 2)
     lab.post("a", lab.cores["a"].round(lab.now).now)
@@ -324,7 +326,7 @@ def test_a_restarted_member_does_not_apply_entries_that_were_never_committed():
 
 
 @pytest.mark.parametrize("then", ["answers", "connects again"])
-def test_a_silent_follower_gets_one_window_of_entries_and_later_the_rest(monkeypatch, then):
+def test_a_leader_limits_the_entries_in_flight_to_a_silent_follower(monkeypatch, then):
     monkeypatch.setattr(replication, "WINDOW_MESSAGES", 3)
     lab = led("abc")
     lab.write("a", *range(2, 10), among="ab")
@@ -338,7 +340,7 @@ def test_a_silent_follower_gets_one_window_of_entries_and_later_the_rest(monkeyp
     assert lab.shown() == {9}
 
 
-def test_a_follower_without_a_stream_gets_its_entries_when_it_has_one_again():
+def test_a_disconnected_follower_gets_its_entries_when_it_reconnects():
     lab = led("abc")
     lab.cores["a"].set_streams("c", dials=False, dialled=False)
     lab.write("a", 2)
@@ -356,7 +358,7 @@ def test_replaced_entries_do_not_count_towards_the_size_of_the_log():
     assert lab.cores["a"].wal.size == lab.cores["b"].wal.size
 
 
-def test_a_follower_does_not_apply_the_new_entry_that_brings_the_commit_of_an_earlier_one():
+def test_a_follower_commits_no_further_than_the_leaders_commit_index():
     lab = led("abc")
     lab.write("a", 2, among="a")
     lab.flow("a", "b")

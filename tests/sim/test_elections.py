@@ -61,7 +61,7 @@ def test_follower_with_a_longer_log_wins_against_an_earlier_name():
     assert lab.cores["c"].is_leader
 
 
-def test_only_a_member_without_others_campaigns_at_its_start():
+def test_a_member_campaigns_right_after_its_start_only_in_a_cluster_of_one():
     pair = Lab("ab")
     pair.round("a")
     assert not pair.queues
@@ -83,7 +83,7 @@ def test_members_that_start_or_fail_together_do_not_campaign_together():
     assert {lab.cores[member].leader_id for member in "bcde"} == {None}
 
 
-def test_a_leader_does_not_campaign_nor_at_the_moment_when_it_loses_its_majority():
+def test_a_leader_that_loses_its_majority_does_not_start_an_election_at_once():
     lab = led("abc")
     lab.beat(8)
     assert lab.cores["a"].leader_id == "a"
@@ -93,7 +93,7 @@ def test_a_leader_does_not_campaign_nor_at_the_moment_when_it_loses_its_majority
     assert not any(isinstance(message, PreVote) for message in lab.queues["a", "b"])
 
 
-def test_a_campaign_after_a_timeout_does_not_pass_for_a_transfer():
+def test_a_vote_request_after_a_timeout_is_not_marked_as_a_leadership_transfer():
     """Members vote for a successor even while their leader has a lease."""
     lab = led("abc")
     lab.now += LAN.election_max
@@ -115,20 +115,20 @@ def test_a_restarted_candidate_ignores_the_answers_to_its_earlier_campaign():
     assert (b.is_leader, b.term) == (False, term)
 
 
-def test_a_candidate_wins_again_with_the_same_voter():
+def test_a_former_leader_can_win_a_later_election():
     lab = led("abc")
     assert lab.elect("b").is_leader
     assert lab.wins("a", asking="c")
 
 
-def test_a_request_for_a_vote_in_an_old_term_is_answered_with_the_present_one():
+def test_a_vote_request_of_an_old_term_is_answered_with_the_current_term():
     lab = led("abc")
     c = lab.cores["c"]
     c.deliver("b", VoteRequest(c.term - 1, c.wal.last, c.term, transfer=True), lab.now)
     assert lab.round("c").now == [("b", StaleTerm(c.term))]
 
 
-def test_of_two_members_whose_pre_votes_cross_only_the_first_by_name_campaigns():
+def test_of_two_simultaneous_pre_votes_only_that_of_the_lower_name_starts_an_election():
     lab = led("abc")
     term = lab.cores["a"].term
     lab.now += LAN.election_max

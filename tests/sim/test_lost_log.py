@@ -153,7 +153,7 @@ def test_a_removed_members_acknowledgements_do_not_count_for_its_successor():
     assert a.regressed_ids() == []
 
 
-def test_a_former_leader_does_not_report_a_member_that_caught_up_under_the_next():
+def test_a_former_leader_stops_reporting_the_lost_entries_of_a_member_that_has_caught_up():
     lab = led("abc")
     files = copied(lab, "c")
     write(lab, 5)
@@ -167,7 +167,7 @@ def test_a_former_leader_does_not_report_a_member_that_caught_up_under_the_next(
     assert [core.regressed_ids() for core in lab.cores.values()] == [[], [], []]
 
 
-def test_a_member_that_got_its_right_disk_back_is_not_reported_any_more():
+def test_lost_entries_are_not_reported_once_the_member_has_its_current_disk_back():
     lab = led("abc")
     old = copied(lab, "c")
     write(lab, 5)
@@ -195,7 +195,7 @@ def test_a_member_that_lost_entries_stops_though_its_answers_are_slow():
         lab.flow("a", "c")
 
 
-def test_a_member_takes_no_entries_and_does_not_stop_for_the_report_of_an_earlier_one():
+def test_an_append_with_a_loss_report_about_an_earlier_member_of_the_same_name_is_ignored():
     lab = led("abc")
     a, c = lab.cores["a"], lab.cores["c"]
     last = c.wal.last
@@ -205,7 +205,7 @@ def test_a_member_takes_no_entries_and_does_not_stop_for_the_report_of_an_earlie
     assert c.wal.last == last
 
 
-def test_a_member_stops_if_a_majority_on_old_disks_has_used_the_term_of_its_entry_again():
+def test_a_member_stops_if_a_majority_restored_from_old_disks_has_reused_its_term():
     """Index and term then agree, so only the checksum shows that the entries differ."""
     lab = Lab("abc")
     old = {i: copied(lab, i) for i in "ab"}

@@ -17,11 +17,11 @@ def test_a_change_adds_or_removes_exactly_one_member_other_than_the_leader(membe
     assert voters(lab, "a") == "abc"
 
 
-def test_a_follower_does_not_change_the_members():
+def test_a_follower_refuses_a_membership_change():
     assert not led("abc").reconfigure("b", "ab")
 
 
-def test_a_second_change_waits_until_the_first_is_committed():
+def test_a_second_membership_change_waits_until_the_first_is_committed():
     """Otherwise two of five could shrink the cluster until they are its majority."""
     lab = led("abcde")
     assert lab.reconfigure("a", "abcd", among="ab")
@@ -32,7 +32,7 @@ def test_a_second_change_waits_until_the_first_is_committed():
     assert lab.reconfigure("a", "abc")
 
 
-def test_two_changes_in_one_round_are_not_both_appended():
+def test_of_two_simultaneous_membership_changes_only_one_is_appended():
     lab = led("abc")
     for members in ("ab", "a"):
         lab.cores["a"].change_members(set(members))
@@ -87,7 +87,7 @@ def test_a_removal_commits_the_writes_that_waited_for_the_removed_member():
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_candidate_needs_a_majority_of_the_newest_list_in_its_log(restarts):
+def test_a_candidate_needs_a_majority_of_the_newest_configuration_in_its_log(restarts):
     lab = led("abc")
     lab.add_learner("a", "d")
     assert lab.reconfigure("a", "abcd", among="ab")
@@ -100,7 +100,7 @@ def test_a_candidate_needs_a_majority_of_the_newest_list_in_its_log(restarts):
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("way", ["entries", "snapshot"])
-def test_a_list_that_was_never_committed_goes_with_its_entry(way, restarts):
+def test_an_uncommitted_configuration_is_undone_when_its_entry_is_truncated(way, restarts):
     """With the list of two, ``a`` would need ``b`` for each write, and would not count ``c``."""
     lab = led("abc", settings=SMALL)
     assert lab.reconfigure("a", "ab", among="a")
@@ -117,7 +117,7 @@ def test_a_list_that_was_never_committed_goes_with_its_entry(way, restarts):
     assert lab.shown() == {77}
 
 
-def test_a_member_does_not_elect_itself_by_a_list_that_was_replaced():
+def test_a_candidate_does_not_count_votes_by_a_configuration_that_was_truncated():
     """The list of four, of which it would need three, had replaced one of five."""
     lab = led("abcde")
     assert lab.reconfigure("a", "abcd")
@@ -128,7 +128,7 @@ def test_a_member_does_not_elect_itself_by_a_list_that_was_replaced():
     assert not lab.wins("a", asking="b")
 
 
-def test_a_snapshot_holds_the_list_of_its_own_index():
+def test_a_snapshot_holds_the_configuration_at_its_own_index():
     """A later list in the log may still be replaced."""
     lab = led("abc", settings=SMALL)
     lab.write("a", *range(17))
@@ -146,7 +146,7 @@ def test_a_snapshot_holds_the_list_of_its_own_index():
     assert voters(lab, "a") == "abc"
 
 
-def test_a_member_learns_of_changes_from_a_snapshot():
+def test_a_member_learns_of_membership_changes_from_a_snapshot():
     lab = led("abcde", settings=SMALL)
     assert lab.reconfigure("a", "abcd", among="abc")
     lab.write("a", *range(45), among="abc")
@@ -169,7 +169,7 @@ def test_a_learners_copy_does_not_commit_a_write():
     assert lab.answers == [1]
 
 
-def test_a_learners_answers_keep_neither_a_leader_nor_its_lease():
+def test_a_learners_answers_count_neither_for_the_quorum_check_nor_for_the_lease():
     lab = led("abc")
     lab.add_learner("a", "d")
     lab.isolate("ad")
@@ -267,7 +267,7 @@ def test_a_member_that_was_added_again_ignores_the_notice_of_its_earlier_removal
         lab.reconfigure("a", "abc")
 
 
-def test_a_member_whose_log_has_its_removal_asks_the_others_and_is_told():
+def test_a_member_with_its_uncommitted_removal_in_its_log_asks_whether_it_was_removed():
     lab = led("abc")
     a = lab.cores["a"]
     assert lab.reconfigure("a", "ab")
@@ -277,7 +277,7 @@ def test_a_member_whose_log_has_its_removal_asks_the_others_and_is_told():
     assert lab.cores["c"].removed
 
 
-def test_a_member_without_a_list_tells_nobody_that_it_was_removed():
+def test_a_member_without_a_configuration_sends_no_removal_notice():
     assert led("a").join("b").removal_notice("a") is None
 
 
@@ -288,7 +288,7 @@ def test_a_voter_does_not_become_a_learner():
     assert a.learner_ids() == []
 
 
-def test_a_learner_gets_no_snapshot_from_before_the_newest_list():
+def test_a_learner_gets_no_snapshot_that_is_older_than_the_newest_configuration():
     lab = led("abc")
     lab.write("a", 2)
     assert lab.reconfigure("a", "ab", among="a")
@@ -300,11 +300,11 @@ def test_a_learner_gets_no_snapshot_from_before_the_newest_list():
     assert voters(lab, "d") == "ab"
 
 
-def test_founders_have_the_same_list_in_whatever_order_they_were_named():
+def test_the_first_configuration_does_not_depend_on_the_order_of_the_bootstrap_names():
     assert voters(Lab("cab"), "a") == "abc"
 
 
-def test_a_former_leader_may_not_begin_a_change():
+def test_a_former_leader_may_not_begin_a_membership_change():
     lab = led("abc")
     assert lab.wins("b", asking="a")
     assert not lab.cores["a"].may_change
@@ -340,7 +340,7 @@ def test_a_promoted_member_is_not_listed_among_the_learners():
     assert a.learner_ids() == ["g", "p"]
 
 
-def test_a_voter_that_was_never_a_learner_counts_as_having_nothing():
+def test_a_voter_that_was_never_a_learner_starts_with_match_index_zero():
     lab = led("a")
     assert lab.reconfigure("a", "ab")
     lab.write("a", 2)
@@ -358,14 +358,14 @@ def test_a_learner_gets_only_heartbeats_while_its_snapshot_cannot_be_taken():
     assert [type(message) for message in lab.queues["a", "d"]] == [RaftHeartbeat]
 
 
-def test_a_member_dials_a_leader_that_its_own_list_lacks():
+def test_a_member_dials_a_leader_that_is_not_in_its_configuration():
     lab = led("abc")
     c = lab.cores["c"]
     c.deliver("d", AppendEntries(c.term + 1, 0, c.wal.last, c.term, [], lab.now), lab.now)
     assert c.contact_ids() == {"a", "b", "d"}
 
 
-def test_a_removed_member_with_the_whole_log_gets_a_notice_and_no_pre_vote():
+def test_the_pre_vote_of_a_removed_member_is_answered_with_a_removal_notice():
     lab = led("abc")
     assert lab.reconfigure("a", "ab")
     b = lab.cores["b"]
@@ -382,7 +382,7 @@ def test_neither_a_learner_nor_a_member_that_knows_of_its_removal_asks_for_votes
     assert lab.round("c").now == lab.round("d").now == []
 
 
-def test_a_late_notice_of_an_earlier_removal_does_not_take_back_the_latest():
+def test_a_late_notice_of_an_earlier_removal_does_not_undo_the_latest_removal():
     lab = led("abc")
     notices = []
     for _ in range(2):
@@ -395,7 +395,7 @@ def test_a_late_notice_of_an_earlier_removal_does_not_take_back_the_latest():
     assert lab.cores["d"].removed
 
 
-def test_a_notice_from_before_the_newest_list_that_has_a_member_does_not_remove_it():
+def test_a_member_ignores_a_removal_notice_that_is_older_than_its_configuration():
     lab = led("abcd")
     assert lab.reconfigure("a", "abc")
     c = lab.cores["c"]

@@ -132,14 +132,14 @@ def test_a_former_leader_counts_as_dialable_once_the_others_dial_it_again():
     assert lab.cores["a"].is_dialable("a")
 
 
-def test_a_former_leader_does_not_say_that_its_followers_answer():
+def test_a_former_leader_does_not_report_its_former_followers_as_responsive():
     lab = led("abc")
     assert lab.cores["a"].is_responsive("c")
     assert lab.wins("b", asking="a")
     assert not lab.cores["a"].is_responsive("c")
 
 
-def test_a_leader_has_contact_only_while_a_majority_answers_and_can_dial_it():
+def test_a_leader_has_quorum_contact_only_while_a_majority_answers_and_can_dial_it():
     lab = led("abc")
     a = lab.cores["a"]
     assert [core.has_quorum_contact(lab.now) for core in lab.cores.values()] == [True, False, False]
@@ -161,7 +161,7 @@ def test_an_unreachable_member_is_elected_if_the_reachable_one_does_not_campaign
 
 
 @pytest.mark.parametrize("asked", ["c", "f"], ids=["undialable", "learner"])
-def test_a_member_that_could_not_lead_either_supports_a_candidate_that_nobody_can_dial(asked):
+def test_a_learner_or_an_undialable_member_grants_a_pre_vote_to_an_undialable_candidate(asked):
     lab = led("abcde")
     lab.add_learner("a", "f")
     close(lab, "c")
@@ -173,7 +173,7 @@ def test_a_member_that_could_not_lead_either_supports_a_candidate_that_nobody_ca
     assert [reply.granted for _, reply in lab.round(asked).now] == [True]
 
 
-def test_members_that_are_down_make_nobody_undialable():
+def test_no_member_counts_as_undialable_just_because_others_are_down():
     lab = led("abc")
     lose(lab, "b")
     lose(lab, "c")
@@ -207,7 +207,7 @@ def test_a_leader_stays_if_the_others_can_soon_dial_it_again():
     assert lab.leaders() == "a"
 
 
-def test_a_leader_that_nobody_can_dial_keeps_the_successor_that_was_asked_for():
+def test_an_undialable_leader_does_not_replace_a_requested_transfer_with_its_own():
     lab = led("abc")
     close(lab, "a")
     lab.cores["a"].start_transfer("c", until=lab.now + 2)
@@ -215,7 +215,7 @@ def test_a_leader_that_nobody_can_dial_keeps_the_successor_that_was_asked_for():
     assert [to for to, m in lab.round("a").now if isinstance(m, TimeoutNow)] == ["c"]
 
 
-def test_a_follower_that_the_leader_cannot_dial_is_its_last_choice():
+def test_a_follower_that_the_leader_cannot_dial_is_the_last_choice_for_a_transfer():
     lab = led("abcde")
     close(lab, "b", to="a")
     lab.beat(4)
@@ -229,7 +229,7 @@ def test_a_member_that_waits_to_be_added_has_no_contact_with_a_majority():
 
 
 @pytest.mark.parametrize("call", ["heartbeats", "has_quorum_contact"])
-def test_a_leader_whose_rounds_are_held_up_notices_that_a_follower_is_silent(call):
+def test_a_leader_whose_raft_loop_is_blocked_notices_that_a_follower_is_silent(call):
     lab = led("abc")
     getattr(lab.cores["a"], call)(lab.now + lab.settings.election_max)
     assert not lab.cores["a"].is_responsive("b")

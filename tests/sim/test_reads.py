@@ -99,7 +99,7 @@ def test_a_read_needs_the_answers_of_more_than_half_of_the_members(ids, needed):
     assert lab.cores["a"].last_quorum_contact() == lab.now
 
 
-def test_a_late_answer_confirms_neither_a_later_read_nor_a_lease():
+def test_a_delayed_heartbeat_response_confirms_neither_a_later_read_nor_a_lease():
     """The follower has elected another leader since it answered."""
     lab = led("abc")
     a = lab.cores["a"]
@@ -115,7 +115,7 @@ def test_a_late_answer_confirms_neither_a_later_read_nor_a_lease():
     assert not a.has_lease(lab.now)
 
 
-def test_a_learner_that_asks_for_a_read_does_not_confirm_the_leader():
+def test_a_learner_that_asks_for_a_read_index_does_not_count_towards_its_quorum():
     lab = led("abc")
     lab.add_learner("a", "d")
     lab.now += 0.01
@@ -159,7 +159,7 @@ def test_a_leader_has_no_lease_while_it_has_yet_to_apply_committed_writes(monkey
     assert lab.cores["a"].has_lease(lab.now)
 
 
-def test_a_leader_has_no_lease_after_a_failed_transfer_because_its_order_may_still_arrive():
+def test_a_leader_has_no_lease_after_a_failed_transfer_as_timeout_now_may_still_arrive():
     lab = led("abc")
     a = lab.cores["a"]
     a.start_transfer("b", until=lab.now + 0.1)
@@ -176,7 +176,7 @@ def test_a_leader_has_no_lease_after_a_failed_transfer_because_its_order_may_sti
     assert not a.has_lease(lab.now)
 
 
-def test_a_read_asks_all_members_if_the_quickest_is_no_voter():
+def test_a_read_sends_heartbeats_to_all_voters_if_only_a_learner_has_answered_so_far():
     lab = led("abc")
     lab.add_learner("a", "d")
     lab.beat(ids="a", among="ad")
@@ -184,7 +184,7 @@ def test_a_read_asks_all_members_if_the_quickest_is_no_voter():
 
 
 @pytest.mark.parametrize("work", ["write", "learner", "transfer"])
-def test_a_leader_with_work_runs_whole_rounds(work):
+def test_a_leader_with_work_does_not_count_as_idle(work):
     lab = led("abc")
     a = lab.cores["a"]
     lab.beat()
@@ -199,7 +199,7 @@ def test_a_leader_with_work_runs_whole_rounds(work):
     assert a.idle_heartbeats(lab.now) == []
 
 
-def test_a_follower_that_answers_twice_is_not_asked_in_place_of_two():
+def test_a_read_asks_a_majority_of_distinct_followers_even_if_one_has_answered_twice():
     lab = led("abcde")
     lab.beat(ids="a", among="ab")
     lab.post("a", lab.cores["a"].heartbeats(lab.now))

@@ -22,7 +22,7 @@ def kinds(messages) -> list[tuple[str, type]]:
 # -- the disk
 
 
-def test_only_a_leaders_entries_are_sent_before_its_disk_has_the_round():
+def test_only_a_leaders_appends_are_sent_before_the_sync_to_disk():
     lab = led("abc")
     lab.put("a", 2)
     lab.cores["a"].deliver("c", AppendEntries(0, 0, 1, 0, [], lab.now), lab.now)
@@ -42,7 +42,7 @@ def test_a_restarted_member_applies_what_it_knew_as_committed_and_no_more():
     assert lab.values("a") == {"k": 1}
 
 
-def test_a_member_does_not_write_its_files_again_for_the_key_that_they_have():
+def test_a_rekey_with_the_current_key_rewrites_no_file():
     lab = led("a")
     lab.cores["a"].rekey(KEY)
     assert lab.round("a").jobs == []
@@ -51,7 +51,7 @@ def test_a_member_does_not_write_its_files_again_for_the_key_that_they_have():
 # -- writes
 
 
-def test_each_entry_of_a_round_is_found_by_its_own_ticket():
+def test_entries_that_are_proposed_together_each_report_their_own_index():
     lab = led("a")
     a, last = lab.cores["a"], lab.cores["a"].wal.last
     first, second = a.propose([]), a.propose([])
@@ -65,7 +65,7 @@ def test_followers_learn_of_a_commit_before_the_next_heartbeat():
     assert lab.shown() == {2}
 
 
-def test_an_acknowledgement_lets_the_next_entry_go_to_a_slow_follower(monkeypatch):
+def test_an_acknowledgement_makes_the_leader_send_the_next_entry_to_a_slow_follower(monkeypatch):
     monkeypatch.setattr(replication, "WINDOW_MESSAGES", 1)
     lab = led("abc")
     lab.write("a", 2, 3, among="ab")
@@ -73,7 +73,7 @@ def test_an_acknowledgement_lets_the_next_entry_go_to_a_slow_follower(monkeypatc
     assert lab.values("c") == {"k": 3}
 
 
-def test_a_refusal_frees_the_window_that_lost_entries_have_filled(monkeypatch):
+def test_a_rejected_append_resets_the_window_of_entries_in_flight(monkeypatch):
     monkeypatch.setattr(replication, "WINDOW_MESSAGES", 1)
     lab = led("abc")
     lab.write("a", 2, among="ab")
@@ -82,7 +82,7 @@ def test_a_refusal_frees_the_window_that_lost_entries_have_filled(monkeypatch):
     assert lab.values("c") == {"k": 2}
 
 
-def test_a_follower_only_refuses_entries_that_do_not_fit():
+def test_an_append_that_does_not_match_the_log_gets_one_rejection_and_no_acknowledgement():
     lab = led("abc")
     c = lab.cores["c"]
     c.deliver("a", AppendEntries(c.term, 0, c.wal.last + 1, c.term + 1, [], lab.now), lab.now)
@@ -90,7 +90,7 @@ def test_a_follower_only_refuses_entries_that_do_not_fit():
 
 
 @pytest.mark.parametrize(("wanted", "resent"), [([6], 6), ([5, 7], 5), ([2], 4)])
-def test_a_leader_resends_from_the_earliest_refusal_but_nothing_acknowledged(wanted, resent):
+def test_a_leader_resends_from_the_lowest_rejected_index_but_no_acknowledged_entry(wanted, resent):
     lab = led("abc")
     a = lab.cores["a"]
     lab.write("a", 4, 5, 6, 7, among="ab")  # each value is the index of its entry
@@ -121,7 +121,7 @@ def test_an_entry_of_an_unknown_kind_stops_the_member_that_would_apply_it():
     assert b.applied_index == last
 
 
-def test_only_a_leader_holds_back_writes_for_the_entry_in_flight():
+def test_only_a_leader_delays_proposals_until_its_last_entry_is_acknowledged():
     lab = led("abc")
     lab.write("a", 2, among="a")
     assert [core.awaits_majority for core in lab.cores.values()] == [True, False, False]
@@ -130,7 +130,7 @@ def test_only_a_leader_holds_back_writes_for_the_entry_in_flight():
 # -- heartbeats
 
 
-def test_a_read_costs_one_exchange_and_none_beside_a_commit():
+def test_a_read_costs_one_heartbeat_and_none_if_a_commit_is_being_announced():
     lab = led("abc")
     a = lab.cores["a"]
     a.request_quorum_check()
@@ -151,7 +151,7 @@ def test_a_heartbeat_between_rounds_is_answered_and_postpones_the_election():
 
 
 @pytest.mark.parametrize(("sender", "ahead"), [("a", 1), ("c", 0)])
-def test_a_heartbeat_is_confirmed_only_to_the_leader_of_the_members_own_term(sender, ahead):
+def test_a_member_acknowledges_only_heartbeats_from_the_leader_of_its_current_term(sender, ahead):
     """The answer gives the sender a lease, which a member in another term would not respect."""
     lab = led("abc")
     b = lab.cores["b"]
@@ -168,7 +168,7 @@ def test_a_heartbeat_of_a_replaced_leader_is_answered_with_the_new_term():
 # -- an idle leader
 
 
-def test_only_an_acknowledgement_of_a_committed_log_can_wait_for_the_next_round():
+def test_an_append_response_is_urgent_unless_it_acknowledges_a_fully_committed_log():
     lab = led("abc")
     a, last = lab.cores["a"], lab.cores["a"].wal.last
 

@@ -99,7 +99,7 @@ def test_a_snapshot_holds_no_entry_that_is_not_committed():
     assert lab.shown() == {1}
 
 
-def test_a_late_snapshot_does_not_take_a_member_back():
+def test_an_outdated_snapshot_does_not_roll_back_a_members_state():
     lab = left_behind()
     chunks = chunks_for(lab, "c")
     deliver(lab, "c", chunks)
@@ -109,7 +109,7 @@ def test_a_late_snapshot_does_not_take_a_member_back():
     assert lab.cores["c"].applied_index == lab.cores["a"].applied_index
 
 
-def test_a_snapshot_leaves_a_member_the_later_entries_that_it_has_acknowledged():
+def test_installing_a_snapshot_keeps_the_acknowledged_entries_after_it():
     lab = led("abc", settings=SMALL)
     lab.write("a", *range(25), among="a")
     late = list(lab.queues.pop(("a", "c")))
@@ -176,7 +176,7 @@ def test_a_snapshot_arrives_whole_whatever_happens_to_its_chunks(monkeypatch, fa
 
 
 @pytest.mark.parametrize("operations", range(4))
-def test_a_member_catches_up_after_a_power_cut_at_any_step_of_an_installation(operations):
+def test_a_member_catches_up_after_a_power_cut_at_any_step_of_installing_a_snapshot(operations):
     lab = left_behind()
     chunks = chunks_for(lab, "c")
     lab.disks["c"].operations_left = operations
@@ -234,7 +234,7 @@ def test_a_snapshot_of_a_later_format_stops_the_member(monkeypatch):
 
 
 @pytest.mark.parametrize("other", ["term", "snapshot"])
-def test_an_acknowledgement_of_other_chunks_does_not_advance_a_transfer(monkeypatch, other):
+def test_a_chunk_acknowledgement_for_another_term_or_snapshot_is_ignored(monkeypatch, other):
     monkeypatch.setattr(replication, "CHUNK_BYTES", 5)
     lab = left_behind()
     chunk = chunks_for(lab, "c")[0]
@@ -262,7 +262,7 @@ def test_a_member_that_lost_acknowledged_entries_is_not_repaired_by_a_snapshot()
     assert (lab.values("c"), lab.cores["a"].regressed_ids()) == ({}, ["c"])
 
 
-def test_a_new_key_waits_for_the_snapshot_that_is_being_written():
+def test_a_rekey_waits_for_the_snapshot_that_is_being_written():
     lab = led("a", settings=SMALL)
     a = lab.cores["a"]
     while True:
@@ -284,7 +284,7 @@ def test_a_new_key_waits_for_the_snapshot_that_is_being_written():
 
 
 @pytest.mark.parametrize("had", range(13, 19))
-def test_a_follower_catches_up_from_either_side_of_the_leaders_oldest_entry(had):
+def test_a_follower_catches_up_if_its_log_ends_just_before_or_after_the_compacted_part(had):
     lab = led("abc", settings=SMALL)
     lab.write("a", *range(had))
     lab.write("a", *range(had, 25), among="ab")
@@ -306,7 +306,7 @@ def test_a_follower_that_lags_a_little_gets_entries_rather_than_a_snapshot():
     assert {type(message) for message in lab.queues["a", "c"]} == {AppendEntries}
 
 
-def test_few_large_entries_cause_a_snapshot_and_are_not_kept():
+def test_a_few_large_entries_cause_a_snapshot_and_are_compacted():
     lab = led("a", settings=RaftSettings(snapshot_bytes=1000))
     a = lab.cores["a"]
     for _ in range(20):
@@ -316,7 +316,7 @@ def test_few_large_entries_cause_a_snapshot_and_are_not_kept():
     assert a.snapshot_index > 15
 
 
-def test_a_large_state_is_not_written_again_for_small_changes():
+def test_small_changes_cause_no_new_snapshot_of_a_large_state():
     lab = led("a", settings=RaftSettings(snapshot_entries=5, snapshot_bytes=100))
     lab.put("a", 1, key="x" * 10_000)
     lab.beat(2)
@@ -355,7 +355,7 @@ def test_a_member_knows_that_the_entries_of_its_snapshot_are_committed():
     assert lab.cores["c"].removal_notice("d") is not None
 
 
-def test_a_leader_does_not_send_the_entry_that_stands_for_the_snapshot_it_received():
+def test_a_leader_does_not_replicate_the_placeholder_entry_of_an_installed_snapshot():
     """That entry has no command, and the follower lacks just this one."""
     lab = led("abcde", settings=SMALL)
     lab.write("a", *range(17), among="abce")
@@ -369,7 +369,7 @@ def test_a_leader_does_not_send_the_entry_that_stands_for_the_snapshot_it_receiv
     assert lab.shown() == {17}
 
 
-def test_each_acknowledged_chunk_lets_the_next_one_go(monkeypatch):
+def test_each_acknowledged_chunk_makes_the_leader_send_the_next(monkeypatch):
     monkeypatch.setattr(replication, "CHUNK_BYTES", 5)
     monkeypatch.setattr(replication, "WINDOW_CHUNKS", 2)
     lab = left_behind()
@@ -427,7 +427,7 @@ def test_a_follower_gets_exactly_the_entries_after_the_snapshot_that_it_has_inst
     assert append.prev_index == lab.cores["c"].snapshot_index
 
 
-def test_a_snapshot_frees_the_entries_of_a_follower_that_had_them_already():
+def test_installing_a_snapshot_compacts_the_entries_that_the_follower_had_already():
     lab = left_behind()
     chunks = chunks_for(lab, "c")
     a, c = lab.cores["a"], lab.cores["c"]
@@ -444,7 +444,7 @@ def test_a_follower_gets_heartbeats_while_its_window_of_chunks_is_full():
     assert [type(message) for message in lab.queues["a", "c"]] == [RaftHeartbeat, SnapshotChunk]
 
 
-def test_an_acknowledged_chunk_from_a_member_that_was_sent_nothing_changes_nothing():
+def test_a_chunk_acknowledgement_from_a_member_that_was_sent_no_snapshot_is_ignored():
     lab = led("abc")
     b = lab.cores["b"]
     b.set_streams("c", dials=False, dialled=False)
@@ -453,7 +453,7 @@ def test_an_acknowledged_chunk_from_a_member_that_was_sent_nothing_changes_nothi
     assert lab.round("b").now == []
 
 
-def test_large_entries_cause_no_snapshot_before_they_are_committed_nor_a_second_one():
+def test_large_entries_cause_one_snapshot_and_only_after_their_commit():
     lab = led("abc", settings=replace(SMALL, snapshot_bytes=1000, retain_entries=5))
     a = lab.cores["a"]
     lab.put("a", 2, key="x" * 1000)

@@ -29,7 +29,7 @@ def test_a_successor_that_lags_gets_all_writes_before_it_campaigns():
     assert (lab.leaders(), lab.cores["c"].term, lab.shown()) == ("c", term + 1, {3})
 
 
-def test_a_write_during_a_transfer_is_refused_rather_than_left_in_doubt():
+def test_a_write_during_a_transfer_is_refused_instead_of_getting_an_unknown_outcome():
     lab = led("abc")
     hand_over(lab, "b")
     lab.put("a", 2)
@@ -52,7 +52,7 @@ def test_a_leader_continues_if_its_successor_does_not_answer():
     assert (lab.leaders(), lab.answers) == ("a", [1, 2])
 
 
-def test_a_lost_order_to_take_over_is_repeated():
+def test_a_lost_timeout_now_is_sent_again():
     lab = led("abc")
     hand_over(lab, "b")
     lab.queues.clear()
@@ -60,7 +60,7 @@ def test_a_lost_order_to_take_over_is_repeated():
     assert lab.leaders() == "b"
 
 
-def test_a_heartbeat_after_the_order_does_not_delay_the_successor():
+def test_a_heartbeat_after_timeout_now_does_not_delay_the_successors_election():
     lab = led("abc")
     hand_over(lab, "b")
     lab.post("a", lab.cores["a"].heartbeats(lab.now))
@@ -87,7 +87,7 @@ def test_a_former_leader_that_is_elected_again_does_not_resume_its_transfer():
     assert (lab.leaders(), lab.shown()) == ("a", {2})
 
 
-def test_an_order_to_take_over_counts_only_from_the_leader_in_its_term_and_for_a_voter():
+def test_only_a_voter_obeys_timeout_now_and_only_from_the_leader_of_its_current_term():
     lab = led("abc")
     lab.elect("b")
     a = lab.elect("a")
@@ -107,7 +107,7 @@ def orders(lab: Lab) -> list[str]:
     return [to for to in "bc" for m in lab.queues["a", to] if isinstance(m, TimeoutNow)]
 
 
-def test_each_successor_gets_its_order_at_once_and_once_for_each_heartbeat():
+def test_timeout_now_is_sent_to_a_new_successor_at_once_and_repeated_only_per_heartbeat():
     lab = led("abc")
     hand_over(lab, "b")
     lab.round("a")
@@ -133,7 +133,7 @@ def test_a_leader_that_loses_its_majority_during_a_transfer_refuses_the_waiting_
     assert [entry.index for entry in lab.round("a").appended] == [None]
 
 
-def test_a_successor_campaigns_by_the_list_that_arrived_together_with_its_order():
+def test_a_successor_campaigns_with_a_configuration_that_arrived_together_with_timeout_now():
     lab = led("abc")
     lab.add_learner("a", "d")
     assert lab.reconfigure("a", "abcd", among="a")
@@ -145,7 +145,7 @@ def test_a_successor_campaigns_by_the_list_that_arrived_together_with_its_order(
 @pytest.mark.parametrize(
     ("sender", "receiver", "behind"), [("a", "c", 1), ("b", "c", 0), ("a", "d", 0)]
 )
-def test_a_member_goes_on_following_the_heartbeats_after_an_order_that_does_not_count(
+def test_heartbeats_still_reset_the_election_timer_after_an_invalid_timeout_now(
     sender, receiver, behind
 ):
     """As a successor, it would campaign in spite of them, and get votes during the lease."""

@@ -44,7 +44,7 @@ def test_a_member_votes_for_one_of_two_candidates_of_a_term(restarts):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_candidate_has_no_vote_for_a_rival(restarts):
+def test_a_candidate_does_not_vote_for_a_rival_in_the_same_term(restarts):
     lab = Lab("abc")
     lab.campaign("a")
     lab.campaign("c")
@@ -88,7 +88,7 @@ def test_a_member_can_vote_again_in_the_next_term():
     assert lab.cores["c"].term == lab.cores["a"].term + 1
 
 
-def test_a_repeated_request_gets_the_vote_that_was_lost():
+def test_a_repeated_vote_request_is_granted_again_if_the_first_answer_was_lost():
     lab = Lab("abc")
     lab.campaign("a")
     request = lab.queues["a", "b"][0]
@@ -121,7 +121,7 @@ def test_votes_of_two_elections_do_not_add_up():
     assert lab.leaders() == "a"
 
 
-def test_a_vote_of_a_member_that_is_no_voter_does_not_count():
+def test_a_vote_from_outside_the_configuration_does_not_count():
     lab = Lab("abc")
     lab.campaign("a")
     lab.post("d", [("a", VoteGranted(lab.cores["a"].term))])
@@ -231,7 +231,7 @@ def test_a_leader_stays_only_while_a_majority_answers(ids, answering, stays):
     assert lab.cores["a"].leader_id == ("a" if stays else None)
 
 
-def test_a_voter_gives_its_candidate_a_whole_timeout_to_win():
+def test_granting_a_vote_resets_the_election_timer():
     lab = led("abc")
     lab.now += 0.7
     assert lab.wins("b", asking="c")
@@ -246,7 +246,7 @@ def test_a_candidate_knows_no_leader_and_waits_a_whole_timeout_for_votes():
     assert lab.cores["b"].deadline >= lab.now + lab.settings.election_min
 
 
-def test_a_successor_that_lost_its_election_follows_the_heartbeats_again():
+def test_heartbeats_reset_the_election_timer_of_a_successor_that_lost_its_election():
     lab = led("abc")
     lab.cores["a"].start_transfer("b", until=lab.now + 0.1)
     lab.round("a")
@@ -273,7 +273,7 @@ def test_a_member_that_hears_the_winner_of_its_term_keeps_its_vote():
 
 @pytest.mark.parametrize("behind", [0, 1])
 @pytest.mark.parametrize("kind", ["entries", "pre-vote"])
-def test_a_late_refusal_takes_back_neither_a_term_nor_a_vote(kind, behind):
+def test_a_late_rejection_neither_lowers_the_term_nor_clears_the_vote(kind, behind):
     lab = Lab("abc")
     lab.campaign("c")
     lab.campaign("a")
@@ -294,7 +294,7 @@ def test_a_member_that_learns_of_a_later_term_waits_a_whole_timeout_for_its_lead
 # -- pre-votes
 
 
-def test_a_member_that_hears_the_leader_after_its_pre_vote_gives_no_vote():
+def test_a_member_that_granted_a_pre_vote_refuses_the_vote_after_a_new_heartbeat():
     lab = led("abc")
     time_out(lab, "c")
     lab.flow("c", "b")
@@ -305,7 +305,7 @@ def test_a_member_that_hears_the_leader_after_its_pre_vote_gives_no_vote():
     assert lab.leaders() == "a"
 
 
-def test_a_member_without_a_list_gives_no_pre_vote():
+def test_a_member_without_a_configuration_grants_no_pre_vote():
     lab = led("abc")
     lab.join("b")
     time_out(lab, "c")
@@ -332,7 +332,7 @@ def test_members_without_a_majority_do_not_raise_their_term(ids, minority):
 
 
 @pytest.mark.parametrize("asked", ["a", "b"], ids=["leader", "follower"])
-def test_a_member_that_misses_the_heartbeats_finds_no_support(asked):
+def test_a_member_that_alone_misses_the_heartbeats_gets_no_pre_vote(asked):
     lab = led("abc")
     before = terms(lab)
     lab.beat(5, ids="a")
@@ -390,7 +390,7 @@ def test_the_member_with_the_best_log_is_elected_though_its_term_is_behind():
     assert (lab.leaders(), lab.shown()) == ("b", {2})
 
 
-def test_a_member_whose_term_ran_ahead_takes_part_again():
+def test_a_member_with_a_higher_term_than_the_leader_rejoins_the_cluster():
     lab = led("abc")
     lab.campaign("c")
     lab.queues.clear()
@@ -399,7 +399,7 @@ def test_a_member_whose_term_ran_ahead_takes_part_again():
     assert lab.shown() == {2}
 
 
-def test_a_member_that_loses_all_streams_after_its_pre_vote_waits_for_a_timeout():
+def test_a_member_that_is_disconnected_after_winning_a_pre_vote_waits_for_a_new_timeout():
     """A deadline that stays in the past would keep its processor busy."""
     lab = led("abc")
     lab.stop("a")

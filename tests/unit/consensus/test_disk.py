@@ -81,7 +81,9 @@ def test_an_append_is_whole_and_synced_though_the_kernel_takes_it_in_pieces(tmp_
     disk.close()
 
 
-def test_a_growing_file_keeps_its_data_and_doubles_up_to_a_limit(tmp_path, monkeypatch):
+def test_a_preallocated_file_keeps_its_data_and_doubles_in_size_up_to_a_limit(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr("swarmlet.consensus.disk.FIRST_GROWTH", 8)
     monkeypatch.setattr("swarmlet.consensus.disk.FULL_GROWTH", 20)
     disk, sizes = FileDisk(tmp_path), []
@@ -103,7 +105,7 @@ def test_an_append_after_a_replacement_goes_to_the_new_file(tmp_path):
     disk.close()
 
 
-def test_no_file_stays_open_after_its_sync_its_removal_or_the_end(tmp_path):
+def test_no_file_stays_open_after_a_sync_a_removal_or_closing_the_disk(tmp_path):
     """A removed file that is open keeps its space."""
 
     def open_files():

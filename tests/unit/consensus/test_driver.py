@@ -669,11 +669,11 @@ async def test_a_member_does_not_start_with_invalid_settings(tmp_path):
     "fields",
     [{"election_min": 0.0, "heartbeat": 0.0}, {"election_min": LAN.election_max}],
 )
-def test_election_timeouts_need_a_length_and_a_spread(fields):
+def test_the_minimum_election_timeout_must_be_positive_and_below_the_maximum(fields):
     assert len(RaftSettings(**fields).problems()) == 1
 
 
-async def test_a_start_finishes_an_interrupted_change_of_the_key(tmp_path, autojump_clock):
+async def test_a_restart_finishes_an_interrupted_rekey(tmp_path, autojump_clock):
     async with running(tmp_path, "a") as cluster:
         await (await cluster.leader()).propose(b"kept")
         await cluster.stop("a")
@@ -714,7 +714,7 @@ async def test_only_a_former_member_is_told_of_its_removal_and_may_refuse_it(
         assert member.leadership.term < later_term.term
 
 
-async def test_a_full_inbox_holds_back_the_streams_and_loses_nothing(
+async def test_a_full_inbox_applies_back_pressure_and_loses_no_message(
     three, autojump_clock, monkeypatch
 ):
     leader = await three.leader()
@@ -781,7 +781,7 @@ async def test_a_member_that_has_stopped_keeps_no_file_open(tmp_path, autojump_c
     assert not member._disk._logs
 
 
-async def test_a_leader_refuses_a_change_that_it_may_not_make_without_naming_itself(
+async def test_a_leader_refuses_an_invalid_membership_change_with_a_failed_precondition(
     three, autojump_clock
 ):
     leader = await three.leader()

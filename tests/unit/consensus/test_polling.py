@@ -167,7 +167,7 @@ async def test_heartbeat_uses_the_inbound_stream_if_the_outbound_is_full(cluster
 
 
 @pytest.mark.parametrize("is_being_written", [False, True])
-async def test_a_message_does_not_cut_into_one_that_the_socket_took_only_in_part(
+async def test_a_message_is_queued_behind_one_that_is_only_partly_sent(
     cluster, autojump_clock, is_being_written
 ):
     leader, name = await cluster.leader(), follower(cluster)

@@ -92,7 +92,7 @@ async def test_a_write_is_acknowledged_only_after_a_majority_of_disks_has_it(
     assert (await write.wait()).value == b"2"
 
 
-async def test_a_replaced_leader_does_not_answer_with_the_entry_that_replaced_its_own(
+async def test_a_write_whose_entry_a_new_leader_has_overwritten_gets_an_unknown_outcome(
     three, autojump_clock
 ):
     a, b, _ = three.members.values()
@@ -173,7 +173,7 @@ async def test_a_write_of_exactly_the_limit_is_applied(three, autojump_clock):
 
 
 @pytest.mark.parametrize("stays", [True, False])
-async def test_writes_beyond_the_limit_of_the_queue_wait_outside(
+async def test_callers_block_while_the_queue_of_proposals_is_full(
     three, autojump_clock, monkeypatch, stays
 ):
     monkeypatch.setattr(driver, "MAX_WAITING", 2)
@@ -284,9 +284,7 @@ def test_a_request_does_not_continue_in_a_later_term_of_the_same_leader():
 # -- members
 
 
-async def test_changes_that_are_asked_for_together_are_made_one_after_the_other(
-    three, autojump_clock
-):
+async def test_concurrent_membership_changes_are_made_one_after_the_other(three, autojump_clock):
     a = three.members["a"]
     for name in "de":
         await three.start(name, None)
@@ -297,7 +295,9 @@ async def test_changes_that_are_asked_for_together_are_made_one_after_the_other(
     assert all(member.committed for member in a.members())
 
 
-async def test_a_change_waits_for_one_whose_caller_gave_up(three, autojump_clock):
+async def test_a_membership_change_waits_for_an_earlier_one_whose_caller_was_cancelled(
+    three, autojump_clock
+):
     a = three.members["a"]
     disk = hold_disk(three.members["b"])
     with trio.move_on_after(0.1):
@@ -309,7 +309,7 @@ async def test_a_change_waits_for_one_whose_caller_gave_up(three, autojump_clock
     assert (await second.wait(), voters(a)) == (None, "a")
 
 
-async def test_a_member_that_does_not_catch_up_gets_no_vote(three, autojump_clock):
+async def test_a_learner_that_does_not_catch_up_is_not_promoted(three, autojump_clock):
     a = three.members["a"]
     adding = Call(three, a.add_member, "d")
     await trio.sleep(1)
@@ -401,7 +401,7 @@ async def test_a_transfer_that_fails_is_reported_when_the_leader_gives_it_up(thr
             await a.transfer_leadership("b")
 
 
-async def test_a_member_that_stays_away_cannot_be_the_successor(three, autojump_clock):
+async def test_a_disconnected_member_cannot_be_the_successor(three, autojump_clock):
     await three.isolate("b")
     await trio.sleep(0.01)
     with pytest.raises(NoSuccessor, match="b cannot take over"):
@@ -448,7 +448,7 @@ async def test_only_a_voter_reports_that_nobody_can_dial_it(three, autojump_cloc
     assert (a.is_dialable(), d.is_dialable()) == (True, True)
 
 
-async def test_work_for_a_leader_is_cancelled_when_it_is_replaced_and_not_before(
+async def test_while_led_by_is_cancelled_when_the_leader_changes_and_not_before(
     three, autojump_clock
 ):
     a, _, c = three.members.values()
@@ -468,14 +468,16 @@ async def test_work_for_a_leader_is_cancelled_when_it_is_replaced_and_not_before
     assert not c._leadership._leader_scopes
 
 
-async def test_work_for_a_new_leader_goes_on_when_it_becomes_ready():
+async def test_while_led_by_is_not_cancelled_when_the_same_leader_becomes_ready():
     notifier = LeadershipNotifier(Leadership(2, leader="a", is_leader=False))
     with notifier.while_led_by("a"):
         notifier.publish(Leadership(2, leader="a", is_leader=True))
         assert trio.current_effective_deadline() == math.inf
 
 
-async def test_a_member_is_not_reachable_while_only_its_port_answers(three, autojump_clock):
+async def test_a_member_that_accepts_connections_but_sends_nothing_is_not_reachable(
+    three, autojump_clock
+):
     """The daemon of a stopped manager still completes each handshake."""
     a, b, c = three.members.values()
     await three.stop("c")

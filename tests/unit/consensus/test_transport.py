@@ -66,13 +66,13 @@ async def read(stream):
         return list(FrameReader().feed(await stream.receive_some()))
 
 
-async def test_only_messages_of_raft_are_passed_on(member, autojump_clock):
+async def test_pings_and_pongs_are_not_passed_on_to_raft(member, autojump_clock):
     stream = await member.accept()
     await stream.send_all(b"".join(map(encode_frame, (Ping(), Pong(), StaleTerm(1)))))
     assert (await read(stream), member.received) == ([Pong()], [StaleTerm(1)])
 
 
-async def test_messages_take_the_dialled_stream_and_each_is_sent_once(member, autojump_clock):
+async def test_messages_are_sent_once_and_on_the_outbound_stream(member, autojump_clock):
     await member.accept()
     stream = await member.dial()
     assert await read(stream) == [Ping()]
@@ -93,7 +93,7 @@ async def test_messages_beyond_the_limit_of_the_queue_are_dropped_until_it_is_se
         assert await read(stream) == [StaleTerm(0), StaleTerm(1)]
 
 
-async def test_a_former_peer_is_hung_up_on_and_not_dialled_again(member, autojump_clock):
+async def test_a_former_peer_is_disconnected_and_not_dialled_again(member, autojump_clock):
     await member.dial()
     member.transport.set_peers(set(), member.nursery)
     await trio.sleep(1)
@@ -120,7 +120,7 @@ async def test_both_streams_are_replaced_when_a_restarted_peer_dials(member, aut
     assert await read(new) == [Pong()]
 
 
-async def test_a_stream_does_not_count_as_silent_while_its_messages_wait_for_the_member(
+async def test_a_stream_does_not_time_out_while_back_pressure_holds_its_messages(
     member, autojump_clock
 ):
     member.receiving_takes = 2 * SILENCE

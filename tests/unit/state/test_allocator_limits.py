@@ -46,7 +46,7 @@ def attach(ident, address="", network="net", node_id="n1"):
     )
 
 
-def test_a_node_beyond_the_last_number_gets_none(monkeypatch):
+def test_a_new_node_gets_no_number_once_all_node_numbers_are_used(monkeypatch):
     monkeypatch.setattr(allocator, "LAST_NUMBER", 2)
     world = new_world()
     world.nodes(a_node("n2"), a_node("n3"))
@@ -56,7 +56,7 @@ def test_a_node_beyond_the_last_number_gets_none(monkeypatch):
 # --- ports ----------------------------------------------------------------------------------------
 
 
-def test_a_chosen_port_is_the_lowest_that_is_free_in_its_protocol(monkeypatch):
+def test_a_dynamic_port_is_the_lowest_that_is_free_in_its_protocol(monkeypatch):
     monkeypatch.setattr(allocator, "LAST_PORT", FIRST_PORT + 2)
     world = new_world()
     published(world, port(FIRST_PORT), service_id="other")
@@ -77,7 +77,9 @@ def test_a_chosen_port_is_the_lowest_that_is_free_in_its_protocol(monkeypatch):
         ([port(), port(publish_mode="host")], [port()], [0]),
     ],
 )
-def test_an_update_keeps_a_chosen_port_unless_the_spec_needs_it(before, after, offsets):
+def test_an_update_keeps_a_dynamic_port_unless_the_spec_publishes_that_number_itself(
+    before, after, offsets
+):
     world = new_world()
     published(world, *before)
     assert published(world, *after) == [FIRST_PORT + offset for offset in offsets]
@@ -92,7 +94,7 @@ def test_the_ports_that_this_cluster_uses_can_be_published_only_in_host_mode(num
     assert published(world, port(number, protocol=protocol, publish_mode="host")) == [number]
 
 
-def test_a_chosen_udp_port_avoids_the_services_own():
+def test_a_dynamic_udp_port_avoids_the_fixed_ports_of_the_same_service():
     ports = port(protocol="udp"), port(FIRST_PORT, target=81, protocol="udp")
     assert published(new_world(), *ports) == [FIRST_PORT + 1, FIRST_PORT]
 
@@ -142,7 +144,7 @@ def test_a_network_that_collides_with_another_is_refused(network, reason):
     assert reason in world.refusal(PutNetwork(network=network))
 
 
-def test_a_chosen_gateway_is_given_to_nobody():
+def test_a_configured_gateway_address_is_never_allocated():
     world = new_world()
     ipam = Ipam(config=(IpamConfig(subnet="10.9.0.0/30", gateway="10.9.0.2"),))
     world.networks(with_spec(a_network(), ipam=ipam))
@@ -188,7 +190,7 @@ def test_a_task_of_a_removed_network_stays_pending():
         (a_service(labels={"swarmlet.policy.from": "none"}), "policies"),
     ],
 )
-def test_a_service_that_needs_the_missing_ingress_network_is_told_why(service, needs):
+def test_the_error_for_a_missing_ingress_network_says_which_feature_needs_it(service, needs):
     world = CheckedWorld()
     assert f"which {needs} need" in world.refusal(world.put(service))
 
@@ -204,7 +206,7 @@ def test_a_service_whose_route_was_never_in_effect_keeps_its_ingress_network(lev
     assert bool(world.found().attachments) is stays
 
 
-def test_ingress_networks_count_as_one_until_the_pools_are_used_up():
+def test_ingress_capacity_includes_further_networks_until_the_address_pools_are_used_up():
     world = new_world(address_pools=("172.20.0.0/28",), subnet_size=29)
     world.service(a_service(ports=(port(),)))
     assert ingress.free_capacity(world.store, "id-ingress", world.now) > 1000
@@ -220,7 +222,7 @@ def test_ingress_networks_count_as_one_until_the_pools_are_used_up():
 
 
 @pytest.mark.parametrize(("level", "has_advice"), [(formats.FIRST, False), (formats.V0_2, True)])
-def test_all_managers_store_the_same_reason_for_a_full_network(level, has_advice):
+def test_the_stored_error_for_a_full_network_depends_on_the_log_format(level, has_advice):
     world = new_world(level)
     world.networks(a_network(subnet="10.9.0.0/30"))
     world.service(a_service(networks=("net",)))
@@ -228,7 +230,7 @@ def test_all_managers_store_the_same_reason_for_a_full_network(level, has_advice
     assert ("--network-add" in world.place("t1", "n1").status.err) is has_advice
 
 
-def test_no_service_names_the_ingress_network_or_removes_it_from_under_another():
+def test_the_ingress_network_cannot_be_attached_explicitly_or_removed_while_in_use():
     world = new_world()
     assert "cannot be explicitly" in world.refusal(world.put(a_service(networks=("ingress",))))
     published(world, port())
@@ -238,7 +240,7 @@ def test_no_service_names_the_ingress_network_or_removes_it_from_under_another()
 # --- containers -----------------------------------------------------------------------------------
 
 
-def test_a_refused_address_names_its_owner():
+def test_the_error_for_an_address_in_use_names_its_owner():
     world = new_world()
     world.networks(a_network(subnet="10.9.0.0/24", attachable=True))
     world.service(a_service(networks=("net",)))
@@ -249,7 +251,7 @@ def test_a_refused_address_names_its_owner():
         assert world.refusal(attach("new", f"10.9.0.{host}")).endswith(owner)
 
 
-def test_a_network_that_services_have_filled_blames_no_node():
+def test_the_error_for_a_network_that_services_have_filled_names_no_node():
     world = new_world()
     world.networks(a_network(subnet="10.9.0.0/30", attachable=True))
     world.service(a_service(networks=("net",)))
@@ -263,7 +265,7 @@ def test_no_container_joins_an_ingress_network_even_if_that_is_attachable():
     assert "not manually attachable" in world.refusal(attach("box", network="ingress"))
 
 
-def test_limits_do_not_apply_to_what_a_container_has_already(monkeypatch):
+def test_attaching_a_container_again_does_not_count_against_the_limits(monkeypatch):
     monkeypatch.setattr(attachments, "MAX_CONTAINERS", 1)
     world = new_world()
     world.networks(a_network(subnet="10.9.0.0/30", attachable=True))
@@ -318,7 +320,7 @@ def test_a_service_and_its_tasks_stay_in_their_ingress_network_while_it_has_room
     assert attachment.network_id == before[0].network_id
 
 
-def test_a_task_gets_no_ingress_address_in_place_of_one_of_a_full_network():
+def test_a_full_overlay_network_is_not_replaced_by_an_ingress_network():
     world = new_world()
     world.networks(a_network("tiny", subnet="10.9.0.0/30"))
     world.service(a_service(networks=("tiny",)))
@@ -332,7 +334,7 @@ def test_an_ingress_network_that_cannot_grow_is_not_replaced_when_it_is_full():
     assert ingress.network_with_capacity(world.store, "id-ingress") == "id-ingress"
 
 
-def test_the_check_before_a_write_refuses_only_what_the_write_would():
+def test_the_allocation_check_refuses_a_taken_port_and_accepts_a_free_one():
     world = new_world()
     published(world, port(81))
 
@@ -352,7 +354,7 @@ def test_a_service_leaves_the_ingress_network_only_when_its_tasks_are_replaced_a
     assert not world.found().attachments
 
 
-def test_a_node_that_has_reported_nothing_yet_does_not_keep_the_ingress_network_from_growing():
+def test_a_node_without_a_description_does_not_prevent_further_ingress_networks():
     world = new_world()
     world.nodes(replace(a_node("new"), description=None))
     room = world.store.free_addresses("id-ingress", world.now)
@@ -364,7 +366,7 @@ def test_a_new_service_takes_an_ingress_network_that_has_room():
     assert ingress.ingress_for_service(world.store, None, world.now).spec.name == "ingress-5"
 
 
-def test_a_host_route_that_covers_one_of_two_pools_does_not_keep_ingress_networks_out_of_it():
+def test_a_new_ingress_network_ignores_a_host_route_that_covers_one_of_two_address_pools():
     world = new_world(address_pools=("172.20.0.0/24", "192.168.0.0/24"), subnet_size=29)
     node = a_node("n2")
     world.nodes(replace(node, description=replace(node.description, subnets=("172.16.0.0/12",))))

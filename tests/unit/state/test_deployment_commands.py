@@ -47,7 +47,7 @@ def history(world):
 # --- states ---------------------------------------------------------------------------------------
 
 
-def test_each_command_may_expect_the_version_of_the_latest_deployment(world):
+def test_deployment_commands_accept_the_latest_deployments_version_as_a_precondition(world):
     world.refusal(tell("first", State.FAILED))
     world.ok(replace(begin("first"), expect=0))
     for command in (begin("second"), tell("second", State.FAILED), DeleteDeployments(stack="shop")):
@@ -100,7 +100,9 @@ def test_a_failure_is_announced_once_and_is_final_if_the_deployment_is_atomic(wo
 
 @pytest.mark.parametrize("later", [{"atomic": True}, {"returns_to": 1}])
 @pytest.mark.parametrize(("message", "reason"), [("", "version 2 has begun"), ("why", "why")])
-def test_a_late_write_is_refused_with_the_reason_for_the_end(world, later, message, reason):
+def test_a_write_for_an_ended_deployment_is_refused_with_the_reason_why_it_ended(
+    world, later, message, reason
+):
     world.ok(begin("first"), tell("first", State.FAILED, message), begin("second", **later))
     assert world.refusal(world.put(member("web"), deployment="first")).endswith(reason)
 
@@ -139,7 +141,7 @@ def test_writes_outside_a_deployment_form_one_version_if_they_follow_closely(wor
     assert (last.state, last.message, last.ended_at) == (State.CONVERGING, "", 0)
 
 
-def test_a_write_outside_a_deployment_never_joins_an_announced_one(world):
+def test_a_write_outside_a_deployment_is_not_recorded_in_an_open_deployment(world):
     world.ok(begin("first", author=ANN))
     write(world, member("web"))
     assert [list(deployment.changes) for deployment in history(world)] == [[], ["web"]]
@@ -156,7 +158,7 @@ def test_a_write_outside_a_deployment_never_joins_an_announced_one(world):
         (State.FAILED, "web", {"author": None}, 1),
     ],
 )
-def test_a_rollback_of_a_service_is_no_version_while_its_deployment_is_open(
+def test_a_service_rollback_during_its_deployment_adds_no_stack_version(
     world, state, name, fields, count
 ):
     world.ok(begin("first"))
@@ -166,7 +168,7 @@ def test_a_rollback_of_a_service_is_no_version_while_its_deployment_is_open(
     assert len(history(world)) == count
 
 
-def test_the_writes_of_two_authors_or_of_an_earlier_deployment_are_versions_of_their_own(world):
+def test_a_write_by_another_author_or_for_an_earlier_deployment_adds_a_stack_version(world):
     world.ok(begin("first"), begin("second"))
     write(world, member("web"), "first")
     write(world, member("db"), author=replace(ANN, user="bob"))
@@ -181,7 +183,7 @@ def test_a_service_without_a_stack_is_in_no_deployment(world):
 
 
 @pytest.mark.parametrize("state", [UpdateState.PAUSED, UpdateState.COMPLETED])
-def test_a_deployment_keeps_what_a_rollback_needs_of_the_state_before_its_first_write(world, state):
+def test_a_deployment_records_each_services_previous_spec_and_networks_for_a_rollback(world, state):
     world.networks(a_network())
     status = UpdateStatus(state=state, started_at=world.now)
     old = replace(member("web", networks=("id-net", "host")), update_status=status)
@@ -207,7 +209,7 @@ def names(world, service_id):
     return [(route.names, route.tls, route.plain) for route in world.store.routes.of(service_id)]
 
 
-def test_a_displaced_service_keeps_its_other_names_and_gets_the_rest_back(world):
+def test_a_service_loses_only_the_host_names_that_another_takes_and_regains_them_later(world):
     write(world, site("old", "a.test,b.test", redirect_from="c.test,d.test"))
     world.ok(begin("first"))
     write(world, site("new", "a.test,c.test"), "first")
@@ -217,14 +219,14 @@ def test_a_displaced_service_keeps_its_other_names_and_gets_the_rest_back(world)
     assert names(world, "old") == [(("a.test", "b.test", "c.test", "d.test"), "auto", False)]
 
 
-def test_a_displaced_service_never_redirects_to_a_wildcard(world):
+def test_a_service_that_is_left_with_only_a_wildcard_host_loses_its_redirects(world):
     write(world, site("old", "a.test,*.b.test", redirect_from="c.test"))
     world.ok(begin("first"))
     write(world, site("new", "a.test"), "first")
     assert names(world, "old") == [(("*.b.test",), "auto", False)]
 
 
-def test_a_name_that_two_services_share_changes_its_tls_for_both_at_once(world):
+def test_the_tls_mode_of_a_shared_host_name_changes_for_both_services_at_once(world):
     write(world, site("old", "a.test,b.test", redirect_from="c.test"))
     world.ok(begin("first"))
     write(world, site("new", "a.test", path="/api", tls="off"), "first")
@@ -237,7 +239,7 @@ def test_a_name_that_two_services_share_changes_its_tls_for_both_at_once(world):
 @pytest.mark.parametrize(
     "end", [tell("first", State.CONVERGING), begin("second"), DeleteDeployments(stack="shop")]
 )
-def test_old_names_are_served_until_a_deployment_has_written_all_services(world, end):
+def test_old_host_names_are_served_until_a_deployment_has_written_all_services(world, end):
     write(world, site("web", "old.test"))
     write(world, site("same", "same.test"))
     world.ok(begin("first"))
@@ -249,7 +251,7 @@ def test_old_names_are_served_until_a_deployment_has_written_all_services(world,
     assert world.change.services == world.change.of(world.store.routes) == {"web"}
 
 
-def test_only_a_deployment_that_still_writes_may_take_a_name(world):
+def test_only_a_deployment_that_is_being_applied_may_move_a_host_name_between_services(world):
     write(world, site("old", "a.test"))
     world.ok(begin("first"))
     world.refusal(world.put(site("new", "a.test")))
@@ -257,14 +259,14 @@ def test_only_a_deployment_that_still_writes_may_take_a_name(world):
     world.refusal(world.put(site("new", "a.test"), deployment="first"))
 
 
-def test_a_deployment_without_routes_frees_the_old_names_at_once(world):
+def test_a_deployment_that_removes_a_services_routes_frees_its_host_names_at_once(world):
     write(world, site("web", "a.test"))
     world.ok(begin("first"))
     write(world, member("web"), "first")
     assert not world.store.routes
 
 
-def test_the_end_of_a_deployment_returns_no_name_that_is_taken_and_skips_other_stacks(world):
+def test_the_end_of_a_deployment_restores_no_route_that_is_taken_or_outside_its_stack(world):
     world.level = formats.V0_2
     world.service(a_service(ports=(PortConfig(target_port=80),), labels=route_labels("x.test")))
     world.level = formats.V0_3
@@ -275,7 +277,7 @@ def test_the_end_of_a_deployment_returns_no_name_that_is_taken_and_skips_other_s
     assert list(world.store.routes) == ["new"]
 
 
-def test_the_names_that_a_service_gives_up_do_not_count_for_the_limit(world, monkeypatch):
+def test_the_host_names_that_an_update_removes_do_not_count_for_the_limit(world, monkeypatch):
     monkeypatch.setattr(http_routes, "MAX_CLUSTER_NAMES", 2)
     for hosts in ("a.test,b.test", "c.test,d.test", "e.test"):
         world.service(routed("web", hosts))
@@ -283,7 +285,7 @@ def test_the_names_that_a_service_gives_up_do_not_count_for_the_limit(world, mon
     assert "the limit is 2" in world.refusal(world.put(routed("third", "g.test")))
 
 
-def test_a_secret_stays_while_a_route_has_its_certificate_from_it(world):
+def test_a_secret_cannot_be_removed_while_a_route_uses_it_as_its_certificate(world):
     world.secrets(a_secret("pem"), a_secret("other"))
     world.service(routed("web", "a.test", tls="secret:pem"))
     assert "in use by the following service: name-web" in world.refusal(DeleteSecret(id="id-pem"))
@@ -295,7 +297,7 @@ def test_a_route_without_tls_is_served_on_port_80(world):
     assert names(world, "web") == [(("a.test",), "off", True)]
 
 
-def test_labels_that_are_not_in_effect_excuse_no_new_conflict(world):
+def test_a_service_with_inactive_route_labels_cannot_change_them_to_a_taken_host_name(world):
     world.level = formats.V0_2
     world.service(routed("web", "a.test"))
     world.level = formats.V0_3
@@ -303,13 +305,13 @@ def test_labels_that_are_not_in_effect_excuse_no_new_conflict(world):
     assert "used by service name-owner" in world.refusal(world.put(routed("web", "b.test")))
 
 
-def test_a_deployment_takes_no_name_from_another_stack(world):
+def test_a_deployment_takes_no_host_name_from_another_stack(world):
     world.service(routed("foreign", "a.test"))
     world.ok(begin("first"))
     assert "used by service" in world.refusal(world.put(site("new", "a.test"), deployment="first"))
 
 
-def test_a_deployment_takes_from_a_service_that_it_has_written_only_its_old_names(world):
+def test_once_a_deployment_has_updated_a_service_it_can_move_only_its_old_host_names(world):
     write(world, site("web", "old.test"))
     world.ok(begin("first"))
     write(world, site("web", "new.test"), "first")
@@ -318,14 +320,14 @@ def test_a_deployment_takes_from_a_service_that_it_has_written_only_its_old_name
     assert names(world, "web") == [(("new.test",), "auto", False)]
 
 
-def test_a_displaced_name_gets_the_new_tls_and_a_displaced_redirect_ends(world):
+def test_a_new_tls_mode_updates_the_other_routes_of_a_host_name_and_ends_its_redirects(world):
     write(world, site("old", "a.test", redirect_from="c.test", tls="off"))
     world.ok(begin("first"))
     write(world, site("new", "a.test,c.test", path="/api"), "first")
     assert names(world, "old") == [(("a.test",), "auto", False)]
 
 
-def test_the_end_of_a_deployment_returns_a_name_that_its_taker_has_given_up(world):
+def test_the_end_of_a_deployment_returns_a_host_name_that_is_free_again_to_its_service(world):
     write(world, site("old", "a.test"))
     world.ok(begin("first"))
     write(world, site("new", "a.test"), "first")
@@ -335,7 +337,7 @@ def test_the_end_of_a_deployment_returns_a_name_that_its_taker_has_given_up(worl
     assert names(world, "old") == [(("a.test",), "auto", False)]
 
 
-def test_all_managers_give_a_free_name_to_the_same_of_two_displaced_services(world):
+def test_a_freed_host_name_that_two_services_declare_goes_to_the_first_by_id(world):
     write(world, site("z", "a.test"))
     for ident, name in (("first", "m"), ("second", "new")):
         world.ok(begin(ident))
@@ -344,7 +346,7 @@ def test_all_managers_give_a_free_name_to_the_same_of_two_displaced_services(wor
     assert list(world.store.routes) == ["m"]
 
 
-def test_all_managers_name_the_same_of_several_services_in_a_refusal(world):
+def test_a_conflict_with_several_services_names_the_first_in_alphabetical_order(world):
     for name, path in (("z", "/z"), ("a", "/a")):
         world.service(routed(name, "shop.test", path=path))
     assert "service name-a " in world.refusal(world.put(routed("new", "shop.test", tls="off")))
@@ -358,7 +360,7 @@ def test_all_managers_name_the_same_of_several_services_in_a_refusal(world):
     assert "service name-b;" in world.refusal(world.put(routed("new", "shop.test")))
 
 
-def test_only_a_first_route_that_is_accepted_gives_a_service_its_first_network(world):
+def test_a_service_without_a_network_needs_one_only_for_a_route_that_is_accepted(world):
     world.service(a_service())
     world.service(routed("other", "taken.test"))
 
@@ -429,7 +431,7 @@ def test_a_deployment_that_has_written_all_its_services_changes_no_more_routes(w
     assert set(world.store.routes) == {"other"}
 
 
-def test_a_route_without_a_path_strips_none(world):
+def test_strip_path_has_no_effect_on_a_route_without_a_path(world):
     world.service(routed("web", "a.test", strip_path="true"))
     assert [route.strip_path for route in world.store.routes.of("web")] == [False]
 
@@ -454,7 +456,7 @@ def test_a_spec_whose_labels_only_changed_their_order_is_no_change(world):
     assert not history(world)[-1].has_changes
 
 
-def test_a_forced_restart_is_no_version(world):
+def test_a_forced_restart_adds_no_stack_version(world):
     write(world, web := member("web"))
     write(world, with_spec(web, task_template=replace(web.spec.task_template, force_update=1)))
     assert len(history(world)) == 1
@@ -466,13 +468,15 @@ def test_a_failed_deployment_stays_in_the_history_though_it_changed_nothing(worl
     assert [deployment.id for deployment in history(world)] == ["first", "second"]
 
 
-def test_a_write_for_a_deployment_that_was_deleted_is_a_version_of_its_own(world):
+def test_a_write_for_a_deleted_deployment_adds_a_stack_version(world):
     write(world, member("web"), "deleted")
     assert [deployment.inferred for deployment in history(world)] == [True]
 
 
 @pytest.mark.parametrize("fields", [{"atomic": True, "author": ANN}, {"author": THE_CLUSTER}])
-def test_failed_atomic_deployments_and_rollbacks_push_out_no_version(world, monkeypatch, fields):
+def test_failed_atomic_deployments_and_rollbacks_do_not_count_for_the_history_limit(
+    world, monkeypatch, fields
+):
     monkeypatch.setattr(deployments, "KEPT", 1)
     world.ok(begin("real"), tell("real", State.SUCCEEDED))
     for ident in "abc":
@@ -493,7 +497,7 @@ def test_a_stack_counts_as_removed_once_a_client_has_deleted_its_last_service(wo
     assert not is_removed()
 
 
-def test_the_rollback_of_a_service_whose_stack_has_no_history_begins_one(world):
+def test_a_service_rollback_starts_the_history_of_a_stack_that_has_none(world):
     write(world, member("web"), reason="it failed")
     assert len(history(world)) == 1
 

@@ -97,7 +97,7 @@ def test_installed_snapshot_yields_one_event_for_each_changed_object():
     assert events.events_between(world.store, world.store) == []
 
 
-def test_a_features_message_joins_the_update_event_of_its_service_or_is_an_event_itself():
+def test_the_first_notice_about_a_service_joins_its_update_event_and_others_get_their_own():
     web = a_service()
     notices = [
         ServiceNotice(web, "scaling", text, text == "second") for text in ("first", "second")
@@ -130,7 +130,7 @@ def test_the_event_of_a_node_has_the_name_that_a_user_gave_it():
 
 
 @pytest.mark.parametrize("is_promoted", [True, False])
-def test_only_a_node_that_stays_a_manager_changes_its_reachability(is_promoted):
+def test_the_event_of_a_promotion_or_demotion_reports_no_change_of_reachability(is_promoted):
     manager = replace(NODE, manager_addr="10.0.0.1:4000", status=NodeStatus(state=NodeState.DOWN))
     before, after = (NODE, manager) if is_promoted else (manager, NODE)
     assert "reachability.new" not in events.object_event(before, after, AT).attributes
@@ -139,12 +139,12 @@ def test_only_a_node_that_stays_a_manager_changes_its_reachability(is_promoted):
 @pytest.mark.parametrize(
     ("leads", "old", "new"), [(True, "false", "true"), (False, "true", "false")]
 )
-def test_the_event_of_a_leadership_has_both_values(leads, old, new):
+def test_the_event_of_a_leader_change_has_the_old_and_the_new_value(leads, old, new):
     attributes = events.leader_event(NODE, AT, leads=leads).attributes
     assert (attributes["leader.old"], attributes["leader.new"]) == (old, new)
 
 
-def test_a_features_message_does_not_join_the_creation_of_its_service():
+def test_a_notice_about_a_new_service_is_not_merged_into_its_create_event():
     found = events.entry_events([(None, WEB)], [ServiceNotice(WEB, "scaling", "text", False)], AT)
     assert [event.action for event in found] == ["create", "update"]
 

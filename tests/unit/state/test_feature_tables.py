@@ -88,7 +88,7 @@ def test_a_row_is_written_only_over_the_version_that_was_read(world, command):
     world.ok(replace(command, expect=version))
 
 
-def test_a_certificate_wakes_its_services_and_an_event_is_optional(world):
+def test_a_certificate_marks_its_services_as_changed_and_may_emit_an_event(world):
     command = replace(CERTIFICATE, service_ids=("gone", "web"))
     world.ok(command)
     assert (world.change.services, world.notices) == ({"web"}, [])
@@ -100,14 +100,16 @@ def test_a_certificate_wakes_its_services_and_an_event_is_optional(world):
 
 
 @pytest.mark.parametrize(("kind", "is_quota"), [("cpus", True), ("memory", True), ("port", False)])
-def test_under_a_quota_two_writes_cannot_rest_on_one_verdict(world, kind, is_quota):
+def test_of_two_writes_that_passed_the_same_quota_check_the_second_is_refused(
+    world, kind, is_quota
+):
     world.ok(replace(GRANTS, values={kind: ("2",)}))
     version = world.store.index
     writes = (world.put(member(name), grants_version=version) for name in "ab")
     assert world.do(*writes) == [None, log.STALE if is_quota else None]
 
 
-def test_a_deployers_service_stays_confined_while_it_exists_or_can_come_back(world):
+def test_a_deployers_service_stays_confined_while_it_exists_or_a_rollback_can_restore_it(world):
     for name, author in (("lives", None), ("lives", None), ("recorded", ANN), ("gone", None)):
         world.ok(world.put(member(name), grants_version=0, author=author))
     world.ok(log.DeleteService(id="recorded"), log.DeleteService(id="gone"))
@@ -136,7 +138,7 @@ def image(world, number):
 
 @pytest.mark.parametrize("is_old_cached", [False, True])
 @pytest.mark.parametrize("is_new_cached", [False, True])
-def test_the_last_push_gets_a_tag_but_a_cached_image_none_of_a_pushed_one(
+def test_a_tag_moves_to_the_newest_image_but_not_from_a_pushed_image_to_a_cached_one(
     world, is_old_cached, is_new_cached
 ):
     world.ok(push(1, "v1", "latest", cached=is_old_cached))
@@ -176,7 +178,7 @@ def test_an_image_has_a_limit_of_tags(world, monkeypatch):
     assert "at most 2 tags" in world.refusal(push(1, "c"))
 
 
-def test_an_image_gets_a_new_version_only_from_a_change_that_changes_it(world):
+def test_a_command_without_effect_does_not_raise_an_images_version(world):
     def change(**fields):
         changes = log.ImageChange(id="app@gone"), log.ImageChange(id="app@sha256:1", **fields)
         world.ok(log.ChangeImages(changes=changes))
@@ -259,7 +261,7 @@ def test_a_problem_is_reported_once_and_forgotten_without_a_message(world):
     assert (waiting(world, "a"), dict(world.store.reported_problems)) == (["x"], {})
 
 
-def test_a_receiver_fails_since_its_first_error_and_never_gets_a_message_again(world):
+def test_a_failing_receiver_keeps_the_time_of_its_first_error_and_gets_no_message_twice(world):
     world.ok(add_receiver("a"))
     world.refusal(log.RecordDelivery(name="a", expect=0))
     world.refusal(log.RecordDelivery(name="gone", expect=0))
@@ -292,7 +294,7 @@ def test_waiting_messages_keep_their_order_after_a_snapshot(world):
     assert waiting(world, "a") == ["x", "y"]
 
 
-def test_only_silences_that_last_count_for_their_limit(world, monkeypatch):
+def test_expired_silences_do_not_count_for_the_limit(world, monkeypatch):
     monkeypatch.setattr(notifications, "MAX_SILENCES", 2)
     world.ok(silence("ends", until=world.now + 1))
     world.ok(silence("a"), silence("b"), silence("b"), silence("c", until=world.now))
@@ -317,7 +319,7 @@ def record(world, *runs, **cursor):
     return [message for _, message, _ in world.notices]
 
 
-def test_a_run_is_announced_and_counted_once_for_each_change(world):
+def test_each_state_change_of_a_job_run_is_announced_and_counted_once(world):
     assert record(world, run(1, RunState.RUNNING)) == ["run 1 started"]
     assert world.notices == [("web", "run 1 started", False)]
     assert record(world, run(1, RunState.FAILED)) == ["run 1 failed"]
@@ -357,7 +359,7 @@ def test_an_ended_task_is_kept_while_its_run_is_open_or_lacks_its_log(world):
         assert schedules.run_needs(ScheduleStatus(runs=(kept,)), task) is expected
 
 
-def test_a_running_run_gets_a_task_for_each_slot_until_one_completes(world):
+def test_a_slot_of_a_running_job_gets_one_task_at_a_time_until_one_completes(world):
     record(world, run(1, RunState.STOPPING), run(2, RunState.RUNNING), run(3, RunState.RUNNING))
     assert world.create("t", slot=1, run=1) is world.create("t", slot=1, run=9) is None
     world.start("of-another-run", "n1", slot=1, run=3)
@@ -376,7 +378,7 @@ def login(ident, **fields):
     return [log.PutWebSession(id=ident, session=s) for s in (link, replace(link, code_digest=""))]
 
 
-def test_a_link_becomes_a_session_once(world):
+def test_a_login_link_can_be_used_only_once(world):
     link, session = login("a")
     CheckedWorld().refusal(link)
     assert [outcome is None for outcome in world.do(session, link, link)] == [False, True, False]
@@ -398,7 +400,9 @@ def test_a_session_ends_with_any_change_of_its_client_and_cannot_begin_afterward
     world.refusal(login("late", client=client)[0])
 
 
-def test_a_new_session_ends_expired_ones_and_its_clients_oldest(world, monkeypatch):
+def test_a_login_removes_expired_sessions_and_the_clients_oldest_beyond_the_limit(
+    world, monkeypatch
+):
     monkeypatch.setattr(web_sessions, "MAX_SESSIONS", 2)
     world.ok(*login("bob", name="bob"), *login("newer", created_at=2), *login("old", created_at=1))
     world.ok(*login("expires", name="eve", expires_at=world.now + 1))

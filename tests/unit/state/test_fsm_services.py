@@ -89,14 +89,14 @@ def test_tasks_are_replaced_once_for_a_label_that_needs_an_address(level, labels
         (formats.V0_3, {"labels": ON_CHANGE | POLICY}, False),
     ],
 )
-def test_an_update_runs_a_job_again_by_the_rule_of_its_format(level, change, expected):
+def test_whether_an_update_runs_a_job_again_depends_on_the_log_format(level, change, expected):
     world = new_world(level)
     world.service(a_job())
     assert replaces_tasks(world, a_job(**change)) is expected
     assert world.create("t1", slot=1).job_iteration == expected
 
 
-def test_a_write_that_keeps_the_execution_does_not_run_a_job_again(world):
+def test_an_update_with_keeps_execution_does_not_run_a_job_again(world):
     world.service(a_job())
     assert not replaces_tasks(world, with_spec(world.found(), labels={}), keeps_execution=True)
 
@@ -235,7 +235,9 @@ def test_the_autoscaler_scales_neither_a_job_nor_a_removed_service(world):
     ("level", "tasks", "marked", "keeps_labels"),
     [(5, 3, 3, False), (6, 0, 0, False), (6, 2, 2, True), (6, 3, 0, True)],
 )
-def test_a_removal_marks_few_tasks_at_once(monkeypatch, level, tasks, marked, keeps_labels):
+def test_removing_a_service_marks_only_a_limited_number_of_its_tasks_in_one_entry(
+    monkeypatch, level, tasks, marked, keeps_labels
+):
     monkeypatch.setattr(fsm, "REMOVED_AT_ONCE", 2)
     world = new_world(level)
     world.service(a_service())
@@ -247,7 +249,7 @@ def test_a_removal_marks_few_tasks_at_once(monkeypatch, level, tasks, marked, ke
 
 
 @pytest.mark.parametrize(("level", "order"), [(5, ["t2", "t1"]), (6, ["t1", "t2"])])
-def test_a_removed_nodes_tasks_end_in_the_order_of_the_entrys_format(level, order):
+def test_the_order_in_which_a_removed_nodes_tasks_end_depends_on_the_log_format(level, order):
     world = new_world(level)
     world.service(a_service())
     world.start("t2", "n1", slot=2)
@@ -276,7 +278,7 @@ def test_a_job_gets_one_task_for_a_slot_and_no_more_than_may_run_at_once(world):
     assert create(1, 2, 4) == [2, 3, 4]
 
 
-def test_a_slot_of_a_job_is_open_after_a_failure_a_lost_node_or_an_update(world):
+def test_a_job_slot_gets_a_new_task_after_a_failure_a_lost_node_or_an_update(world):
     world.service(a_job())
     for slot, state in enumerate((TaskState.FAILED, TaskState.COMPLETE, TaskState.RUNNING), 1):
         world.start(f"t{slot}", "n1", slot=slot)
@@ -302,7 +304,7 @@ def test_a_manager_can_end_a_placed_task_which_frees_its_generic_resource(world)
         ({"networks": ("tiny",), "endpoint": "dnsrr"}, "no free address"),
     ],
 )
-def test_a_task_whose_room_another_has_taken_stays_pending(world, needs, reason):
+def test_a_task_stays_pending_if_another_has_taken_the_resources_of_its_node(world, needs, reason):
     world.service(a_service(**needs))
     first = world.start("first", "n1", slot=1)
     assert world.place("first", "n1") == first
@@ -326,7 +328,7 @@ def annotate(world, **fields):
     return world.task("t1")
 
 
-def test_an_eviction_is_written_and_announced_only_on_top_of_the_stored_one(world):
+def test_an_eviction_is_updated_and_announced_only_if_its_revision_is_current(world):
     world.service(a_service())
     world.start("t1", "n1", slot=1)
     queued, now = Eviction(reason=EvictionReason.DRAIN), world.now
@@ -355,7 +357,7 @@ def test_an_annotation_sets_keeps_or_clears_each_field(world):
     assert (task.nominated_node, task.usage) == ("", None)
 
 
-def test_a_release_can_end_without_a_status(world):
+def test_clearing_the_update_status_stops_the_canaries_without_an_event(world):
     begin_release(world)
     world.ok(world.put(replace(world.found(), update_status=None)))
     assert (world.notices, world.task("canary").is_active) == ([], False)

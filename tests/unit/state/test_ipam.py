@@ -46,7 +46,7 @@ def test_a_pool_hands_out_its_range_without_reserved_addresses(part, reserved, h
         (99, [4, 5, 7]),
     ],
 )
-def test_a_released_address_rests_unless_the_clock_has_gone_back(now, hosts, is_restored):
+def test_a_released_address_is_quarantined_unless_the_clock_has_gone_back(now, hosts, is_restored):
     pool = AddressPool("10.0.0.0/28", "10.0.0.4/30", ())
     pool.reserve("x", "10.0.0.9")  # outside the range, so it never counts as free
     drain(pool, 0)
@@ -60,7 +60,7 @@ def test_a_released_address_rests_unless_the_clock_has_gone_back(now, hosts, is_
     assert drain(pool, now) == hosts
 
 
-def test_an_address_that_is_requested_while_it_rests_counts_once():
+def test_an_address_that_is_requested_during_its_quarantine_is_counted_once():
     pool = AddressPool("10.0.0.0/29", "", ())
     address = pool.allocate("x", 0)
     pool.release("x", address, 0)
@@ -68,7 +68,7 @@ def test_an_address_that_is_requested_while_it_rests_counts_once():
     assert drain(pool, 0) == [2, 3, 4, 5, 6]
 
 
-def test_addresses_are_handed_out_in_a_ring_also_after_a_snapshot():
+def test_addresses_are_allocated_round_robin_also_after_a_snapshot():
     pool, restored = (AddressPool("10.0.0.0/29", "", ()) for _ in range(2))
     pool.release("x", pool.allocate("x", 0), 0)
     restored.restore(pool.snapshot("net"))
@@ -119,7 +119,7 @@ def test_a_wide_route_is_ignored_only_if_no_subnet_is_left_otherwise(foreign, av
         (("10.200.0.0/16",), ("172.16.0.0/12", "10.200.1.0/24")),
     ],
 )
-def test_the_site_around_a_hosts_subnet_is_avoided_if_the_pools_have_room(pools, expected):
+def test_the_slash_16_around_a_hosts_subnet_is_avoided_if_the_pools_have_room(pools, expected):
     assert with_safety_margin(pools, 24, ["172.16.0.0/12", "10.200.1.0/24"]) == expected
 
 

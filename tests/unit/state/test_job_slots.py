@@ -18,7 +18,7 @@ def world():
     return world
 
 
-def test_one_command_gets_one_task_for_a_slot(world):
+def test_a_command_with_two_tasks_for_one_slot_creates_only_the_first(world):
     tasks = NewTask(id="first", slot=1), NewTask(id="second", slot=1)
     world.ok(CreateTasks(service_id="web", spec_version=world.found().spec_version, tasks=tasks))
     assert [task.id for task in world.wanted()] == ["first"]
@@ -29,13 +29,13 @@ def test_the_tasks_of_earlier_commands_count_for_the_limit(world):
     assert created == [True, True, False]
 
 
-def test_a_job_that_allows_no_task_at_a_time_and_wants_none_is_complete(world):
+def test_a_job_with_zero_completions_and_zero_concurrency_is_complete(world):
     world.service(a_job("none", total=0, at_a_time=0))
     assert world.create("task", "none", slot=1) is None
     assert placement.has_completed(world.store, world.found("none"))
 
 
-def test_only_a_task_that_is_placed_on_a_living_node_may_have_a_process(world):
+def test_only_a_task_that_is_assigned_to_a_live_node_may_be_running(world):
     assert not placement.may_run(world.store, world.create("task", slot=1, node_id="n1"))
     task = world.place("task", "n1")
     assert placement.may_run(world.store, task)
@@ -45,7 +45,7 @@ def test_only_a_task_that_is_placed_on_a_living_node_may_have_a_process(world):
     assert not placement.may_run(world.store, task)
 
 
-def test_a_completed_task_finishes_the_slot_only_of_a_job(world):
+def test_a_completed_task_finishes_its_slot_in_a_job_but_not_in_a_service(world):
     world.service(a_service("app"))
     for name in ("web", "app"):
         world.start(name, "n1", name, slot=1)
@@ -70,7 +70,7 @@ def test_a_slot_is_taken_as_soon_as_a_task_is_planned_for_it(world):
     assert (slots.is_available(first), slots.is_available(second)) == (False, True)
 
 
-def test_a_job_without_numbers_runs_nothing_and_stops_no_manager(world):
+def test_a_job_with_unset_completions_and_concurrency_runs_nothing_and_is_complete(world):
     mode = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=None, total_completions=None))
     job = with_spec(world.found(), mode=mode)
     assert placement.JobSlots(world.store, job).capacity == 0

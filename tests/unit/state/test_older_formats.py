@@ -21,6 +21,6 @@ def test_a_command_carries_exactly_the_fields_of_the_clusters_format():
     assert sent(formats.V0_4) == ("no such image", "box")
 
 
-def test_only_the_values_that_a_format_would_lose_are_named():
+def test_dropped_fields_lists_only_the_values_that_an_older_format_would_lose():
     levels = formats.V0_2, formats.V0_3, formats.V0_4
     assert [len(formats.dropped_fields(COMMAND, level)) for level in levels] == [2, 1, 0]

@@ -74,7 +74,9 @@ def missing(world):
         ("other", {"main_task": "free"}),
     ],
 )
-def test_a_sidecar_task_needs_a_free_place_beside_an_active_main_task(world, service_id, fields):
+def test_a_sidecar_task_needs_an_active_main_task_on_its_node_that_has_none_yet(
+    world, service_id, fields
+):
     world.service(a_service("other"))
     world.service(beside(a_service("stray"), "gone"))
     world.start("foreign", "n1", "other", slot=1)
@@ -92,7 +94,7 @@ def test_a_sidecar_task_has_no_address_and_no_port():
     assert side.ports == side.attachments == ()
 
 
-def test_the_label_of_a_sidecar_means_nothing_before_its_format():
+def test_the_sidecar_label_has_no_effect_in_an_older_log_format():
     world = new_world(a_service(), a_service("log", replicas=7), level=formats.V0_2)
     world.start("side", "n1", "log", slot=1)
     world.service(beside(a_service("log", replicas=7)))
@@ -114,7 +116,7 @@ def test_the_label_of_a_sidecar_means_nothing_before_its_format():
         (beside(a_service(labels={STACK_LABEL: "shop"}), "third"), 0),
     ],
 )
-def test_a_sidecar_shows_the_replicas_of_a_main_service_that_it_may_join(main, replicas):
+def test_a_sidecar_has_the_replica_count_of_its_main_service_if_that_is_valid(main, replicas):
     main = with_spec(main, name="shop_name-web", labels={STACK_LABEL: "shop"} | main.spec.labels)
     world = new_world(main, beside(a_service("log", labels={STACK_LABEL: "shop"})))
     assert world.found("log").spec.replicas == replicas
@@ -142,7 +144,7 @@ def test_the_history_of_a_sidecar_does_not_show_the_scaling_of_its_main_service(
     assert world.change.services == {"web"}
 
 
-def test_a_sidecar_that_leaves_its_group_loses_its_tasks_and_is_not_missed(world):
+def test_removing_the_sidecar_label_removes_the_sidecars_tasks_and_dissolves_the_group(world):
     world.service(a_service("log", memory=5, cpus=1))
     assert world.found("log").spec_version == world.store.index
     assert world.task("side").desired is TaskState.REMOVE
@@ -166,18 +168,18 @@ def test_a_removed_sidecar_task_stays_removed_when_its_main_task_stops(world):
     assert world.task("side").desired is TaskState.REMOVE
 
 
-def test_a_deleted_main_task_takes_its_sidecars_along(world):
+def test_deleting_a_main_task_removes_its_sidecar_tasks(world):
     world.ok(DeleteTasks(ids=("main",)))
     assert world.task("side").desired is TaskState.REMOVE
     world.ok(DeleteTasks(ids=("side",)))
 
 
-def test_a_group_misses_a_deleted_sidecar_task_and_keeps_its_room(world):
+def test_a_deleted_sidecar_task_counts_as_missing_and_its_resources_stay_reserved(world):
     world.ok(DeleteTasks(ids=("side",)))
     assert (missing(world), world.task("main").reservations.memory_bytes) == (["log"], 5)
 
 
-def test_a_group_holds_the_larger_room_while_two_versions_of_a_sidecar_run(world):
+def test_the_larger_resources_are_reserved_while_two_versions_of_a_sidecar_run(world):
     world.service(beside(a_service("log", memory=3, cpus=2)))
     world.create("next", "log", slot=1, node_id="n1", main_task="main")
     assert world.task("main").reservations == world.task("side").spec.reservations
@@ -196,7 +198,9 @@ def test_a_group_holds_the_larger_room_while_two_versions_of_a_sidecar_run(world
         ("any", TaskState.COMPLETE, True),
     ],
 )
-def test_a_group_serves_on_after_a_sidecars_last_task_has_finished(condition, state, is_missed):
+def test_a_completed_sidecar_that_is_not_restarted_does_not_count_as_missing(
+    condition, state, is_missed
+):
     restart = RestartPolicy(condition=condition)
     world = new_world(a_service(), beside(a_service("log", restart=restart)))
     world.start("main", "n1", slot=1)
@@ -207,7 +211,7 @@ def test_a_group_serves_on_after_a_sidecars_last_task_has_finished(condition, st
     assert bool(missing(world)) is is_missed
 
 
-def test_a_held_main_task_is_not_written_again_and_never_runs_once_it_should_stop():
+def test_a_main_task_that_is_stopped_while_it_waits_for_sidecars_never_becomes_running():
     world = new_world(a_service(), beside(a_service("log")))
     held = world.start("main", "n1", slot=1)
     assert held.status.state is TaskState.STARTING
@@ -222,7 +226,7 @@ def test_a_held_main_task_is_not_written_again_and_never_runs_once_it_should_sto
     assert world.task("main").status.state is TaskState.STARTING
 
 
-def test_the_managed_volume_of_a_new_sidecar_binds_a_main_task_that_has_opted_out():
+def test_a_sidecars_managed_volume_decides_the_node_of_a_main_task_with_policy_none():
     world = new_world(with_volumes("web", volumes_policy="none"))
     world.create("main", slot=1)
     world.service(beside(with_volumes("cache", "cache", volumes_policy="none")))
@@ -246,13 +250,13 @@ def test_a_group_gets_no_connections_while_a_sidecar_is_halted(world):
     assert missing(world) == ["log"]
 
 
-def test_a_new_sidecar_holds_no_room_and_is_not_missed_before_it_has_run(world):
+def test_a_new_sidecar_reserves_nothing_and_is_not_missing_before_its_first_task(world):
     world.service(beside(a_service("new", memory=7)))
     world.report("main", TaskState.RUNNING, err="a warning")
     assert (missing(world), world.task("main").reservations.memory_bytes) == ([], 5)
 
 
-def test_a_waiting_group_plans_with_the_fallback_of_a_sidecar_whose_update_pauses(world):
+def test_a_pending_main_task_reserves_for_the_old_spec_of_a_sidecar_whose_update_is_paused(world):
     old = world.found("log")
     fallback = Fallback(old.spec, old.spec_version)
     status = UpdateStatus(state=UpdateState.UPDATING, started_at=world.now, fallback=fallback)
@@ -275,7 +279,7 @@ def test_the_volumes_of_a_global_group_belong_to_its_node():
     assert world.create("main", node_id="n1").sidecar_volumes == ()
 
 
-def test_a_sidecars_successor_is_placed_beside_the_task_whose_volume_it_takes_over():
+def test_a_sidecars_replacement_task_is_placed_while_the_old_one_still_uses_the_volume():
     world = new_world(a_service(), beside(with_volumes("log", "logs")))
     world.ok(ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=("logs",), primary="n1"),)))
     world.start("main", "n1", slot=1)
@@ -293,7 +297,7 @@ def test_a_sidecar_without_volume_labels_does_not_make_its_volumes_managed():
     assert not volumes.must_stop_first(world.store, world.found(), world.task("main"))
 
 
-def test_the_spec_of_a_group_reserves_the_room_of_its_sidecars(world):
+def test_the_spec_of_a_group_includes_the_reservations_of_its_sidecars(world):
     spec = sidecars.group_spec(world.store, world.found())
     assert spec.task_template.reservations.memory_bytes == 5
 
@@ -304,7 +308,7 @@ def test_a_group_gets_no_connections_once_a_sidecar_should_stop(world):
 
 
 @pytest.mark.parametrize("leaves", ["label", "removal"])
-def test_a_waiting_main_task_needs_no_room_for_a_sidecar_that_has_left_its_group(leaves):
+def test_a_pending_main_task_reserves_nothing_for_a_former_sidecar(leaves):
     world = new_world(a_service(), beside(a_service("log", memory=5)))
     assert world.create("main", slot=1).reservations.memory_bytes == 5
     if leaves == "label":
@@ -330,7 +334,7 @@ def test_a_write_of_a_sidecar_does_not_change_its_earlier_revision():
     assert [revision.replicas for revision in world.store.history("log")] == [None, None]
 
 
-def test_a_group_serves_on_after_its_finished_sidecar_task_is_deleted():
+def test_a_completed_sidecar_does_not_count_as_missing_after_its_task_is_deleted():
     restart = RestartPolicy(condition="none")
     world = new_world(a_service(), beside(a_service("log", restart=restart)))
     world.start("main", "n1", slot=1)
@@ -340,7 +344,7 @@ def test_a_group_serves_on_after_its_finished_sidecar_task_is_deleted():
     assert missing(world) == []
 
 
-def test_a_main_task_is_not_written_for_a_sidecars_report_that_changes_nothing_for_it(world):
+def test_a_warning_from_a_running_sidecar_does_not_change_its_main_task(world):
     main = world.task("main")
     world.report("side", TaskState.RUNNING, err="a warning")
     assert world.task("main") == main
@@ -384,7 +388,7 @@ def test_a_main_task_runs_only_once_it_and_all_its_sidecars_do():
     assert world.task("main").status.state is TaskState.RUNNING
 
 
-def test_a_main_task_that_has_run_is_not_held_again_and_misses_a_sidecar_that_has_run(world):
+def test_a_main_task_stays_running_when_an_added_sidecar_fails_and_lists_it_as_missing(world):
     world.service(beside(a_service("new")))
     start_sidecar(world, "added", "new")
     world.report("added", TaskState.FAILED)
@@ -392,7 +396,7 @@ def test_a_main_task_that_has_run_is_not_held_again_and_misses_a_sidecar_that_ha
     assert (world.task("main").status.state, missing(world)) == (TaskState.RUNNING, ["new"])
 
 
-def test_a_held_main_task_that_should_stop_stays_held_without_its_sidecars():
+def test_a_stopping_main_task_is_not_released_to_run_by_the_removal_of_its_sidecar():
     world = new_world(a_service(), beside(a_service("log")))
     world.start("main", "n1", slot=1)
     world.change_task("main", desired=TaskState.SHUTDOWN)
@@ -406,7 +410,7 @@ def test_a_task_of_a_removed_service_has_no_sidecars(world):
     assert world.task("main").group is None
 
 
-def test_a_task_beside_a_sidecar_that_may_not_join_it_has_no_group():
+def test_a_sidecar_from_another_stack_does_not_join_a_main_task():
     world = new_world(a_service(), beside(a_service("log", labels={STACK_LABEL: "other"})))
     assert world.create("main", slot=1).group is None
     assert sidecars.group_spec(world.store, world.found()) == world.found().spec
@@ -432,7 +436,7 @@ def test_the_task_of_a_removed_sidecar_does_not_make_its_main_task_stop_first():
     assert not volumes.must_stop_first(world.store, world.found(), main)
 
 
-def test_a_sidecar_task_does_not_wait_for_the_one_beside_the_previous_main_task():
+def test_a_sidecar_task_does_not_wait_for_its_predecessor_to_release_the_volume():
     world = new_world(a_service(), beside(with_volumes("log", "logs")))
     world.ok(ReplaceVolumeGroups(expect={}, groups=(VolumeGroup(names=("logs",), primary="n1"),)))
     world.start("main", "n1", slot=1)

@@ -86,7 +86,7 @@ def test_a_snapshot_lists_objects_by_identifier_whatever_the_order_of_writes(wor
     assert [pool.network_id for pool in world.store.snapshot_pools()][:2] == ["id-a", "id-b"]
 
 
-def test_the_first_pass_of_a_loop_sees_everything_but_tasks(world):
+def test_the_full_change_set_lists_all_objects_except_tasks(world):
     fill(world)
     change = full_change_set(world.store)
     assert change.cluster
@@ -106,7 +106,7 @@ def test_the_first_pass_of_a_loop_sees_everything_but_tasks(world):
         ("tasks", lambda world: world.create("t1", slot=1)),
     ],
 )
-def test_a_write_to_one_table_alone_wakes_a_loop(world, table, write):
+def test_a_write_to_any_single_table_makes_the_change_set_non_empty(world, table, write):
     world.service(a_service())
     write(world)
     backlog = ChangeSet()
@@ -136,7 +136,7 @@ def test_lookups_follow_tasks_from_creation_to_deletion(world):
     assert world.store.removed_labels("web") is None
 
 
-def test_a_task_is_found_by_its_present_container_only(world):
+def test_a_task_is_found_only_by_the_id_of_its_current_container(world):
     world.service(a_service())
     world.start("t1", "n1", slot=1)
     first, second = "a" * 64, "b" * 64
@@ -169,7 +169,7 @@ def test_lookups_of_nodes_forget_old_addresses_keys_and_numbers(world):
     assert world.store.node("n3").number == number
 
 
-def test_only_a_users_change_of_the_cluster_is_its_last_edit(world):
+def test_the_clusters_last_edit_index_moves_only_when_its_spec_changes(world):
     world.history_limit(1)
     created, cluster = world.store.index, world.store.cluster
     world.ok(PutCluster(cluster=cluster, expect=created))
@@ -178,7 +178,7 @@ def test_only_a_users_change_of_the_cluster_is_its_last_edit(world):
     assert world.store.last_edit_index(cluster.id) == world.store.index
 
 
-def test_a_secret_gets_new_labels_under_its_own_name(world):
+def test_updating_the_labels_of_a_secret_does_not_conflict_with_its_own_name(world):
     world.secrets(a_secret())
     world.ok(PutSecret(secret=with_spec(a_secret(), labels={"a": "b"}), expect=world.store.index))
     assert world.store.secrets.by_name("key").spec.labels == {"a": "b"}
@@ -219,7 +219,7 @@ def test_a_container_is_written_only_if_a_command_of_its_node_changes_it(world):
     assert not list(world.store.containers_on_node("n1"))
 
 
-def test_services_for_swarm_cronjob_are_looked_at_again_when_that_tool_comes_or_goes(world):
+def test_adding_or_removing_swarm_cronjob_marks_the_services_with_its_labels_as_changed(world):
     world.service(a_service("job", labels={CRONJOB_ENABLE.name: "true"}))
     world.service(a_service("other"))
     assert world.change.services == {"other"}
@@ -232,7 +232,7 @@ def test_services_for_swarm_cronjob_are_looked_at_again_when_that_tool_comes_or_
     assert world.store.cronjob_tool() is None
 
 
-def test_all_services_are_looked_at_again_when_the_format_rises_and_it_never_falls():
+def test_a_higher_log_format_marks_all_services_as_changed_and_is_never_lowered():
     world = CheckedWorld(formats.V0_2)
     world.service(a_service())
     for world.level, changed in ((formats.V0_2, set()), (formats.V0_3, {"web"}), (5, set())):
@@ -263,7 +263,7 @@ def test_an_address_that_its_owner_keeps_through_a_write_is_never_released(world
     assert not any(pool.resting for pool in world.store.snapshot_pools())
 
 
-def test_a_network_that_is_gone_has_no_addresses_and_takes_none_back(world):
+def test_allocating_or_releasing_an_address_of_a_removed_network_does_nothing(world):
     """A command that names it may arrive late, and must not stop the managers."""
     store = world.store
     world.ok(attach("other", "a"))
@@ -282,7 +282,7 @@ def test_a_message_about_a_service_wakes_its_watchers(world):
     assert world.store.take_change().services == {"web"}
 
 
-def test_a_write_that_no_loop_watches_or_that_changes_no_route_wakes_none(world):
+def test_the_change_set_omits_unwatched_tables_and_unchanged_routes(world):
     world.store.delete(world.store.web_sessions, "session")
     world.store.put_routes("web", ())
     assert not world.store.take_change()
@@ -302,7 +302,7 @@ def test_names_that_differ_in_case_conflict_from_format_6_on():
     assert "Key" in world.refusal(PutSecret(secret=a_secret("KEY"), expect=0))
 
 
-def test_a_report_keeps_the_order_of_tasks_in_which_format_5_releases_their_addresses():
+def test_a_status_report_does_not_reorder_tasks_because_format_5_depends_on_their_order():
     world = CheckedWorld(formats.FIRST)
     world.nodes(a_node("n1"))
     world.service(a_service())
@@ -313,5 +313,5 @@ def test_a_report_keeps_the_order_of_tasks_in_which_format_5_releases_their_addr
         assert [task.id for task in tasks] == ["b", "a"]
 
 
-def test_a_port_without_a_number_is_published_nowhere():
+def test_a_port_without_a_published_number_is_no_ingress_port():
     assert ingress_ports((PortConfig(target_port=80),)) == []

@@ -84,7 +84,7 @@ def test_a_task_waits_for_the_node_of_its_data(fields, reason):
 
 
 @pytest.mark.parametrize(("fields", "labels"), [({"shared": True}, {}), ({}, {"policy": "none"})])
-def test_shared_storage_and_the_policy_none_bind_no_task(fields, labels):
+def test_shared_storage_and_the_policy_none_let_a_task_run_on_any_node(fields, labels):
     world = new_world(replace(DATA, **fields))
     world.service(with_volumes("web", "data", **{f"volumes_{k}": v for k, v in labels.items()}))
     assert obstacle(world, "n2") == ""
@@ -116,7 +116,7 @@ def test_a_task_waits_until_each_managed_volume_is_located(level, service, waits
 
 
 @pytest.mark.parametrize("fields", [{"primary": ""}, {"idle_since": 1}])
-def test_the_first_placement_binds_a_group_and_outdates_decisions_about_it(fields):
+def test_the_first_placement_binds_a_volume_group_to_the_node_and_raises_its_version(fields):
     world = new_world(replace(DATA, **fields))
     world.service(with_volumes("web", "data"))
     assert obstacle(world, "n1", "first") == ""
@@ -163,13 +163,13 @@ def test_tasks_of_one_slot_may_overlap_if_their_volumes_are_in_no_group():
     assert obstacle(world, "n1", "old") == obstacle(world, "n2") == ""
 
 
-def test_a_task_starts_during_the_first_pass_of_a_move():
+def test_a_task_can_start_while_a_volume_move_makes_its_first_copy():
     world = new_world(replace(DATA, operation=MOVE))
     world.service(with_volumes("web", "data"))
     assert obstacle(world, "n1") == ""
 
 
-def test_a_placed_task_is_not_held_back_by_a_later_change_of_its_group():
+def test_a_placed_task_is_not_held_back_by_a_later_change_of_its_volume_group():
     world = new_world(DATA)
     world.service(with_volumes("web", "data"))
     world.create("t1", slot=1)
@@ -241,7 +241,7 @@ def test_one_group_at_a_time_works_on_a_backup_repository(level, is_exclusive):
     assert (world.do(over(world, *second)) != [None]) is is_exclusive
 
 
-def test_a_group_is_found_by_all_that_it_refers_to_until_it_is_removed():
+def test_a_volume_group_is_indexed_by_its_nodes_services_and_repositories_until_removed():
     group = replace(
         DATA,
         owners=(("web", 1),),
@@ -260,7 +260,7 @@ def test_a_group_is_found_by_all_that_it_refers_to_until_it_is_removed():
     assert world.store.volumes.get("data") is None
 
 
-def test_an_event_of_a_group_goes_to_its_owners_and_present_users():
+def test_a_volume_event_goes_to_the_services_that_own_or_currently_mount_the_volume():
     world = new_world(DATA)
     world.service(a_service("owner"))
     for name in ("user", "former"):
@@ -280,7 +280,7 @@ def test_a_placed_task_does_not_wait_for_itself():
     assert volumes.affinity(world.store, world.start("only", "n1", slot=1)) == ("n1", "")
 
 
-def test_a_placement_that_arrives_after_the_removal_of_its_service_stops_no_manager(monkeypatch):
+def test_a_tasks_volume_affinity_can_be_computed_after_its_service_is_removed(monkeypatch):
     monkeypatch.setattr(fsm, "REMOVED_AT_ONCE", 0)
     world = new_world(DATA)
     world.service(with_volumes("web", "data"))
@@ -300,7 +300,7 @@ def test_a_task_without_mounts_need_not_stop_for_a_successor_that_has_some():
     assert not volumes.must_stop_first(world.store, world.found(), task)
 
 
-def test_of_two_decisions_about_one_version_of_a_group_the_second_is_refused():
+def test_the_second_write_over_the_same_version_of_a_volume_group_is_refused():
     world = new_world(DATA)
     first, second = (over(world, replace(DATA, primary=node)) for node in ("n2", "n1"))
     world.ok(first)
@@ -318,7 +318,7 @@ def test_all_managers_list_groups_and_their_tasks_in_one_order():
     assert [task.id for task in volumes.tasks_of(world.store, "a")] == names
 
 
-def test_the_first_owner_by_name_decides_a_label_of_a_group():
+def test_the_first_service_by_name_wins_if_the_owners_of_a_volume_have_different_labels():
     world = new_world()
     for name, policy in (("a", "stay"), ("b", "move")):
         world.service(with_volumes(name, "data", volumes_policy=policy))

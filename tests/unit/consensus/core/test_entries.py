@@ -12,11 +12,11 @@ from swarmlet.consensus.core.entries import (
 )
 
 
-def test_the_same_members_make_the_same_entry_in_any_order():
+def test_a_configuration_entry_does_not_depend_on_the_order_of_its_members():
     assert decode_members(encode_members(["b", "a"])) == ("a", "b")
 
 
-def test_a_body_of_a_later_format_is_not_read():
+def test_an_entry_of_a_later_format_is_not_decoded():
     with pytest.raises(TooNew, match=f"has format {FORMAT + 1}") as caught:
         decode_members(bytes((MEMBERSHIP, FORMAT + 1)) + encode_members(["a"])[2:])
     assert "start the version" in caught.value.advice

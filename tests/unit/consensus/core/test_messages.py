@@ -106,6 +106,6 @@ def test_append_with_invalid_or_non_consecutive_entries_is_refused(entries):
         list(FrameReader().feed(frame))
 
 
-def test_an_entry_of_the_term_before_the_first_election_is_valid():
+def test_an_entry_of_term_zero_is_valid():
     message = AppendEntries(1, 1, 1, 0, [(b"\1", 2, 0)], 0.0)
     assert list(FrameReader().feed(encode_frame(message))) == [message]

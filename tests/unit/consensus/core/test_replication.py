@@ -72,7 +72,7 @@ def test_snapshot_transfer_ends_when_the_follower_acknowledges_its_index():
     assert progress.transfer is None
 
 
-def test_a_repeated_acknowledgement_is_neither_a_loss_nor_progress(transfer):
+def test_a_repeated_chunk_acknowledgement_neither_causes_nor_postpones_a_resend(transfer):
     drain(transfer)
     transfer.rewind_if_stuck()
     transfer.acknowledge(0)
@@ -100,7 +100,7 @@ def test_a_message_stays_in_the_window_until_its_own_acknowledgement(monkeypatch
     assert progress.has_room()
 
 
-def test_a_follower_that_acknowledges_entries_again_does_not_count_as_having_lost_some():
+def test_a_new_acknowledgement_clears_a_followers_report_of_lost_entries():
     progress = Progress()
     progress.regressed = 1.0
     progress.acknowledge(2)

@@ -138,7 +138,7 @@ def test_different_entries_with_the_same_index_and_term_stop_the_follower(prev):
         match_append(follower, 4, message)
 
 
-def test_a_snapshot_that_contradicts_an_acknowledged_entry_counts_as_lost():
+def test_a_term_mismatch_at_an_acknowledged_snapshot_index_counts_as_lost_entries():
     mine = log([1, 1, 3])
     mine.trim(3, durable=LogPosition(3, 1))
     assert has_lost_entries(mine, 6, heartbeat(3, 6, acked=4))
@@ -159,11 +159,13 @@ def test_only_an_entry_that_is_not_committed_may_differ_from_the_leaders(message
 @pytest.mark.parametrize(
     ("commit", "prev", "wanted"), [(1, 9, 7), (1, 6, 4), (1, 4, 4), (4, 6, 5), (1, 3, 2)]
 )
-def test_a_refusal_names_the_first_missing_or_uncommitted_entry_of_the_term(commit, prev, wanted):
+def test_a_rejection_points_to_the_first_missing_or_uncommitted_conflicting_entry(
+    commit, prev, wanted
+):
     assert match_append(log([1, 1, 3, 3, 3]), commit, heartbeat(prev, 6, acked=0)).hint == wanted
 
 
-def test_the_entry_that_stands_for_a_snapshot_is_not_compared_with_the_leaders():
+def test_the_placeholder_entry_of_a_snapshot_is_not_compared_with_the_leaders_entry():
     follower, leader = log([]), log([1])
     follower.reset(LogPosition(3, 1))
     for index in (3, 4):
@@ -174,13 +176,13 @@ def test_the_entry_that_stands_for_a_snapshot_is_not_compared_with_the_leaders()
         assert match_append(follower, 3, message).entries == [leader[-1]]
 
 
-def test_a_term_belongs_to_the_cluster_before_the_first_fork_that_skipped_it():
+def test_an_old_term_is_mapped_to_the_first_force_new_cluster_that_skipped_it():
     forks = [5, FORCED_TERM_GAP + 8]
     terms = (5, FORCED_TERM_GAP + 4, FORCED_TERM_GAP + 5, 2 * FORCED_TERM_GAP + 8)
     assert [fork_term(forks, term) for term in terms] == [5, 5, forks[1], None]
 
 
-def test_only_commands_and_snapshots_from_after_a_fork_count_as_own_writes():
+def test_only_commands_and_snapshots_after_a_cluster_split_count_as_diverging_writes():
     mine = log([])
     mine.add(encode_proposals([]), 2, 1)
     mine.add(b"\1", 3, 2)

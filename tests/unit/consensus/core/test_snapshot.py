@@ -96,7 +96,7 @@ def test_receiver_accepts_only_consecutive_chunks_of_one_snapshot():
     assert incoming.complete() == b"new"
 
 
-def test_a_snapshot_is_on_disk_before_the_log_is_cut_and_in_memory_only_once():
+def test_taking_a_snapshot_saves_it_and_keeps_only_its_encoded_form_in_memory():
     disk = MemoryDisk()
     saved = take_snapshot(SnapshotStore(disk, KEY), SNAPSHOT, lambda: b"newer state")
     assert SnapshotStore(disk, KEY).load() == decode_snapshot(saved.blob)

@@ -279,7 +279,7 @@ def test_a_record_of_an_unknown_kind_is_damage():
         Wal(disk, KEY)
 
 
-def test_a_fork_is_read_once_however_many_segments_repeat_it():
+def test_the_record_of_a_forced_new_cluster_is_read_once_though_each_segment_repeats_it():
     disk = MemoryDisk()
     wal = write(disk, [1, 2])
     wal.fork(1)
@@ -315,7 +315,7 @@ def test_a_replaced_log_stays_replaced_if_a_crash_brings_its_segments_back():
     assert (indexes(again), again.configurations, again.size) == ([7], [], 0)
 
 
-def test_a_log_opens_with_a_truncation_of_entries_whose_segment_is_gone():
+def test_a_log_opens_if_a_truncation_record_refers_to_a_removed_segment():
     disk = MemoryDisk()
     wal = write(disk, [1, 2, 3])
     wal.rekey(KEY)  # begins a segment
@@ -328,7 +328,7 @@ def test_a_log_opens_with_a_truncation_of_entries_whose_segment_is_gone():
     assert indexes(Wal(disk, KEY)) == [3, 4]
 
 
-def test_compaction_drops_the_entries_and_lists_before_the_snapshot_and_no_others():
+def test_compaction_drops_exactly_the_entries_and_configurations_before_the_snapshot():
     wal = Wal(MemoryDisk(), KEY)
     for index in range(1, 5):
         wal.add(encode_members(["a"]), index, 1)
@@ -389,7 +389,7 @@ def test_a_segment_without_a_whole_header_is_damage(content):
         Wal(MemoryDisk({"wal-0000000000000001": content}), KEY)
 
 
-def test_zeros_after_the_last_frame_do_not_count_as_torn():
+def test_zeros_after_the_last_frame_do_not_count_as_a_torn_write():
     disk = MemoryDisk()
     write(disk, [1])
     (name,) = disk.names()
@@ -402,7 +402,7 @@ def test_a_log_counts_the_bytes_that_it_writes():
     assert write(disk, [1], [2]).bytes_written == sum(map(len, disk.files.values()))
 
 
-def test_old_segments_are_removed_in_parts_with_the_following_writes(monkeypatch):
+def test_each_write_removes_only_a_limited_number_of_old_segments(monkeypatch):
     monkeypatch.setattr("swarmlet.consensus.core.segments.REMOVED_AT_ONCE", 1)
     disk = MemoryDisk()
     write(disk, [1])
