@@ -48,11 +48,6 @@ def _load(args: list[str]) -> Callable[[], object]:
     """Import the code for a command line, and return the function that runs it and exits."""
     if args[:1] == ["daemon"] and "_SWARMLET_COMPLETE" not in os.environ:
         return lambda: _run_daemon(args[1:])
-    host, words = (args[1], args[2:]) if len(args) > 2 and args[0] == "-H" else ("", args)
-    if words == ["service", "ls"] and "_SWARMLET_COMPLETE" not in os.environ:
-        from swarmlet.cli.shortcut import list_services  # noqa: PLC0415 - the handler comes first
-
-        return lambda: sys.exit(list_services(args, host))
     from swarmlet.cli.main import main as run  # noqa: PLC0415
 
     return run
@@ -60,10 +55,10 @@ def _load(args: list[str]) -> Callable[[], object]:
 
 def _run_daemon(args: list[str]) -> None:
     """Run the daemon, or leave its help and its usage errors to the command line."""
-    from swarmlet.runtime import small_imports  # noqa: PLC0415
+    sys.modules["rich"] = None  # type: ignore[assignment]  # structlog would load it: 4 MB unused
+    from swarmlet.daemon import serve_if_valid  # noqa: PLC0415
 
-    with small_imports.skip_unused_imports(), small_imports.drop_documentation():
-        from swarmlet.daemon import serve_if_valid  # noqa: PLC0415
+    del sys.modules["rich"]
     serve_if_valid(args)
     from swarmlet.cli.main import main as run  # noqa: PLC0415
 

@@ -1,5 +1,6 @@
 """Settings of the daemon: one frozen struct; flags win over environment, file and default."""
 
+import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -107,8 +108,6 @@ def parse_flags(args: Sequence[str]) -> dict[str, str] | None:
 def _read(file: Path, fields: tuple[str, ...]) -> dict[str, str]:
     try:
         text = file.read_text(encoding="utf-8-sig")
-        import tomllib  # noqa: PLC0415 - most nodes have no such file
-
         data = tomllib.loads(text)
     except FileNotFoundError:
         return {}

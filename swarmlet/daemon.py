@@ -43,10 +43,9 @@ from swarmlet.model.access import Caller, ClientRole
 from swarmlet.model.acme_settings import LETS_ENCRYPT, parse_directory
 from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
-from swarmlet.runtime import clock, garbage, lazy, small_imports
+from swarmlet.runtime import clock, garbage, lazy
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.lazy import LazyModule, UpgradeGuard
-from swarmlet.security import key_process, library
 
 if TYPE_CHECKING:
     from swarmlet.api import tcp_server
@@ -233,7 +232,6 @@ async def serve_clients(
     api: Api, node: LocalNode, limits: HttpLimits, listeners: list[trio.SocketListener]
 ) -> None:
     """Serve the API to clients with a certificate, until cancelled."""
-    library.load()  # by the first handshake, an upgrade may have replaced it
     remote = tcp_server.RemoteApi(
         api.handle, node, hosts=node.ports.api_hosts, limits=limits, auditor=api.auditor
     )
@@ -242,7 +240,6 @@ async def serve_clients(
 
 async def serve_web(api: Api, node: LocalNode, listeners: list[trio.SocketListener]) -> None:
     """Serve the web page, until cancelled."""
-    library.load()  # as for the API
     await lazy.load(web_server)
     await web_server.serve(api.handle, node, node.ports.api_hosts, listeners)
 
@@ -290,8 +287,21 @@ def _with_public_ca(config: DaemonConfig) -> DaemonConfig:
     return replace(config, default_acme_directory=directory)
 
 
+def require_system_calls() -> None:
+    """Raise InvalidInput for a Python that was built for an old Linux, as conda-forge's is."""
+    needed = ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal"))
+    if missing := [
+        f"{module.__name__}.{name}" for module, name in needed if not hasattr(module, name)
+    ]:
+        raise InvalidInput(
+            f"swarmletd cannot run on {sys.executable}, which lacks {' and '.join(missing)}",
+            advice="install swarmlet with the Python of your system's packages",
+        )
+
+
 def load_settings(flags: Mapping[str, str | None], file: str) -> tuple[LoadedConfig, DaemonConfig]:
     """The settings as they were given, and as the daemon uses them. Raises InvalidInput."""
+    require_system_calls()
     configured = load(flags, os.environ, Path(file))
     return configured, _with_public_ca(configured.config)
 
@@ -316,8 +326,6 @@ def serve(configured: LoadedConfig, settings: DaemonConfig) -> None:
     logs.configure(form=settings.log_format, level=settings.log_level)
     log_settings(configured)
     sys.meta_path.insert(0, UpgradeGuard(Path(settings.state_dir, SOURCES)))
-    small_imports.drop_later_documentation()
-    key_process.enabled = True
     garbage.configure()
     # Only systemd sets this directory, and only systemd restarts the daemon.
     directory = os.environ.get("RUNTIME_DIRECTORY")

@@ -1,19 +1,17 @@
 """Records the API's requests in the audit log: changes, refusals, and reads of keys and files."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import msgspec
 
 from swarmlet.api.backend import Backend
-from swarmlet.api.core import audit_actions, bodies
+from swarmlet.api.core import audit_actions, bodies, shapes
 from swarmlet.api.core.audit_actions import RequestAction, changed_fields
 from swarmlet.api.core.versions import split_version
 from swarmlet.api.handler import parse_query
@@ -39,18 +37,10 @@ from swarmlet.model.objects import Cluster, Task
 from swarmlet.model.specs import NodeSpec
 from swarmlet.obs.audit_entry import MAX_FIELDS, AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.api.core import shapes
-    from swarmlet.state import commands as state_commands
-    from swarmlet.state import lookup
-    from swarmlet.state.commands import AnyCommand
-    from swarmlet.state.store import StoreView
-else:
-    lookup = LazyModule("swarmlet.state.lookup")
-    shapes = LazyModule("swarmlet.api.core.shapes")
-    state_commands = LazyModule("swarmlet.state.commands")
+from swarmlet.state import commands as state_commands
+from swarmlet.state import lookup
+from swarmlet.state.commands import AnyCommand
+from swarmlet.state.store import StoreView
 
 RequestHandler = Callable[[Exchange, Caller], Awaitable[None]]
 

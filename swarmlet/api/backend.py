@@ -21,11 +21,11 @@ from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.clock import Instant
+from swarmlet.state.commands import AnyCommand
+from swarmlet.state.store import ChangeSet, StoreView
 
 if TYPE_CHECKING:
     from swarmlet.manager.replica import EventLog
-    from swarmlet.state.commands import AnyCommand
-    from swarmlet.state.store import ChangeSet, StoreView
 
 Json = dict[str, Any]
 Part = TypeVar("Part")

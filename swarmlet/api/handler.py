@@ -4,10 +4,8 @@ A read waits until the replica has every acknowledged write (ReadIndex, Raft §6
 leader holds a lease. If that cannot be confirmed, a read is marked stale and a write is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final, TypeVar, TypeVarTuple
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -31,9 +29,7 @@ from swarmlet.model.access import Caller
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import Cluster, Node
 from swarmlet.runtime.pacing import RoundGate, run_step
-
-if TYPE_CHECKING:
-    from swarmlet.state.store import StoreView
+from swarmlet.state.store import StoreView
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 import msgspec
@@ -13,11 +13,12 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet import __version__
+from swarmlet.api.access import backend as scoped
 from swarmlet.api.access.containers import without_values
 from swarmlet.api.access.permissions import require_permission, require_route
 from swarmlet.api.auditor import Auditor
 from swarmlet.api.backend import Backend
-from swarmlet.api.core import messages
+from swarmlet.api.core import messages, shapes
 from swarmlet.api.core.versions import (
     NEWEST,
     OF_RELEASE,
@@ -37,6 +38,7 @@ from swarmlet.api.handler import (
 from swarmlet.api.http.exchange import ClientGone, Exchange, ResponseTruncated
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
 from swarmlet.api.http.proxy import EngineProxy
+from swarmlet.api.routes import container_gate, containers
 from swarmlet.api.routes.remote_containers import (
     COMMAND_SECONDS,
     ContainerRouter,
@@ -53,17 +55,6 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import NotFound, SwarmletError, Unavailable, first_of
 from swarmlet.model.access import LOCAL_ADMIN, Caller, Permission
 from swarmlet.obs.audit_log import AuditLog
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.api.access import backend as scoped
-    from swarmlet.api.core import shapes
-    from swarmlet.api.routes import container_gate, containers
-else:
-    scoped = LazyModule("swarmlet.api.access.backend")
-    container_gate = LazyModule("swarmlet.api.routes.container_gate")
-    containers = LazyModule("swarmlet.api.routes.containers")
-    shapes = LazyModule("swarmlet.api.core.shapes")
 
 #: Header values that HTTP cannot carry.
 _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]+")

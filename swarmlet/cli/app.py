@@ -1,13 +1,17 @@
 """The object that every command receives: API client, clock, global options and output."""
 
 import os
+import shutil
 import sys
+import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+
+import click
 
 from swarmlet.cli import contexts
 from swarmlet.cli.errors import NotConfirmed, PartialFailure, render_error
@@ -139,8 +143,6 @@ class App:
     @contextmanager
     def note_if_slow(self, text: str) -> Generator[None]:
         """Print ``text`` if the block takes longer than a second."""
-        import threading
-
         timer = threading.Timer(SLOW_AFTER, self.note, (text,))
         timer.daemon = True
         timer.start()
@@ -176,8 +178,6 @@ class App:
         """The terminal's width in columns; None if stdout is a pipe."""
         if not self.is_terminal():
             return None
-        import shutil
-
         return shutil.get_terminal_size().columns
 
     def confirm(self, question: str, *, assume_yes: bool) -> None:
@@ -206,8 +206,6 @@ class App:
 
 def pass_app(command: Callable[Concatenate[App, P], R]) -> Callable[P, R]:
     """Decorate a command so that it receives the run's :class:`App` as its first argument."""
-    import click
-
     return click.make_pass_decorator(App, ensure=True)(command)
 
 

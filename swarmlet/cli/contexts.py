@@ -8,13 +8,16 @@ holds the name set by ``context use``.
 import json
 import os
 import re
+import shutil
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from swarmlet.cli.credential import unpack_credential
 from swarmlet.cli.errors import BadValue, CliError, NoSuchObject
 from swarmlet.client.dial import DEFAULT_SOCKET, DaemonAddress, SshAddress, TlsAddress
+from swarmlet.runtime import durable
 
 #: The built-in context: this machine's socket, or SWARMLET_HOST.
 DEFAULT: Final = "default"
@@ -202,8 +205,6 @@ class ContextStore:
         try:
             yield staging
         finally:
-            import shutil
-
             shutil.rmtree(staging, ignore_errors=True)
 
     @contextmanager
@@ -219,8 +220,6 @@ class ContextStore:
 
 
 def _write(path: Path, data: bytes) -> None:
-    from swarmlet.runtime import durable
-
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     durable.replace_file(path, data)
 
@@ -243,8 +242,6 @@ def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[D
         return context_store.get(choice.context).addresses
     is_remote = choice.source == CREDENTIAL or choice.host.startswith(_TCP)
     if is_remote and env.get(CREDENTIAL):
-        from swarmlet.cli.credential import unpack_credential
-
         hosts, certs = unpack_credential(env[CREDENTIAL], CERTIFICATES)
         certs = Path(flags.certs).expanduser() if flags.certs else certs
         return tuple(_remote(host, certs) for host in ([choice.host] if choice.host else hosts))

@@ -2,15 +2,16 @@
 
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, ClassVar, Final, TypeVar
+from typing import ClassVar, Final, TypeVar
 
+import click
+
+from swarmlet.api.core.messages import PAGE_NOT_FOUND
+from swarmlet.cli.tree import NO_OPTIONS
 from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
-
-if TYPE_CHECKING:
-    import click
 
 T = TypeVar("T")
 
@@ -112,8 +113,6 @@ def code_of(error: SwarmletError) -> str:
 
 def render_error(error: SwarmletError, *, color: bool) -> str:
     """Format an error as the lines error, why, now, fix and code, omitting empty ones."""
-    from swarmlet.api.core.messages import PAGE_NOT_FOUND
-
     code = code_of(error)
     reason = str(getattr(error, "why", ""))
     # A usage error with a cause, such as an unreadable file, needs no advice about syntax.
@@ -134,10 +133,6 @@ def render_error(error: SwarmletError, *, color: bool) -> str:
 
 def from_click(error: "click.ClickException") -> CliError:
     """Convert an exception of click into a CliError with advice."""
-    import click
-
-    from swarmlet.cli.tree import NO_OPTIONS
-
     message = error.format_message().rstrip(".")
     message = message[:1].lower() + message[1:]
     if not isinstance(error, click.UsageError):

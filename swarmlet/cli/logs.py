@@ -20,6 +20,7 @@ from swarmlet.cli.common.log_lines import (
     service_log_source,
     task_log_source,
 )
+from swarmlet.cli.common.older_logs import read_older_logs
 from swarmlet.cli.common.options import SERVICE, STACK, TASK, F
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, NoSuchObject, PartialFailure
@@ -133,8 +134,6 @@ def _show(
     except RemoteError as error:
         if not is_older_manager(error):
             raise _with_advice(error) from None
-        from swarmlet.cli.common.older_logs import read_older_logs
-
         if newer := [name for name in ("until", "grep", "last") if name in query]:
             raise NotSupported(
                 f"--{newer[0]} needs swarmlet 0.3.0 on the manager",

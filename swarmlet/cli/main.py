@@ -9,11 +9,17 @@ import errno
 import importlib
 import os
 import sys
+import tempfile
+import traceback
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from difflib import get_close_matches
+from typing import Any, Final
 
 import click
+from click.shell_completion import CompletionItem
 
+from swarmlet import __version__
+from swarmlet.cli import shells
 from swarmlet.cli.app import App, example, wants_color
 from swarmlet.cli.common.options import CONTEXT, FOLDER, OpenChoiceType
 from swarmlet.cli.contexts import ConnectionFlags
@@ -36,10 +42,6 @@ from swarmlet.cli.tree import (
 )
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
-
-if TYPE_CHECKING:  # only completion needs it
-    from click.shell_completion import CompletionItem
-
 
 # --- lazy groups --------------------------------------------------------------------------------
 
@@ -117,8 +119,6 @@ class LazyGroup(click.Group):
         """Find the command that was typed. Raises UsageError with similar names."""
         name = args[0]
         if not name.startswith("-") and self.get_command(ctx, name) is None:
-            from difflib import get_close_matches
-
             suggestions = get_close_matches(name, self.tree, n=2)
             raise UsageError(
                 f"there is no command {ctx.command_path} {name}",
@@ -130,8 +130,6 @@ class LazyGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
         """Complete the group's commands and options, without loading the commands."""
-        from click.shell_completion import CompletionItem
-
         completions = [
             CompletionItem(name, help=entry.help)
             for name, entry in self.tree.items()
@@ -218,8 +216,6 @@ def _root(
 ) -> None:
     context = click.get_current_context()
     if show_version:
-        from swarmlet import __version__
-
         console.echo(f"swarmlet {__version__}")
         context.exit()
     del debug  # run() reads it: it must work for errors in the options too
@@ -301,8 +297,6 @@ cli: Final = _Root(
 def main(argv: Sequence[str] | None = None) -> None:
     """Console entry point. Ends the process with the exit status of the command."""
     if COMPLETING in os.environ:
-        from swarmlet.cli import shells
-
         shells.print_completions(cli, os.environ[COMPLETING])
         sys.exit(0)
     args = list(sys.argv[1:] if argv is None else argv)
@@ -368,9 +362,6 @@ def _report_write_error(error: OSError, args: Sequence[str]) -> int:
 
 def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
     """Report an unexpected exception, and write its traceback to a file that the message names."""
-    import tempfile
-    import traceback
-
     text = "".join(traceback.format_exception(error))
     try:
         with tempfile.NamedTemporaryFile(

@@ -8,13 +8,13 @@ import json
 import socket
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from pathlib import Path
+from http.client import HTTPConnection, HTTPResponse
 from select import select
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlencode
 
 from swarmlet import __version__
-from swarmlet.client import local_read
+from swarmlet.client.connections import close_connection, dial, dial_duplex
 from swarmlet.client.dial import (
     DEFAULT_SOCKET,
     DaemonAddress,
@@ -27,12 +27,8 @@ from swarmlet.client.dial import (
     TlsAddress,
     connection_errors,
 )
+from swarmlet.client.duplex import CHUNK, DuplexStream
 from swarmlet.errors import SwarmletError
-
-if TYPE_CHECKING:
-    from http.client import HTTPConnection, HTTPResponse
-
-    from swarmlet.client.duplex import DuplexStream
 
 T = TypeVar("T")
 
@@ -109,8 +105,6 @@ class Client:
     def close(self) -> None:
         """Close the idle connections."""
         while self._idle:
-            from swarmlet.client.connections import close_connection
-
             close_connection(self._idle.pop())
 
     def node_id(self) -> str:
@@ -184,9 +178,6 @@ class Client:
         ``on_open`` receives the socket, so that another thread can end the stream by shutting it
         down.
         """
-        from swarmlet.client.connections import close_connection, dial
-        from swarmlet.client.duplex import CHUNK
-
         target = f"{path}?{urlencode(query)}" if query else path
         connection = self._connect_any(dial)
         try:
@@ -217,8 +208,6 @@ class Client:
     @contextmanager
     def upgrade(self, path: str, body: Json) -> "Generator[DuplexStream]":
         """POST with an HTTP upgrade, and yield the raw stream. Raises as :meth:`post`."""
-        from swarmlet.client.connections import close_connection, dial_duplex
-
         headers = {"Content-Type": "application/json", "Connection": "Upgrade", "Upgrade": "tcp"}
         connection, duplex = self._connect_any(dial_duplex)
         try:
@@ -240,14 +229,7 @@ class Client:
         self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, str, bytes]:
         """Send a request; return the status, the reason why it may be stale, and the body."""
-        is_bare = data is None and not headers and not self.others
-        if is_bare and isinstance(self.path, Path) and local_read.can_send(method, target):
-            with self.connection_errors():
-                status, fields, body = local_read.request(
-                    self.path, method, target, user_agent=_PROGRAM, timeout=self.timeout
-                )
-        else:
-            status, fields, body = self._request(method, target, data, headers)
+        status, fields, body = self._request(method, target, data, headers)
         self._node_id = fields.get(NODE_HEADER.lower(), self._node_id)
         if self.on_error is not None and ERROR_HEADER.lower() in fields:
             self.on_error(fields[ERROR_HEADER.lower()])
@@ -256,8 +238,6 @@ class Client:
     def _request(
         self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, Mapping[str, str], bytes]:
-        from swarmlet.client.connections import close_connection, dial
-
         connection = self._idle_connection() or self._connect_any(dial)
         keep = isinstance(self.path, SshAddress)  # a new ssh connection takes 0.3 s
         try:
@@ -281,8 +261,6 @@ class Client:
 
     def _idle_connection(self) -> "HTTPConnection | None":
         """Take an idle connection that is still open, if there is one."""
-        from swarmlet.client.connections import close_connection
-
         with suppress(IndexError):  # the list is empty; several threads may share it
             while True:
                 connection = self._idle.pop()

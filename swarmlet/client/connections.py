@@ -6,9 +6,11 @@ No request has been sent on a new connection, so if opening fails, the next mana
 import http.client
 import os
 import socket
+import subprocess
+import tempfile
 import zlib
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 from swarmlet.client.dial import (
     DaemonAddress,
@@ -21,9 +23,6 @@ from swarmlet.client.dial import (
     failure_reason,
 )
 from swarmlet.client.duplex import DuplexStream
-
-if TYPE_CHECKING:  # it costs the start-up, and only ssh needs it
-    import subprocess
 
 #: TCP keepalive settings that detect a dead host within a minute.
 _KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
@@ -60,9 +59,6 @@ class _SshConnection(http.client.HTTPConnection):
 
     def connect(self) -> None:
         """Start ssh and ping the daemon, because a running ssh does not prove a connection."""
-        import subprocess  # slow to import, and only ssh needs it
-        import tempfile
-
         self.sock, child_end = socket.socketpair()
         self.sock.settimeout(self.timeout)
         # A pipe could fill up: nobody reads it meanwhile.

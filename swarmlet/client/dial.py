@@ -4,17 +4,16 @@
 """
 
 import errno
+import http.client
 import shlex
+import ssl
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.errors import NotAllowed, Unavailable
 from swarmlet.runtime import systemd
-
-if TYPE_CHECKING:
-    import ssl
 
 #: Where the daemon listens unless told otherwise.
 DEFAULT_SOCKET: Final = Path("/run/swarmlet/swarmlet.sock")
@@ -35,8 +34,6 @@ class TlsAddress(NamedTuple):
 
     def context(self) -> "ssl.SSLContext":
         """Build the client's context for mutual TLS. Raises CertificatesUnreadable."""
-        import ssl
-
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         try:
@@ -188,8 +185,6 @@ def connection_errors(address: DaemonAddress, timeout: float) -> Generator[None]
         )
         raise DaemonUnreachable(address, missing) from exc
     except Exception as exc:
-        import http.client
-
         if isinstance(exc, http.client.IncompleteRead):
             raise ResponseInterrupted(address) from exc
         if not isinstance(exc, OSError | http.client.HTTPException):
@@ -206,8 +201,6 @@ _REASONS: Final = {
 
 def failure_reason(exc: Exception) -> str:
     """Describe an error of a socket, of TLS or of HTTP in plain words."""
-    import ssl
-
     if isinstance(exc, ssl.SSLCertVerificationError):
         return f"it has no valid certificate of a manager of this cluster: {exc.verify_message}"
     if isinstance(exc, ssl.SSLEOFError):

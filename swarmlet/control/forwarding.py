@@ -5,10 +5,8 @@ that is published (any node takes a client's packet to any published service). A
 networks are sent to every node: there are few, and they seldom change. So are network policies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -46,9 +44,7 @@ from swarmlet.model.template_expansion import TemplateContext, expand_text
 from swarmlet.model.template_fields import is_template
 from swarmlet.model.templates import BadTemplate, TemplateScope
 from swarmlet.state import formats
-
-if TYPE_CHECKING:
-    from swarmlet.state.store import StoreView
+from swarmlet.state.store import StoreView
 
 #: The topics that all nodes subscribe to. Every other topic is the identifier of a network.
 TOPOLOGY: Final = "*topology"

@@ -18,7 +18,7 @@ stopped. Three rules carry the module:
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, count, islice, takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -28,6 +28,7 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.nodeset import host_ports
 from swarmlet.control.ranking import preference_rank
 from swarmlet.control.reconciler import ServiceReconciler
+from swarmlet.control.sidecars import reconciler as sidecar_reconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
 from swarmlet.model.objects import Task, TaskState
@@ -36,16 +37,10 @@ from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import is_managed
 from swarmlet.runtime.clock import Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.commands import AnyCommand, CreateTasks
 from swarmlet.state.placement import JobSlots
 from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control.sidecars import reconciler as sidecar_reconciler
-else:
-    sidecar_reconciler = LazyModule("swarmlet.control.sidecars.reconciler")
 
 # --- orchestrator -------------------------------------------------------------------------------
 

@@ -6,25 +6,18 @@ They share one loop and take turns in it, so no two of them give away the same r
 from collections.abc import Callable, Iterator
 from collections.abc import Set as AbstractSet
 from itertools import count, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.control import evictions
+from swarmlet.control import evictions, rebalancer
+from swarmlet.control import migrator as control_migrator
 from swarmlet.control.decision import Decision
+from swarmlet.control.rebalancer import RebalancePlan
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.model import placement
 from swarmlet.model.specs import Labels
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats
 from swarmlet.state.store import ChangeSet, StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control import migrator as control_migrator
-    from swarmlet.control import rebalancer
-    from swarmlet.control.rebalancer import RebalancePlan
-else:
-    control_migrator = LazyModule("swarmlet.control.migrator")
-    rebalancer = LazyModule("swarmlet.control.rebalancer")
 
 #: The dirty keys besides the IDs of services that have moves.
 _PENDING: Final = "*pending"

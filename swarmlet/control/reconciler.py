@@ -7,9 +7,9 @@ of each mode.
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.control import updater
+from swarmlet.control import canaries, updater
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.sleepers import may_sleep
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
@@ -22,15 +22,9 @@ from swarmlet.control.slot_status import (
 from swarmlet.control.updater import fits_instead
 from swarmlet.model.objects import Service, Task
 from swarmlet.runtime.clock import Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.commands import AnyCommand, PutService
 from swarmlet.state.store import SlotKey, StoreView
 from swarmlet.state.volumes import must_stop_first
-
-if TYPE_CHECKING:
-    from swarmlet.control import canaries
-else:
-    canaries = LazyModule("swarmlet.control.canaries")
 
 #: A wide update takes several tasks of a node together, because a message to a node costs the
 #: leader more than a task in it. A batch has at most MAX_NODE_BATCH tasks, and the parallelism must

@@ -12,11 +12,12 @@ import zlib
 from collections.abc import Container, Iterable, Sequence
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
 from swarmlet.control import connectivity, evictions, sleepers
+from swarmlet.control import preemption as control_preemption
 from swarmlet.control.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.decision import Decision, change_commands, shut_down
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
@@ -25,6 +26,7 @@ from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.measured_use import expected_usage
 from swarmlet.control.nodeset import NodeInfo, NodeSet
 from swarmlet.control.policies import NO_AFFINITIES, PolicyIndex
+from swarmlet.control.preemption import Preemption, Preemptor
 from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.sidecars import room
 from swarmlet.control.updater import scheduling_priority
@@ -42,7 +44,6 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.placement import DEFAULT_POLICY, PlacementPolicy
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats, ingress, volumes
 from swarmlet.state.allocator import network_full_message
 from swarmlet.state.commands import TaskAnnotation, TaskChange
@@ -50,12 +51,6 @@ from swarmlet.state.ipam import REST
 from swarmlet.state.lookup import node_name
 from swarmlet.state.sidecars import as_unplaced
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control import preemption as control_preemption
-    from swarmlet.control.preemption import Preemption, Preemptor
-else:
-    control_preemption = LazyModule("swarmlet.control.preemption")
 
 #: A node on which a version of a service failed this often within the period comes last
 #: (swarmkit's maxFailures and monitorFailures).

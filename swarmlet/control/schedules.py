@@ -5,11 +5,11 @@ that it was decided on, so each due time is handled once, whoever leads (docs/de
 """
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import updater
+from swarmlet.control import job_runs, updater
 from swarmlet.control.decision import Decision, change_commands, earlier, shut_down
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import schedules
@@ -20,15 +20,9 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import SchedulePolicy, schedule_policy
 from swarmlet.model.specs import Replicated, ServiceMode, ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control import job_runs
-else:
-    job_runs = LazyModule("swarmlet.control.job_runs")
 
 #: A run that is late by less than this is not missed. That covers an election or a daemon's
 #: restart.

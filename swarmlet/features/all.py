@@ -15,7 +15,6 @@ from swarmlet.features.placement.feature import PLACEMENT
 from swarmlet.features.policies.feature import POLICIES
 from swarmlet.features.problems.feature import PROBLEMS
 from swarmlet.features.proxy.feature import PROXY
-from swarmlet.features.releases.feature import RELEASES
 from swarmlet.features.route_statistics.feature import ROUTE_STATISTICS
 from swarmlet.features.route_status.feature import ROUTE_STATUS
 from swarmlet.features.schedules.feature import SCHEDULES
@@ -37,7 +36,6 @@ FEATURES: Final = (
     PROBLEMS,
     PROXY,
     PORT_SETTINGS,
-    RELEASES,
     ROUTE_STATISTICS,
     ROUTE_STATUS,
     SCHEDULES,

@@ -18,7 +18,6 @@ from swarmlet.api.routing import Route
 from swarmlet.engine.client import Engine
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import Unavailable
-from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.objects import Service
 from swarmlet.obs.audit_log import AuditLog
 from swarmlet.obs.metrics import MetricSample
@@ -27,6 +26,7 @@ from swarmlet.rpc.nodes import NodeCalls, NodeMethod, Reply, Request
 from swarmlet.runtime.clock import Rng, WallClock
 
 if TYPE_CHECKING:
+    from swarmlet.manager.leader import Leader
     from swarmlet.manager.manager import Manager
 
 T = TypeVar("T")
@@ -105,12 +105,16 @@ class FeatureContext(NamedTuple):
         """This node's part of a feature, by its class."""
         return next(part for part in self.parts if isinstance(part, kind))
 
-    def leader_task(self, kind: type[T]) -> T:
-        """A feature's leader task, by its class. Raises Unavailable unless this node leads."""
+    def leading(self) -> tuple[Manager, Leader]:
+        """This node's manager and its leadership. Raises Unavailable unless this node leads."""
         manager = self.manager()
         if manager is None or manager.leader is None:
             raise Unavailable("no manager leads")
-        return next(task for task in manager.leader.tasks if isinstance(task, kind))
+        return manager, manager.leader
+
+    def leader_task(self, kind: type[T]) -> T:
+        """A feature's leader task, by its class. Raises Unavailable unless this node leads."""
+        return next(task for task in self.leading()[1].tasks if isinstance(task, kind))
 
     async def call_leader(self, method: NodeMethod[Request, Reply], request: Request) -> Reply:
         """Call the leader from a manager, once. Raises the leader's refusal, or Unavailable."""
@@ -127,4 +131,3 @@ class Feature(NamedTuple):
 
     routes: Sequence[Route] = ()
     node: Callable[[FeatureContext], NodePart] | None = None
-    leader: Callable[[LeaderContext, FeatureContext], LeaderTask] | None = None

@@ -3,24 +3,19 @@
 import math
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swarmlet.errors import SwarmletError
+from swarmlet.host import listeners
 from swarmlet.model.defaults import cluster_size
 from swarmlet.model.listeners import Listener
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import LISTENERS
 from swarmlet.rpc.nodes import DIAL_BURST, DIAL_RATE, NodeCalls
 from swarmlet.runtime.clock import Seconds
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import RateLimiter
-
-if TYPE_CHECKING:
-    from swarmlet.host import listeners
-else:
-    listeners = LazyModule("swarmlet.host.listeners")
 
 #: Timeout in seconds for the nodes' lists of listening ports. An API request waits for them.
 LISTENERS_WITHIN: Final = Seconds(1.5)

@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -27,6 +27,7 @@ from swarmlet.model.cluster_problems import DiskSpace
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.net.kernel import firewall
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.iptables import operator_refuses
 from swarmlet.net.kernel.nft import LIBRARY, Nft
@@ -36,12 +37,6 @@ from swarmlet.net.plan.relay import unlimited_ports
 from swarmlet.net.plan.ruleset import replace_script
 from swarmlet.net.relay.supervisor import has_clients_address
 from swarmlet.runtime import packages, systemd
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.net.kernel import firewall
-else:
-    firewall = LazyModule("swarmlet.net.kernel.firewall")
 
 #: Where root finds programs; a user's PATH may lack the latter two.
 _PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"

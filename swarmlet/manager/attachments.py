@@ -1,10 +1,10 @@
 """Handles a node's requests to attach its own plain containers to attachable networks."""
 
-from typing import TYPE_CHECKING
-
 import structlog
 
+from swarmlet.control import forwarding
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
+from swarmlet.manager.core import agent_input
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.forwarding import NetworkRecord
@@ -21,16 +21,8 @@ from swarmlet.rpc.calls import (
     RpcResponse,
 )
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import lookup
 from swarmlet.state.commands import DetachContainers
-
-if TYPE_CHECKING:
-    from swarmlet.control import forwarding
-    from swarmlet.manager.core import agent_input
-else:
-    forwarding = LazyModule("swarmlet.control.forwarding")
-    agent_input = LazyModule("swarmlet.manager.core.agent_input")
 
 log = structlog.get_logger()
 

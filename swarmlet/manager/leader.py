@@ -42,7 +42,6 @@ from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.runtime.clock import Instant, Rng, SteadyClock, WallClock
-from swarmlet.runtime.lazy import RestartNeeded
 from swarmlet.runtime.pacing import RateLimiter
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security import ca_rotation
@@ -352,10 +351,7 @@ def _ca_rotation(rng: Rng) -> LoopSpec:
         cluster = view.cluster
         if cluster is None or not dirty:
             return Decision()
-        try:
-            changed = ca_rotation.advance(cluster, view.nodes(), now, rng)
-        except RestartNeeded:  # it is logged; the rotation waits for the restart
-            changed = None
+        changed = ca_rotation.advance(cluster, view.nodes(), now, rng)
         if changed is None:
             return Decision()
         return Decision((PutCluster(cluster=changed, expect=cluster.version),))

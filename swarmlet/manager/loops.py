@@ -23,7 +23,6 @@ from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Instant, WallClock
-from swarmlet.runtime.lazy import RestartNeeded
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.commands import AnnotateTasks, AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
@@ -185,20 +184,13 @@ class ReconcileLoop(LeaderTask):
             if not changes.has_more:
                 dirty.update(timers.due(now, spec.batch))
                 batch = {dirty.pop() for _ in range(min(spec.batch, len(dirty)))}
-                result = batch, self._decide_batch(view, batch, now)
+                result = batch, spec.decide(view, batch, now)
             self.seconds += trio.current_time() - started_at
             return result
 
         while True:
             if outcome := await run_step(step):
                 return outcome
-
-    def _decide_batch(self, view: StoreView, batch: set[DirtyKey], now: Instant) -> Decision:
-        try:
-            return self._spec.decide(view, batch, now)
-        except RestartNeeded:  # from now on each key is decided alone, so that the others continue
-            self._spec = self._spec._replace(batch=1)
-            return Decision(deferred=frozenset(batch if len(batch) > 1 else ()))
 
     def _until(self, wake_at: Instant | None) -> float:
         if wake_at is None:

@@ -1,9 +1,8 @@
 """The manager part of a node: replica, Raft member and, while it leads, the leader's loops."""
 
-import sys
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -17,8 +16,10 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.manager import consistency
 from swarmlet.manager.attachments import AttachmentHandler
 from swarmlet.manager.core.peers import daemon_host, manager_peers
+from swarmlet.manager.leader import Leader
 from swarmlet.manager.leader_task import LeaderTaskFactory
 from swarmlet.manager.lineage import PositionReader
 from swarmlet.manager.membership import MembershipServer, NodeProbe
@@ -53,17 +54,8 @@ from swarmlet.rpc.core.frames import MAX_FRAME
 from swarmlet.rpc.core.messages import AgentMessage, Peer, Redirect
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 from swarmlet.runtime.clock import Instant, Rng, WallClock
-from swarmlet.runtime.lazy import LazyModule, load
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import events
-
-if TYPE_CHECKING:
-    from swarmlet.manager import consistency
-    from swarmlet.manager import leader as manager_leader
-    from swarmlet.manager.leader import Leader
-else:
-    consistency = LazyModule("swarmlet.manager.consistency")
-    manager_leader = LazyModule("swarmlet.manager.leader")
 
 log = structlog.get_logger()
 
@@ -314,9 +306,7 @@ class Manager:
 
     async def _lead(self, scope: trio.CancelScope, previous: str, term: int) -> None:
         lineage, last_before = self.members.lineage, self.replica.view.index
-        if manager_leader.__name__ not in sys.modules:
-            await load(manager_leader)
-        leader = manager_leader.Leader(
+        leader = Leader(
             self.replica,
             self.proposer,
             self.members,

@@ -8,14 +8,15 @@ import ipaddress
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 import trio
 from msgspec.structs import replace
 
 from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
-from swarmlet.control import roles
+from swarmlet.control import forwarding, image_holders, roles
+from swarmlet.control.volumes import protection
 from swarmlet.errors import (
     Damaged,
     FailedPrecondition,
@@ -28,7 +29,7 @@ from swarmlet.errors import (
 from swarmlet.manager.core.peers import daemon_host, manager_peers
 from swarmlet.manager.join_audit import recorded_join
 from swarmlet.manager.lineage import LineageGuard
-from swarmlet.manager.proposer import Proposer, retry_on_conflict
+from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.role_changes import ROLE_CHANGE_TIMEOUT, RoleChanger
 from swarmlet.model import defaults, encryption, ids
@@ -64,8 +65,8 @@ from swarmlet.rpc.calls import (
     WithdrawRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security import ca, dates, tokens
 from swarmlet.state import formats
@@ -78,14 +79,6 @@ from swarmlet.state.commands import (
     PutNode,
     decode,
 )
-
-if TYPE_CHECKING:
-    from swarmlet.control import forwarding, image_holders
-    from swarmlet.control.volumes import protection
-else:
-    forwarding = LazyModule("swarmlet.control.forwarding")
-    image_holders = LazyModule("swarmlet.control.image_holders")
-    protection = LazyModule("swarmlet.control.volumes.protection")
 
 log = structlog.get_logger()
 

@@ -8,7 +8,7 @@ import itertools
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 import msgspec
 import structlog
@@ -51,7 +51,6 @@ from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import AnyCommand, Outcome, Refusal, decode_outcomes, encode
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 
 # --- connections to other managers --------------------------------------------------------------
@@ -118,9 +117,6 @@ FOLLOWS_WITHIN: Final = 1.7
 
 # Seconds between retries, unless the leadership changes earlier.
 RETRY: Final = 0.05
-
-# Attempts of a write that conflicts with concurrent writes; one writer wins each round.
-WRITE_TRIES: Final = 10
 
 
 class Proposer:
@@ -324,14 +320,6 @@ def raise_refusal(refusal: Refusal) -> NoReturn:
     if refusal.code == OutOfSequence.code:
         raise OutOfSequence
     raise REFUSALS.get(refusal.code, FailedPrecondition)(refusal.message)
-
-
-async def retry_on_conflict(write: Callable[[], Awaitable[T]], *, tries: int = WRITE_TRIES) -> T:
-    """Call a read-modify-write function, retrying on OutOfSequence until the tries run out."""
-    for _ in range(tries - 1):
-        with suppress(OutOfSequence):
-            return await write()
-    return await write()
 
 
 # --- group commit -------------------------------------------------------------------------------

@@ -7,14 +7,12 @@ entries of its own allows only their ranges; entries without a port apply to all
 import ipaddress
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.model.http_routes import has_routes
 from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.sizes import quote_input
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 _PORT: Final = re.compile(r"([1-9][0-9]{0,4})(?:/(tcp|udp|sctp))?")
 _EXAMPLE: Final = "such as 192.0.2.0/24, 2001:db8::/32 or, for one port, 8080=192.0.2.7"

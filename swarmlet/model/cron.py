@@ -4,11 +4,12 @@ Summer time works as in Debian's cron. A fixed time of day that is skipped is du
 change, and one that is repeated is due once. With ``*`` as minute or hour, real time counts.
 """
 
-# ruff: noqa: PLC0415 - the libraries load when the first expression is read
-
 import datetime as dt
 from functools import lru_cache
 from typing import Final, NamedTuple
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
 
 from swarmlet.model.quantities import NANOS, parse_duration, quote_input
 
@@ -50,8 +51,6 @@ class CronSchedule(NamedTuple):
 
     def next_after(self, instant: int) -> int:
         """The first due time after ``instant``."""
-        from cronsim import CronSim
-
         after = instant // NANOS
         if self.interval:
             return (after // self.interval + 1) * self.interval * NANOS
@@ -78,8 +77,6 @@ class CronSchedule(NamedTuple):
 
 def parse_zone(text: str) -> dt.tzinfo:
     """A time zone by its IANA name."""
-    from zoneinfo import ZoneInfo
-
     problem = ValueError(f"a time zone such as Europe/Berlin is wanted, not {quote_input(text)}")
     if text == "localtime" or len(text) > 64:  # the former differs between managers
         raise problem
@@ -123,8 +120,6 @@ def step_warning(text: str) -> str:
 
 
 def _parse_fields(expression: str, zone: dt.tzinfo) -> CronSchedule:
-    from cronsim import CronSim, CronSimError
-
     try:
         times = CronSim(expression, dt.datetime(2000, 1, 1, tzinfo=dt.UTC))
     except CronSimError as exc:

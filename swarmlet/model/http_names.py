@@ -5,6 +5,7 @@ result depends on no installed library, and only on the fixed tables of Unicode 
 """
 
 import re
+from encodings.idna import nameprep
 from typing import Final
 
 from swarmlet.model.sizes import quote_input
@@ -85,8 +86,6 @@ def _ascii_label(label: str) -> str:
     """One label of a name as browsers send it (IDNA); "" if the label is invalid."""
     if label.isascii():
         return label.lower()
-    from encodings.idna import nameprep  # noqa: PLC0415 - loads the Unicode tables
-
     try:
         pieces = _KEPT_LETTERS.split(label)
         mapped = "".join(p if _KEPT_LETTERS.fullmatch(p) else nameprep(p) for p in pieces)

@@ -7,14 +7,12 @@ The first route has labels such as ``swarmlet.http.hosts``; further routes have 
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from swarmlet.model.http_names import is_local_host, is_wildcard_host, parse_host, parse_path
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.sizes import quote_input
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 PREFIX: Final = "swarmlet.http."
 

@@ -1,14 +1,13 @@
 """The cluster's settings for the HTTP proxy: its nodes and the proxies in front of it."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmlet.model.allowed_clients import parse_range
+from swarmlet.model.constraints import constraint_problems, node_matches
 from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.objects import Node
 from swarmlet.model.sizes import quote_input
-
-if TYPE_CHECKING:
-    from swarmlet.model.objects import Node
 
 MAX_TRUSTED_RANGES: Final = 100
 
@@ -22,8 +21,6 @@ def _parse_ranges(text: str) -> tuple[str, ...]:
 
 
 def _parse_constraints(text: str) -> tuple[str, ...]:
-    from swarmlet.model.constraints import constraint_problems  # noqa: PLC0415 - imports msgspec
-
     if text.strip() == "all":
         return ()
     expressions = tuple(part.strip() for part in text.split(","))
@@ -57,6 +54,4 @@ GROUP: Final = LabelGroup((NODES, TRUSTED_PROXIES))
 
 def runs_proxy(cluster_labels: Mapping[str, str], node: "Node") -> bool:
     """Whether a node is selected to serve the cluster's HTTP routes, and so gets their keys."""
-    from swarmlet.model.constraints import node_matches  # noqa: PLC0415 - imports msgspec
-
     return node_matches(NODES.get(cluster_labels, ()), node)

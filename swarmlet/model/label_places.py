@@ -2,7 +2,8 @@
 
 import re
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from difflib import get_close_matches
+from typing import Final
 
 from swarmlet.model import scaling, volume_requests
 from swarmlet.model.http_routes import unnumbered
@@ -10,9 +11,7 @@ from swarmlet.model.labels import Place
 from swarmlet.model.naming import FORMER_LABELS, VERSION_LABEL
 from swarmlet.model.proxies import traefik_labels
 from swarmlet.model.service_labels import PREFIX, SETTINGS
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 #: The labels that swarmlet writes. They come back from clients that copy or update an object.
 WRITTEN: Final = {
@@ -144,6 +143,4 @@ def resembles_swarmlet(word: str) -> bool:
 
 
 def _closest(word: str, words: Iterable[str], cutoff: float) -> str:
-    from difflib import get_close_matches  # noqa: PLC0415 - slow to import, and rarely needed
-
     return "".join(get_close_matches(word, words, n=1, cutoff=cutoff))

@@ -1,8 +1,4 @@
-"""How a feature declares its labels. :mod:`.service_labels` lists all of them.
-
-The command line imports the declarations at its start. So a module that declares labels imports
-msgspec and :mod:`.specs` only for type checking.
-"""
+"""How a feature declares its labels. :mod:`.service_labels` lists all of them."""
 
 import enum
 from collections.abc import Callable, Iterable, Mapping

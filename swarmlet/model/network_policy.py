@@ -8,7 +8,7 @@ import ipaddress
 import re
 from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,9 +17,7 @@ from swarmlet.model.http_routes import has_routes
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.naming import SIDECAR_LABEL
 from swarmlet.model.sizes import quote_input
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 #: The most rules of one label.
 MAX_RULES: Final = 200

@@ -2,15 +2,14 @@
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from swarmlet.model.constraints import constraint_problems
 from swarmlet.model.labels import Label, LabelGroup, Place, one_of
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import parse_bool, parse_duration
 from swarmlet.model.sizes import quote_input
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 PREFIX: Final = "swarmlet.placement."
 MAX_ITEMS: Final = 8
@@ -35,8 +34,6 @@ def _parse_services(text: str) -> tuple[str, ...]:
 
 
 def _parse_preferences(text: str) -> tuple[str, ...]:
-    from swarmlet.model.constraints import constraint_problems  # noqa: PLC0415 - loads msgspec
-
     expressions = () if text == "none" else _parse_list(text)
     for expression in expressions:
         if constraint_problems([expression]):

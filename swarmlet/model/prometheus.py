@@ -1,14 +1,12 @@
 """The Prometheus server that a service names, for all its queries."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from swarmlet.errors import Unavailable
 from swarmlet.model.labels import Label, LabelGroup
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 #: Maximum length of a query.
 MAX_QUERY: Final = 4_096

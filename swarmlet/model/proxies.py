@@ -5,15 +5,13 @@ after the API stops listing it: the shutdown delay. Traefik's labels enable the 
 """
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.model import release, scaling
 from swarmlet.model.basic_labels import STICKY, WEIGHT
 from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.quantities import NANOS, format_duration, parse_bool, parse_duration
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 #: Traefik polls every 15 s, and may delay a change for 2 s more.
 TRAEFIK_DELAY: Final = 20 * NANOS

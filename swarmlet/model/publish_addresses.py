@@ -2,12 +2,10 @@
 
 import ipaddress
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.model.labels import Label, LabelGroup, one_of
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 - nobody listens here
 ANY_IPV6: Final = "::"

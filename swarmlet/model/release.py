@@ -4,16 +4,14 @@ import math
 import re
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.model.http_routes import has_routes
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.prometheus import PROMETHEUS, parse_query
 from swarmlet.model.quantities import NANOS, parse_duration, parse_percent, quote_input
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import POLICY, is_local_volume, is_managed, is_opted_out
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
 
 MAX_STEPS: Final = 20
 DEFAULT_MAX_ERRORS: Final = 0.05

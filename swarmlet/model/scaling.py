@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from swarmlet.model.http_routes import HOSTS, has_routes
 from swarmlet.model.labels import Label, LabelGroup
@@ -18,9 +18,7 @@ from swarmlet.model.quantities import (
     parse_size,
     quote_input,
 )
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 #: Maximum tasks of one service: ten times what a large cluster runs, to catch typing errors.
 MAX_REPLICAS: Final = 100_000

@@ -2,14 +2,12 @@
 
 import datetime as dt
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.model.cron import CronSchedule, parse_cron, parse_zone, step_warning
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 #: Maximum tasks of one run of a replicated job. The leader checks all of them in one step.
 MAX_TASKS: Final = 1_000

@@ -5,7 +5,7 @@ Validation, spelling suggestions, the keys of ``deploy.x-swarmlet`` and the opti
 """
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmlet.model import (
     acme_settings,
@@ -31,9 +31,7 @@ from swarmlet.model import (
     volume_labels,
 )
 from swarmlet.model.labels import LabelGroup, Place
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 
 PREFIX: Final = "swarmlet."
 

@@ -2,16 +2,14 @@
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.release import STEPS
 from swarmlet.model.sizes import quote_input
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import POLICY, is_local_volume, is_opted_out
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import ServiceSpec
 
 STARTED: Final = "started"
 HEALTHY: Final = "healthy"

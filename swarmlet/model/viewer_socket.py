@@ -5,12 +5,10 @@ It is a label of the containers only. So a change replaces the tasks under manag
 
 import posixpath
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmlet.model.labels import Label, LabelGroup, Place, one_of
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import Mount, ServiceSpec
+from swarmlet.model.specs import Mount, ServiceSpec
 
 #: Where clients look for Docker's API on any host.
 DOCKER_SOCKET: Final = "/var/run/docker.sock"

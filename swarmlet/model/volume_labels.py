@@ -3,15 +3,13 @@
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmlet.model.cron import CronSchedule, parse_cron
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
 from swarmlet.model.retention import parse_retention
-
-if TYPE_CHECKING:
-    from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
+from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
 
 _SECOND: Final = 1_000_000_000
 DEFAULT_EVERY: Final = 600 * _SECOND

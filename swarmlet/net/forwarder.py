@@ -11,7 +11,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
+from typing import Final, TypeVar, TypeVarTuple
 
 import msgspec
 import structlog
@@ -25,7 +25,16 @@ from swarmlet.model.forwarding import ForwardingTables, NetworkRecord, RefusalCo
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
 from swarmlet.net.forwarder_log import ForwardingLogger
-from swarmlet.net.kernel import conntrack, iptables, rtnetlink, stale_flows
+from swarmlet.net.kernel import (
+    conntrack,
+    firewall,
+    iptables,
+    policy_flows,
+    refusals,
+    rtnetlink,
+    stale_flows,
+    traffic,
+)
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
 from swarmlet.net.kernel.host import Kernel, KernelState
@@ -59,18 +68,9 @@ from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
 from swarmlet.runtime.backoff import Backoff
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded
 from swarmlet.runtime.pacing import compute
 from swarmlet.runtime.polling import poll_until
 from swarmlet.runtime.wakeup import Wakeup
-
-if TYPE_CHECKING:
-    from swarmlet.net.kernel import firewall, policy_flows, refusals, traffic
-else:
-    policy_flows = LazyModule("swarmlet.net.kernel.policy_flows")
-    refusals = LazyModule("swarmlet.net.kernel.refusals")
-    firewall = LazyModule("swarmlet.net.kernel.firewall")
-    traffic = LazyModule("swarmlet.net.kernel.traffic")
 
 log = structlog.get_logger()
 
@@ -484,7 +484,7 @@ class Forwarder:
                     self._mark_applied(number)
                     continue
                 try:
-                    await self._step_or_fail(tables)
+                    await self._step(tables)
                 except ForwardingFailed as exc:
                     self._logger.log_failure(exc)
                     if self._can_log is None and any(s.on_demand for s in tables.services.values()):
@@ -504,12 +504,6 @@ class Forwarder:
         deadline = min(self._resync.next_resync, self._encryption.retry_at)
         await self._wake.wait_until(max(deadline, 0.0) if self._tables.me else math.inf)
         self._wake.clear()
-
-    async def _step_or_fail(self, tables: ForwardingTables) -> None:
-        try:
-            await self._step(tables)
-        except RestartNeeded as exc:
-            raise ForwardingFailed("network policies", exc.message) from exc
 
     async def _step(self, tables: ForwardingTables) -> None:
         """Apply these records, with a comparison of the kernel state if one is due."""

@@ -37,9 +37,8 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime import durable
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Instant, Rng, WallClock, format_time
-from swarmlet.runtime.lazy import RestartNeeded
 from swarmlet.runtime.polling import coarse_deadline
-from swarmlet.security import ca, ca_rotation, dates, key_operations, key_process
+from swarmlet.security import ca, ca_rotation, dates
 from swarmlet.security.dates import CertificateDates
 from swarmlet.security.identity import Identity, IdentityFiles
 
@@ -217,11 +216,7 @@ class CertificateRenewer:
                 CertificateDates.beginning(agreed, lifetime) if current.is_due(agreed) else current
             )
         if new != current:
-            try:
-                key = ca.new_key()
-            except RestartNeeded:  # it is logged; another manager can still sign
-                self._signs_for_itself = False
-                return
+            key = ca.new_key()
             subject = ca.CertificateSubject(
                 self.identity.node_id, Role.MANAGER, self.identity.cluster_id
             )
@@ -273,17 +268,14 @@ class CertificateRenewer:
                 await trio.sleep(durable.TRY_AGAIN)
 
     async def _try_to_renew(self) -> bool:
-        try:
-            key, csr = await key_process.run(tuple[str, str], key_operations.new_key_and_request)
-        except RestartNeeded:  # it is logged
-            return False
-        request = RenewRequest(csr=csr.encode(), instance=self.instance)
+        key = ca.new_key()
+        request = RenewRequest(csr=ca.signing_request(key), instance=self.instance)
         answer = await self._request_with_retry(request)
         renewed = Identity(
             node_id=self.identity.node_id,
             role=answer.role,
             cluster_id=self.identity.cluster_id,
-            key=key,
+            key=key.decode(),
             cert=answer.cert,
             ca=answer.ca,
         )

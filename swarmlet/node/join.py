@@ -33,7 +33,7 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import dial
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.clock import Instant, WallClock
-from swarmlet.security import ca, key_operations, key_process, tokens
+from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.security.tls import joining_context, unsaved_context
 from swarmlet.state import formats
@@ -212,22 +212,15 @@ async def _join_via(
         authority = await _trusted_ca(stream, target, token)
         # The handshake has proved that the other side holds the key of this certificate.
         peer = ssl.DER_cert_to_PEM_cert(stream.peer_certificate)
-        key, csr, is_manager = await key_process.run(
-            tuple[str, str, bool],
-            key_operations.prepare_join,
-            authority,
-            peer,
-            ca.MANAGER_NAME,
-            now(),
-        )
+        key = ca.new_key()
         request = JoinClusterRequest(
             token=str(token),
-            csr=csr.encode(),
+            csr=ca.signing_request(key),
             addr=addr,
             availability=availability,
             reads=formats.NEWEST,
         )
-        if is_manager:
+        if ca.certifies_manager(authority, peer, now()):
             verified = stream
         else:  # TLS also follows a cross certificate, and gives the reason of a refusal
             verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
@@ -248,7 +241,7 @@ async def _join_via(
         node_id=answer.node_id,
         role=answer.role,
         cluster_id=answer.cluster_id,
-        key=key,
+        key=key.decode(),
         cert=answer.cert,
         ca=answer.ca or authority,
     )

@@ -21,15 +21,12 @@ from swarmlet.rpc.calls import AnnounceAddressRequest, CheckRequest
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import next_tick
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import RateLimiter
 from swarmlet.runtime.polling import poll_until
+from swarmlet.state import commands
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
-    from swarmlet.state import commands
-else:
-    commands = LazyModule("swarmlet.state.commands")
 
 log = structlog.get_logger()
 

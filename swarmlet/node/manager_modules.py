@@ -1,7 +1,8 @@
-"""Imports what every manager needs. The leader's code follows when a manager first leads."""
+"""All that a manager needs in order to follow and to lead. Workers do not import it."""
 
-# ruff: noqa: F401
+from swarmlet.consensus import driver
+from swarmlet.features.leader_tasks import build_tasks
+from swarmlet.manager import lineage, manager, replica
+from swarmlet.node import autolock
 
-import swarmlet.consensus.driver
-import swarmlet.manager.manager
-import swarmlet.node.autolock
+__all__ = ["autolock", "build_tasks", "driver", "lineage", "manager", "replica"]

@@ -12,6 +12,7 @@ import structlog
 import trio
 
 from swarmlet.api.backend import ManagerHealth
+from swarmlet.control import roles
 from swarmlet.errors import (
     AFTER_ROLLBACK,
     DiskFailed,
@@ -20,7 +21,7 @@ from swarmlet.errors import (
     SwarmletError,
     first_of,
 )
-from swarmlet.manager.leader_task import LeaderTaskFactory
+from swarmlet.features.base import FeatureContext
 from swarmlet.model.board import RaftStatus
 from swarmlet.model.objects import STATE_DIFFERS
 from swarmlet.model.specs import Role
@@ -37,28 +38,16 @@ from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.durable import TRY_AGAIN
 from swarmlet.runtime.lazy import LazyModule, RestartNeeded, load
 from swarmlet.runtime.polling import coarse_deadline, poll_until
-from swarmlet.runtime.small_imports import drop_documentation, skip_unused_imports
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
+from swarmlet.state.commands import AnyCommand
 
 if TYPE_CHECKING:
-    from swarmlet.consensus import driver
-    from swarmlet.control import roles
-    from swarmlet.manager import lineage
-    from swarmlet.manager import manager as managers
-    from swarmlet.manager import replica as replicas
     from swarmlet.manager.manager import Manager
-    from swarmlet.node import autolock, manager_modules
+    from swarmlet.node import manager_modules
     from swarmlet.node.autolock import AutolockManager
-    from swarmlet.state.commands import AnyCommand
 else:
     manager_modules = LazyModule("swarmlet.node.manager_modules")
-    driver = LazyModule("swarmlet.consensus.driver")
-    roles = LazyModule("swarmlet.control.roles")
-    lineage = LazyModule("swarmlet.manager.lineage")
-    managers = LazyModule("swarmlet.manager.manager")
-    replicas = LazyModule("swarmlet.manager.replica")
-    autolock = LazyModule("swarmlet.node.autolock")
 
 log = structlog.get_logger()
 
@@ -84,8 +73,7 @@ NO_STATE: Final = "its state directory was replaced by a copy without the cluste
 async def load_manager() -> None:
     """Import the code of a manager. Raises RestartNeeded."""
     if manager_modules.__name__ not in sys.modules:
-        with skip_unused_imports(hide=False), drop_documentation():
-            await load(manager_modules)
+        await load(manager_modules)
 
 
 class RoleManager:
@@ -98,7 +86,7 @@ class RoleManager:
         renewer: CertificateRenewer,
         transport: NodeTransport,
         *,
-        feature_tasks: LeaderTaskFactory,
+        features: Callable[[], FeatureContext],
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -109,7 +97,7 @@ class RoleManager:
         self._node_file = node_file
         self._renewer = renewer
         self._transport = transport
-        self._feature_tasks = feature_tasks
+        self._features = features
         self._now = now
         self._rng = rng
         self._role_changed = Wakeup()
@@ -293,8 +281,8 @@ class RoleManager:
             self._set_log_aside()
             self._node_file.update(resetting=False)
         self._state.check_raft(self._node_file.file)
-        replica, keyring = replicas.Replica(), self._state.keyring
-        member = driver.SyncObjConsensus(
+        replica, keyring = manager_modules.replica.Replica(), self._state.keyring
+        member = manager_modules.driver.SyncObjConsensus(
             self._node_file.node_id,
             bootstrap=[self._node_file.node_id] if bootstrap else None,
             alone=self._node_file.file.alone,
@@ -307,7 +295,7 @@ class RoleManager:
             rng=self._rng,
         )
         self._node_file.update(voted=True)  # its files exist by now, and it has not voted yet
-        manager = self.manager = managers.Manager(
+        manager = self.manager = manager_modules.manager.Manager(
             self._node_file.node_id,
             replica=replica,
             member=member,
@@ -315,7 +303,7 @@ class RoleManager:
             probe=self._transport.probe,
             probe_health=self._probe_readiness,
             has_link=lambda: addresses.has_link(self._node_file.file.advertise_addr),
-            feature_tasks=self._feature_tasks,
+            feature_tasks=lambda leader: manager_modules.build_tasks(leader, self._features()),
             answer_node_call=partial(legacy.answer_call, self._transport.nodes),
             read_position=self.addresses.exchange_positions,
             is_named_manager=self._node_file.is_manager,
@@ -325,7 +313,7 @@ class RoleManager:
         manager.members.own_dates = self._renewer.own_dates
         manager.members.audit_log = self._state.audit_log
         self._transport.manager = manager
-        self._autolock = autolock.AutolockManager(
+        self._autolock = manager_modules.autolock.AutolockManager(
             keyring,
             manager,
             seal=self._renewer.save,
@@ -365,7 +353,7 @@ class RoleManager:
         """Keep the manager stopped until an operator acts, even across restarts. Keeps the log."""
         assert reason is not None
         log.error("manager-stopped", reason=reason.message, advice=reason.advice)
-        if isinstance(reason, lineage.LaterStateKnown):
+        if isinstance(reason, manager_modules.lineage.LaterStateKnown):
             self._node_file.last_leader.record(reason.position, urgent=True)
         has_state = manager.replica.view.cluster is not None
         with suppress(DiskFailed):  # the next start detects the rollback again

@@ -6,7 +6,7 @@ It owns the node's transport, identity and agent, and the manager role (:mod:`.m
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 import trio
@@ -25,7 +25,6 @@ from swarmlet.features.all import FEATURES
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.daemon_ports.messages import DAEMON_PORTS
 from swarmlet.host.listener_survey import ListenerSurvey
-from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.log_settings import read_log_settings
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses, join
@@ -45,9 +44,7 @@ from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security.identity import Identity
-
-if TYPE_CHECKING:
-    from swarmlet.state.commands import AnyCommand
+from swarmlet.state.commands import AnyCommand
 
 log = structlog.get_logger()
 
@@ -131,7 +128,7 @@ class Membership:
             node_file,
             self._renewer,
             transport,
-            feature_tasks=self._leader_tasks,
+            features=lambda: self.features,
             now=now,
             rng=rng,
         )
@@ -157,9 +154,6 @@ class Membership:
             acme_directory=config.default_acme_directory,
         )
         parts += (feature.node(self.features) for feature in FEATURES if feature.node)
-
-    def _leader_tasks(self, leader: LeaderContext) -> list[LeaderTask]:
-        return [feature.leader(leader, self.features) for feature in FEATURES if feature.leader]
 
     @property
     def identity(self) -> Identity:

@@ -20,10 +20,10 @@ from swarmlet.node.membership import Membership
 from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.security.identity import Identity
+from swarmlet.state.commands import AnyCommand
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
-    from swarmlet.state.commands import AnyCommand
 
 log = structlog.get_logger()
 

@@ -8,24 +8,19 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from swarmlet import __version__
+from swarmlet.control import health, schedules
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.node.agent import Agent
 from swarmlet.node.membership import Membership
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import store
+from swarmlet.state.store import StoreView
 
 if TYPE_CHECKING:
-    from swarmlet.control import health, schedules
     from swarmlet.manager.manager import Manager
-    from swarmlet.state import store
-    from swarmlet.state.store import StoreView
-else:
-    health = LazyModule("swarmlet.control.health")
-    schedules = LazyModule("swarmlet.control.schedules")
-    store = LazyModule("swarmlet.state.store")
 
 
 async def node_metrics(membership: Membership | None) -> list[MetricSample]:

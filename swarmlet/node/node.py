@@ -27,7 +27,7 @@ from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import NodeSpec, Role
-from swarmlet.node import addresses
+from swarmlet.node import addresses, facts, metrics
 from swarmlet.node.daemon_ports import DaemonPortKeeper
 from swarmlet.node.lifecycle import MembershipOperations
 from swarmlet.node.manager_role import manager_health, raft_status
@@ -37,17 +37,12 @@ from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.clock import Instant, Rng, WallClock
-from swarmlet.runtime.lazy import LazyModule
+from swarmlet.state.commands import AnyCommand
+from swarmlet.state.store import ChangeSet, StoreView
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
     from swarmlet.manager.replica import EventLog
-    from swarmlet.node import facts, metrics
-    from swarmlet.state.commands import AnyCommand
-    from swarmlet.state.store import ChangeSet, StoreView
-else:
-    facts = LazyModule("swarmlet.node.facts")
-    metrics = LazyModule("swarmlet.node.metrics")
 
 
 class LocalNode:

@@ -6,6 +6,7 @@ The archive is built here rather than imported, so that every engine gives it th
 import hashlib
 import io
 import json
+import platform
 import struct
 import subprocess
 import tarfile
@@ -104,7 +105,5 @@ def _is_static(program: Path) -> bool:
 
 
 def _architecture() -> str:
-    import platform  # noqa: PLC0415 - slow to import, needed once
-
     machine = platform.machine()
     return {"x86_64": "amd64", "aarch64": "arm64"}.get(machine, machine)

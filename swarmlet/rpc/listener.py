@@ -25,8 +25,7 @@ from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import Instant
 from swarmlet.security import dates
-from swarmlet.security.ca import subject_of
-from swarmlet.security.certificate_fields import CertificateFields
+from swarmlet.security.ca import subject_of_pem, validity
 from swarmlet.security.tls import AlpnProtocol, NodeContext
 
 log = structlog.get_logger()
@@ -154,10 +153,10 @@ async def _dispatch(
 
 
 def _subject(stream: TlsStream, host: str, context: ssl.SSLContext) -> RemoteNode:
-    if not stream.verified_peer:
+    if not stream.is_peer_verified:
         return RemoteNode("", None, "", host)
-    fields = CertificateFields.of(stream.verified_peer)
-    subject, end = subject_of(fields), fields.end
+    cert = ssl.DER_cert_to_PEM_cert(stream.peer_certificate)
+    subject, (_, end) = subject_of_pem(cert), validity(cert)
     cutoff = clock.wall_clock()
     if isinstance(context, NodeContext) and context.own_dates is not None:
         cutoff = dates.expiry_cutoff(context.own_dates, cutoff)

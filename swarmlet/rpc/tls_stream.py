@@ -9,7 +9,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import trio
 from trio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
@@ -51,8 +51,7 @@ class TlsStream(trio.abc.Stream):
         #: Known after the handshake: what ALPN chose, and the peer's certificate (DER), if any.
         self.protocol = ""
         self.peer_certificate = b""
-        #: The same certificate as ``getpeercert`` decodes it; empty unless it was verified.
-        self.verified_peer: dict[str, Any] = {}
+        self.is_peer_verified = False
 
     @property
     def local_host(self) -> str:
@@ -76,7 +75,7 @@ class TlsStream(trio.abc.Stream):
             await self._retry(self._socket.do_handshake, gate=self._handshake_steps)
             self.protocol = self._socket.selected_alpn_protocol() or ""
             self.peer_certificate = self._socket.getpeercert(binary_form=True) or b""
-            self.verified_peer = self._socket.getpeercert() or {}
+            self.is_peer_verified = bool(self._socket.getpeercert())
         except BaseException:
             self._close()
             raise

@@ -1,8 +1,18 @@
 """The growing pause between retries."""
 
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
 import trio
 
+from swarmlet.errors import OutOfSequence
 from swarmlet.runtime.clock import Rng, Seconds
+
+T = TypeVar("T")
+
+# Attempts of a write that conflicts with concurrent writes; one writer wins each round.
+WRITE_TRIES: Final = 10
 
 
 class Backoff:
@@ -31,3 +41,11 @@ class Backoff:
     async def wait(self) -> None:
         """Sleep for the next pause."""
         await trio.sleep(self.delay())
+
+
+async def retry_on_conflict(write: Callable[[], Awaitable[T]], *, tries: int = WRITE_TRIES) -> T:
+    """Call a read-modify-write function, retrying on OutOfSequence until the tries run out."""
+    for _ in range(tries - 1):
+        with suppress(OutOfSequence):
+            return await write()
+    return await write()

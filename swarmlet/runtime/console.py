@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
+import click
+
 from swarmlet.runtime.plain_text import escape_controls, one_line
 
 #: The control sequences that a container's log lines may keep: colours and tabs.
@@ -31,8 +33,6 @@ def join(*parts: str) -> TrustedText:
 
 def style(text: str, colour: str, *, bold: bool | None = None) -> TrustedText:
     """Escape a text's control characters, and colour it."""
-    import click
-
     return TrustedText(click.style(join(text), fg=colour, bold=bold))
 
 
@@ -74,13 +74,9 @@ def write_raw(data: bytes, *, err: bool = False) -> None:
 
 def confirm(question: str) -> bool:
     """Ask the user a yes-or-no question; the default is no."""
-    import click
-
     return click.confirm(one_line(question), err=True, default=False)
 
 
 def prompt_hidden(name: str, *, twice: bool = False) -> str:
     """Ask for a secret, which is not shown while it is typed."""
-    import click
-
     return str(click.prompt(one_line(name), hide_input=True, confirmation_prompt=twice, err=True))

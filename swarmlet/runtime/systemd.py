@@ -4,6 +4,7 @@
 container, on a playground.
 """
 
+import sysconfig
 from pathlib import Path
 from typing import Final
 
@@ -17,8 +18,6 @@ def is_installed() -> bool:
 
 def program_path() -> Path:
     """The command ``swarmlet`` of the environment that this process runs in."""
-    import sysconfig  # noqa: PLC0415 - only errors and install need it
-
     return Path(sysconfig.get_path("scripts"), "swarmlet")
 
 

@@ -4,16 +4,16 @@ The cluster's CA issues both, but their organizational units name no role, so th
 refuses them. The API accepts only the clients on its list, so it refuses nodes.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from cryptography import x509
+from cryptography.x509 import oid
+
 from swarmlet.model.objects import ApiClient, Cluster, RootCa
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import ca
-from swarmlet.security.library import oid, x509
 
 CLIENT_UNIT: Final = "swarm-client"
 API_UNIT: Final = "swarm-api"

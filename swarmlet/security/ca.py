@@ -4,29 +4,27 @@ ECDSA P-256 throughout. A node certificate names its holder in the subject, as s
 is the cluster, ``OU`` the role (``swarm-manager`` or ``swarm-worker``), ``CN`` the node. Role and
 node are also its DNS names, so that TLS itself verifies the peer's role or identity. If the CA
 replaced another, its cross certificate follows the node's (:mod:`.ca_rotation`).
-
-Subjects, dates and digests are read without ``cryptography``. All other functions load it, and may
-raise RestartNeeded (:mod:`.library`).
 """
 
-from __future__ import annotations
-
+import base64
 import datetime as dt
 import functools
 import hashlib
+import re
 import ssl
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509 import oid, verification
 
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.objects import Credentials, RootCa
 from swarmlet.model.specs import Role
-from swarmlet.runtime.clock import Instant, Nanos
-from swarmlet.security import key_operations, library
-from swarmlet.security.certificate_fields import CertificateFields, first_der, read_fields
-from swarmlet.security.library import ec, hashes, oid, rsa, serialization, x509
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security.tokens import digest_of
 
 #: The root outlives any cluster (swarmkit's figure).
@@ -39,6 +37,7 @@ BACKDATE: Final = dt.timedelta(hours=1)
 _PROVISIONAL: Final = "provisional"
 
 _BEGIN: Final = "-----BEGIN CERTIFICATE-----"
+_PEM: Final = re.compile(rf"{_BEGIN}([^-]*)-----END CERTIFICATE-----")
 
 MANAGER_NAME: Final = "swarm-manager"
 WORKER_NAME: Final = "swarm-worker"
@@ -69,8 +68,9 @@ def _name(organization: str, unit: str, common: str, qualifier: str = "") -> x50
 
 def new_key() -> bytes:
     """Generate an ECDSA P-256 private key, as PEM."""
-    library.load()
-    return key_operations.new_key().encode()
+    return ec.generate_private_key(ec.SECP256R1()).private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
 
 
 def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey:
@@ -164,11 +164,33 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
+def _first_der(pem: str) -> bytes:
+    """The bytes of the first certificate of a PEM text, unparsed. Raises ValueError."""
+    if (match := _PEM.search(pem)) is None:
+        raise ValueError("it has no certificate in PEM form")
+    return base64.b64decode("".join(match[1].split()), validate=True)
+
+
+@functools.lru_cache(maxsize=32)  # a node checks the dates of its certificate every few seconds
+def _load_certificate(pem: str) -> x509.Certificate:
+    """The first certificate of a PEM text, unverified. Raises ValueError."""
+    der = _first_der(pem)
+    try:
+        return x509.load_der_x509_certificate(der)
+    except (ValueError, x509.InvalidVersion) as exc:
+        raise ValueError("its certificate is damaged") from exc
+
+
+def _subject_part(cert_pem: str, kind: x509.ObjectIdentifier) -> str:
+    parts = _load_certificate(cert_pem).subject.get_attributes_for_oid(kind)
+    return str(parts[0].value) if parts else ""
+
+
 @functools.lru_cache(maxsize=16)  # a cluster has few CAs, and needs their digests at every change
 def digest(ca_pem: str) -> str:
     """The digest of a CA certificate as join tokens carry it."""
     try:
-        der = first_der(ca_pem)
+        der = _first_der(ca_pem)
     except ValueError as exc:
         raise InvalidInput("the certificate authority cannot be read") from exc
     return digest_of(hashlib.sha256(der).digest())
@@ -176,7 +198,7 @@ def digest(ca_pem: str) -> str:
 
 def first_certificate(pem: str) -> str:
     """The first certificate of a PEM text, without any surrounding text."""
-    return ssl.DER_cert_to_PEM_cert(first_der(pem))
+    return ssl.DER_cert_to_PEM_cert(_first_der(pem))
 
 
 def credentials(trusted: str, chain: str) -> Credentials:
@@ -187,8 +209,8 @@ def credentials(trusted: str, chain: str) -> Credentials:
 
 def signing_request(key_pem: bytes) -> bytes:
     """Create a certificate signing request without names: the CA sets those."""
-    library.load()
-    return key_operations.signing_request(key_pem.decode()).encode()
+    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
+    return builder.sign(load_key(key_pem), hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 @functools.lru_cache(maxsize=16)  # a join reads its request before and after its commit
@@ -275,31 +297,38 @@ def sign(
     return as_pem(builder.sign(key, hashes.SHA256())) + root.cross
 
 
-def subject_of(fields: CertificateFields) -> CertificateSubject:
-    """The subject of a certificate. Raises InvalidInput if it is not a node's."""
-    subject, roles = fields.subject, {unit: role for role, unit in _OU.items()}
-    role = roles.get(subject.get("organizationalUnitName", ""))
+def subject_of_pem(cert_pem: str) -> CertificateSubject:
+    """The subject of a certificate. Raises ValueError, or InvalidInput if it is not a node's."""
+    unit = _subject_part(cert_pem, oid.NameOID.ORGANIZATIONAL_UNIT_NAME)
+    role = next((role for role, name in _OU.items() if name == unit), None)
     if role is None:
         raise InvalidInput("the certificate is not that of a node")
-    return CertificateSubject(
-        subject.get("commonName", ""), role, subject.get("organizationName", "")
-    )
-
-
-def subject_of_pem(cert_pem: str) -> CertificateSubject:
-    """The subject of a node's PEM certificate. Raises ValueError if it cannot be parsed."""
-    return subject_of(read_fields(cert_pem))
+    node_id = _subject_part(cert_pem, oid.NameOID.COMMON_NAME)
+    return CertificateSubject(node_id, role, _subject_part(cert_pem, oid.NameOID.ORGANIZATION_NAME))
 
 
 def validity(cert_pem: str) -> tuple[Instant, Instant]:
-    """The start and the end of a certificate's validity."""
-    fields = read_fields(cert_pem)
-    return fields.start, fields.end
+    """The start and the end of a certificate's validity. Raises ValueError."""
+    cert = _load_certificate(cert_pem)
+    start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
+    return Instant(int(start.timestamp()) * SECOND), Instant(int(end.timestamp()) * SECOND)
 
 
 def is_provisional(cert_pem: str) -> bool:
     """Whether a certificate is marked as dated by one clock that no other node confirmed."""
-    return read_fields(cert_pem).subject.get("dnQualifier") == _PROVISIONAL
+    return _subject_part(cert_pem, oid.NameOID.DN_QUALIFIER) == _PROVISIONAL
+
+
+def certifies_manager(ca_pem: str, cert_pem: str, now: Instant) -> bool:
+    """Whether a certificate is a manager's, is valid now, and was signed by this CA itself."""
+    store = verification.Store([_load_certificate(ca_pem)])
+    policy = verification.PolicyBuilder().store(store).time(_time(now))
+    try:
+        verifier = policy.build_server_verifier(x509.DNSName(MANAGER_NAME))
+        verifier.verify(_load_certificate(cert_pem), [])
+        return _subject_part(cert_pem, oid.NameOID.ORGANIZATIONAL_UNIT_NAME) == MANAGER_NAME
+    except (ValueError, verification.VerificationError):
+        return False
 
 
 def issuer_info(ca_pem: str) -> tuple[bytes, bytes]:

@@ -5,14 +5,13 @@ its cross certificate (the new key, signed by the old root), so that old and new
 everywhere. When all nodes have a new one, they trust the new root. See docs/design/security.md.
 """
 
-from __future__ import annotations
-
 import ssl
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from cryptography import exceptions, x509
 from msgspec.structs import replace
 
 from swarmlet.errors import Damaged, InvalidInput
@@ -22,7 +21,6 @@ from swarmlet.model.specs import CaConfig, ClusterSpec, Role
 from swarmlet.runtime.clock import Instant, Nanos, Rng
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import IdentityFiles
-from swarmlet.security.library import exceptions, x509
 from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 
 # --- rotation -----------------------------------------------------------------------------------

@@ -3,20 +3,22 @@
 This CA is not that of the nodes, so a browser that trusts it trusts no node's certificate.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 import hashlib
 import json
 from typing import Final
 
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509 import oid
+
 from swarmlet.model.certificates import DAY, CertificateIssuers, IssuedCertificate
 from swarmlet.model.objects import Cluster, RootCa
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.security import ca
-from swarmlet.security.library import ec, hashes, oid, serialization, x509
 
 #: The lifetime of the own CA's certificates. With its backdating, one stays below the 825 days
 #: that Apple's systems accept.

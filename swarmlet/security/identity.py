@@ -4,8 +4,6 @@ Key and certificate are one file, replaced atomically, so that they always match
 sealed there while its cluster has autolock on (:mod:`swarmlet.security.keyring`).
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -13,12 +11,12 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from cryptography.hazmat.primitives import serialization
 
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.specs import Role
 from swarmlet.runtime import durable
 from swarmlet.security import ca
-from swarmlet.security.library import serialization
 
 
 class Identity(msgspec.Struct, frozen=True):

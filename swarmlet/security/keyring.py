@@ -10,19 +10,14 @@ import base64
 import binascii
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from swarmlet.errors import JOIN_ANEW, Damaged, InvalidInput, NotAllowed
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime import durable
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.security import sealed
-else:  # a manager loads it at its start, with its log
-    sealed = LazyModule("swarmlet.security.sealed")
+from swarmlet.security import sealed
 
 #: The prefix of unlock keys, as in swarmkit.
 PREFIX: Final = "SWMKEY-1-"

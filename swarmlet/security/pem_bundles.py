@@ -4,19 +4,19 @@ The blocks may have any order, line ends and surrounding text. Keys and signatur
 refuses at the distributions' security level are refused here, before a proxy loads them.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+from cryptography import exceptions, x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+from cryptography.x509 import oid
 
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.security import ca
-from swarmlet.security.library import ec, exceptions, oid, rsa, serialization, x509
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
 #: The most bytes of a key with its chain, as they are stored.
 MAX_BUNDLE: Final = 32 * 1024

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import swarmlet
 from swarmlet import daemon
-from swarmlet.security import library
 
 from tests.forking import join_namespace
 
@@ -24,7 +23,6 @@ def _import_all(package):
 
 
 _import_all(swarmlet)
-library.load()
 
 
 def main(neighbour, cgroup, pidfile, folder, *options):

@@ -19,7 +19,6 @@ from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.facts import PortOwner
 from swarmlet.obs import log
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, wall_clock
-from swarmlet.security import library
 
 from tests.forking import join_namespace
 
@@ -29,8 +28,6 @@ PATIENCE = 15.0
 FAST_ROTATION = RotationSchedule(
     period=Nanos(0), least=Nanos(0), most=Nanos(1800 * SECOND), keep=Nanos(0)
 )
-
-library.load()  # once, before the forks
 
 # linux/sched.h, linux/mount.h
 CLONE_NEWNS = 0x20000

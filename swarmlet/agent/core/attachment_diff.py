@@ -4,15 +4,13 @@ The engine decides which containers exist, and the managers decide each containe
 """
 
 from collections.abc import Container, Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
+from swarmlet.engine.core.attachments import PlainContainer
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.model.objects import ContainerReport
-
-if TYPE_CHECKING:
-    from swarmlet.engine.core.attachments import PlainContainer
 
 #: The length of an ID in the cluster. A prefix of the engine's longer ID is just as random.
 _IDENT: Final = 25

@@ -3,23 +3,17 @@
 These rules need no manager. They wrap those of one task (:mod:`.lifecycle`).
 """
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet.agent.core import lifecycle
 from swarmlet.agent.core.lifecycle import LifecycleStep, ObservedTask, TaskAction
 from swarmlet.engine.core.convert import Container
-from swarmlet.model import host_access
+from swarmlet.model import host_access, sidecars
 from swarmlet.model.objects import TaskState
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, Seconds
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.model import sidecars
-else:
-    sidecars = LazyModule("swarmlet.model.sidecars")
 
 #: The longest grace period of a sidecar whose main task has ended or is unhealthy.
 LOST_GRACE: Final = Seconds(2.0)

@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import structlog
@@ -13,19 +13,14 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.log_eviction import LogFootprint, choose_evictions
+from swarmlet.agent.logs import files
+from swarmlet.agent.logs.files import ArchivedLog
 from swarmlet.model.log_settings import LogSettings
 from swarmlet.model.task_logs import GapReason, LogGap, log_time
 from swarmlet.runtime import checkpoints, durable
 from swarmlet.runtime.clock import SECOND, WallClock
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import compute
 from swarmlet.runtime.wakeup import Wakeup
-
-if TYPE_CHECKING:
-    from swarmlet.agent.logs import files
-    from swarmlet.agent.logs.files import ArchivedLog
-else:
-    files = LazyModule("swarmlet.agent.logs.files")
 
 log = structlog.get_logger(__name__)
 

@@ -8,17 +8,21 @@ import errno
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.lifecycle import ObservedTask
+from swarmlet.agent.logs import container_log
+from swarmlet.agent.logs import files as log_files
 from swarmlet.agent.logs.archive import LogArchive
+from swarmlet.agent.logs.container_log import ContainerLog
 from swarmlet.agent.logs.rotation import DefaultRotation
 from swarmlet.engine.client import Engine
-from swarmlet.engine.core import convert
+from swarmlet.engine.core import convert, log_stream
+from swarmlet.engine.core.log_stream import LogCursor
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState, slot_number
@@ -32,19 +36,7 @@ from swarmlet.model.task_logs import (
 )
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, WallClock
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
-
-if TYPE_CHECKING:
-    from swarmlet.agent.logs import container_log
-    from swarmlet.agent.logs import files as log_files
-    from swarmlet.agent.logs.container_log import ContainerLog
-    from swarmlet.engine.core import log_stream
-    from swarmlet.engine.core.log_stream import LogCursor
-else:
-    container_log = LazyModule("swarmlet.agent.logs.container_log")
-    log_files = LazyModule("swarmlet.agent.logs.files")
-    log_stream = LazyModule("swarmlet.engine.core.log_stream")
 
 log = structlog.get_logger(__name__)
 

@@ -8,7 +8,7 @@ comparison runs after an engine event, after a gap in the event stream, and when
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 import structlog
 import trio
@@ -22,6 +22,8 @@ from swarmlet.agent.core.attachment_diff import (
 )
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.engine.client import ContainerEvent, Engine
+from swarmlet.engine.core import attachments
+from swarmlet.engine.core.attachments import PlainContainer
 from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL
 from swarmlet.engine.core.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import (
@@ -47,14 +49,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
-
-if TYPE_CHECKING:
-    from swarmlet.engine.core import attachments
-    from swarmlet.engine.core.attachments import PlainContainer
-else:
-    attachments = LazyModule("swarmlet.engine.core.attachments")
 
 log = structlog.get_logger(__name__)
 

@@ -9,13 +9,13 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.networks import drain, peer_health
+from swarmlet.agent.networks import diagnostics, drain, peer_health
 from swarmlet.agent.networks.bridges import BridgeManager
 from swarmlet.agent.networks.port_owners import PortOwnerResolver
 from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver
@@ -39,13 +39,7 @@ from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds
 from swarmlet.runtime.durable import TRY_AGAIN
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
-
-if TYPE_CHECKING:
-    from swarmlet.agent.networks import diagnostics
-else:
-    diagnostics = LazyModule("swarmlet.agent.networks.diagnostics")
 
 log = structlog.get_logger(__name__)
 

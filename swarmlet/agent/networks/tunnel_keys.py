@@ -3,6 +3,7 @@
 The private keys are in one file that only its owner may read. Only public keys leave the node.
 """
 
+import base64
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -10,6 +11,7 @@ from typing import Final
 import msgspec
 import structlog
 import trio
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from swarmlet.agent.core import key_rotation
 from swarmlet.agent.core.key_rotation import RotationSchedule, RotationStep, TunnelKeyring
@@ -21,8 +23,6 @@ from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.facts import LocalTunnel
 from swarmlet.runtime import durable, fallback
 from swarmlet.runtime.clock import Seconds, WallClock
-from swarmlet.runtime.lazy import RestartNeeded
-from swarmlet.security import key_operations, key_process
 
 log = structlog.get_logger(__name__)
 
@@ -35,6 +35,17 @@ FILE: Final = "tunnel-keys.json"
 #: whether the host now supports encryption.
 ROTATION_POLL: Final = Seconds(5.0)
 IDLE_POLL: Final = Seconds(60.0)
+
+
+def new_tunnel_key() -> str:
+    """A private key in WireGuard's format: base64 of the raw bytes."""
+    return base64.b64encode(X25519PrivateKey.generate().private_bytes_raw()).decode()
+
+
+def public_tunnel_key(private: str) -> str:
+    """The public key of a private one. Raises ValueError if that is damaged."""
+    key = X25519PrivateKey.from_private_bytes(base64.b64decode(private, validate=True))
+    return base64.b64encode(key.public_key().public_bytes_raw()).decode()
 
 
 class TunnelKeyManager:
@@ -114,7 +125,7 @@ class TunnelKeyManager:
                     log.warning("tunnel-keys-not-rotated", reason=self.problem)
                 return
             case RotationStep.MAKE:
-                ring = key_rotation.with_new_key(ring, await self._new_key(), now)
+                ring = key_rotation.with_new_key(ring, new_tunnel_key(), now)
                 log.info("tunnel-key-created", lane=ring.idle_lane)
             case RotationStep.SWITCH:
                 ring = key_rotation.with_lane_switched(ring, now)
@@ -133,37 +144,23 @@ class TunnelKeyManager:
         error = await self._forwarder.encryption_unsupported_reason()
         if not error:
             try:
-                saved = await self._load()
-                await self._use(saved or await self._new_ring(), is_saved=saved is not None)
-            except (DiskFailed, RestartNeeded) as exc:
+                saved = self._load()
+                ring = saved or TunnelKeyring(lanes=(new_tunnel_key(), ""), since=self._clock())
+                await self._use(ring, is_saved=saved is not None)
+            except DiskFailed as exc:
                 error = exc.message
         if error and error != self._last_error:
             log.info("encryption-unavailable", reason=error)
             self._forwarder.set_tunnel(None, {}, error)
         self._last_error = error
 
-    async def _new_key(self) -> str:
-        private, public = await key_process.run(tuple[str, str], key_operations.new_tunnel_key)
-        self._public_keys[private] = public
-        return private
-
-    async def _derive_public_key(self, private: str) -> None:
-        """Store the public key of a saved key. Raises ValueError for an invalid key."""
-        public = await key_process.run(str, key_operations.public_tunnel_key, private)
-        if not public:
-            raise ValueError("a key is not a WireGuard key")
-        self._public_keys[private] = public
-
-    async def _new_ring(self) -> TunnelKeyring:
-        return TunnelKeyring(lanes=(await self._new_key(), ""), since=self._clock())
-
-    async def _load(self) -> TunnelKeyring | None:
+    def _load(self) -> TunnelKeyring | None:
         """Read the saved keys; None if the file is missing or damaged, which means new keys."""
         try:
             ring = msgspec.json.decode(self._file.read_bytes(), type=TunnelKeyring)
             if ring.lane in {0, 1} and ring.lanes[ring.lane]:
                 for key in filter(None, ring.lanes):
-                    await self._derive_public_key(key)
+                    public_tunnel_key(key)  # raises for a damaged key
                 return ring
         except FileNotFoundError:
             return None
@@ -184,7 +181,7 @@ class TunnelKeyManager:
             self._file.unlink(missing_ok=True)
             return
         self._ring = ring
-        self._public_keys = {key: self._public_keys[key] for key in ring.lanes if key}
+        self._public_keys = {key: public_tunnel_key(key) for key in ring.lanes if key}
         public = self.public
         assert public is not None
         private = dict(zip(public.lanes, ring.lanes, strict=True))

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, assert_never
+from typing import Any, Final, Protocol, assert_never
 
 import structlog
 import trio
@@ -21,6 +21,7 @@ from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.agent.volumes.stamps import read_stamp, wrong_volume
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
+from swarmlet.engine.core import volumes as core_volumes
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import parse_version
@@ -31,22 +32,14 @@ from swarmlet.errors import (
     PreparationFailed,
     SwarmletError,
 )
+from swarmlet.model import template_expansion, templates
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import ImageSource, NodeDescription, TaskState
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
+from swarmlet.model.template_expansion import TemplateContext
 from swarmlet.model.template_fields import has_templates
 from swarmlet.model.volume_labels import is_local_volume
 from swarmlet.rpc.core.messages import Assignment
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.engine.core import volumes as core_volumes
-    from swarmlet.model import template_expansion, templates
-    from swarmlet.model.template_expansion import TemplateContext
-else:
-    core_volumes = LazyModule("swarmlet.engine.core.volumes")
-    templates = LazyModule("swarmlet.model.templates")
-    template_expansion = LazyModule("swarmlet.model.template_expansion")
 
 log = structlog.get_logger(__name__)
 Json = Any

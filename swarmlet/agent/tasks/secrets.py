@@ -19,24 +19,19 @@ import subprocess
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import structlog
 import trio
 
 from swarmlet.errors import PreparationFailed
+from swarmlet.model import templates
 from swarmlet.model.secret_files import ContainerFile, files_of
 from swarmlet.model.specs import ContainerSpec
+from swarmlet.model.template_expansion import TemplateContext
+from swarmlet.model.templates import TemplateLookup
 from swarmlet.rpc.core.messages import Assignment, Payloads
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.model import templates
-    from swarmlet.model.template_expansion import TemplateContext
-    from swarmlet.model.templates import TemplateLookup
-else:
-    templates = LazyModule("swarmlet.model.templates")
 
 log = structlog.get_logger(__name__)
 

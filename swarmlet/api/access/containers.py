@@ -1,18 +1,13 @@
 """Filters what an engine reports about containers for viewers and deployers."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
+from swarmlet.api.access import view as scoped_view
 from swarmlet.api.handler import ApiCall, manager_view
 from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL, task_id_of
 from swarmlet.model.access import ClientRole
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.api.access import view as scoped_view
-else:
-    scoped_view = LazyModule("swarmlet.api.access.view")
 
 Json = Any
 

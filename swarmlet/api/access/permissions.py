@@ -1,18 +1,13 @@
 """Refusals of requests that the caller's role does not permit."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from swarmlet.api.access import ownership
 from swarmlet.api.routing import Route
 from swarmlet.errors import NotAllowed, NotFound
 from swarmlet.model import viewer_socket
 from swarmlet.model.access import Caller, Permission
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.api.access import ownership
-else:
-    ownership = LazyModule("swarmlet.api.access.ownership")
 
 _NEEDED: Final = {
     Permission.VIEW_ALL: "an admin, or a viewer of all stacks",

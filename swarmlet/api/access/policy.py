@@ -4,7 +4,7 @@ All verdicts are made on the unfiltered state (:mod:`swarmlet.control.stack_poli
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.handler import ApiCall, Json, fresh_view
 from swarmlet.control import client_rights, network_policies
+from swarmlet.control.stack_policy import fields, pushes, quota, references, verdict
 from swarmlet.control.stack_policy.denials import Denial, StackScope, describe, shorten
 from swarmlet.control.stack_policy.ownership import may_push
 from swarmlet.engine.core.volumes import confined_volume_problem, unchecked_volumes
@@ -23,18 +24,8 @@ from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmlet.runtime.clock import Seconds
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.commands import PutService
 from swarmlet.state.grants import grants_of
-
-if TYPE_CHECKING:
-    from swarmlet.control.stack_policy import fields, pushes, quota, references, verdict
-else:
-    fields = LazyModule("swarmlet.control.stack_policy.fields")
-    pushes = LazyModule("swarmlet.control.stack_policy.pushes")
-    quota = LazyModule("swarmlet.control.stack_policy.quota")
-    references = LazyModule("swarmlet.control.stack_policy.references")
-    verdict = LazyModule("swarmlet.control.stack_policy.verdict")
 
 #: Timeout in seconds for a node's engine to describe a container or a volume.
 _INSPECT_TIMEOUT: Final = Seconds(10.0)

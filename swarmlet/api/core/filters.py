@@ -1,31 +1,23 @@
 """Docker's ``filters`` query parameter, in both encodings, and how each filter matches."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache, partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from swarmlet.api.core.json_stream import sort_incrementally
+from swarmlet.control import lost_nodes, task_template
+from swarmlet.control.task_template import TaskTemplate
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
 from swarmlet.model.quantities import parse_duration
 from swarmlet.model.specs import Role
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.control import lost_nodes, task_template
-    from swarmlet.control.task_template import TaskTemplate
-    from swarmlet.state.events import ClusterEvent
-    from swarmlet.state.store import StoreView
-else:
-    lost_nodes = LazyModule("swarmlet.control.lost_nodes")
-    task_template = LazyModule("swarmlet.control.task_template")
+from swarmlet.state.events import ClusterEvent
+from swarmlet.state.store import StoreView
 
 Filters = Mapping[str, tuple[str, ...]]
 

@@ -2,22 +2,17 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import connectivity, health
+from swarmlet.control import service_notes as control_service_notes
 from swarmlet.control.health import SlotProblem, unmet_requirements
 from swarmlet.control.release import STARTING, awaits_promotion, evidence_warning
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control import service_notes as control_service_notes
-else:
-    control_service_notes = LazyModule("swarmlet.control.service_notes")
 
 Json = dict[str, Any]
 

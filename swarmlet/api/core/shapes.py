@@ -1,16 +1,15 @@
 """Converts model objects to the Engine API's JSON, omitting the empty fields that Docker omits."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 import functools
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.backend import LocalState, ManagerHealth
+from swarmlet.control import lost_nodes, scaling_edits
 from swarmlet.errors import Unavailable
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import Attachment, RouteRecord
@@ -42,21 +41,12 @@ from swarmlet.model.specs import (
     TaskSpec,
     UpdateConfig,
 )
+from swarmlet.model.validate import container as validate_container
+from swarmlet.model.validate import secrets
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.security.ca import digest, issuer_info
-
-if TYPE_CHECKING:
-    from swarmlet.control import lost_nodes, scaling_edits
-    from swarmlet.model.validate import container as validate_container
-    from swarmlet.model.validate import secrets
-    from swarmlet.state.events import ClusterEvent
-    from swarmlet.state.store import StoreView
-else:
-    lost_nodes = LazyModule("swarmlet.control.lost_nodes")
-    scaling_edits = LazyModule("swarmlet.control.scaling_edits")
-    validate_container = LazyModule("swarmlet.model.validate.container")
-    secrets = LazyModule("swarmlet.model.validate.secrets")
+from swarmlet.state.events import ClusterEvent
+from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 

@@ -2,18 +2,12 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from typing import Final
 
 import h11
 import trio
 
-from swarmlet.api.http.plain import (
-    BODILESS,
-    REASONS,
-    PlainHead,
-    parse_plain_head,
-    plain_response_head,
-)
 from swarmlet.api.http.unix_stream import UnixStream
 from swarmlet.engine.connection import CHUNK, PushbackStream, RawHeaders
 from swarmlet.errors import InvalidInput
@@ -27,6 +21,12 @@ _HEAD_LINES: Final = 1000
 
 #: Headers that announce a body.
 _FRAMING: Final = frozenset({b"content-length", b"transfer-encoding"})
+
+#: Statuses that never have a body (RFC 9110, 8.6 and 15.4.5).
+_BODILESS: Final = frozenset({204, 304})
+
+#: Reason phrases are optional, but scripts search for "200 OK".
+_REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 
 _BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 
@@ -61,111 +61,28 @@ def client_errors() -> Iterator[None]:
 
 
 class HttpConnection:
-    """A client's connection: the state of its current request, and the stream below it.
-
-    A plain request (:mod:`.plain`) is read and answered without h11. As soon as anything else is
-    needed, h11 parses the request again from its first byte, and continues with it.
-    """
+    """A client's connection: h11's state and the stream below it."""
 
     def __init__(self, stream: trio.abc.HalfCloseableStream, *, header_bytes: int) -> None:
         self.stream = stream
+        self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=header_bytes)
         self.hijacked = False
         self._local = stream if type(stream) is UnixStream else None
-        self._header_bytes = header_bytes
-        self._http: h11.Connection | None = None
-        #: Until h11 takes over: the bytes from the request's start on, its head, and its progress.
-        self._received = bytearray()
-        self._plain: PlainHead | None = None
-        self._is_body_read = self._is_answered = False
-
-    @property
-    def http(self) -> h11.Connection:
-        """The h11 state of the current request. The first use hands the request over to h11."""
-        if self._http is None:
-            http = h11.Connection(h11.SERVER, max_incomplete_event_size=self._header_bytes)
-            if self._received:  # to h11, b"" is the end of the stream
-                http.receive_data(bytes(self._received))
-            if self._plain:
-                http.next_event()
-                is_consumed = self._is_body_read or self._plain.body_start == self._plain.body_end
-                while is_consumed and http.their_state is h11.SEND_BODY:
-                    http.next_event()
-            if self._is_answered:
-                http.send_failed()  # forbids a second response
-            self._http, self._received, self._plain = http, bytearray(), None
-        return self._http
-
-    def start_next_cycle(self) -> None:
-        """Forget the current request, which was read and answered completely."""
-        if self._plain:
-            self._received = self._received[self._plain.body_end :]
-        else:
-            self._received = bytearray(self.buffered)
-        self._http = self._plain = None
-        self._is_body_read = self._is_answered = False
 
     async def receive(self) -> bool:
         """Wait for the client's next bytes, and buffer them. Returns False at EOF."""
-        if self._http and self._http.they_are_waiting_for_100_continue:
+        if self.http.they_are_waiting_for_100_continue:
             await self.send(h11.InformationalResponse(status_code=100, headers=[]))
-        try:
+        with client_errors():
             data = bytes(await self.stream.receive_some(CHUNK))
-        except _BROKEN as exc:
-            raise ClientGone from exc
-        return self._buffer(data)
+        self.http.receive_data(data)
+        return bool(data)
 
     def receive_nowait(self) -> None:
         """Buffer the bytes that have already arrived, if the stream allows that."""
-        try:
+        with client_errors():
             if self._local and (data := self._local.receive_nowait()):
-                self._buffer(data)
-        except _BROKEN as exc:
-            raise ClientGone from exc
-
-    def _buffer(self, data: bytes) -> bool:
-        if self._http:
-            self._http.receive_data(data)
-        else:
-            self._received += data
-        return bool(data)
-
-    def begin_plain(self) -> "HttpRequest | None":
-        """The next request, if its head is buffered and plain."""
-        self._plain = parse_plain_head(self._received, self._header_bytes)
-        return HttpRequest(self._plain) if self._plain else None
-
-    @property
-    def lacks_plain_body(self) -> bool:
-        """Whether the request is plain, and a part of its body has not arrived."""
-        return self._plain is not None and len(self._received) < self._plain.body_end
-
-    def awaits_plain_body(self, limit: int) -> bool:
-        """Whether a plain request's body is incomplete, and its length is within the limit."""
-        head = self._plain
-        return (
-            head is not None and self.lacks_plain_body and head.body_end - head.body_start <= limit
-        )
-
-    def take_plain_body(self, limit: int) -> bytes | None:
-        """The body of a plain request; None unless it has arrived and is within the limit."""
-        head = self._plain
-        if head is None or self.lacks_plain_body or head.body_end - head.body_start > limit:
-            return None
-        self._is_body_read = True
-        return bytes(self._received[head.body_start : head.body_end])
-
-    def begin_plain_response(self, status: int, headers: RawHeaders, length: int) -> bytes:
-        """The head of the response, which the caller must send; b"" if it needs h11."""
-        if self._plain is None or self.lacks_plain_body or self._is_answered:
-            return b""
-        head = plain_response_head(status, headers, length, is_last=self._plain.is_last)
-        self._is_answered = bool(head)
-        return head
-
-    @property
-    def answered_plain(self) -> PlainHead | None:
-        """The head of the request, if it was read and answered without h11."""
-        return self._plain if self._is_answered else None
+                self.http.receive_data(data)
 
     async def next_event(self) -> h11.Event | type[h11.PAUSED]:
         """Wait for the next h11 event of the request. Raises h11.RemoteProtocolError."""
@@ -202,10 +119,8 @@ class HttpConnection:
 
     def write_nowait(self, data: bytes) -> bytes:
         """Send the raw bytes that the socket takes at once, and return the rest."""
-        try:
+        with client_errors():
             return data[self._local.send_nowait(data) :] if self._local else data
-        except _BROKEN as exc:
-            raise ClientGone from exc
 
     async def write(self, data: bytes) -> None:
         """Send raw bytes to the client, bypassing h11."""
@@ -215,12 +130,7 @@ class HttpConnection:
     @property
     def buffered(self) -> bytes:
         """The bytes that were received but not parsed yet."""
-        return bytes(self._received if self.is_idle else self.http.trailing_data[0])
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether no request has begun."""
-        return self._http is None and self._plain is None
+        return bytes(self.http.trailing_data[0])
 
     async def aclose(self, seconds: float) -> None:
         """Close the stream. TLS may wait for the client, for at most ``seconds``."""
@@ -235,7 +145,7 @@ class HttpConnection:
 class HttpRequest:
     """The head of a request. Header names are in lower case."""
 
-    def __init__(self, event: h11.Request | PlainHead) -> None:
+    def __init__(self, event: h11.Request) -> None:
         self.method = event.method.decode("ascii")
         self.target = event.target
         self.headers: RawHeaders = list(event.headers)
@@ -266,7 +176,7 @@ class HttpRequest:
 
 def response_head(status: int, headers: RawHeaders) -> h11.Response:
     """Build the h11 event for a response's status line and headers."""
-    return h11.Response(status_code=status, headers=headers, reason=REASONS.get(status, b""))
+    return h11.Response(status_code=status, headers=headers, reason=_REASONS.get(status, b""))
 
 
 class Exchange:
@@ -318,19 +228,13 @@ class Exchange:
 
     async def read_body(self, *, limit: int, seconds: float) -> bytes:
         """Read the whole body, and cache it. Raises RequestTooLarge or RequestTooSlow."""
-        if self.buffered_body is None:
-            self.buffered_body = self._connection.take_plain_body(limit)
-        if self.buffered_body is not None:
-            return self.buffered_body
         with trio.move_on_after(seconds):
-            if self._connection.awaits_plain_body(limit):  # some clients send the body separately
-                await self._connection.receive()
-            body = self._connection.take_plain_body(limit)
-            self.buffered_body = await self._read_with_h11(limit) if body is None else body
+            if self.buffered_body is None:
+                self.buffered_body = await self._receive_whole_body(limit)
             return self.buffered_body
         raise RequestTooSlow(f"the request's body did not arrive within {seconds:g} s")
 
-    async def _read_with_h11(self, limit: int) -> bytes:
+    async def _receive_whole_body(self, limit: int) -> bytes:
         body = bytearray()
         while self._connection.http.their_state is h11.SEND_BODY:
             event = await self._connection.next_event()
@@ -353,12 +257,7 @@ class Exchange:
 
     def _encode_response(self, status: int, headers: RawHeaders, body: bytes) -> bytes:
         payload = b"" if self.request.method == "HEAD" else body
-        if not (self.closing or self._draining.is_set()) and (
-            head := self._connection.begin_plain_response(status, headers, len(body))
-        ):
-            self.started, self.status = True, status
-            return head + payload
-        length = [] if status in BODILESS else [(b"content-length", b"%d" % len(body))]
+        length = [] if status in _BODILESS else [(b"content-length", b"%d" % len(body))]
         events: list[h11.Event] = [self._head(status, [*headers, *length])]
         events += [h11.Data(data=payload)] if payload else []
         return self._connection.encode(*events, h11.EndOfMessage())

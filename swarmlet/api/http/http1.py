@@ -216,7 +216,7 @@ class HttpServer:
             request = await self._next_request(connection)
             if request is None or not await self._handle_request(connection, request):
                 return
-            connection.start_next_cycle()
+            connection.http.start_next_cycle()
             if connection.buffered:  # pipelined requests must not hold the event loop
                 await trio.lowlevel.checkpoint()
 
@@ -225,8 +225,6 @@ class HttpServer:
         if not connection.buffered and not await self._wait_first_byte(connection):
             return None
         await self.gate.wait()
-        if request := connection.begin_plain():
-            return request
         try:
             event = connection.ready_event()  # most heads come in one piece
             if event is h11.NEED_DATA:
@@ -321,8 +319,6 @@ class HttpServer:
         The body is skipped even on a connection that will close, so that a client that is still
         sending can read why it was refused.
         """
-        if head := connection.answered_plain:
-            return not head.is_last
         if connection.http.our_state not in {h11.DONE, h11.MUST_CLOSE}:
             return False
         if connection.http.they_are_waiting_for_100_continue:

@@ -10,11 +10,11 @@ from swarmlet.api.core import shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
 from swarmlet.control import client_rights
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, Unavailable
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.access import ClientRole
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import ApiClient, Cluster
 from swarmlet.model.sizes import quote_input
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import api_certificates
 from swarmlet.state.commands import PutCluster

@@ -5,7 +5,7 @@ request goes to the engine (:mod:`swarmlet.agent.networks.attachments`).
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -14,8 +14,9 @@ from swarmlet.api.access.containers import shows_container
 from swarmlet.api.core import filters, messages, network_shapes
 from swarmlet.api.core.versions import require_supported
 from swarmlet.api.handler import ApiCall, ApiResponse
-from swarmlet.api.routes import pruning
+from swarmlet.api.routes import networks, pruning
 from swarmlet.api.routes.network_lookup import EngineNetworks
+from swarmlet.control import forwarding
 from swarmlet.engine.core import attachments
 from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL, task_id_of
 from swarmlet.engine.core.networks import BESIDE_SWARM
@@ -35,14 +36,6 @@ from swarmlet.model.forwarding import Attachment, NetworkRecord
 from swarmlet.model.labels import Place
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import AttachedContainer, Network, Task
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.api.routes import networks
-    from swarmlet.control import forwarding
-else:
-    networks = LazyModule("swarmlet.api.routes.networks")
-    forwarding = LazyModule("swarmlet.control.forwarding")
 
 Json = Any
 

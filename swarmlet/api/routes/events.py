@@ -26,10 +26,10 @@ from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
 from swarmlet.model.access import Caller
 from swarmlet.runtime.clock import SECOND, Instant, Seconds
+from swarmlet.state.events import ClusterEvent
 
 if TYPE_CHECKING:
     from swarmlet.manager.replica import EventLog
-    from swarmlet.state.events import ClusterEvent
 
 log = structlog.get_logger(__name__)
 

@@ -5,9 +5,7 @@ two network lists: the old top-level one and the task template's. Responses show
 both places; if a client sends both back, the list that it changed wins.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -20,15 +18,9 @@ from swarmlet.model.grant_kinds import NETWORK
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.model.validate import endpoint
-    from swarmlet.state import lookup
-    from swarmlet.state.store import StoreView
-else:
-    endpoint = LazyModule("swarmlet.model.validate.endpoint")
-    lookup = LazyModule("swarmlet.state.lookup")
+from swarmlet.model.validate import endpoint
+from swarmlet.state import lookup
+from swarmlet.state.store import StoreView
 
 Json = network_shapes.Json
 

@@ -4,23 +4,24 @@ An engine has a local copy of each overlay that its node uses. A manager shows t
 instead of the copy; a worker shows the copy as an overlay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
 from swarmlet.api import streaming
+from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, messages
 from swarmlet.api.core import network_shapes as shapes
 from swarmlet.api.core.versions import require_supported
 from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import pruning
 from swarmlet.api.routes.network_lookup import EngineNetworks, unknown_network
+from swarmlet.control import subnets
+from swarmlet.control.stack_policy import denials
 from swarmlet.engine.core.versions import ApiFeature
 from swarmlet.errors import (
     AlreadyExists,
@@ -37,24 +38,10 @@ from swarmlet.model.problems import NOT_YET, FieldProblem
 from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
 from swarmlet.model.validate.specs import raise_problems
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
-
-if TYPE_CHECKING:
-    from swarmlet.api.access import policy
-    from swarmlet.control import subnets
-    from swarmlet.control.stack_policy import denials
-    from swarmlet.state import commands, deployments, lookup
-    from swarmlet.state import ingress as ingress_state
-    from swarmlet.state.store import StoreView
-else:
-    ingress_state = LazyModule("swarmlet.state.ingress")
-    policy = LazyModule("swarmlet.api.access.policy")
-    subnets = LazyModule("swarmlet.control.subnets")
-    denials = LazyModule("swarmlet.control.stack_policy.denials")
-    commands = LazyModule("swarmlet.state.commands")
-    deployments = LazyModule("swarmlet.state.deployments")
-    lookup = LazyModule("swarmlet.state.lookup")
+from swarmlet.state import commands, deployments, lookup
+from swarmlet.state import ingress as ingress_state
+from swarmlet.state.store import StoreView
 
 Json = shapes.Json
 

@@ -7,10 +7,10 @@ from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.objects import Node
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
 from swarmlet.model.validate.specs import node_problems, raise_problems
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView

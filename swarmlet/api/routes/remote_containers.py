@@ -4,10 +4,8 @@ On a manager, a task's ID, its full name and its container's ID all name the con
 (docs/design/api.md). Requests that would stop or change a task's container are not routed.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -16,13 +14,8 @@ from swarmlet.engine.remote_proxy import MAY_ASK, OF_NODES
 from swarmlet.errors import NotASwarmManager, Unavailable
 from swarmlet.model.ids import ENGINE_ID, SHORT_ID
 from swarmlet.model.objects import Task
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.state import lookup
-    from swarmlet.state.store import StoreView
-else:
-    lookup = LazyModule("swarmlet.state.lookup")
+from swarmlet.state import lookup
+from swarmlet.state.store import StoreView
 
 # Timeout in seconds for an engine to inspect a container or create an exec; both take its lock.
 COMMAND_SECONDS: Final = 30.0

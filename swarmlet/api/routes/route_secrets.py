@@ -1,7 +1,6 @@
 """Checks the secrets that the certificates of routes need."""
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -13,15 +12,9 @@ from swarmlet.model.http_routes import TLS, TLS_SECRET, declared_routes, label_n
 from swarmlet.model.objects import Secret
 from swarmlet.model.specs import ClusterSpec, ServiceSpec
 from swarmlet.runtime.clock import Instant, format_time
-from swarmlet.runtime.lazy import LazyModule
-from swarmlet.security import ca
+from swarmlet.security import ca, pem_bundles
 from swarmlet.security.dates import TOLERANCE
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.security import pem_bundles
-else:
-    pem_bundles = LazyModule("swarmlet.security.pem_bundles")
 
 
 async def check_route_secrets(

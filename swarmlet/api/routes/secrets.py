@@ -9,7 +9,7 @@ import binascii
 import re
 import secrets
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -19,21 +19,16 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import bodies, filters, json_stream, messages, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.routes.route_secrets import require_no_binding
+from swarmlet.control.volumes import protection
 from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.problems import FieldProblem
 from swarmlet.model.specs import ConfigSpec, ContainerSpec, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret
 from swarmlet.state.lookup import find_config, find_secret
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
-
-if TYPE_CHECKING:
-    from swarmlet.control.volumes import protection
-else:
-    protection = LazyModule("swarmlet.control.volumes.protection")
 
 _F = TypeVar("_F", Secret, Config)
 

@@ -12,11 +12,11 @@ from swarmlet.control import images, logins
 from swarmlet.control.platforms import check_platform
 from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError, Unavailable
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.images import FROM_STORE, HUB, ImageReference
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
 from swarmlet.state.commands import PutService
 from swarmlet.state.lookup import find_service

@@ -42,7 +42,6 @@ from swarmlet.control.updater import (
 )
 from swarmlet.control.volumes.notes import service_risks, volume_warnings
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import constraints, host_access, viewer_socket
 from swarmlet.model.ids import generate_name
 from swarmlet.model.mount_changes import changed_volume_warnings
@@ -56,6 +55,7 @@ from swarmlet.model.validate.specs import (
     service_problems,
     service_warnings,
 )
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
 from swarmlet.state.commands import DeleteService, PutService
 from swarmlet.state.lookup import find_service

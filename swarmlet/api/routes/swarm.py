@@ -1,15 +1,17 @@
 """``/swarm``, backup and restore: forming, joining, leaving, changing and saving the cluster."""
 
 import base64
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
-from swarmlet.api.core import bodies
+from swarmlet.api.core import bodies, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
+from swarmlet.api.routes import route_secrets
+from swarmlet.control import connectivity
 from swarmlet.errors import InvalidInput
 from swarmlet.model import daemon_ports
 from swarmlet.model.encryption import LABEL, encryption_of
@@ -17,24 +19,10 @@ from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_POOLS, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Cluster
 from swarmlet.model.specs import Availability, ClusterSpec, EncryptionConfig
-from swarmlet.runtime.lazy import LazyModule
+from swarmlet.model.validate import network, specs
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.security import ca_rotation, keyring
-
-if TYPE_CHECKING:
-    from swarmlet.api.core import shapes
-    from swarmlet.api.routes import route_secrets
-    from swarmlet.control import connectivity
-    from swarmlet.manager import proposer
-    from swarmlet.model.validate import network, specs
-    from swarmlet.state import commands
-else:
-    route_secrets = LazyModule("swarmlet.api.routes.route_secrets")
-    connectivity = LazyModule("swarmlet.control.connectivity")
-    proposer = LazyModule("swarmlet.manager.proposer")
-    network = LazyModule("swarmlet.model.validate.network")
-    specs = LazyModule("swarmlet.model.validate.specs")
-    shapes = LazyModule("swarmlet.api.core.shapes")
-    commands = LazyModule("swarmlet.state.commands")
+from swarmlet.state import commands
 
 # The labels that stay if an update of the cluster omits them.
 _KEPT_LABELS: Final = frozenset(label.name for label in (LABEL, *daemon_ports.GROUP.labels))
@@ -158,11 +146,9 @@ async def update_swarm(call: ApiCall) -> ApiResponse:
     worker, manager = map(call.checked_flag, ("rotateWorkerToken", "rotateManagerToken"))
     spec = await call.body(ClusterSpec)
     specs.raise_problems(specs.cluster_problems(spec))
-    await proposer.retry_on_conflict(lambda: _write(call, version, spec))
+    await retry_on_conflict(lambda: _write(call, version, spec))
     if worker or manager:
-        await proposer.retry_on_conflict(
-            lambda: call.backend.rotate_tokens(worker=worker, manager=manager)
-        )
+        await retry_on_conflict(lambda: call.backend.rotate_tokens(worker=worker, manager=manager))
     return ApiResponse()
 
 

@@ -17,32 +17,27 @@ import trio
 
 from swarmlet import __version__
 from swarmlet.api.backend import Backend
-from swarmlet.api.core import messages
+from swarmlet.api.core import messages, shapes
 from swarmlet.api.core.versions import NEWEST, OLDEST
 from swarmlet.api.handler import ApiCall, ApiResponse, error_response, manager_view
 from swarmlet.api.http.exchange import Exchange
 from swarmlet.api.http.http1 import HttpStatistics
+from swarmlet.control.volumes import protection
 from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
-from swarmlet.model import host_access
+from swarmlet.model import host_access, label_places
 from swarmlet.model.labels import Place
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import CONTENT_TYPE, MetricSample, RequestLatencies
 from swarmlet.runtime.lazy import LazyModule, load
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.store import StoreView
 
 if TYPE_CHECKING:
-    from swarmlet.api.core import shapes
-    from swarmlet.control.volumes import protection
-    from swarmlet.model import label_places
     from swarmlet.obs import exposition
-    from swarmlet.state.store import StoreView
 else:
     exposition = LazyModule("swarmlet.obs.exposition")
-    shapes = LazyModule("swarmlet.api.core.shapes")
-    protection = LazyModule("swarmlet.control.volumes.protection")
-    label_places = LazyModule("swarmlet.model.label_places")
 
 Json = dict[str, Any]
 

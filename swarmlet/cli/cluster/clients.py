@@ -19,10 +19,12 @@ from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.contexts import CREDENTIAL, format_host, parse_host
+from swarmlet.cli.credential import encode_credential
 from swarmlet.cli.errors import BadValue, UsageError
 from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.daemon_ports import API
+from swarmlet.runtime import durable
 
 COLUMNS: Final = (
     Column("NAME", "Name"),
@@ -91,7 +93,6 @@ def create(  # noqa: PLR0913 - its options
     controls the cluster and its hosts. The key is created here, and is not sent to the cluster.
     You can use a NAME again when its certificate has expired or is void.
     """
-    from swarmlet.runtime import durable
     from swarmlet.security import ca
 
     if credential and out:
@@ -151,8 +152,6 @@ def _older_manager() -> FailedPrecondition:
 def _print_credential(
     app: App, body: Json, key: bytes, managers: tuple[str, ...], *, opens_port: bool
 ) -> None:
-    from swarmlet.cli.credential import encode_credential
-
     addresses = (parse_host(f"tcp://{host.removeprefix('tcp://')}", Path()) for host in managers)
     hosts = list(map(format_host, addresses))
     if not (hosts or opens_port or remote_access_urls(app)):

@@ -12,13 +12,17 @@ import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
+from swarmlet.cli.cluster.encryption import require_support
 from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initial_cluster_spec
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.node.change import volume_losses
 from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import SwarmletError
+from swarmlet.host.core import checks
+from swarmlet.host.core.facts import HostFacts
 from swarmlet.model import encryption
+from swarmlet.model.paths import is_public
 from swarmlet.runtime.clock import Instant
 
 #: Timeout in seconds for init, join and leave, which wait until the cluster has the change.
@@ -132,8 +136,6 @@ def init(
         ),
     }
     if rest["encrypt"]:
-        from swarmlet.cli.cluster.encryption import require_support
-
         require_support(app)
         body["Spec"]["Labels"] = {encryption.LABEL.name: encryption.Encryption.ON.text}
     with app.note_if_slow("creating the cluster …"):
@@ -238,10 +240,6 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
 
 def _report_network(app: App, command: str) -> None:
     """Print which address a new node has chosen, and the network problems that doctor finds."""
-    from swarmlet.host.core import checks
-    from swarmlet.host.core.facts import HostFacts
-    from swarmlet.model.paths import is_public
-
     try:
         facts = msgspec.convert(app.client.get("/swarmlet/host"), HostFacts)
     except (SwarmletError, msgspec.ValidationError):

@@ -9,6 +9,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.daemon_ports import set_ports, with_switches
+from swarmlet.cli.cluster.encryption import set_encryption
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import UsageError, parse_option
@@ -83,8 +84,6 @@ def update(
     if not changes_spec and not port_labels and encrypt is None:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     if encrypt is not None:
-        from swarmlet.cli.cluster.encryption import set_encryption
-
         set_encryption(app, enabled=encrypt)
     if changes_spec:
         _update_spec(app, labels, changes, task_history_limit, autolock=autolock)

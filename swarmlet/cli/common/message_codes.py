@@ -6,8 +6,10 @@ only the text. So the wording that is matched here must not change.
 
 import enum
 
+from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.client.api import Json, RemoteError
 from swarmlet.errors import OutOfSequence
+from swarmlet.model import naming, objects
 
 
 class NodeCondition(enum.Enum):
@@ -25,8 +27,6 @@ class NodeCondition(enum.Enum):
 
 def node_condition(node: Json) -> NodeCondition:
     """Classify the status message of a node from the API."""
-    from swarmlet.model import naming, objects
-
     message = node["Status"].get("Message")
     is_copied = message and node["Status"].get("State") == "ready"
     return {
@@ -38,8 +38,6 @@ def node_condition(node: Json) -> NodeCondition:
 
 def is_unknown_route(error: RemoteError) -> bool:
     """Whether the daemon is too old for a route. A missing object has the same status and code."""
-    from swarmlet.api.core.messages import PAGE_NOT_FOUND
-
     return error.message == PAGE_NOT_FOUND
 
 

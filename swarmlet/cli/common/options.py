@@ -2,16 +2,17 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
+from click.shell_completion import CompletionItem
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common import completion
+from swarmlet.cli.common.values import parse_pair
+from swarmlet.cli.common.watch import watch as watch_list
 from swarmlet.cli.errors import BadValue, parse_option
 from swarmlet.client.api import encode_filters
-
-if TYPE_CHECKING:  # only completion needs it
-    from click.shell_completion import CompletionItem
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -30,8 +31,6 @@ class ObjectNameType(click.types.StringParamType):
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
         """Complete the name from the daemon's objects."""
-        from swarmlet.cli.common import completion
-
         del param
         return completion.complete_names(ctx, self.names, incomplete)
 
@@ -48,8 +47,6 @@ class OpenChoiceType(click.types.StringParamType):
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
         """Return the known words that begin with ``incomplete``."""
-        from click.shell_completion import CompletionItem
-
         del ctx, param
         return [CompletionItem(word) for word in self.words if word.startswith(incomplete)]
 
@@ -120,8 +117,6 @@ def list_options(*keys: str) -> Callable[[F], F]:
         def run(*args: Any, watch: bool, **kwargs: Any) -> object:  # noqa: ANN401 - click's
             if not watch:
                 return function(*args, **kwargs)
-            from swarmlet.cli.common.watch import watch as watch_list
-
             watch_list(partial(function, *args), kwargs)
             return None
 
@@ -135,8 +130,6 @@ def list_options(*keys: str) -> Callable[[F], F]:
 
 def parse_pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
     """Parse the values of a repeated ``KEY=VALUE`` option. Raises BadValue."""
-    from swarmlet.cli.common.values import parse_pair  # slow to import; lists do not need it
-
     return dict(parse_option(flag, parse_pair, text) for text in texts)
 
 
@@ -158,8 +151,6 @@ def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> FilterValues
 def _complete_filter(
     keys: Sequence[str], ctx: click.Context, _param: click.Parameter, incomplete: str
 ) -> "list[CompletionItem]":
-    from swarmlet.cli.common import completion
-
     return completion.complete_filters(ctx, keys, incomplete)
 
 

@@ -5,8 +5,10 @@ import os
 from pathlib import Path
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common import template
 from swarmlet.cli.errors import BadValue
 from swarmlet.client.api import Json
+from swarmlet.runtime import durable
 
 
 def count_of(number: int, noun: str) -> str:
@@ -19,8 +21,6 @@ def print_object(app: App, value: Json, style: str) -> None:
     if style == "json":
         app.out(json.dumps(value))
         return
-    from swarmlet.cli.common import template
-
     app.out(template.FormatTemplate(style).render(value))
 
 
@@ -47,8 +47,6 @@ def check_writable(file: str) -> Path:
 
 def write_private_file(path: Path, data: bytes) -> None:
     """Replace a file atomically, readable only by its owner. Raises BadValue."""
-    from swarmlet.runtime import durable
-
     try:
         durable.replace_file(path, data)
     except OSError as exc:

@@ -7,7 +7,9 @@ from typing import Final, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common.table import SHORT_ID, Column, TableRow, print_table
 from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.model import scaling
 from swarmlet.model.naming import SIDECAR_LABEL
+from swarmlet.model.publish_addresses import ADDRESS
 
 COLUMNS: Final = (
     Column("ID", "ID", 4),
@@ -112,8 +114,6 @@ def _has_own_labels(labels: Mapping[str, str]) -> bool:
 def _format_autoscaling(labels: Mapping[str, str]) -> str:
     if not _has_own_labels(labels):
         return ""
-    from swarmlet.model import scaling
-
     current, bounds = labels.get(scaling.CURRENT_LABEL), scaling.replica_range(labels)
     if current is None or bounds is None:
         return ""
@@ -128,8 +128,6 @@ def limited_addresses(service: Json) -> list[str]:
     labels = service["Spec"].get("Labels") or {}
     if not _has_own_labels(labels):
         return []
-    from swarmlet.model.publish_addresses import ADDRESS
-
     text = labels.get(ADDRESS.name) or ""
     words = [word.strip(" []") for word in text.split(",") if word]
     return [f"[{word}]" if ":" in word else word for word in words]

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common import template
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -125,8 +126,6 @@ def _render_template(
     app: App, columns: Sequence[Column], rows: Sequence[TableRow], style: str
 ) -> None:
     """Print each row through a template; the prefix ``table`` adds titles and aligns columns."""
-    from swarmlet.cli.common import template
-
     aligned = style.startswith("table ")
     compiled = template.FormatTemplate(style.removeprefix("table ") if aligned else style)
     if not aligned:

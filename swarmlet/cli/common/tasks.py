@@ -3,11 +3,15 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+import msgspec
+
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
+from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.table import SHORT_ID, Column, TableRow, print_table
 from swarmlet.client.api import Json
 from swarmlet.errors import SwarmletError
+from swarmlet.model.service_health import HealthReport
 
 COLUMNS: Final = (
     Column("ID", "ID"),
@@ -167,8 +171,6 @@ def print_tasks(
 
 def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[Json]:
     """Append the last log lines to the errors of the latest failed tasks."""
-    from swarmlet.cli.common.log_lines import last_lines  # slow to import, and rarely needed
-
     failed = {names.task(t): t["ID"] for t in reversed(sort_tasks(tasks, names)) if _has_failed(t)}
     selected = list(failed.values())[:MAX_DETAILED]
     annotated: list[Json] = []
@@ -183,10 +185,6 @@ def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[J
 
 def _with_shortages(app: App, tasks: Sequence[Json]) -> list[Json]:
     """Append to the errors of pending tasks the constraint or resource that no node offers."""
-    import msgspec
-
-    from swarmlet.model.service_health import HealthReport
-
     pending = {t["ServiceID"] for t in tasks if error_of(t) and t["Status"]["State"] == "pending"}
     errors: dict[str, str] = {}
     for service_id in sorted(pending)[:MAX_DETAILED]:

@@ -5,6 +5,7 @@ return the key by which an update replaces or removes an item.
 """
 
 import csv
+import os
 import shlex
 from collections.abc import Callable
 from typing import Final
@@ -64,8 +65,6 @@ def parse_health_command(text: str) -> list[str]:
 
 def parse_env(text: str) -> str:
     """Parse ``KEY=VALUE``; a bare ``KEY`` takes its value from the environment, as in Docker."""
-    import os
-
     key, equals, _ = text.partition("=")
     if not key or any(c.isspace() for c in key):
         raise ValueError(f"expected KEY=VALUE, not {quote_input(text)}")

@@ -9,6 +9,9 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import FILE, HUSH, FilterValues, ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import UsageError
+from swarmlet.cli.image import upload
+from swarmlet.cli.image.local_engine import EngineCli
+from swarmlet.cli.service import registry
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.model.sizes import format_bytes
 
@@ -40,10 +43,6 @@ def push(app: App, image: str, archive: str | None) -> None:
     Prints its name with its digest. Only missing layers are sent, and a push that was interrupted
     continues where it stopped.
     """
-    from swarmlet.cli.image import upload
-    from swarmlet.cli.image.local_engine import EngineCli
-    from swarmlet.cli.service import registry
-
     reference = upload.parse_target(image)
     source = (
         upload.archive_file(archive)
@@ -110,8 +109,6 @@ def rm(app: App, images: tuple[str, ...]) -> None:
 @pass_app
 def login(app: App, *, show: bool) -> None:
     """Log docker in to the store on this node, and print the address for docker push."""
-    from swarmlet.cli.image.local_engine import EngineCli
-
     engine = EngineCli(app)
     address, user, password = (engine.login[key] for key in ("Address", "Username", "Password"))
     if show:

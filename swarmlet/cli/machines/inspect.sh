@@ -17,6 +17,6 @@ done
 echo "old_python=$(python3 -V 2>/dev/null)"
 find_python
 [ -z "$python" ] || "$python" -I -c '
-import sys
-print("python=" + sys._base_executable)
+import os, sys
+print("python=" + (sys.executable if sys.prefix == sys.base_prefix else os.path.realpath(sys.executable)))
 print("python_version=%d.%d" % sys.version_info[:2])'

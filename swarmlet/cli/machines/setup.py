@@ -5,6 +5,7 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.machines.enrolment import ClusterOptions, add_nodes, set_up_cluster
 from swarmlet.client.api import Json
 
 _MACHINES: Final = click.argument("machine", nargs=-1, required=True)
@@ -48,8 +49,6 @@ def setup(app: App, /, machine: tuple[str, ...], **options: Json) -> None:
 
     All machines are checked before any is changed. Repeat the command to finish an interrupted run.
     """
-    from swarmlet.cli.machines.enrolment import ClusterOptions, set_up_cluster
-
     set_up_cluster(app, machine, ClusterOptions(**options))
 
 
@@ -65,6 +64,4 @@ def add(app: App, machine: tuple[str, ...], *, manager: bool) -> None:
     MACHINE is USER@HOST, ssh://USER@HOST:PORT or a name from ~/.ssh/config. All machines are
     checked before any is changed. Repeat the command to finish an interrupted run.
     """
-    from swarmlet.cli.machines.enrolment import add_nodes
-
     add_nodes(app, machine, as_managers=manager)

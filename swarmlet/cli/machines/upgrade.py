@@ -4,6 +4,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FILE, NODE
+from swarmlet.cli.machines.rolling_upgrade import upgrade_cluster
 
 
 @click.command(
@@ -34,6 +35,4 @@ def upgrade(
     Nodes are reached as setup and node add reached them, or else by their host names and addresses.
     Name a MACHINE (USER@HOST) only for a node that is not found in these ways.
     """
-    from swarmlet.cli.machines.rolling_upgrade import upgrade_cluster
-
     upgrade_cluster(app, machine, skip, passphrase_file)

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from queue import Empty, SimpleQueue
+from threading import Thread
 from typing import Final, TypeVar
 
 import click
@@ -148,9 +150,6 @@ def query_nodes(
     Prints the progress. It uses daemon threads, so that ^C does not wait for an unresponsive node.
     Raises RemoteError if every request is refused, as those of a viewer or a deployer are.
     """
-    from queue import Empty, SimpleQueue
-    from threading import Thread
-
     todo, replies = SimpleQueue[CheckTarget](), SimpleQueue[tuple[CheckTarget, T | Exception]]()
 
     def run() -> None:

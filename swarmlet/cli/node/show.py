@@ -17,6 +17,7 @@ from swarmlet.cli.common.options import (
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.model.paths import name_some
 
 COLUMNS: Final = (
     Column("ID", "ID", 1),
@@ -66,8 +67,6 @@ def _row(node: Json, own_id: str, *, mark: bool) -> TableRow:
 def _network(node: Json) -> str:
     if "Connectivity" not in node:
         return ""
-    from swarmlet.model.paths import name_some
-
     connectivity = node["Connectivity"]
     parts = ["behind NAT"] if connectivity["BehindNAT"] else []
     if names := [peer["Hostname"] for peer in connectivity["Unreached"]]:

@@ -8,14 +8,15 @@ import click
 
 from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.common import services
+from swarmlet.cli.common import services, values
 from swarmlet.cli.common.message_codes import without_subject
 from swarmlet.cli.common.older_managers import require_sidecar_support
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
-from swarmlet.cli.service import edit, flags
+from swarmlet.cli.route import print_urls
+from swarmlet.cli.service import edit, flags, registry, wait
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.http_routes import labels_by_route
@@ -25,16 +26,12 @@ from swarmlet.model.release import PROMOTE
 def _wait(
     app: App, ids: list[str], timeout: float | None, follow: str, *, scaling: bool = False
 ) -> None:
-    from swarmlet.cli.service import wait
-
     statuses = wait.wait_for_convergence(app, ids, timeout=timeout, follow=follow, scaling=scaling)
     wait.print_results(app, statuses)
 
 
 def _print_routes(app: App, service_id: str, spec: Json) -> None:
     if labels_by_route(spec.get("Labels") or {}):
-        from swarmlet.cli.route import print_urls
-
         print_urls(app, service=service_id)
 
 
@@ -116,8 +113,6 @@ update: Final = click.Command(
 
 def _renew_login(app: App, name: str) -> None:
     """Send the user's registry login to a service, without triggering a service update."""
-    from swarmlet.cli.service import registry
-
     service = services.get_service(app, name)
     image = edit.image_of(service["Spec"])
     if not (headers := registry.auth_header(image)):
@@ -130,7 +125,6 @@ def _renew_login(app: App, name: str) -> None:
 
 def _with_network_ids(app: App, options: Json) -> Json:
     """Replace the network names in the options with IDs, which the stored spec uses."""
-    from swarmlet.cli.common import values
 
     def network_id(name: str) -> str:
         network = app.client.find(f"/networks/{quote_segment(name)}", {"scope": "swarm"})
@@ -173,8 +167,6 @@ def _pin(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, st
     image = options.get("image")
     if image is None:
         return lambda _spec, _before: None
-    from swarmlet.cli.service import registry
-
     headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
     # An update resolves a pinned image too: its platforms must be checked before a task stops.
     is_skipped = options.get("no_resolve_image") or (is_new and registry.is_pinned(image))

@@ -18,6 +18,7 @@ from swarmlet.cli.service.flags import (
     RepeatedFlag,
     param_name,
 )
+from swarmlet.cli.service.registry import auth_header
 from swarmlet.client.api import Json
 from swarmlet.model import http_routes, quantities
 from swarmlet.model.labels import Label, Place
@@ -288,6 +289,4 @@ def registry_headers(image: str, *, with_auth: bool | None) -> dict[str, str]:
     """Return the header with the user's login for the image's registry, if ``with_auth``."""
     if not with_auth:
         return {}
-    from swarmlet.cli.service.registry import auth_header
-
     return auth_header(image)

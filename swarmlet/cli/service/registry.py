@@ -9,6 +9,7 @@ import json
 import os
 import re
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -84,8 +85,6 @@ def resolve_digests(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str
     client = app.client_with_timeout(timeout=REGISTRY_TIMEOUT)
     if len(logins) < 2:
         return {image: _resolve_digest(client, image, headers) for image, headers in logins.items()}
-    from concurrent.futures import ThreadPoolExecutor
-
     with ThreadPoolExecutor(max_workers=min(len(logins), AT_ONCE)) as pool:
         answers = pool.map(lambda item: _resolve_digest(client, *item), logins.items())
         return dict(zip(logins, answers, strict=True))

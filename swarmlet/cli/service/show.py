@@ -13,6 +13,8 @@ from swarmlet.cli.common.options import (
     list_options,
 )
 from swarmlet.cli.common.output import print_objects
+from swarmlet.cli.common.pretty import describe_service
+from swarmlet.cli.service.history import recent_changes
 from swarmlet.client.api import encode_filters
 
 
@@ -52,9 +54,6 @@ def inspect(app: App, service: tuple[str, ...], style: str, *, pretty: bool) -> 
     if not pretty:
         print_objects(app, documents, style or app.style)
         return
-    from swarmlet.cli.common.pretty import describe_service
-    from swarmlet.cli.service.history import recent_changes
-
     for details in documents:
         for line in describe_service(details):
             app.out(line)

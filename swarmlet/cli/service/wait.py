@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, message_codes
+from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service.convergence import (
@@ -164,8 +165,6 @@ def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
     task_ids = [problem.task_id for problem in problems if problem.task_id]
     if not task_ids:
         return []
-    from swarmlet.cli.common.log_lines import last_lines  # slow to import, and rarely needed
-
     lines = last_lines(app, task_ids[-1], SHOWN)
     hint = f"  (end of its log; for all lines: swarmlet task logs {task_ids[-1]})"
     return [*(f"  | {line}" for line in lines), hint] if lines else []

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.image import upload
 from swarmlet.cli.image.local_engine import EngineCli
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.edit import image_of
@@ -50,8 +51,6 @@ def build_images(
 def _push(
     app: App, engine: EngineCli, image: str, tags: Sequence[str], loaded: LoadedStack
 ) -> dict[str, registry.PinnedImage]:
-    from swarmlet.cli.image import upload
-
     with upload.saved_image(app, engine, image) as archive:
         for spec in loaded.stack.services:  # an image that is refused does not get the tag
             if registry.full_name(image_of(spec)) in tags:

@@ -15,6 +15,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import SERVICE, YES
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError, UsageError
+from swarmlet.cli.swarm_import.core.facts import ImportChoices
 from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
 
@@ -129,7 +130,6 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
 
 
 def _import(stack: ExitStack, sides: "ImportSides", limit: float | None, how: Json) -> None:
-    from swarmlet.cli.swarm_import.core.facts import ImportChoices
     from swarmlet.cli.swarm_import.takeover import Takeover
 
     app = sides.app

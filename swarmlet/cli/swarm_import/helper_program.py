@@ -4,8 +4,6 @@ Its source text is sent as an argument, and runs on the machine's own Python, 3.
 imports only the standard library. Requests and replies are frames: a length, then JSON or bytes.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import errno
@@ -373,9 +371,10 @@ def _enter_host() -> None:
     _MOUNTS.extend(Path("/proc/self/mounts").read_text(errors="replace").splitlines())
 
 
-def _tls(side: ssl._SSLMethod) -> ssl.SSLContext:
+def _tls(*, serves: bool) -> ssl.SSLContext:
     """A context that accepts only peers with the certificate of this run."""
-    context, certificate = ssl.SSLContext(side), f"{SECRETS}/{CERTIFICATE}"
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if serves else ssl.PROTOCOL_TLS_CLIENT)
+    certificate = f"{SECRETS}/{CERTIFICATE}"
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_cert_chain(certificate)
@@ -385,7 +384,7 @@ def _tls(side: ssl._SSLMethod) -> ssl.SSLContext:
 
 def _listen() -> None:
     """Serve the other tasks of this import."""
-    context = _tls(ssl.PROTOCOL_TLS_SERVER)
+    context = _tls(serves=True)
     _enter_host()
 
     def serve(plain: socket.socket) -> None:
@@ -418,7 +417,7 @@ def _relay(address: str, client: FrameStream) -> None:
         (socket.TCP_NODELAY, 1),
     ):
         plain.setsockopt(socket.IPPROTO_TCP, option, value)
-    tls = _tls(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(plain)
+    tls = _tls(serves=False).wrap_socket(plain)
     node = FrameStream(tls.makefile("rb"), tls.makefile("wb"))
 
     def pass_series(source: FrameStream, target: FrameStream) -> None:

@@ -45,6 +45,7 @@ from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.checks import CHECKS, OK, PROBLEM, WARNING, CheckContext, HostCheckResult
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
+from swarmlet.host.repair import FIXES
 from swarmlet.model.objects import STATE_DIFFERS
 from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.runtime import systemd
@@ -209,8 +210,6 @@ def _collect_facts() -> HostFacts:
 
 
 def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResult]) -> None:
-    from swarmlet.host.repair import FIXES
-
     passing = {verdict.check for verdict in results if verdict.result == OK}
     for name in _validate_checks(names):
         if name not in FIXES:

@@ -3,6 +3,7 @@
 import click
 
 from swarmlet import __version__
+from swarmlet.cli import shells
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
@@ -76,6 +77,4 @@ def completion(app: App, shell: str) -> None:
     bash: eval "$(swarmlet completion bash)" in ~/.bashrc; zsh: the same in ~/.zshrc, after
     compinit; fish: swarmlet completion fish > ~/.config/fish/completions/swarmlet.fish
     """
-    from swarmlet.cli import shells
-
     app.out(shells.completion_script(click.get_current_context().find_root().command, shell))

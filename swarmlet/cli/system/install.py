@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from swarmlet import __version__
+from swarmlet import __version__, config
 from swarmlet.cli import contexts, shells
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.membership import FORMING
@@ -20,6 +20,7 @@ from swarmlet.cli.common.options import YES
 from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
 from swarmlet.client.api import Client, DaemonUnreachable, SocketDenied
+from swarmlet.host.repair import SYSCTL_FILE, detect_engine, engine_unit
 from swarmlet.runtime import systemd
 
 #: The file name that swarmlet's own symlinks point to. Other links are never touched.
@@ -71,9 +72,6 @@ def is_swarmlet_link(link: Path) -> bool:
 
 def local_install_paths() -> InstallPaths:
     """Return the paths on this machine, according to the daemon's configuration."""
-    from swarmlet import config
-    from swarmlet.host.repair import SYSCTL_FILE
-
     settings = config.load({}, {}, config.DEFAULT_FILE).config
     shared = Path("/usr/local/share")
     return InstallPaths(
@@ -225,8 +223,6 @@ class Installer:
         )
 
     def _write_unit(self) -> None:
-        from swarmlet.host.repair import detect_engine, engine_unit
-
         config = self._paths.config
         if not self._paths.member.exists() and (socket := detect_engine(config)):
             self._app.note(f"Docker is not installed: set engine_socket to {socket} in {config}")
@@ -387,8 +383,6 @@ class Uninstaller:
             )
 
     def _remove(self) -> None:
-        from swarmlet import config
-
         paths = self._paths
         paths.socket.unlink(missing_ok=True)
         (paths.state / config.SOURCES).unlink(missing_ok=True)

@@ -15,6 +15,7 @@ from typing import Final
 
 import click
 
+from swarmlet import config
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FILE
 from swarmlet.cli.common.output import check_writable, write_private_file
@@ -160,8 +161,6 @@ class _Collector:
 
     def _settings(self) -> str:
         """Return the daemon's settings as JSON, from its configuration file and defaults only."""
-        from swarmlet import config
-
         loaded = config.load({}, {}, config.DEFAULT_FILE)
         values = {name: getattr(loaded.config, name) for name in loaded.sources}
         return json.dumps({"settings": values, "from": loaded.sources}, indent=1)

@@ -2,18 +2,13 @@
 
 import enum
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from swarmlet.control.certificates import orders
 from swarmlet.model.certificates import THE_ISSUERS, HostCertificate, is_acme
 from swarmlet.model.objects import Service
 from swarmlet.runtime.clock import Instant, format_time
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control.certificates import orders
-else:
-    orders = LazyModule("swarmlet.control.certificates.orders")
 
 
 class CertificateState(enum.StrEnum):

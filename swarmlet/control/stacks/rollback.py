@@ -5,7 +5,7 @@ The plan follows from the history and the current services, so a new leader can 
 
 import enum
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -15,6 +15,7 @@ from swarmlet.control.images import check_copies
 from swarmlet.control.logins import login_for
 from swarmlet.control.platforms import check_platform
 from swarmlet.control.scaling_edits import initial_spec, keep_replicas
+from swarmlet.control.stack_policy import verdict
 from swarmlet.control.stack_policy.denials import Denial
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import host_access
@@ -35,7 +36,6 @@ from swarmlet.model.schedules import has_schedule
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.validate.specs import service_change_problems
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService
 from swarmlet.state.grants import grants_of
@@ -43,11 +43,6 @@ from swarmlet.state.http_routes import is_leftover
 from swarmlet.state.placement import has_completed
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
-
-if TYPE_CHECKING:
-    from swarmlet.control.stack_policy import verdict
-else:
-    verdict = LazyModule("swarmlet.control.stack_policy.verdict")
 
 _T = TypeVar("_T")
 

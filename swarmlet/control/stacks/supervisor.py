@@ -5,15 +5,16 @@ So an atomic deployment is rolled back, and a rollback is completed, even if its
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.stack_policy.denials import describe
+from swarmlet.control.stacks import rollback, verdict
+from swarmlet.control.stacks.rollback import Step
 from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state.commands import (
     AnyCommand,
     BeginDeployment,
@@ -22,13 +23,6 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.deployments import SAME_DEPLOYMENT, is_removed
 from swarmlet.state.store import ChangeSet, StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control.stacks import rollback, verdict
-    from swarmlet.control.stacks.rollback import Step
-else:
-    rollback = LazyModule("swarmlet.control.stacks.rollback")
-    verdict = LazyModule("swarmlet.control.stacks.verdict")
 
 #: The interval at which an open deployment is checked.
 CHECK_INTERVAL: Final = SECOND // 2

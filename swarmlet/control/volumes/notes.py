@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmlet.control.volumes import protection
+from swarmlet.control.volumes import settings as volume_settings
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.cron import NEVER
 from swarmlet.model.objects import Service, TaskState
@@ -13,16 +14,10 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup, VolumeOperation
 from swarmlet.runtime.clock import Instant, format_time
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control.volumes import settings as volume_settings
-else:
-    volume_settings = LazyModule("swarmlet.control.volumes.settings")
 
 #: The limit of groups shown. A service with a volume for each slot may have thousands.
 MAX_GROUPS: Final = 10

@@ -1,8 +1,9 @@
 """Reports which volume data could be lost, and why copies or backups are missing."""
 
 from collections.abc import Collection, Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from swarmlet.control.volumes import settings
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Secret, TaskState
@@ -11,15 +12,9 @@ from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import VolumeCopy, VolumeGroup
 from swarmlet.runtime.clock import SECOND, Instant, format_time
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control.volumes import settings
-else:
-    settings = LazyModule("swarmlet.control.volumes.settings")
 
 #: A scheduled backup is overdue after this time, or when the next one is due too.
 BACKUP_GRACE: Final = 3600 * SECOND

@@ -8,7 +8,7 @@ import heapq
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import trio
@@ -24,12 +24,7 @@ from swarmlet.obs.audit_entry import AuditEntry, AuditQuery, AuditResult
 from swarmlet.rpc.channel import Channel
 from swarmlet.rpc.nodes import NodeCalls, failure_reason, for_each_node
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.state import lookup
-else:
-    lookup = LazyModule("swarmlet.state.lookup")
+from swarmlet.state import lookup
 
 #: The most entries that ``last`` may select: they are held in memory.
 MAX_LAST: Final = 10_000

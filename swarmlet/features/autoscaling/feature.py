@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Final
 
 from swarmlet.api.routing import DEPLOY, LazyHandlers, routes
-from swarmlet.features.autoscaling.node import AutoscalerTask, ScalingReports
+from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.features.base import Feature
 
 if TYPE_CHECKING:
@@ -15,4 +15,4 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/services/{id}/autoscale/dry-run", DEPLOY, handlers.dry_run),
 )
 
-AUTOSCALING: Final = Feature(routes=ROUTES, node=ScalingReports, leader=AutoscalerTask)
+AUTOSCALING: Final = Feature(routes=ROUTES, node=ScalingReports)

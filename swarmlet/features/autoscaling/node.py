@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.manager.leader_task import LazyLeaderTask, LeaderContext
+from swarmlet.model import scaling
 from swarmlet.model.objects import Service
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import ServiceSpec
@@ -17,25 +17,11 @@ from swarmlet.runtime.lazy import LazyModule
 
 if TYPE_CHECKING:
     from swarmlet.features.autoscaling import leader
-    from swarmlet.model import scaling
-    from swarmlet.state.store import ChangeSet, StoreView
 else:
     leader = LazyModule("swarmlet.features.autoscaling.leader")
-    scaling = LazyModule("swarmlet.model.scaling")
 
 #: Timeout in seconds for the leader's report. ``service why`` must also work without a leader.
 REPORT_TIMEOUT: Final = 1.0
-
-
-class AutoscalerTask(LazyLeaderTask):
-    """Runs the autoscaler from the first autoscaled service or dry run on."""
-
-    def __init__(self, context: LeaderContext, node: FeatureContext) -> None:
-        super().__init__(leader, lambda: leader.Autoscaler(context, node), is_needed=_is_autoscaled)
-
-
-def _is_autoscaled(view: "StoreView", change: "ChangeSet") -> bool:
-    return any(scaling.scaling_policy(s.spec) for s in map(view.service, change.services) if s)
 
 
 class ScalingReports(NodePart):
@@ -46,9 +32,7 @@ class ScalingReports(NodePart):
         context.nodes.handle(SCALING, self._report)
 
     async def _report(self, request: ScalingRequest, _caller: str) -> ScalingResponse:
-        autoscaler = await self._context.leader_task(AutoscalerTask).start()
-        if not isinstance(autoscaler, leader.Autoscaler):
-            raise Unavailable("the leader's autoscaler has stopped; its log says why")
+        autoscaler = self._context.leader_task(leader.Autoscaler)
         return ScalingResponse(report=await autoscaler.report(request.service_id, request.trial))
 
     async def fetch(self, service_id: str, trial: ServiceSpec | None = None) -> ScalingReport:

@@ -10,10 +10,10 @@ from swarmlet.control.certificates import orders
 from swarmlet.control.certificates.status import certificate_status
 from swarmlet.control.certificates.upkeep import put_command
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.certificates import THE_ISSUERS, HostCertificate
 from swarmlet.model.http_names import parse_host
 from swarmlet.model.http_routes import TLS_SECRET
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import format_time
 from swarmlet.state.store import StoreView
 

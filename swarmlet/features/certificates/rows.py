@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from swarmlet.control.certificates.upkeep import put_command
 from swarmlet.manager.leader_task import LeaderContext
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.acme_settings import AcmeSettings
 from swarmlet.model.certificates import THE_ISSUERS, CertificateIssuers, HostCertificate
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state.commands import PutCertificateIssuers
 from swarmlet.state.store import StoreView
 

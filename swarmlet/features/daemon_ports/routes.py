@@ -14,7 +14,6 @@ from swarmlet.features.daemon_ports.messages import (
     DaemonPortsRequest,
     DaemonPortState,
 )
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import daemon_ports
 from swarmlet.model.daemon_ports import OFF, PORTS, DaemonPort
 from swarmlet.model.naming import docker_name
@@ -23,6 +22,7 @@ from swarmlet.model.sizes import quote_input
 from swarmlet.model.specs import Role
 from swarmlet.model.validate.specs import cluster_problems, raise_problems
 from swarmlet.rpc.nodes import failure_reason, for_each_node
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state.commands import PutCluster
 from swarmlet.state.store import StoreView
 

@@ -7,7 +7,6 @@ import trio
 from swarmlet.api.backend import Backend
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model.board import ProblemList
-from swarmlet.runtime.lazy import RestartNeeded
 
 #: Seconds between two requests for what the leader measures.
 REFRESH_EVERY: Final = 5.0
@@ -36,11 +35,7 @@ class ProblemWatch:
         """The problems that the dashboard's caller sees."""
         started_at = trio.current_time()
         if started_at >= self._due_at:
-            try:
-                found = tuple(await self._finder.find(self._backend.view()))
-            except RestartNeeded:  # the dashboard continues with an incomplete list
-                self._latest, self._due_at = ProblemList(), float("inf")
-                return self._latest
+            found = tuple(await self._finder.find(self._backend.view()))
             self._latest = ProblemList(found=found, is_complete=self._is_complete)
             self._due_at = started_at + min(_PAUSE_FACTOR * (trio.current_time() - started_at), 5)
         return self._latest

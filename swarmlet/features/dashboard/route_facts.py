@@ -1,6 +1,5 @@
 """Collects what a dashboard shows of routes beyond the state: their load, and their DNS records."""
 
-from contextlib import suppress
 from typing import Final
 
 import trio
@@ -10,7 +9,6 @@ from swarmlet.api.core.board_routes import RouteFacts
 from swarmlet.features.route_statistics.node import RouteStatistics
 from swarmlet.features.route_status.node import RouteChecker
 from swarmlet.model.route_reports import NameReport
-from swarmlet.runtime.lazy import RestartNeeded
 from swarmlet.runtime.pacing import run_steps
 
 #: Seconds between lookups of the names, and the least if there is a new name.
@@ -47,7 +45,6 @@ class RouteFactCollector:
         return RouteFacts(loads, self._names)
 
     async def _look_up(self, hosts: frozenset[str]) -> None:
-        with suppress(RestartNeeded):  # the dashboard continues without the names
-            survey = await self._backend.part(RouteChecker).survey(self._backend.view(), hosts)
-            self._names = dict(await run_steps((host, survey.name_report(host)) for host in hosts))
+        survey = await self._backend.part(RouteChecker).survey(self._backend.view(), hosts)
+        self._names = dict(await run_steps((host, survey.name_report(host)) for host in hosts))
         self._has_names.set()

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 import trio
@@ -16,13 +16,8 @@ from swarmlet.rpc.calls import ConnectionsRequest
 from swarmlet.rpc.legacy import CONNECTIONS
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.runtime.clock import SECOND, Seconds
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
-
-if TYPE_CHECKING:
-    from swarmlet.state import lookup
-else:
-    lookup = LazyModule("swarmlet.state.lookup")
+from swarmlet.state import lookup
 
 log = structlog.get_logger(__name__)
 

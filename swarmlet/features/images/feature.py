@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Final
 
 from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, LazyHandlers, routes
 from swarmlet.features.base import Feature
-from swarmlet.features.images.node import ImageLeaderTask, NodeImages
+from swarmlet.features.images.node import NodeImages
 
 if TYPE_CHECKING:
     from swarmlet.features.images import routes as handlers
@@ -26,4 +26,4 @@ ROUTES: Final = routes(
     ("DELETE", "/nodes/{id}", ADMIN, handlers.remove_node),
 )
 
-IMAGES: Final = Feature(routes=ROUTES, node=NodeImages, leader=ImageLeaderTask)
+IMAGES: Final = Feature(routes=ROUTES, node=NodeImages)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import trio
 
+from swarmlet.control import images
 from swarmlet.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.images import messages
@@ -20,16 +21,14 @@ from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
+from swarmlet.state.store import ChangeSet, StoreView
 
 if TYPE_CHECKING:
-    from swarmlet.control import images
     from swarmlet.features.images import service as image_service
     from swarmlet.features.images.leader import ImageLeader
     from swarmlet.features.images.service import ImageService
-    from swarmlet.state.store import ChangeSet, StoreView
 else:
     image_service = LazyModule("swarmlet.features.images.service")
-    images = LazyModule("swarmlet.control.images")
 
 log = structlog.get_logger()
 

@@ -11,33 +11,27 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api import streaming
+from swarmlet.api.access import policy
 from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.http.unix_stream import UnixStream
 from swarmlet.api.routes import nodes
 from swarmlet.api.routes.service_images import ask_registry
+from swarmlet.control import image_holders
+from swarmlet.control import images as decisions
 from swarmlet.engine.connection import splice
 from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.images import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.objects import Node, StoredImage
 from swarmlet.model.specs import Role
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import lookup
+from swarmlet.state.store import StoreView
 
 if TYPE_CHECKING:
-    from swarmlet.api.access import policy
-    from swarmlet.control import image_holders
-    from swarmlet.control import images as decisions
     from swarmlet.features.images.service import ImageService
-    from swarmlet.state import lookup
-    from swarmlet.state.store import StoreView
-else:
-    policy = LazyModule("swarmlet.api.access.policy")
-    image_holders = LazyModule("swarmlet.control.image_holders")
-    decisions = LazyModule("swarmlet.control.images")
-    lookup = LazyModule("swarmlet.state.lookup")
 
 #: Timeout in seconds for copying a node's images before its forced removal. Clients wait 60 s.
 REMOVAL_TIMEOUT: Final = 45.0

@@ -2,16 +2,21 @@
 
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import trio
 
+from swarmlet.agent.logs import container_log
+from swarmlet.agent.logs.container_log import ContainerLog
+from swarmlet.agent.logs.files import ArchivedLog
 from swarmlet.agent.logs.keeper import LogKeeper, TaskContainer, log_origin
 from swarmlet.engine.client import Engine
 from swarmlet.errors import EngineUnavailable
 from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.logs import reader, task_log
 from swarmlet.features.logs.messages import FIND_LOGS, KEEPALIVE, READ_LOGS, LogPage, LogRequest
+from swarmlet.features.logs.task_log import RotationCheck, TaskLog
 from swarmlet.features.logs.task_stubs import TaskStubs
 from swarmlet.model.task_logs import (
     BEGINNING,
@@ -27,19 +32,7 @@ from swarmlet.rpc.core.frames import encode_frame
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
-
-if TYPE_CHECKING:
-    from swarmlet.agent.logs import container_log
-    from swarmlet.agent.logs.container_log import ContainerLog
-    from swarmlet.agent.logs.files import ArchivedLog
-    from swarmlet.features.logs import reader, task_log
-    from swarmlet.features.logs.task_log import RotationCheck, TaskLog
-else:
-    reader = LazyModule("swarmlet.features.logs.reader")
-    task_log = LazyModule("swarmlet.features.logs.task_log")
-    container_log = LazyModule("swarmlet.agent.logs.container_log")
 
 ARCHIVE_BYTES: Final = Metric(
     "swarmlet_log_archive_bytes", "Disk space that this node uses for logs of ended tasks."

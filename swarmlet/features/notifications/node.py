@@ -1,22 +1,16 @@
 """Sends a test message from the leader, which also sends the real ones."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swarmlet.errors import NotFound, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.notifications import sender
 from swarmlet.model.notifications import DeliveryResult, Notification
 from swarmlet.rpc.nodes import NodeMethod
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.features.notifications import sender
-    from swarmlet.state import commands
-else:
-    sender = LazyModule("swarmlet.features.notifications.sender")
-    commands = LazyModule("swarmlet.state.commands")
+from swarmlet.state import commands
 
 TEST_RECEIVER: Final = NodeMethod[str, DeliveryResult]("test-receiver", str, DeliveryResult)
 
@@ -38,9 +32,7 @@ class ReceiverTester(NodePart):
         raise Unavailable("the leader did not answer; the test message may have been sent")
 
     async def _send_test(self, name: str, _caller: str) -> DeliveryResult:
-        manager = self._context.manager()
-        if manager is None or manager.leader is None:
-            raise Unavailable("no manager leads")
+        manager, _ = self._context.leading()
         view = manager.replica.view
         if (receiver := view.receivers.get(name)) is None:
             raise NotFound(f"there is no receiver {name}")

@@ -1,12 +1,13 @@
 """The API of notifications: receivers and silences. It is for admins, and returns no whole URL."""
 
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
+from swarmlet.control.notifications import heartbeat
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.notifications.node import ReceiverTester
 from swarmlet.model.deployments import stack_of
@@ -20,17 +21,11 @@ from swarmlet.model.notifications import (
 )
 from swarmlet.model.receiver_urls import RECEIVER_NAME, parse_receiver_url
 from swarmlet.runtime.clock import Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.state import formats
 from swarmlet.state.commands import AddReceiver, DeleteReceiver, PutSilence
 from swarmlet.state.lookup import find_node, find_service, node_name
 from swarmlet.state.notifications import waiting_messages
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control.notifications import heartbeat
-else:
-    heartbeat = LazyModule("swarmlet.control.notifications.heartbeat")
 
 _MAX_CLUSTER_NAME: Final = 60
 

@@ -4,14 +4,11 @@ from typing import TYPE_CHECKING, Final
 
 from swarmlet.api.routing import ADMIN, VIEW_ALL, LazyHandlers, routes
 from swarmlet.features.base import Feature
-from swarmlet.runtime.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from swarmlet.features.placement import leader
     from swarmlet.features.placement import routes as handlers
 else:
     handlers = LazyHandlers("swarmlet.features.placement.routes", on_managers=True)
-    leader = LazyModule("swarmlet.features.placement.leader")
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/rebalance", VIEW_ALL, handlers.inspect_rebalance),
@@ -19,6 +16,4 @@ ROUTES: Final = routes(
     ("DELETE", "/swarmlet/rebalance", ADMIN, handlers.cancel_rebalance),
 )
 
-PLACEMENT: Final = Feature(
-    routes=ROUTES, leader=lambda context, node: leader.UsageRecorder(context, node)
-)
+PLACEMENT: Final = Feature(routes=ROUTES)

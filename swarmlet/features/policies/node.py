@@ -2,11 +2,12 @@
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import trio
 
+from swarmlet.control import policy_reports
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.proxy.node import ProxyNode
@@ -14,12 +15,6 @@ from swarmlet.model.forwarding import RefusalCount
 from swarmlet.model.network_policy import has_policy
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded
-
-if TYPE_CHECKING:
-    from swarmlet.control import policy_reports
-else:
-    policy_reports = LazyModule("swarmlet.control.policy_reports")
 
 
 class RefusalsRequest(msgspec.Struct, frozen=True):
@@ -64,8 +59,5 @@ class RefusalCounter(NodePart):
         nodes = [n for n in manager.replica.view.nodes() if n.status.state is not NodeState.DOWN]
         with trio.move_on_after(TIMEOUT):
             await for_each_node(nodes, count)
-        try:
-            lines = list(policy_reports.refusal_notes(manager.replica.view, service, counts))
-        except RestartNeeded as exc:
-            lines = [exc.message]
+        lines = policy_reports.refusal_notes(manager.replica.view, service, counts)
         return [("policy", line) for line in lines]

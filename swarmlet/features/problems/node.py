@@ -1,30 +1,21 @@
 """Measures this node's disks, and on a manager lists the problems of the cluster on request."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
-from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.control.problems import listing
+from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.problems import survey
+from swarmlet.host import probe
 from swarmlet.model.cluster_problems import ClusterProblem, DiskSpace
 from swarmlet.rpc.nodes import NodeMethod
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
-
-if TYPE_CHECKING:
-    from swarmlet.control.problems import listing
-    from swarmlet.features.problems import survey
-    from swarmlet.host import probe
-    from swarmlet.state.store import StoreView
-else:
-    listing = LazyModule("swarmlet.control.problems.listing")
-    survey = LazyModule("swarmlet.features.problems.survey")
-    probe = LazyModule("swarmlet.host.probe")
+from swarmlet.state.store import StoreView
 
 DISK_SPACE: Final = NodeMethod[None, list[DiskSpace]]("disk-space", None, list[DiskSpace])
 MEASURED_PROBLEMS: Final = NodeMethod[None, list[ClusterProblem]](
@@ -37,7 +28,7 @@ TIMEOUT: Final = 8.0
 
 
 class ProblemFinder(NodePart):
-    """Lists the present problems. It has no timer, and loads its code at the first request."""
+    """Lists the present problems. It has no timer."""
 
     def __init__(self, context: FeatureContext) -> None:
         self._context = context
@@ -76,9 +67,7 @@ class ProblemFinder(NodePart):
         return problems
 
     async def _measure(self, _request: None, _caller: str) -> list[ClusterProblem]:
-        manager = self._context.manager()
-        if manager is None or manager.leader is None:
-            raise Unavailable("no manager leads")
+        manager, _ = self._context.leading()
         term = manager.member.leadership.term
         if self._survey is None or self._survey.term != term:
             self._survey = survey.NodeSurvey(self._context, DISK_SPACE, term)

@@ -2,7 +2,7 @@
 
 import math
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
@@ -12,7 +12,6 @@ from swarmlet.control.problems.listing import object_exists
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.route_status.node import RouteChecker
-from swarmlet.manager.manager import Manager
 from swarmlet.model.cluster_problems import ClusterProblem, DiskSpace, ProblemKind
 from swarmlet.model.objects import Node
 from swarmlet.model.route_reports import ProxyState
@@ -20,6 +19,9 @@ from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.store import StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.manager.manager import Manager
 
 #: The least seconds between two surveys of the nodes, and the timeout of one survey.
 SURVEY_EVERY: Final = 20.0
@@ -45,7 +47,7 @@ class NodeSurvey:
         self._due_at = -math.inf
         self._lock = trio.Lock()
 
-    async def problems(self, manager: Manager) -> list[ClusterProblem]:
+    async def problems(self, manager: "Manager") -> list[ClusterProblem]:
         """The measured problems. The nodes are called if their last answers are old."""
         view = manager.replica.view
         async with self._lock:

@@ -10,14 +10,15 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 import trio
 
 from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.features.proxy import access_keeper
 from swarmlet.features.proxy.certificate_file import CertificateFile
-from swarmlet.features.proxy.core import slots
+from swarmlet.features.proxy.core import access, slots
 from swarmlet.features.proxy.core.config import ProxyHost, ProxyLayout, config_files
 from swarmlet.features.proxy.core.messages import ProxyCertificates, ProxyStatus
 from swarmlet.features.proxy.core.plan import (
@@ -35,15 +36,7 @@ from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.plan.topology import Topology
 from swarmlet.rpc.core.messages import RequestReport
 from swarmlet.runtime.backoff import Backoff
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded
 from swarmlet.runtime.wakeup import Wakeup
-
-if TYPE_CHECKING:
-    from swarmlet.features.proxy import access_keeper
-    from swarmlet.features.proxy.core import access
-else:
-    access = LazyModule("swarmlet.features.proxy.core.access")
-    access_keeper = LazyModule("swarmlet.features.proxy.access_keeper")
 
 log = structlog.get_logger(__name__)
 
@@ -267,13 +260,10 @@ class ProxyController:
     ) -> "access.ProxyAccess | None":
         if not routes or not any(service.policy for service in tables.services.values()):
             return None
-        try:
-            self.access = self.access or access_keeper.AccessKeeper(
-                self.haproxy, lambda: self._last_records[1]
-            )
-            return access.plan_access(tables, routes)
-        except RestartNeeded:  # it is logged, and the restarted daemon loads the rules
-            return None
+        self.access = self.access or access_keeper.AccessKeeper(
+            self.haproxy, lambda: self._last_records[1]
+        )
+        return access.plan_access(tables, routes)
 
     def _removed(self) -> set[str]:
         """Removed services keep their tasks until the reload, since their names may have moved."""

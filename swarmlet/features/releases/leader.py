@@ -3,25 +3,19 @@
 import math
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+from swarmlet.control import release_analysis
 from swarmlet.errors import SwarmletError
+from swarmlet.features import prometheus
 from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.objects import Service
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.obs.metrics import Metric, MetricSample
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded
 from swarmlet.state.store import ChangeSet, StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control import release_analysis
-    from swarmlet.features import prometheus
-else:
-    release_analysis = LazyModule("swarmlet.control.release_analysis")
-    prometheus = LazyModule("swarmlet.features.prometheus")
 
 #: A service ID, and the canary version of its release.
 _ReleaseKey = tuple[str, int]
@@ -67,18 +61,14 @@ class ReleaseMonitor(LeaderTask):
         """Analyse releases until cancelled."""
         async with trio.open_nursery() as nursery:
             async for key in self._receive:
-                with suppress(RestartNeeded):  # the release keeps its step until the restart
-                    traffic = self._traffic
-                    analysis = release_analysis.ReleaseAnalysis(traffic.of_task, traffic.requests)
-                    nursery.start_soon(self._analyse, key, analysis)
+                nursery.start_soon(self._analyse, key)
 
     def _service(self, key: _ReleaseKey) -> Service | None:
         service = self._replica.view.service(key[0])
         return service if _key(service) == key else None
 
-    async def _analyse(
-        self, key: _ReleaseKey, analysis: "release_analysis.ReleaseAnalysis"
-    ) -> None:
+    async def _analyse(self, key: _ReleaseKey) -> None:
+        analysis = release_analysis.ReleaseAnalysis(self._traffic.of_task, self._traffic.requests)
         while service := self._service(key):
             query = analysis.due_query(self._replica.view, service, trio.current_time())
             result = await _query(service, query) if query else None

@@ -5,7 +5,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.model.requests import RouteLoads
 from swarmlet.rpc.nodes import NodeMethod
@@ -30,10 +30,8 @@ class RouteStatistics(NodePart):
         context.nodes.handle(ROUTE_LOADS, self._add_up)
 
     async def _add_up(self, _request: None, _caller: str) -> RouteLoads:
-        manager = self._context.manager()
-        if manager is None or manager.leader is None:
-            raise Unavailable("no manager leads")
-        table = manager.leader.dispatcher.traffic.requests
+        manager, leader = self._context.leading()
+        table = leader.dispatcher.traffic.requests
         loads = await run_steps((s, table.route_loads(s)) for s in table.active_services())
         return RouteLoads(dict(loads), table.problem(manager.replica.view))
 

@@ -1,35 +1,23 @@
 """Checks this node's proxy, and on a manager gathers the checks of all nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
-from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+from swarmlet.control import route_notes
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.proxy.core.messages import ProxyCheck
 from swarmlet.features.proxy.node import ProxyNode
+from swarmlet.features.route_status import host as host_check
+from swarmlet.features.route_status import lookups
+from swarmlet.features.route_status.core import proxies
+from swarmlet.features.route_status.core import survey as surveys
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.route_reports import NodeProxyReport
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded
-
-if TYPE_CHECKING:
-    from swarmlet.control import route_notes
-    from swarmlet.features.route_status import host as host_check
-    from swarmlet.features.route_status import lookups
-    from swarmlet.features.route_status.core import proxies
-    from swarmlet.features.route_status.core import survey as surveys
-    from swarmlet.state.store import StoreView
-else:
-    host_check = LazyModule("swarmlet.features.route_status.host")
-    lookups = LazyModule("swarmlet.features.route_status.lookups")
-    proxies = LazyModule("swarmlet.features.route_status.core.proxies")
-    surveys = LazyModule("swarmlet.features.route_status.core.survey")
-    route_notes = LazyModule("swarmlet.control.route_notes")
+from swarmlet.state.store import StoreView
 
 CHECK_PROXY: Final = NodeMethod[None, ProxyCheck]("check-proxy", None, ProxyCheck)
 
@@ -43,10 +31,7 @@ class RouteChecker(NodePart):
     def __init__(self, context: FeatureContext) -> None:
         self._context = context
         context.nodes.handle(CHECK_PROXY, self._check)
-
-    @cached_property
-    def _lookups(self) -> lookups.NameLookups:
-        return lookups.NameLookups()
+        self._lookups = lookups.NameLookups()
 
     async def _check(self, _request: None = None, _caller: str = "") -> ProxyCheck:
         return await host_check.check_host(
@@ -92,9 +77,6 @@ class RouteChecker(NodePart):
         if manager is None or not (routes := manager.replica.view.routes.of(service.id)):
             return ()
         hosts = [host for route in routes for host in route.names]
-        try:
-            survey = await self.survey(manager.replica.view, hosts)
-        except RestartNeeded as exc:
-            return [("route", exc.message)]
+        survey = await self.survey(manager.replica.view, hosts)
         reports = survey.routes_of(manager.replica.view, service)
         return list(surveys.service_notes(reports, survey.nodes))

@@ -1,23 +1,16 @@
 """``/swarmlet/routes`` and ``/swarmlet/proxy``: the status of HTTP routes and of a node's proxy."""
 
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.control import route_notes
 from swarmlet.features.route_statistics.node import RouteStatistics
 from swarmlet.features.route_status.node import RouteChecker
 from swarmlet.model.deployments import stack_of
 from swarmlet.model.http_routes import has_routes
 from swarmlet.model.route_reports import RoutesReport
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
-
-if TYPE_CHECKING:
-    from swarmlet.control import route_notes
-    from swarmlet.state import lookup
-else:
-    route_notes = LazyModule("swarmlet.control.route_notes")
-    lookup = LazyModule("swarmlet.state.lookup")
+from swarmlet.state import lookup
 
 
 async def list_routes(call: ApiCall) -> ApiResponse:

@@ -4,14 +4,11 @@ from typing import TYPE_CHECKING, Final
 
 from swarmlet.api.routing import DEPLOY, VIEW, LazyHandlers, routes
 from swarmlet.features.base import Feature
-from swarmlet.runtime.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from swarmlet.features.schedules import leader
     from swarmlet.features.schedules import routes as handlers
 else:
     handlers = LazyHandlers("swarmlet.features.schedules.routes", on_managers=True)
-    leader = LazyModule("swarmlet.features.schedules.leader")
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/jobs", VIEW, handlers.list_jobs),
@@ -22,6 +19,4 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/jobs/{id}/resume", DEPLOY, handlers.resume_job),
 )
 
-SCHEDULES: Final = Feature(
-    routes=ROUTES, leader=lambda context, node: leader.JobLogCollector(context, node)
-)
+SCHEDULES: Final = Feature(routes=ROUTES)

@@ -12,10 +12,10 @@ from swarmlet.control import schedules
 from swarmlet.control.job_runs import waiting_reason
 from swarmlet.control.schedules import SchedulePlan
 from swarmlet.errors import FailedPrecondition
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.job_runs import JobRun, RunState, ScheduleStatus
 from swarmlet.model.objects import Service
 from swarmlet.model.schedules import SchedulePolicy, schedule_policy
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
 

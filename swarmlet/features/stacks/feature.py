@@ -4,14 +4,12 @@ from typing import TYPE_CHECKING, Final
 
 from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, LazyHandlers, routes
 from swarmlet.features.base import Feature
-from swarmlet.runtime.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from swarmlet.features.stacks import grants, leader
+    from swarmlet.features.stacks import grants
     from swarmlet.features.stacks import routes as handlers
 else:
     handlers = LazyHandlers("swarmlet.features.stacks.routes", on_managers=True)
-    leader = LazyModule("swarmlet.features.stacks.leader")
     grants = LazyHandlers("swarmlet.features.stacks.grants", on_managers=True)
 
 ROUTES: Final = routes(
@@ -27,6 +25,4 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/stacks/{name}/check", DEPLOY, grants.check_stack),
 )
 
-STACKS: Final = Feature(
-    routes=ROUTES, leader=lambda context, node: leader.deployment_loop(context, node)
-)
+STACKS: Final = Feature(routes=ROUTES)

@@ -13,13 +13,13 @@ from swarmlet.control.stack_policy import grant_changes, quota, verdict
 from swarmlet.control.stack_policy.denials import MAX_LISTED, Denial, StackScope
 from swarmlet.control.stack_policy.pushes import push_denials
 from swarmlet.control.stacks.rollback import with_present_files
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.deployments import stack_of
 from swarmlet.model.grant_kinds import CPUS, KINDS, MEMORY
 from swarmlet.model.images import ImageReference
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import PutGrants
 from swarmlet.state.grants import grants_of

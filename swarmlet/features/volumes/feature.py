@@ -3,23 +3,17 @@
 from typing import TYPE_CHECKING, Final
 
 from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, LazyHandlers, routes
-from swarmlet.features.base import Feature, FeatureContext
+from swarmlet.features.base import Feature
 from swarmlet.features.volumes.node.part import NodeVolumes
-from swarmlet.manager.leader_task import LazyLeaderTask, LeaderContext
-from swarmlet.model.volume_labels import is_managed
-from swarmlet.runtime.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from swarmlet.features.volumes import leader
     from swarmlet.features.volumes.routes import cluster_volumes, engine_volumes, operations
-    from swarmlet.state.store import ChangeSet, StoreView
 else:
     cluster_volumes = LazyHandlers(
         "swarmlet.features.volumes.routes.cluster_volumes", on_managers=True
     )
     engine_volumes = LazyHandlers("swarmlet.features.volumes.routes.engine_volumes")
     operations = LazyHandlers("swarmlet.features.volumes.routes.operations", on_managers=True)
-    leader = LazyModule("swarmlet.features.volumes.leader")
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes", VIEW, cluster_volumes.list_volumes),
@@ -42,17 +36,4 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes/{name}/requests/{id}", VIEW, operations.inspect_request),
 )
 
-
-def volume_task(context: LeaderContext, node: FeatureContext) -> LazyLeaderTask:
-    """The leader's task, which begins with the first managed volume."""
-    return LazyLeaderTask(
-        leader, lambda: leader.VolumeController(context, node), is_needed=_has_managed_volume
-    )
-
-
-def _has_managed_volume(view: "StoreView", change: "ChangeSet") -> bool:
-    services = filter(None, map(view.service, change.services))
-    return bool(view.volumes) or any(is_managed(service.spec) for service in services)
-
-
-VOLUMES: Final = Feature(routes=ROUTES, node=NodeVolumes, leader=volume_task)
+VOLUMES: Final = Feature(routes=ROUTES, node=NodeVolumes)

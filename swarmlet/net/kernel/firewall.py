@@ -5,13 +5,14 @@ chain is reported as blocking only if all its relevant rules are understood.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.net.kernel import iptables_listing
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.plan.constants import (
     ACCEPTED,
@@ -22,13 +23,7 @@ from swarmlet.net.plan.constants import (
     TABLE,
 )
 from swarmlet.runtime.checkpoints import checkpoint
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import compute
-
-if TYPE_CHECKING:
-    from swarmlet.net.kernel import iptables_listing
-else:
-    iptables_listing = LazyModule("swarmlet.net.kernel.iptables_listing")
 
 #: The name of the translated table, in the family ``ip``.
 IPTABLES: Final = "iptables"

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import compress, count
 from operator import is_not
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -16,7 +16,15 @@ from msgspec.structs import replace
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.plan import bridge_filtering, downgrade, filtering, sets, traffic, tunnels
+from swarmlet.net.plan import (
+    bridge_filtering,
+    downgrade,
+    filtering,
+    network_policy,
+    sets,
+    traffic,
+    tunnels,
+)
 from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
 from swarmlet.net.plan.client_limits import ClientLimit, client_limits, limit_chains
 from swarmlet.net.plan.facts import HostNetworkFacts
@@ -27,12 +35,6 @@ from swarmlet.net.plan.ruleset import BRIDGE_TABLE, IP_TABLE, NftTable
 from swarmlet.net.plan.services import ServicePlans, plan_services
 from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, cached_topology
 from swarmlet.runtime.checkpoints import paced
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.net.plan import network_policy
-else:
-    network_policy = LazyModule("swarmlet.net.plan.network_policy")
 
 
 class BasePlanInputs(NamedTuple):

@@ -60,7 +60,7 @@ class Stream(TlsStream):
     def __init__(self, network: "Network", process, *, is_client: bool) -> None:
         self.network, self.process, self.is_client = network, process, is_client
         self.peer: Stream = self
-        self.protocol, self.peer_certificate, self.verified_peer = "", b"", {}
+        self.protocol, self.peer_certificate, self.is_peer_verified = "", b"", False
         self.note = None
         self.is_closed = False
         self._number = next(network.numbers)
@@ -91,7 +91,7 @@ class Stream(TlsStream):
             self.close()
             raise
         self.protocol = done.protocol
-        self.peer_certificate, self.verified_peer = (
+        self.peer_certificate, self.is_peer_verified = (
             done.server_certificate if self.is_client else done.client_certificate
         )
 

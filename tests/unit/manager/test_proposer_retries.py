@@ -19,9 +19,7 @@ from swarmlet.manager.proposer import (
     FOLLOWS_WITHIN,
     LEADER_SILENT_AFTER,
     NO_QUORUM_AFTER,
-    WRITE_TRIES,
     ManagerConnectionPool,
-    retry_on_conflict,
 )
 from swarmlet.rpc.calls import (
     CallRefused,
@@ -32,6 +30,7 @@ from swarmlet.rpc.calls import (
     serve_calls,
 )
 from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.runtime.backoff import WRITE_TRIES, retry_on_conflict
 from swarmlet.state.commands import DeleteTasks, PutNode, encode_outcomes
 from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 

@@ -115,7 +115,7 @@ class Daemon:
             self.node_file,
             self.renewer,
             transport,
-            feature_tasks=lambda _: (),
+            features=mock.MagicMock,
             now=wall_clock,
             rng=Random(1),
         )

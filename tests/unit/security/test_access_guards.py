@@ -10,7 +10,6 @@ from swarmlet.model.specs import ClusterSpec, EncryptionConfig, Role
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import api_certificates, backups, ca, ca_rotation, dates
 from swarmlet.security.identity import Identity, IdentityFiles
-from swarmlet.security.key_operations import certifies
 from swarmlet.security.keyring import Keyring, unlock_key_for
 
 from tests.fakes.world import START, a_node
@@ -49,7 +48,7 @@ def node_with(credentials):
     ids=["manager", "worker", "other-ca", "expired"],
 )
 def test_only_a_valid_manager_certificate_of_the_ca_proves_a_manager(role, root, now, is_accepted):
-    assert certifies(ROOT.cert, certificate(role, root), ca.MANAGER_NAME, now) is is_accepted
+    assert ca.certifies_manager(ROOT.cert, certificate(role, root), now) is is_accepted
 
 
 def test_the_certificate_of_an_api_client_is_no_node_certificate():

@@ -8,8 +8,9 @@ import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from swarmlet.features.proxy.core import access
 from swarmlet.features.proxy.core.messages import ProxyCertificates
 from swarmlet.features.proxy.core.plan import CANARIES, REDIRECT, WAITING, PlannedRoute
 from swarmlet.features.proxy.core.slots import (
@@ -20,12 +21,6 @@ from swarmlet.features.proxy.core.slots import (
     sticky_map,
 )
 from swarmlet.net.plan.balancing import SLOTS
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.features.proxy.core import access
-else:
-    access = LazyModule("swarmlet.features.proxy.core.access")
 
 #: The main file. It names the others relative to their common folder.
 CONFIG_FILE: Final = "haproxy.cfg"

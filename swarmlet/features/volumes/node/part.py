@@ -1,5 +1,6 @@
 """Loads this node's volume server at the first request."""
 
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -12,8 +13,6 @@ from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.lazy import LazyModule, RestartNeeded
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
-
     from swarmlet.features.volumes.node import server
 else:
     server = LazyModule("swarmlet.features.volumes.node.server")

@@ -2,34 +2,27 @@
 
 import re
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.api.access import ownership
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
-from swarmlet.control.volumes import notes, protection, settings
+from swarmlet.control.volumes import notes, protection, settings, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.volume_requests import ASIDE_LABEL, VERIFY_LABEL, NodeVolume, RemoveVolumes
 from swarmlet.model.volumes import OperationKind, VolumeGroup
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.api.access import ownership
-    from swarmlet.control.volumes import user_requests
-else:
-    ownership = LazyModule("swarmlet.api.access.ownership")
-    user_requests = LazyModule("swarmlet.control.volumes.user_requests")
 
 #: Attempts at a change, since the leader updates a volume group several times per operation.
 TRIES: Final = 10

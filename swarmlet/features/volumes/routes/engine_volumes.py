@@ -7,29 +7,23 @@ cluster volume as an ordinary one, and prune named volumes.
 import re
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 from urllib.parse import quote, urlencode
 
 import msgspec
 
+from swarmlet.api.access import ownership
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.pruning import Pruner
 from swarmlet.errors import FailedPrecondition, NotSupported, SwarmletError, Unavailable
 from swarmlet.features.volumes.node.part import NodeVolumes
+from swarmlet.features.volumes.routes import cluster_volumes
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.volume_requests import ASIDE_LABEL
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.runtime.clock import Seconds
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.api.access import ownership
-    from swarmlet.features.volumes.routes import cluster_volumes
-else:
-    ownership = LazyModule("swarmlet.api.access.ownership")
-    cluster_volumes = LazyModule("swarmlet.features.volumes.routes.cluster_volumes")
 
 #: From this API version on, a prune spares named volumes unless the filter ``all`` is set.
 _SPARES_NAMED: Final = (1, 42)

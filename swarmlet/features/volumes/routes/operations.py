@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import trio
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from swarmlet.api.access import policy
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.control.stack_policy import volumes as volume_policy
 from swarmlet.control.stack_policy.denials import StackScope
 from swarmlet.control.volumes import grouping, notes, operations, settings, user_requests
 from swarmlet.control.volumes.node_requests import secret_of
@@ -30,21 +31,15 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
     survey_volumes,
     volume_name,
 )
-from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.volume_requests import ListBackups, ListedBackup
 from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.rpc.channel import ConnectionLost
-from swarmlet.runtime.lazy import LazyModule
+from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.control.stack_policy import volumes as volume_policy
-else:
-    volume_policy = LazyModule("swarmlet.control.stack_policy.volumes")
 
 _MAX_COMMAND: Final = 10_000
 

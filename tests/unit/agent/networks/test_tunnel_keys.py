@@ -19,14 +19,19 @@ from swarmlet.agent.core.key_rotation import (
     with_new_key,
     without_old_key,
 )
-from swarmlet.agent.networks.tunnel_keys import FILE, IDLE_POLL, TunnelKeyManager
+from swarmlet.agent.networks.tunnel_keys import (
+    FILE,
+    IDLE_POLL,
+    TunnelKeyManager,
+    new_tunnel_key,
+    public_tunnel_key,
+)
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability
 from swarmlet.model.tunnels import TunnelKeys, is_key
 from swarmlet.net.plan.facts import LocalTunnel
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
-from swarmlet.security.key_operations import new_tunnel_key, public_tunnel_key
 
 from tests.waiting import eventually
 

@@ -1,0 +1,27 @@
+"""The list of the features' tasks on the leader. Only managers import it."""
+
+from swarmlet.features.autoscaling.leader import Autoscaler
+from swarmlet.features.base import FeatureContext
+from swarmlet.features.certificates.leader import CertificateLeader
+from swarmlet.features.images.node import ImageLeaderTask
+from swarmlet.features.notifications.leader import NotificationLeader
+from swarmlet.features.placement.leader import UsageRecorder
+from swarmlet.features.releases.leader import ReleaseMonitor
+from swarmlet.features.schedules.leader import JobLogCollector
+from swarmlet.features.stacks.leader import deployment_loop
+from swarmlet.features.volumes.leader import VolumeController
+from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+
+
+def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]:
+    return [
+        Autoscaler(leader, node),
+        CertificateLeader(leader, node),
+        ImageLeaderTask(leader, node),
+        NotificationLeader(leader, node),
+        UsageRecorder(leader, node),
+        ReleaseMonitor(leader, node),
+        JobLogCollector(leader, node),
+        deployment_loop(leader, node),
+        VolumeController(leader, node),
+    ]
