@@ -1,7 +1,7 @@
 """The synchronous API client of the command line, over any transport of :mod:`.dial`.
 
-It uses the standard library's ``http.client``, which is imported late because reads over the unix
-socket do without it; trio stays on the daemon's side (docs/design/cli.md).
+It uses the standard library's ``http.client``;
+trio stays on the daemon's side (docs/design/cli.md).
 """
 
 import json

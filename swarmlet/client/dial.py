@@ -1,7 +1,4 @@
-"""The addresses of a daemon's API (unix socket, TLS, ``ssh``), and the errors of reaching one.
-
-``ssl`` and ``http.client`` are imported late: they are a fifth of a short command's time.
-"""
+"""The addresses of a daemon's API (unix socket, TLS, ``ssh``), and the errors of reaching one."""
 
 import errno
 import http.client

@@ -1,7 +1,4 @@
-"""The kinds of grants by which an admin allows a stack's deployers more (docs/grants.md).
-
-The command line imports this module for its options, so it must not import msgspec.
-"""
+"""The kinds of grants by which an admin allows a stack's deployers more (docs/grants.md)."""
 
 import ipaddress
 import operator

@@ -4,7 +4,7 @@ It has fields of the task (``{{.Service.Name}}``), strings and numbers; function
 parentheses; ``if`` with ``else``; trimming and comments. Parsing rejects Go's other constructs,
 with line and column. No error quotes the template, which may be a secret.
 
-``--format`` of the command line extends :class:`TemplateParser`, so this module imports no library.
+``--format`` of the command line extends :class:`TemplateParser`.
 """
 
 import re

@@ -106,7 +106,6 @@ MEANINGS: Final = {
     "images-not-reconciled": "The leader could not update the copies of images this time.",
     "images-not-swept": "This node could not clean up its image store this time.",
     "join-undone": "This node's join failed and was undone.",
-    "key-process-failed": "The child process for keys failed, so the daemon does its work.",
     "leader-position-not-read": "The saved position of this node's last leader is unreadable.",
     "leader-position-not-saved": "The position of this node's leader could not be written to disk.",
     "leadership": "This manager has learned of a new leader, or that there is none.",

@@ -2,7 +2,6 @@
 
 Control characters are spelled out unless the text is a :class:`TrustedText`. Whatever is derived
 from such a text is a plain ``str`` again: a mistake shows an escape sequence, it never obeys one.
-click is imported late, for :mod:`swarmlet.cli.shortcut`.
 """
 
 import re

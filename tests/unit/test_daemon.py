@@ -4,7 +4,6 @@ import errno
 import os
 import resource
 import subprocess
-import sys
 import time
 from pathlib import Path
 from unittest import mock
@@ -13,6 +12,7 @@ import pytest
 import structlog
 from swarmlet import daemon
 from swarmlet.config import load
+from swarmlet.errors import InvalidInput
 
 
 def systemctl(outcome: object) -> bool:
@@ -114,28 +114,7 @@ def test_exhausted_machine_resources_are_not_reported_as_bugs(error, lack):
     assert daemon.exhausted_resource(ExceptionGroup("", [RuntimeError("a bug"), OSError()])) is None
 
 
-OPEN_PORT = """
-import sys
-from unittest import mock
-import trio
-from swarmlet import daemon
-from swarmlet.api.http.http1 import HttpLimits
-from swarmlet.security import library
-
-async def open_port(serve, *arguments):
-    assert not library.is_loaded()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(serve, mock.Mock(), mock.Mock(), *arguments, [])
-        nursery.cancel_scope.cancel()
-
-trio.run(open_port, {})
-print(library.is_loaded())
-"""
-
-
-@pytest.mark.parametrize("server", ["daemon.serve_clients, HttpLimits()", "daemon.serve_web"])
-def test_port_with_tls_loads_x509_before_its_first_client(server):
-    """After an upgrade of ``cryptography``, it could no longer be loaded for a handshake."""
-    command = [sys.executable, "-c", OPEN_PORT.format(server)]
-    checkout = Path(daemon.__file__).parents[1]
-    assert subprocess.check_output(command, cwd=checkout, text=True) == "True\n"
+def test_a_python_without_pidfd_open_is_refused_at_the_start(monkeypatch, tmp_path):
+    monkeypatch.delattr("os.pidfd_open")
+    with pytest.raises(InvalidInput, match=r"cannot run on .*, which lacks os\.pidfd_open$"):
+        daemon.load_settings({}, str(tmp_path / "none.toml"))

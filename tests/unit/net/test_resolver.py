@@ -144,14 +144,6 @@ def write(directory: Path, data: NameTable | bytes) -> None:
     process_files.replace(directory / TABLE, raw)
 
 
-async def test_the_process_does_not_load_tls(tmp_path):
-    write(tmp_path, NameTable(tables=large_service(1, nodes=1)))
-    async with process(tmp_path) as running:
-        mapped = await trio.Path(f"/proc/{running.pid}/maps").read_text()
-    assert "msgspec" in mapped
-    assert "/_ssl." not in mapped
-
-
 def test_a_large_table_is_read_back():
     large = NameTable(tables=large_service(4000, nodes=3), listen=("10.1.0.1",))
     raw = files.encode_table(large)

@@ -9,14 +9,11 @@ from itertools import pairwise
 from pathlib import Path
 
 import h11
-import pytest
 import trio
 import trio.testing
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from swarmlet.api.http.exchange import response_head
 from swarmlet.api.http.http1 import HttpLimits
-from swarmlet.api.http.plain import parse_plain_head, plain_response_head
 from swarmlet.api.server import Api
 from swarmlet.engine.http import EngineHttpClient
 
@@ -215,89 +212,3 @@ def test_any_bytes_on_a_connection_are_answered_or_refused(requests, cuts, end):
 
 
 #: Response headers: arbitrary bytes, framing headers, and typical ones.
-RESPONSE_HEADERS = st.tuples(
-    st.one_of(
-        st.sampled_from(
-            [b"Connection", b"CONTENT-Length", b"transfer-encoding", b"X-y_z", b"A: b"]
-        ),
-        st.text("aZ-9", min_size=1).map(str.encode),
-        st.binary(max_size=5),
-    ),
-    st.one_of(
-        st.text("aZ9 /;=", max_size=9).map(str.encode),
-        st.sampled_from([b"a\r\nB: c", b"a\0B\0c", b""]),
-        st.binary(max_size=5),
-    ),
-)
-
-
-@given(
-    st.sampled_from([200, 201, 204, 304, 404, 500, 503]),
-    st.lists(RESPONSE_HEADERS, max_size=4),
-    st.sampled_from([0, 2, 10**9]),
-    st.booleans(),
-)
-def test_a_plain_response_has_the_same_head_as_with_h11(status, headers, length, is_last):
-    http = h11.Connection(h11.SERVER)
-    http.receive_data(b"GET / HTTP/1.1\r\nHost: x\r\n%s\r\n" % (b"Connection: close\r\n" * is_last))
-    assert isinstance(http.next_event(), h11.Request)
-    assert isinstance(http.next_event(), h11.EndOfMessage)
-    if head := plain_response_head(status, headers, length, is_last=is_last):
-        size = [] if status in {204, 304} else [(b"content-length", b"%d" % length)]
-        assert head == http.send(response_head(status, [*headers, *size]))
-
-
-def test_a_typical_response_is_plain():
-    headers = [(b"Content-Type", b"application/json"), (b"Server", b"swarmlet/1 (linux)")]
-    assert plain_response_head(200, headers, 2, is_last=True).endswith(
-        b"\r\ncontent-length: 2\r\nConnection: close\r\n\r\n"
-    )
-
-
-USUAL = (
-    b"POST /v1.44/secrets/create?a=b HTTP/1.1\r\nHost: x\r\nUser-Agent: Docker/28 (linux)\r\n"
-    b"Content-Length: 2\r\nConnection: close\r\nX-Empty:\r\n\r\n{}"
-)
-
-
-def assert_plain_head_agrees_with_h11(data: bytes) -> None:
-    head = parse_plain_head(bytearray(data), 4096)
-    if head is None or head.body_end > 1000:
-        return
-    data += b"x" * 1000
-    http = h11.Connection(h11.SERVER)
-    http.receive_data(data)
-    request, body = http.next_event(), b""
-    assert (request.method, request.target, list(request.headers)) == head[:3]
-    assert not http.they_are_waiting_for_100_continue
-    while isinstance(event := http.next_event(), h11.Data):
-        body += event.data
-    assert body == data[head.body_start : head.body_end]
-    assert http.trailing_data[0] == data[head.body_end :]
-    assert http.their_state is (h11.MUST_CLOSE if head.is_last else h11.DONE)
-
-
-@given(REQUESTS)
-def test_a_plain_request_is_read_as_h11_reads_it(data):
-    assert_plain_head_agrees_with_h11(data)
-
-
-def test_a_request_with_any_byte_changed_is_read_as_by_h11_or_left_to_it():
-    assert parse_plain_head(USUAL, 4096)
-    for offset in range(len(USUAL)):
-        for byte in b"\0\t\n\x0b\r +,0:_x\x7f\xff":
-            for kept in (offset, offset + 1):
-                assert_plain_head_agrees_with_h11(USUAL[:offset] + bytes([byte]) + USUAL[kept:])
-
-
-@pytest.mark.parametrize(
-    "header",
-    [
-        *(b"Transfer-Encoding: chunked", b"Expect: 100-continue", b"Upgrade: tcp", b"host: y"),
-        *(b"Content-Length: 2, 2", b"Connection: close, upgrade", b"X: " + b"x" * 4096),
-        b"Content-Length: 2\r\ncontent-length: 3",
-    ],
-    ids=lambda header: header[:24].decode(),
-)
-def test_a_request_with_a_special_header_is_left_to_h11(header):
-    assert parse_plain_head(b"POST / HTTP/1.1\r\nHost: x\r\n%s\r\n\r\n" % header, 4096) is None

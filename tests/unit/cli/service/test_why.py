@@ -103,5 +103,5 @@ def test_task_ls_shows_the_failed_health_check_once_before_the_last_log_lines(
     task = swarm.task(swarm.service("web"), 1, "failed", err="unhealthy")
     task["Status"]["FailedCheck"] = CHECK
     api.on("GET /tasks", [task])
-    monkeypatch.setattr("swarmlet.cli.common.log_lines.last_lines", lambda *_: ["bye"])
+    monkeypatch.setattr("swarmlet.cli.common.tasks.last_lines", lambda *_: ["bye"])
     assert f'"{CHECK}; unhealthy: bye"' in cli("task", "ls", "--no-trunc").out

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 from swarmlet import __version__
-from swarmlet.host import repair
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.model.objects import STATE_DIFFERS
 
@@ -88,7 +87,9 @@ def test_doctor_fix_repairs_only_failed_checks_and_reports_each(api, cli, monkey
         api.on("GET /swarmlet/host", shaped(HERE))
         return "it is on now"
 
-    monkeypatch.setattr(repair, "FIXES", {"ip-forward": mend, "clock": pytest.fail})
+    monkeypatch.setattr(
+        "swarmlet.cli.system.doctor.FIXES", {"ip-forward": mend, "clock": pytest.fail}
+    )
     api.on("GET /swarmlet/host", shaped(replace(HERE, ip_forward=False)))
     done = cli("doctor", "--fix", "ip-forward", "--fix", "clock")
     assert done.status == 0

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from swarmlet.errors import NoQuorum, Unavailable
 from swarmlet.features.autoscaling.leader import Autoscaler
-from swarmlet.features.autoscaling.node import AutoscalerTask, ScalingReports
+from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.model.scaling_report import ScalingReport
 
 from tests.fakes.nodes import NodeNetwork, feature_context
@@ -18,8 +18,7 @@ def reports_on(network, node_id, leader="m2"):
     """Start the feature on a manager that follows ``leader``."""
     autoscaler = mock.Mock(Autoscaler)
     autoscaler.report.return_value = ScalingReport(notes=("now: idle",))
-    task = mock.Mock(AutoscalerTask, start=mock.AsyncMock(return_value=autoscaler))
-    manager = mock.Mock(leader=mock.Mock(tasks=[task]) if node_id == leader else None)
+    manager = mock.Mock(leader=mock.Mock(tasks=[autoscaler]) if node_id == leader else None)
     manager.member.leadership.leader = leader
     manager.proposer.no_quorum_error.return_value = NoQuorum(reachable=1, needed=2)
     nodes = {name: SimpleNamespace(id=name, manager_addr=name) for name in network.members}

@@ -7,14 +7,12 @@ from unittest.mock import AsyncMock
 import h11
 import pytest
 from swarmlet.api.http.http1 import HttpServer
-from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.features.route_statistics.node import RouteStatistics
 from swarmlet.features.route_status.core.survey import RouteSurvey
 from swarmlet.features.route_status.node import RouteChecker
 from swarmlet.model.access import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.requests import RequestCounts, RouteLoad, RouteLoads
-from swarmlet.runtime.lazy import RestartNeeded
 from swarmlet.state.commands import DeleteService
 
 from tests.fakes.routes import route_labels
@@ -62,18 +60,3 @@ async def test_a_route_is_sent_again_only_if_it_changes(autojump_clock, backend,
     assert backend.parts[RouteChecker].survey.call_count == 1
     backend.apply(DeleteService(id=shop.id))
     assert (await dashboard.until(lambda line: line.gone.routes)).gone.routes == (row.id,)
-
-
-async def test_the_dashboard_works_while_an_upgrade_awaits_its_restart(backend, api, shop):
-    refused = AsyncMock(side_effect=RestartNeeded("the files have changed"))
-    backend.parts[RouteChecker].survey = refused
-    backend.parts[ProblemFinder] = SimpleNamespace(find=refused, refresh=AsyncMock())
-    async with connected(api.http) as client:
-        head = h11.Request(
-            method="GET", target="/swarmlet/board?problems=1", headers=[("Host", "x")]
-        )
-        await client.send(head, h11.EndOfMessage())
-        await client.event()
-        board = await Dashboard(client).line()
-    assert shop.id in {row.service for row in board.rows.routes}
-    assert refused.call_count == 2

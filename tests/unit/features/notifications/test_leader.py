@@ -1,8 +1,6 @@
 """The leader's senders, with receivers that fail."""
 
 import json
-import subprocess
-import sys
 from collections import defaultdict
 from unittest import mock
 
@@ -124,15 +122,3 @@ async def test_nothing_is_checked_without_a_receiver(leader, autojump_clock):
     checks = leader.finder.refresh.call_count
     await trio.sleep(100)
     assert leader.finder.refresh.call_count == checks > 0
-
-
-def test_a_daemon_loads_the_decisions_and_the_senders_only_on_demand():
-    code = "import sys, swarmlet.features.all; print(*sys.modules)"
-    modules = subprocess.check_output([sys.executable, "-c", code], text=True)
-    for name in (
-        "control.problems",
-        "control.notifications",
-        "notifications.sender",
-        "problems.survey",
-    ):
-        assert name not in modules

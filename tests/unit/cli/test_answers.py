@@ -1,4 +1,4 @@
-"""A plain ``service ls`` runs without click and ``http.client``, and behaves as with them."""
+"""What a command does with whole, cut and foreign answers of a socket."""
 
 import json
 import socket
@@ -7,15 +7,6 @@ import sys
 import threading
 
 import pytest
-
-#: Runs the command line, and lists the slow modules that it imported on the last line of stderr.
-PROGRAM = """
-import atexit, sys
-slow = ("click", "http.client", "ssl")
-atexit.register(lambda: print([m for m in slow if m in sys.modules], file=sys.stderr))
-from swarmlet.__main__ import main
-main()
-"""
 
 LABELS = {"swarmlet.scale.max": "4", "swarmlet.scale.current": "2"}
 BODY = json.dumps([{"ID": "a" * 25, "Spec": {"Name": "wéb", "Labels": LABELS}}]).encode()
@@ -28,7 +19,7 @@ CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n2\r\n%s\r\n%x\r\n%s\r\n0\r\n\r\n" 
 )
 
 
-def run_against(response, tmp_path, *options):
+def run_against(response, tmp_path):
     """Run ``service ls`` against a socket that sends one response; return status and output."""
     path = tmp_path / "api.sock"
     path.unlink(missing_ok=True)
@@ -42,18 +33,16 @@ def run_against(response, tmp_path, *options):
                 connection.sendall(response)
 
         threading.Thread(target=answer, daemon=True).start()
-        argv = [sys.executable, "-c", PROGRAM, "-H", str(path), "service", "ls", *options]
-        done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=60)
-    *errors, modules = done.stderr.splitlines()
-    return done.returncode, done.stdout, "\n".join(errors), modules
+        argv = [sys.executable, "-m", "swarmlet", "-H", str(path), "service", "ls"]
+        return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=60)
 
 
 @pytest.mark.parametrize("rest", [WHOLE, CHUNKED, b"\r\n" + BODY], ids=["length", "chunks", "end"])
-def test_the_list_is_read_in_each_framing_without_slow_imports(rest, tmp_path):
-    status, out, err, modules = run_against(OK + rest, tmp_path)
-    assert (status, err, modules) == (0, "", "[]")
-    assert "wéb" in out
-    assert "(auto 1-4)" in out
+def test_a_list_is_read_in_each_framing(rest, tmp_path):
+    done = run_against(OK + rest, tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "wéb" in done.stdout
+    assert "(auto 1-4)" in done.stdout
 
 
 @pytest.mark.parametrize(
@@ -68,8 +57,7 @@ def test_the_list_is_read_in_each_framing_without_slow_imports(rest, tmp_path):
     ],
     ids=["stale", "refused", "cut", "cut between chunks", "silent", "not HTTP"],
 )
-def test_warnings_and_errors_equal_those_of_the_parsed_command(response, status, message, tmp_path):
-    plain = run_against(response, tmp_path)
-    assert plain[0] == status
-    assert message in plain[2]
-    assert plain[:3] == run_against(response, tmp_path, "--format=table")[:3]
+def test_a_stale_or_broken_answer_is_reported(response, status, message, tmp_path):
+    done = run_against(response, tmp_path)
+    assert done.returncode == status
+    assert message in done.stderr
