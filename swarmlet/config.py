@@ -1,7 +1,7 @@
 """Settings of the daemon: one frozen struct; flags win over environment, file and default."""
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -88,21 +88,6 @@ def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) ->
             choice_list = f"{', '.join(choices[:-1])} and {choices[-1]}"
             raise InvalidInput(f"{key} is {values[key]!r}; {choice_list} are known")
     return LoadedConfig(DaemonConfig(**values), sources)
-
-
-def parse_flags(args: Sequence[str]) -> dict[str, str] | None:
-    """The values of ``--name=value`` and ``--name value`` by setting; None for any other word."""
-    names = {
-        "--" + name.replace("_", "-"): name for name in (*DaemonConfig.__struct_fields__, "config")
-    }
-    flags, words = dict[str, str](), iter(args)
-    for word in words:
-        option, equals, attached = word.partition("=")
-        value = attached if equals else next(words, None)
-        if option not in names or value is None:
-            return None
-        flags[names[option]] = value
-    return flags
 
 
 def _read(file: Path, fields: tuple[str, ...]) -> dict[str, str]:

@@ -12,7 +12,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -28,12 +28,10 @@ from swarmlet.api.http.http1 import HttpLimits, HttpServer
 from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
 from swarmlet.config import (
-    DEFAULT_FILE,
     SOURCES,
     DaemonConfig,
     LoadedConfig,
     load,
-    parse_flags,
 )
 from swarmlet.engine.client import Engine
 from swarmlet.errors import InvalidInput, SwarmletError, Unavailable, first_error, first_of
@@ -304,21 +302,6 @@ def load_settings(flags: Mapping[str, str | None], file: str) -> tuple[LoadedCon
     require_system_calls()
     configured = load(flags, os.environ, Path(file))
     return configured, _with_public_ca(configured.config)
-
-
-def serve_if_valid(args: Sequence[str]) -> None:
-    """Run the daemon and exit. Returns at once if the options need help or an error message.
-
-    The modules of the command line would stay in memory for as long as the daemon runs.
-    """
-    if (flags := parse_flags(args)) is None:
-        return
-    try:
-        settings = load_settings(flags, flags.pop("config", str(DEFAULT_FILE)))
-    except InvalidInput:
-        return
-    serve(*settings)
-    sys.exit()
 
 
 def serve(configured: LoadedConfig, settings: DaemonConfig) -> None:

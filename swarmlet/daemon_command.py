@@ -1,9 +1,12 @@
-"""The options and the help of ``swarmlet daemon``. A correct command line does not load this."""
+"""The options and the help of ``swarmlet daemon``."""
+
+import sys
 
 import click
 
 from swarmlet import daemon
 from swarmlet.config import DEFAULT_FILE, LOG_FORMATS, LOG_LEVELS
+from swarmlet.errors import InvalidInput
 
 
 @click.command()
@@ -45,3 +48,14 @@ def command(config: str, **flags: str | None) -> None:
     Example: swarmlet daemon --state-dir /var/lib/swarmlet --log-format json
     """
     daemon.serve(*daemon.load_settings(flags, config))
+
+
+def serve_if_valid(args: list[str]) -> None:
+    """Run the daemon and exit. Returns at once if the options need help or an error message."""
+    try:
+        flags = command.make_context("daemon", args, help_option_names=[]).params
+        settings = daemon.load_settings(flags, flags.pop("config"))
+    except (click.UsageError, InvalidInput):
+        return
+    daemon.serve(*settings)
+    sys.exit()

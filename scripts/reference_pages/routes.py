@@ -41,9 +41,6 @@ def _row(route: Route) -> tuple[str, str, str]:
     handler = route.handler
     if isinstance(handler, LazyHandlers):
         handler = handler.import_handler()
-    elif handler.__name__ == "<lambda>":  # lambda call: lazy_module.function(call)
-        module, function = handler.__code__.co_names[:2]
-        handler = getattr(handler.__globals__[module], function)
     meaning = _REQUEST.sub("", (inspect.getdoc(handler) or "").partition("\n\n")[0])
     if not meaning[:1].isalpha():
         raise Undescribed(f"the docstring of {handler.__name__} must say what {request} does")

@@ -7,11 +7,11 @@ import sys
 from pathlib import Path
 
 import swarmlet
-from swarmlet import daemon
+from swarmlet import daemon_command
 
 from tests.forking import join_namespace
 
-NOT_IN_A_DAEMON = {"cli", "playground", "stack", "tui", "web", "daemon_command", "__main__"}
+NOT_IN_A_DAEMON = {"cli", "playground", "stack", "tui", "web", "__main__"}
 
 
 def _import_all(package):
@@ -34,5 +34,5 @@ def main(neighbour, cgroup, pidfile, folder, *options):
     Path(pidfile).write_text(f"{os.getpid()}\n")
     os.chdir(folder)
     sys.stdout.reconfigure(line_buffering=True)
-    daemon.serve_if_valid(options)
+    daemon_command.serve_if_valid(list(options))
     raise ValueError(f"the daemon refuses its options or its settings: {options}")

@@ -5,14 +5,10 @@ import math
 import signal
 import sys
 
+import trio
 from swarmlet.__main__ import main
 
 MARK = "daemon-report: "
-
-
-def lowlevel():
-    """That module of trio. The daemon must import trio itself, without its unused parts."""
-    return sys.modules["trio.lowlevel"]
 
 
 def tasks_below(task):
@@ -24,7 +20,7 @@ def tasks_below(task):
 
 def timers():
     """For each task with a deadline, the innermost of our functions in which it waits."""
-    for task in tasks_below(lowlevel().current_root_task()):
+    for task in tasks_below(trio.lowlevel.current_root_task()):
         if task._cancel_status.effective_deadline() < math.inf:
             places = [
                 f"{frame.f_globals['__name__']}.{frame.f_code.co_qualname}"
@@ -43,5 +39,7 @@ def report():
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGUSR1, lambda *_: lowlevel().current_trio_token().run_sync_soon(report))
+    signal.signal(
+        signal.SIGUSR1, lambda *_: trio.lowlevel.current_trio_token().run_sync_soon(report)
+    )
     main()
