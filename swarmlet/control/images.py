@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images import INDEX_TYPES, ImageReference, ImageSettings, read_settings
-from swarmlet.model.objects import ImageSource, Service, StoredImage
+from swarmlet.model.objects import ImageSource, Service, StoredImage, TaskState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
 from swarmlet.state.commands import ImageChange
@@ -62,7 +62,8 @@ def check_copies(view: StoreView, spec: ServiceSpec, old: Service | None) -> lis
     if any(map(view.node, image.holders)):
         return [f"{title}: all nodes that hold it are down, so tasks may not start"]
     tasks = view.active_tasks(old.id) if old else ()
-    if tasks and all(task.spec.container.image != name for task in tasks):
+    is_running = any(task.status.state is TaskState.RUNNING for task in tasks)
+    if is_running and all(task.spec.container.image != name for task in tasks):
         raise FailedPrecondition(f"{title} has no copy on any node", advice="push it again")
     return [f"{title} has no copy on any node; push it again"]
 

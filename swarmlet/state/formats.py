@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.job_runs import JobRun
 from swarmlet.model.objects import (
     ApiClient,
@@ -99,6 +100,15 @@ def common_format(nodes: Iterable[Node], reads: Mapping[str, int]) -> int:
     """
     managers = [node.id for node in nodes if Role.MANAGER in (node.spec.role, node.role)]
     return min((reads.get(ident, FIRST) for ident in managers), default=FIRST)
+
+
+def older_manager(effect: str, *, subject: str = "") -> FailedPrecondition:
+    """The error for a request that needs a newer format than the managers write."""
+    reason = f"a manager with an older release of swarmlet {effect}"
+    return FailedPrecondition(
+        f"{subject}: {reason}" if subject else reason,
+        advice="upgrade swarmlet on all managers, then try again",
+    )
 
 
 def downgrade(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands hold

@@ -215,6 +215,11 @@ class StoreView:
         """The records of the latest leaders' terms, the oldest first."""
         return self._epochs.values
 
+    @property
+    def cluster_labels(self) -> Labels:
+        """The labels that hold the cluster's settings; none before the cluster is created."""
+        return self.cluster.spec.labels if self.cluster else {}
+
     def last_edit_index(self, ident: str) -> int:
         """The index at which a user last changed the cluster or a node; 0 if it does not exist.
 

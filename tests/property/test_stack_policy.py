@@ -12,7 +12,7 @@ from random import Random
 
 import msgspec
 from msgspec.structs import replace
-from swarmlet.api.routes.services import spec_problems
+from swarmlet.api.routes.admission import spec_problems
 from swarmlet.control.stack_policy import verdict
 from swarmlet.engine.core import convert
 from swarmlet.manager.core.assignments import all_payloads

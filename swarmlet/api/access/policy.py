@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.handler import ApiCall, Json, fresh_view
-from swarmlet.control import client_rights, network_policies
+from swarmlet.control import admission, client_rights
 from swarmlet.control.stack_policy import fields, pushes, quota, references, verdict
 from swarmlet.control.stack_policy.denials import Denial, StackScope, describe, shorten
 from swarmlet.control.stack_policy.ownership import may_push
@@ -54,12 +54,14 @@ async def admit(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Servic
     Raises NotAllowed.
     """
     if call.caller.is_admin:
-        return network_policies.keep_closed_host(call.backend.view(), spec, old)
+        return admission.confine(call.backend.view(), spec, old, by_deployer=False)
     await fresh_view(call)
     action = f"deploy service {spec.name}"
     refuse(call, action, stack_denials(call, stack_of(spec)))
     view = call.unfiltered.view()
-    service = Service(id=old.id if old else "", spec=verdict.confine(view, spec))
+    service = Service(
+        id=old.id if old else "", spec=admission.confine(view, spec, old, by_deployer=True)
+    )
     if denials := verdict.judge_write(view, service):  # else the final verdict counts the quota
         refuse(call, action, [*denials, *quota.quota_denials(_scope(call, spec), [service])])
     return service.spec

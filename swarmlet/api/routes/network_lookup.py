@@ -32,20 +32,21 @@ class _Template(msgspec.Struct, frozen=True, rename="pascal"):
     networks: NetworkAttachments | None = None
 
 
-class RequestedNetworks(msgspec.Struct, frozen=True, rename="pascal"):
+class _RequestedNetworks(msgspec.Struct, frozen=True, rename="pascal"):
     """The two network lists of a service request: None if absent, () if empty."""
 
     networks: NetworkAttachments | None = None
     task_template: _Template = _Template()
 
 
-def with_changed_networks(
-    spec: ServiceSpec, requested: RequestedNetworks, stored: ServiceSpec, view: StoreView
+async def with_changed_networks(
+    call: ApiCall, spec: ServiceSpec, stored: ServiceSpec
 ) -> ServiceSpec:
     """The spec with only the network list that the client changed, if it sent both lists.
 
     If it changed both, both stay and the task template's list applies.
     """
+    requested, view = await call.body(_RequestedNetworks), call.backend.view()
     if requested.networks is None or requested.task_template.networks is None:
         return spec
     service_networks = _resolve_targets(view, requested.networks)

@@ -39,13 +39,6 @@ async def resolve_port_conflicts(
     return spec, _warn_or_refuse(spec, new, hosts)
 
 
-async def check_rollback(backend: Backend, spec: ServiceSpec, old: Service | None) -> list[str]:
-    """Port warnings for a rollback to ``spec``. Raises FailedPrecondition for an ssh port."""
-    await _require_free_proxy_ports(backend, spec, old)
-    new = _newly_taken(spec, old)
-    return _warn_or_refuse(spec, new, await _hosts(backend) if new else [])
-
-
 async def _require_free_proxy_ports(
     backend: Backend, spec: ServiceSpec, old: Service | None
 ) -> None:

@@ -17,9 +17,7 @@ from swarmlet.security.dates import TOLERANCE
 from swarmlet.state.store import StoreView
 
 
-async def check_route_secrets(
-    call: ApiCall, spec: ServiceSpec, old: ServiceSpec | None = None
-) -> None:
+async def check_route_secrets(call: ApiCall, spec: ServiceSpec, old: ServiceSpec | None) -> None:
     """Raise InvalidInput unless each route's secret has a valid certificate for its names.
 
     Names that had the same secret in ``old`` are not checked, so an expiry blocks no other change.

@@ -11,7 +11,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.control import images, logins
 from swarmlet.control.platforms import check_platform
 from swarmlet.engine.core.dialect import EngineRequest
-from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError, Unavailable
+from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.images import FROM_STORE, HUB, ImageReference
 from swarmlet.model.objects import Service
@@ -38,10 +38,10 @@ async def ask_registry(call: ApiCall, image: str) -> Json:
     raise Unavailable(f"no answer within {REGISTRY_PATIENCE:g} s")
 
 
-async def check_image(
+async def resolve_image(
     call: ApiCall, spec: ServiceSpec, old: Service | None
 ) -> tuple[ServiceSpec, list[str]]:
-    """Check a spec's image; return the spec to store, and warnings. Raises FailedPrecondition."""
+    """The spec with a digest for a cached image whose registry fails, and warnings."""
     image, view = spec.template.container.image, call.backend.view()
     warnings: list[str] = []
     before = old.spec.template.container.image if old else ""
@@ -51,9 +51,7 @@ async def check_image(
             spec, warnings = await _pin_without_registry(call, spec, before, stored.digest)
         elif not stored.cached and reference.tag in stored.tags and reference.registry != HUB:
             warnings = [f"image {reference.name}:{reference.tag}: {FROM_STORE}"]
-    warnings += images.check_copies(call.backend.view(), spec, old)
-    required = call.flag("requirePlatform")
-    return spec, warnings + check_platform(call.backend.view(), spec, old, required=required)
+    return spec, warnings
 
 
 async def _pin_without_registry(
@@ -108,10 +106,7 @@ async def _write_login(call: ApiCall) -> None:
         return
     is_rerun = service.spec.is_job and runs_again(service.spec, service.spec)
     if is_rerun and view.format < formats.V0_3:
-        raise FailedPrecondition(
-            "a manager with an older release of swarmlet would run the job again",
-            advice="upgrade swarmlet on all managers, then try again",
-        )
+        raise formats.older_manager("would run the job again")
     await call.backend.propose(
         PutService(service=renewed, expect=service.version, keeps_execution=is_rerun)
     )

@@ -1,6 +1,5 @@
 """The checks of a service's HTTP routes when the service is created or updated."""
 
-from swarmlet.errors import FailedPrecondition
 from swarmlet.model.http_routes import PREFIX, has_routes
 from swarmlet.model.objects import Service
 from swarmlet.model.problems import FieldProblem
@@ -15,11 +14,8 @@ def require_supported(view: StoreView, spec: ServiceSpec, old: Service | None) -
     if view.format >= formats.V0_3 or not has_routes(spec):
         return
     if old is None or not has_inactive_routes(view, old, spec):
-        raise FailedPrecondition(
-            f"service {spec.name} cannot have a route: a manager with an older release of swarmlet "
-            "cannot store it",
-            advice="upgrade swarmlet on all managers, then try again",
-        )
+        subject = f"service {spec.name} cannot have a route"
+        raise formats.older_manager("cannot store it", subject=subject)
 
 
 def without_old_problems(

@@ -1,6 +1,6 @@
 """The checks of a sidecar's or a main service's spec that need the cluster's state."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -16,6 +16,9 @@ from swarmlet.state.grants import grants_of
 from swarmlet.state.sidecars import main_of, sidecars_of
 from swarmlet.state.store import StoreView
 
+#: The specs that the services of a stack have after its rollback, by name; None for a removed one.
+Planned = Mapping[str, ServiceSpec | None]
+
 
 def without_default_network(spec: ServiceSpec) -> ServiceSpec:
     """A sidecar's spec without the network that Docker's client gives each service of a stack."""
@@ -25,19 +28,34 @@ def without_default_network(spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, networks=(), task_template=replace(spec.task_template, networks=()))
 
 
-def require_possible(view: StoreView, spec: ServiceSpec, old: Service | None) -> None:
+def require_possible(
+    view: StoreView, spec: ServiceSpec, old: Service | None, planned: Planned
+) -> None:
     """Raise InvalidInput or FailedPrecondition if a service cannot be in its group."""
-    service = Service(id="", spec=spec)
+
+    def afterwards(name: str) -> ServiceSpec | None:
+        service = view.service_by_name(name)
+        return planned.get(name, service.spec if service else None)
+
+    def remaining(sidecars: Iterable[Service]) -> list[ServiceSpec]:
+        specs = (afterwards(s.spec.name) for s in sidecars if s.spec.name != spec.name)
+        return [other for other in specs if other and main_name(other) == spec.name]
+
     if not is_sidecar(spec):
-        _require_fitting(view, spec, [sidecar.spec for sidecar in sidecars_of(view, service)])
+        present = sidecars_of(view, Service(id="", spec=spec))
+        # A stack's rollback removes a sidecar only after its main service has changed.
+        _require_off_host(view, spec, [sidecar.spec for sidecar in present])
+        _require_releasable(spec, remaining(present))
         return
     if old is None or not is_sidecar(old.spec):
         _require_new_nodes(view, spec)
     else:
         _require_no_scaling(view, old, spec)
-    _require_no_chain(view, spec)
-    if main := main_of(view, service):
-        _require_fitting(view, main.spec, [spec])
+    main = afterwards(main_name(spec))
+    _require_no_chain(spec, main, remaining(view.sidecars_naming(spec.name)))
+    if main is not None:
+        _require_off_host(view, main, [spec])
+        _require_releasable(main, [spec])
 
 
 def _require_new_nodes(view: StoreView, spec: ServiceSpec) -> None:
@@ -54,23 +72,24 @@ def _require_new_nodes(view: StoreView, spec: ServiceSpec) -> None:
         )
 
 
-def _require_no_chain(view: StoreView, spec: ServiceSpec) -> None:
+def _require_no_chain(
+    spec: ServiceSpec, main: ServiceSpec | None, sidecars: list[ServiceSpec]
+) -> None:
     name = main_name(spec)
-    main = view.service_by_name(name)
-    if main is not None and stack_of(spec) not in {"", stack_of(main.spec)}:
+    if main is not None and stack_of(spec) not in {"", stack_of(main)}:
         raise InvalidInput(f"Labels.{OF.name}: {name} does not belong to stack {stack_of(spec)}")
-    if main is not None and is_sidecar(main.spec):
-        root = main_name(main.spec)
+    if main is not None and is_sidecar(main):
+        root = main_name(main)
         way_out = "remove one of the two labels" if root == spec.name else f"name {root} instead"
         raise InvalidInput(f"Labels.{OF.name}: {name} is a sidecar of {root} itself; {way_out}")
-    if own := [s.spec.name for s in view.sidecars_naming(spec.name) if s.spec.name != spec.name]:
+    if own := [sidecar.name for sidecar in sidecars]:
         raise InvalidInput(
             f"Labels.{OF.name}: {spec.name} has sidecars ({name_some(own)}), so it cannot be one; "
             f"first make them sidecars of {name}"
         )
 
 
-def _require_fitting(view: StoreView, main: ServiceSpec, sidecars: list[ServiceSpec]) -> None:
+def _require_off_host(view: StoreView, main: ServiceSpec, sidecars: list[ServiceSpec]) -> None:
     is_on_host = any(network.target == "host" for network in main.effective_networks)
     for spec in sidecars:
         if is_on_host and spec.name in grants_of(view, stack_of(spec)).confined:
@@ -78,6 +97,10 @@ def _require_fitting(view: StoreView, main: ServiceSpec, sidecars: list[ServiceS
                 f"{main.name} is in the host's network, where its sidecar {spec.name} would run "
                 "too, and a deployer wrote that; remove the sidecar first"
             )
+
+
+def _require_releasable(main: ServiceSpec, sidecars: list[ServiceSpec]) -> None:
+    for spec in sidecars:
         if reason := release_problem(main, spec):
             raise InvalidInput(reason)
 

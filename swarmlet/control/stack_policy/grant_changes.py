@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.control.stack_policy import quota, verdict
 from swarmlet.control.stack_policy.denials import StackScope
-from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
+from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model import grant_kinds as kinds
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.paths import name_some
@@ -23,10 +23,7 @@ def changed_values(
 ) -> dict[str, tuple[str, ...]]:
     """The grants of a stack after a change. Raises InvalidInput, NotFound, FailedPrecondition."""
     if view.format < formats.V0_3:
-        raise FailedPrecondition(
-            "a manager with an older release of swarmlet cannot store grants",
-            advice="upgrade swarmlet on all managers, then try again",
-        )
+        raise formats.older_manager("cannot store grants")
     if not is_service_name(stack):
         raise InvalidInput(f"{quote_input(stack)} is no name of a stack")
     values = {name: set(granted) for name, granted in grants_of(view, stack).values.items()}

@@ -9,16 +9,13 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.control import fallback, updater
+from swarmlet.control import admission, fallback, updater
 from swarmlet.control.decision import without_rpc_prefix
-from swarmlet.control.images import check_copies
 from swarmlet.control.logins import login_for
-from swarmlet.control.platforms import check_platform
 from swarmlet.control.scaling_edits import initial_spec, keep_replicas
 from swarmlet.control.stack_policy import verdict
 from swarmlet.control.stack_policy.denials import Denial
-from swarmlet.errors import FailedPrecondition, NotFound
-from swarmlet.model import host_access
+from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.deployments import (
     Deployment,
@@ -76,6 +73,11 @@ class Step(NamedTuple):
     service: Service | None
     spec: ServiceSpec | None = None
     registry_auth: str = ""
+
+    @property
+    def restored(self) -> ServiceSpec | None:
+        """The earlier spec that the service will run; None if the step starts no tasks."""
+        return self.spec if self.action in {Action.UPDATE, Action.CREATE} else None
 
 
 # --- which version ------------------------------------------------------------------------------
@@ -262,13 +264,14 @@ def _with_present_networks(
     return replace(spec, task_template=template, networks=tuple(map(present, spec.networks)))
 
 
-def confined(view: StoreView, steps: Sequence[Step]) -> list[Step]:
-    """The steps of a deployer's rollback, whose specs get what each spec of a deployer gets."""
+def confined(view: StoreView, steps: Sequence[Step], *, by_deployer: bool) -> list[Step]:
+    """The steps with the restrictions that each spec gets in the stack of a deployer."""
 
     def confine(step: Step) -> Step:
-        if step.spec is None or step.action not in {Action.UPDATE, Action.CREATE}:
+        if step.restored is None:
             return step
-        spec, service = verdict.confine(view, step.spec), step.service
+        service = step.service
+        spec = admission.confine(view, step.restored, service, by_deployer=by_deployer)
         is_done = service and spec == service.spec and not updater.is_paused(service)
         return step._replace(spec=spec, action=Action.KEEP if is_done else step.action)
 
@@ -278,14 +281,23 @@ def confined(view: StoreView, steps: Sequence[Step]) -> list[Step]:
 # --- obstacles ----------------------------------------------------------------------------------
 
 
+def planned_specs(steps: Sequence[Step]) -> dict[str, ServiceSpec | None]:
+    """The specs of the services that these steps change, by name; None for a removed one."""
+    return {s.name: s.restored for s in steps if s.restored or s.action is Action.REMOVE}
+
+
 def obstacles(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) -> Iterator[str]:
     """The reasons why a rollback plan cannot be carried out as a whole."""
-    changing = {s.name for s in steps if s.action in {Action.UPDATE, Action.REMOVE}}
+    planned = planned_specs(steps)
     for step in steps:
-        if step.spec is None or step.action not in {Action.UPDATE, Action.CREATE}:
+        if step.restored is None:
             continue
-        reasons = list(_spec_obstacles(view, stack, step.spec, step.service))
-        if not reasons and not port_holders(view, step) & changing:
+        reasons = list(_spec_obstacles(view, stack, step.restored, step.service))
+        try:
+            admission.check(view, step.restored, step.service, planned)
+        except SwarmletError as exc:
+            reasons.append(exc.message)
+        if not reasons and not port_holders(view, step) & planned.keys():
             reasons += filter(None, [allocation_problem(view, step, steps, now)])
         yield from (f"{step.name}: {reason}" for reason in reasons)
 
@@ -318,14 +330,6 @@ def _spec_obstacles(
     for config in container.configs:
         if view.configs.get(config.config_id) is None:
             yield f"the config {config.config_name} was removed; create it again under this name"
-    powers = host_access.parse_host_access(spec.template.container.labels).privileged_labels
-    if powers and not host_access.is_allowed(view.cluster.spec.labels if view.cluster else {}):
-        yield f"it asks for {', '.join(powers)}, which needs swarmlet update --allow-privileged"
-    try:
-        check_platform(view, spec, service)
-        check_copies(view, spec, service)
-    except FailedPrecondition as exc:
-        yield exc.message
 
 
 def port_holders(view: StoreView, step: Step) -> set[str]:
@@ -348,10 +352,9 @@ def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: 
     new = Service(id=step.service.id if step.service else "", spec=step.spec)
 
     def may_displace(other: Service, route: RouteRecord) -> bool:
-        changing = {Action.UPDATE, Action.REMOVE}
         if stack_of(other.spec) == stack_of(new.spec) and is_leftover(other, route):
             return True
-        return any(s.name == other.spec.name and s.action in changing for s in steps)
+        return other.spec.name in planned_specs(steps)
 
     refusal = allocator.allocation_refusal(view, new, step.service, now, may_displace)
     return without_rpc_prefix(refusal.message) if refusal else ""

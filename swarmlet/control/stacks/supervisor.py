@@ -249,7 +249,7 @@ class _OpenDeployment:
             self._view, self._stack, earlier, last.returns_to, automatic=automatic
         )
         steps = [step for step in steps if step.name not in last.changes]
-        return rollback.confined(self._view, steps) if last.by_deployer else steps
+        return rollback.confined(self._view, steps, by_deployer=last.by_deployer)
 
     def _command(self, step: "Step") -> AnyCommand:
         return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routes.services import spec_problems
+from swarmlet.api.routes.admission import spec_problems
 from swarmlet.errors import Unavailable
 from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.model import label_places, service_labels

@@ -10,14 +10,12 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import shapes
 from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
-from swarmlet.api.routes import port_conflicts, service_history
-from swarmlet.control.images import check_copies
-from swarmlet.control.stack_policy.denials import Denial
+from swarmlet.api.routes import admission, service_history
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import Readiness, Verdict, judge, written_failure
-from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, NotSupported
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.model.deployments import Deployment, DeploymentState, ServiceChange, decode_spec
 from swarmlet.model.http_routes import tls_secrets
 from swarmlet.model.mount_changes import changed_volume_warnings
@@ -219,33 +217,47 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
     if target or not body.dry_run:
         rollback.require_version(stack, history, target)
     steps = rollback.plan(view, stack, history, target, automatic=False)
-    by_deployer, denials = not call.caller.is_admin, list[Denial]()
-    if by_deployer:
-        steps = rollback.confined(call.unfiltered.view(), steps)
-        denials = rollback.denials(call.unfiltered.view(), stack, steps, call.backend.now())
-    obstacles = [*rollback.obstacles(view, stack, steps, call.backend.now()), *map(str, denials)]
+    by_deployer, now = not call.caller.is_admin, call.backend.now()
+    steps = rollback.confined(call.unfiltered.view(), steps, by_deployer=by_deployer)
+    denials = rollback.denials(call.unfiltered.view(), stack, steps, now) if by_deployer else []
+    obstacles = [*rollback.obstacles(view, stack, steps, now), *map(str, denials)]
+    warnings = list(_warnings(view, history, target, steps))
+    if not obstacles:  # admission would repeat the first of them in other words
+        obstacles, notices = await _admit(call, steps)
+        warnings += notices
     response: dict[str, Json] = {
         "ID": "",
         "ReturnsTo": target,
         "Steps": list(map(_step_to_json, steps)),
         "Obstacles": obstacles,
-        "Warnings": list(_warnings(view, history, target, steps)),
+        "Warnings": list(dict.fromkeys(warnings)),
     }
     if body.dry_run or all(step.action in _UNCHANGED for step in steps):
         return ApiResponse(response)
     policy.refuse(call, f"return stack {stack} to version {target}", denials)
     _require_possible(view, stack, target, steps, obstacles)
-    for step in steps:
-        if step.spec is not None and step.action is not Action.KEEP:
-            response["Warnings"] += await port_conflicts.check_rollback(
-                call.backend, step.spec, step.service
-            )
     ident, author = call.backend.new_id(), await service_history.identify_author(call)
     command = begin_rollback(
         stack, history, target, steps, ident=ident, author=author, by_deployer=by_deployer
     )
     await call.backend.propose(command)
     return ApiResponse(response | {"ID": ident})
+
+
+async def _admit(call: ApiCall, steps: Sequence[Step]) -> tuple[list[str], list[str]]:
+    """The refusals and the warnings of the specs that a rollback restores."""
+    refusals, warnings, planned = list[str](), list[str](), rollback.planned_specs(steps)
+    for step in steps:
+        if step.restored is None:
+            continue
+        try:
+            admitted = await admission.admit(
+                call, step.restored, step.service, is_restored=True, planned=planned
+            )
+            warnings += admitted.warnings
+        except (FailedPrecondition, InvalidInput, NotAllowed) as exc:
+            refusals.append(f"{step.name}: {exc.message}" + (exc.advice and f" ({exc.advice})"))
+    return refusals, warnings
 
 
 def _require_possible(
@@ -278,28 +290,23 @@ def _warnings(
     for deployment in history:
         if deployment.number == target and deployment.state is DeploymentState.FAILED:
             yield f"version {target} had failed: {deployment.message}"
-    images: dict[str, None] = {}
     for step in steps:
         if (spec := step.spec) is None:
             continue
         if step.action is Action.KEEP and "@" in spec.template.container.image:
-            images[_image_warning(view, spec)] = None
-        elif step.action in {Action.UPDATE, Action.CREATE}:
-            images[_image_warning(view, spec)] = None
-            images |= dict.fromkeys(check_copies(view, spec, None))
+            yield from _image_warnings(view, spec)
+        elif step.restored:
+            yield from _image_warnings(view, spec)
             if step.service is not None:
                 yield from changed_volume_warnings(step.service.spec, spec)
             elif has_local_data(spec.task_template, spec.labels) and not is_managed(spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"
-    yield from filter(None, images)
 
 
-def _image_warning(view: StoreView, spec: ServiceSpec) -> str:
+def _image_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     image = spec.task_template.container.image
     name = spec.labels.get(IMAGE_LABEL, image)
     if "@" not in image:
-        return f"{image} was deployed without a digest, so tasks get what this name means now"
-    tagged = view.images.resolve(name)
-    if tagged is not None and not image.endswith(tagged.digest):
-        return f"the tag {name} still names a later image, which the next deployment would use"
-    return ""
+        yield f"{image} was deployed without a digest, so tasks get what this name means now"
+    elif (tagged := view.images.resolve(name)) and not image.endswith(tagged.digest):
+        yield f"the tag {name} still names a later image, which the next deployment would use"

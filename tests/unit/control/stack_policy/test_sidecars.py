@@ -48,7 +48,7 @@ def test_admin_cannot_take_a_deployers_sidecar_into_the_hosts_network(world):
     version = grants_of(world.store, "shop").version
     world.ok(PutService(service=sidecar(), expect=0, grants_version=version))
     with pytest.raises(InvalidInput, match="remove the sidecar first"):
-        admission.require_possible(world.store, shop_spec("shop_vpn", template=ON_HOST), None)
+        admission.require_possible(world.store, shop_spec("shop_vpn", template=ON_HOST), None, {})
 
 
 def test_quota_counts_a_sidecar_for_each_main_task(world):

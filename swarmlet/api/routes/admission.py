@@ -1,0 +1,194 @@
+"""The steps that a service's spec passes: on create, update, rollback and a stack's rollback.
+
+A feature adds one line: to :func:`admit`, or to :func:`swarmlet.control.admission.check` if it
+needs only the state, or to :func:`warnings`.
+"""
+
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.api.access import policy
+from swarmlet.api.core import bodies, shapes
+from swarmlet.api.core.versions import with_newer_fields
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routes import port_conflicts, service_images, service_routes
+from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
+from swarmlet.api.routes.route_secrets import check_route_secrets
+from swarmlet.control import (
+    admission,
+    client_limits,
+    network_policies,
+    route_notes,
+    scaling_edits,
+    schedules,
+)
+from swarmlet.control.release import without_promotion
+from swarmlet.control.sidecars import admission as sidecars
+from swarmlet.control.sidecars.admission import Planned
+from swarmlet.control.updater import in_progress, is_paused
+from swarmlet.control.volumes.notes import volume_warnings
+from swarmlet.model import constraints, viewer_socket
+from swarmlet.model.mount_changes import changed_volume_warnings
+from swarmlet.model.objects import ScalingStatus, Service
+from swarmlet.model.problems import FieldProblem, raise_problems
+from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.specs import ResourceRequirements, ServiceSpec
+from swarmlet.model.validate.specs import (
+    service_change_problems,
+    service_problems,
+    service_warnings,
+)
+from swarmlet.state import formats
+from swarmlet.state.store import StoreView
+
+# The API version that added swap limits for services.
+_HAS_SWAP: Final = (1, 52)
+
+
+class Admitted(NamedTuple):
+    """The ``spec`` to store. ``requested`` still has the client's defaults and replicas."""
+
+    spec: ServiceSpec
+    requested: ServiceSpec
+    warnings: list[str]
+    scaling: ScalingStatus | None = None
+
+
+async def admit(
+    call: ApiCall,
+    spec: ServiceSpec,
+    old: Service | None,
+    *,
+    is_restored: bool = False,
+    planned: Planned | None = None,
+) -> Admitted:
+    """Check and complete the spec that a service is to get. Raises SwarmletError.
+
+    A spec that a rollback restores was read and stored before, perhaps by an older release. It
+    skips the steps that did that, and takes all that ask whether it may run today.
+    """
+    is_new, warnings = not is_restored, list[str]()
+    if is_new:
+        spec = sidecars.without_default_network(spec)
+        spec = await _with_unsent_fields(call, spec, old)
+        await _validate(call, spec, old)
+        await call.step(_require_storable, call.backend.view(), spec)
+        schedules.require_supported(call.backend.view(), spec)
+        service_routes.require_supported(call.backend.view(), spec, old)
+        network_policies.require_enforceable(call.backend.view(), spec, old.spec if old else None)
+        spec = await with_changed_networks(call, spec, old.spec if old else ServiceSpec())
+        spec = spec if old else without_promotion(spec)
+    await check_route_secrets(call, spec, old.spec if old else None)
+    spec = await policy.admit(call, spec, old)
+    if is_new:
+        spec = await with_network_ids(call, spec)
+        spec, warnings = await service_images.resolve_image(call, spec, old)
+    moved, conflicts = await port_conflicts.resolve_port_conflicts(call.unfiltered, spec, old)
+    requested = moved if is_new else spec
+    if is_new:
+        spec = await _normalized(call, requested, old)
+    warnings += await _check_state(call, replace(spec, mode=requested.mode), old, planned or {})
+    admitted = Admitted(spec, requested, conflicts + warnings)
+    return _with_replicas(call, admitted, old) if is_new else admitted
+
+
+async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> list[str]:
+    """All warnings for the response to a request that writes one service, after the write."""
+    view, spec, before = call.backend.view(), admitted.requested, old.spec if old else None
+    return [
+        *await call.step(service_warnings, spec),
+        *client_limits.warnings(view, spec),
+        *network_policies.warnings(view, spec),
+        *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
+        *route_notes.write_warnings(view, spec, before),
+        *constraints.preference_warnings(spec.task_template.effective_placement),
+        *await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec),
+        *volume_warnings(view, spec),
+        *admitted.warnings,
+        *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
+    ]
+
+
+async def _with_unsent_fields(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
+    """The spec with the stored values of fields that the client's API version lacks."""
+    if old is None:
+        return spec
+    spec = await call.step(
+        with_newer_fields, spec, old.spec, await call.parsed_body(), call.version
+    )
+    return _with_swap(spec, old.spec) if call.version < _HAS_SWAP else spec
+
+
+def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
+    old_resources = old.task_template.resources or ResourceRequirements()
+    resources = requested.task_template.resources or ResourceRequirements()
+    swap, swappiness = resources.swap_bytes, resources.memory_swappiness
+    if swap is None and requested.task_template.limits.memory_bytes:
+        swap = old_resources.swap_bytes
+    if swappiness is None:
+        swappiness = old_resources.memory_swappiness
+    merged = replace(resources, swap_bytes=swap, memory_swappiness=swappiness)
+    if merged == resources:
+        return requested
+    return replace(requested, task_template=replace(requested.task_template, resources=merged))
+
+
+async def _validate(call: ApiCall, spec: ServiceSpec, old: Service | None) -> None:
+    problems = await call.step(spec_problems, spec)
+    if old is not None:
+        problems = service_routes.without_old_problems(problems, call.backend.view(), old, spec)
+        problems += service_change_problems(old.spec, spec)
+    raise_problems(problems)
+
+
+def spec_problems(spec: ServiceSpec) -> list[FieldProblem]:
+    """All validation problems of a service spec, including its placement constraints."""
+    texts = constraints.constraint_problems(spec.task_template.effective_placement.constraints)
+    field = "TaskTemplate.Placement.Constraints"
+    return service_problems(spec) + [FieldProblem(field, text) for text in texts]
+
+
+def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
+    """Raise FailedPrecondition for fields that managers of an older version would drop."""
+    names = formats.dropped_fields(spec, view.format)
+    if view.format < formats.V0_3 and ":" in spec.labels.get(ADDRESS.name, ""):
+        names.append(f"an IPv6 address in {ADDRESS.name}")
+    if view.format < formats.V0_3 and viewer_socket.is_requested(spec.template.container.labels):
+        names.append(viewer_socket.LABEL.name)
+    if names:
+        raise formats.older_manager("cannot store this", subject=", ".join(names))
+
+
+async def _normalized(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
+    spec = shapes.strip_client_defaults(spec)
+    return await call.step(shapes.keep_unchanged_parts, spec, old.spec) if old else spec
+
+
+async def _check_state(
+    call: ApiCall, spec: ServiceSpec, old: Service | None, planned: Planned
+) -> list[str]:
+    if admission.privileges(spec):
+        await fresh_view(call)  # they may just have been allowed, or forbidden
+    view = call.unfiltered.view()
+    return admission.check(view, spec, old, planned, needs_node=call.flag("requirePlatform"))
+
+
+def _with_replicas(call: ApiCall, admitted: Admitted, old: Service | None) -> Admitted:
+    """The last step, since the autoscaler may change the service while the others wait."""
+    view, wanted = call.backend.view(), admitted.spec
+    if old is None:
+        spec, scaling = scaling_edits.initial_spec(wanted), None
+    else:
+        old = view.service(old.id) or old
+        spec, scaling = scaling_edits.edited_spec(old, wanted, call.backend.now())
+    warnings = scaling_edits.edit_warnings(view, wanted, spec, old.spec if old else None)
+    return admitted._replace(spec=spec, scaling=scaling, warnings=admitted.warnings + warnings)
+
+
+def _changed_volumes(service: Service, new: ServiceSpec) -> list[str]:
+    """Warnings about volumes that differ between the new spec and the specs that tasks run."""
+    in_use = [service.spec]
+    if service.previous_spec and (in_progress(service) or is_paused(service)):
+        in_use.append(service.previous_spec)
+    return list(dict.fromkeys(text for old in in_use for text in changed_volume_warnings(old, new)))
