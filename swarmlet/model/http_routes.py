@@ -5,12 +5,14 @@ The first route has labels such as ``swarmlet.http.hosts``; further routes have 
 ``Service.routes`` (:mod:`swarmlet.state.http_routes`).
 """
 
+import enum
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from swarmlet.model.http_names import is_local_host, is_wildcard_host, parse_host, parse_path
 from swarmlet.model.labels import Label, LabelGroup, one_of
+from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.specs import ServiceSpec
 
@@ -173,6 +175,33 @@ class HttpRoute(NamedTuple):
         """All host names of the route, the redirecting ones included."""
         return self.hosts + self.redirect_from
 
+    def label_of(self, name: str) -> str:
+        """The label that declares one of the route's names."""
+        return label_name(REDIRECT_FROM if name in self.redirect_from else HOSTS, self.number)
+
+
+class Conflict(enum.StrEnum):
+    """A rule that two routes of one host name break."""
+
+    PATH = "each path of a name has one route"
+    TLS = "all routes of a name need the same"
+
+
+class _Route(Protocol):
+    """A declared route, or one that is in effect."""
+
+    @property
+    def path(self) -> str: ...
+    @property
+    def tls(self) -> str: ...
+
+
+def conflict(route: _Route, other: _Route) -> Conflict | None:
+    """Why two routes cannot share a host name: in a service, in a stack file or in the cluster."""
+    if route.path == other.path:
+        return Conflict.PATH
+    return Conflict.TLS if route.tls != other.tls else None
+
 
 def label_name(label: Label[Any], number: int) -> str:
     """The name of a label for the route with this number."""
@@ -294,7 +323,7 @@ def _service_problem(spec: "ServiceSpec") -> str:
     if spec.endpoint_spec is not None and spec.endpoint_spec.mode == "dnsrr":
         return "a route needs the service's virtual address; use endpoint mode vip, not dnsrr"
     for network in spec.effective_networks:
-        if network.target in {"host", "bridge", "none"}:
+        if network.target in NODE_LOCAL:
             return (
                 f"a route cannot reach tasks in the network {network.target}, which is local to "
                 "each node; use an overlay network, or name no network"
@@ -325,26 +354,20 @@ def _problems_of_route(route: HttpRoute) -> Iterator[tuple[Label[Any], str]]:
 
 
 def _problems_between_routes(routes: tuple[HttpRoute, ...]) -> Iterator[tuple[str, str]]:
-    seen: set[tuple[str, str]] = set()
-    tls_of_host: dict[str, str] = {}
-    for route in routes:
-        for name in route.names:
-            label = label_name(
-                REDIRECT_FROM if name in route.redirect_from else HOSTS, route.number
-            )
-            if (name, route.path) in seen:
-                yield label, f"the service has {name}{route.path} twice; keep one of them"
-                return
-            seen.add((name, route.path))
-            if (other := tls_of_host.setdefault(name, route.tls)) != route.tls:
-                reason = (
-                    f"{name} has tls {other} and {route.tls}; all routes of a name need the same"
-                )
-                yield label, reason
-                return
-            if len(seen) > MAX_SERVICE_NAMES:
-                yield label, f"a service has at most {MAX_SERVICE_NAMES} names in all its routes"
-                return
+    earlier: dict[str, list[HttpRoute]] = {}
+    for count, (name, route) in enumerate(((n, r) for r in routes for n in r.names), start=1):
+        conflicts = {conflict(route, other): other for other in earlier.get(name, ())}
+        earlier.setdefault(name, []).append(route)
+        if Conflict.PATH in conflicts:
+            reason = f"the service has {name}{route.path} twice; keep one of them"
+        elif other := conflicts.get(Conflict.TLS):
+            reason = f"{name} has tls {other.tls} and {route.tls}; {Conflict.TLS}"
+        elif count > MAX_SERVICE_NAMES:
+            reason = f"a service has at most {MAX_SERVICE_NAMES} names in all its routes"
+        else:
+            continue
+        yield route.label_of(name), reason
+        return
 
 
 def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:

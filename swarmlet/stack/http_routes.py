@@ -4,9 +4,10 @@ from collections.abc import Mapping
 
 from swarmlet.model.http_routes import (
     HOSTS,
-    REDIRECT_FROM,
     TLS_SECRET,
+    Conflict,
     HttpRoute,
+    conflict,
     declared_routes,
     label_name,
     published_proxy_port,
@@ -51,18 +52,17 @@ class StackRoutes:
                 return label_name(HOSTS, route.number), f"{reason}; remove that port"
             for host in route.names:
                 if reason := self._conflict(host, route):
-                    label = HOSTS if host in route.hosts else REDIRECT_FROM
-                    return label_name(label, route.number), reason
+                    return route.label_of(host), reason
                 self._hosts.setdefault(host, {})[route.path] = name, route
         return None
 
     def _conflict(self, host: str, route: HttpRoute) -> str:
         for path, (name, other) in self._hosts.get(host, {}).items():
-            if path == route.path:
+            if (broken := conflict(route, other)) is Conflict.PATH:
                 return f"the service {name} has the route {host}{path} already"
-            if other.tls != route.tls:
+            if broken:
                 return (
                     f"the service {name} has {host}{path} with tls {other.tls}, not {route.tls}; "
-                    "all routes of a name need the same"
+                    f"{broken}"
                 )
         return ""

@@ -42,6 +42,7 @@ V0_2: Final = 6
 V0_3: Final = 7
 #: The format of swarmlet 0.4. A standby copy names a plain container that would block its takeover.
 #: Every address that counts as free is allocated, also if the clocks of managers differ.
+#: A service that keeps some of its routes gets no spec that rules routes out.
 V0_4: Final = 8
 #: The newest format that this version reads.
 NEWEST: Final = V0_4

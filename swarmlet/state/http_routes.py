@@ -19,13 +19,16 @@ from swarmlet.model.http_names import is_wildcard_host
 from swarmlet.model.http_routes import (
     MAX_CLUSTER_NAMES,
     TLS_OFF,
+    Conflict,
     HttpRoute,
+    conflict,
     declared_routes,
     labels_by_route,
     published_proxy_port,
     route_problems,
 )
 from swarmlet.model.objects import Service
+from swarmlet.model.paths import name_first
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
 from swarmlet.state.commands import Refusal
@@ -51,7 +54,9 @@ def resolve_routes(
     routes = route_records(new.spec)
     refusal = route_refusal(view, new, may_displace) if routes else None
     if refusal is not None and old is not None and has_inactive_routes(view, old, new.spec):
-        routes, refusal = view.routes.of(new.id), None
+        routes = view.routes.of(new.id)
+        is_checked = routes and view.effective_format >= formats.V0_4
+        refusal = _invalid_routes(new.spec) if is_checked else None
     return refusal or _published_port_refusal(view, new) or routes
 
 
@@ -104,8 +109,8 @@ def route_refusal(
     view: StoreView, service: Service, may_displace: MayDisplace = displaces_none
 ) -> Refusal | None:
     """Why a service cannot have the routes of its labels; None if it can."""
-    for label, reason in route_problems(service.spec):
-        return Refusal(InvalidInput.code, f"Labels.{label}: {reason}")
+    if refusal := _invalid_routes(service.spec):
+        return refusal
     routes = route_records(service.spec)
     for owner, route, message in _conflicts(view, service, routes):
         if not may_displace(owner, route):
@@ -118,6 +123,12 @@ def route_refusal(
             f"and paths; the limit is {MAX_CLUSTER_NAMES}, and a wildcard counts as one",
         )
     return None if view.routes else _port_publisher_refusal(view, service)
+
+
+def _invalid_routes(spec: ServiceSpec) -> Refusal | None:
+    for label, reason in route_problems(spec):
+        return Refusal(InvalidInput.code, f"Labels.{label}: {reason}")
+    return None
 
 
 def _count(routes: Routes) -> int:
@@ -139,13 +150,13 @@ def _conflicts(
 
 def _conflict(host: str, route: RouteRecord, other: RouteRecord, owner: str) -> str:
     """The end of the message for two routes of one host name that conflict; else ""."""
-    if other.path == route.path:
+    if (broken := conflict(route, other)) is Conflict.PATH:
         return f": it is used by service {owner}; remove it there, or use another name or path"
-    if other.tls != route.tls:
+    if broken:
         return (
             f" with tls {route.tls}: {host}{other.path} is used by service {owner} with tls "
-            f"{other.tls}, and all routes of a name need the same; change both in one stack "
-            "deployment, or remove one route first"
+            f"{other.tls}, and {broken}; change both in one stack deployment, or remove one "
+            "route first"
         )
     return ""
 
@@ -239,10 +250,9 @@ def _published_port_refusal(view: StoreView, service: Service) -> Refusal | None
     names = sorted(owner.spec.name for owner in owners if owner is not None)
     if not names:
         return None
-    others = f" and {len(names) - 1} more" if len(names) > 1 else ""
     return Refusal(
         FailedPrecondition.code,
         f"service {service.spec.name} cannot publish port {port}: the nodes need it for routes, "
-        f"which are used by service {names[0]}{others}; give the service a route (--http-hosts), "
-        "or publish another port",
+        f"which are used by service {name_first(names, 1)}; give the service a route "
+        "(--http-hosts), or publish another port",
     )

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.control.admission import confine
 from swarmlet.control.client_rights import has_deployer
-from swarmlet.control.network_policies import keep_closed_host
 from swarmlet.control.stack_policy import grant_changes, quota, verdict
 from swarmlet.control.stack_policy.denials import MAX_LISTED, Denial, StackScope
 from swarmlet.control.stack_policy.pushes import push_denials
@@ -94,7 +94,9 @@ async def check_stack(call: ApiCall) -> ApiResponse:
     body, stack = await call.body(StackCheckBody), call.params["name"]
     await fresh_view(call)
     view = call.unfiltered.view()
-    planned = [_planned(view, verdict.confine(view, spec)) for spec in body.services]
+    planned = [
+        _planned(view, confine(view, spec, None, by_deployer=True)) for spec in body.services
+    ]
     denials = verdict.judge_writes(view, stack, [_with_file_ids(view, s) for s in planned])
     own = filter(None, map(call.backend.view().service_by_name, body.obsolete))
     denials += verdict.judge_removals(view, own)
@@ -120,7 +122,7 @@ async def _admin_specs(call: ApiCall) -> list[ServiceSpec]:
     if not has_deployer(view, call.params["name"]):
         return []
     specs = (await call.body(StackCheckBody)).services
-    return [keep_closed_host(view, spec, view.service_by_name(spec.name)) for spec in specs]
+    return [confine(view, s, view.service_by_name(s.name), by_deployer=False) for s in specs]
 
 
 def _planned(view: StoreView, spec: ServiceSpec) -> Service:

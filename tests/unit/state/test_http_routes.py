@@ -7,10 +7,11 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.forwarding import RouteRecord
 from swarmlet.model.http_routes import MAX_CLUSTER_NAMES
 from swarmlet.model.objects import TaskState, UpdateState
-from swarmlet.model.specs import PortConfig, UpdateConfig
+from swarmlet.model.specs import EndpointSpec, PortConfig, UpdateConfig
 from swarmlet.state import formats, snapshot
-from swarmlet.state.commands import DeleteService, PutService, decode, encode
+from swarmlet.state.commands import DeleteService, PutService, Refusal, decode, encode
 from swarmlet.state.fsm import apply
+from swarmlet.state.http_routes import resolve_routes
 
 from tests.fakes.routes import route_labels, routed, routing_world
 from tests.fakes.world import World, a_network, a_service
@@ -198,3 +199,15 @@ def test_release_in_steps_cannot_change_how_requests_reach_the_old_tasks(before)
     labels = route_labels(SHOP) | {"swarmlet.update.steps": "10%:1m,100%"}
     with pytest.raises(FailedPrecondition, match="need the same ports and networks"):
         world.update(a_service(image="app:2", labels=labels))
+
+
+@pytest.mark.parametrize(("level", "is_refused"), [(formats.V0_3, False), (formats.V0_4, True)])
+def test_service_that_has_lost_one_name_cannot_publish_port_80_beside_the_other(level, is_refused):
+    world = routing_world()
+    world.service(routed("web", f"{SHOP},lost.example.com"))
+    world.store.put_routes("web", (RouteRecord(hosts=(SHOP,), port=8080),))
+    web = world.found()
+    endpoint = EndpointSpec(ports=(PortConfig(target_port=8080, published_port=80),))
+    changed = replace(web, spec=replace(web.spec, endpoint_spec=endpoint))
+    world.store.effective_format = level
+    assert isinstance(resolve_routes(world.store, changed, web), Refusal) is is_refused
