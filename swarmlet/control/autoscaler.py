@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import updater
 from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.restart import runs_once
 from swarmlet.control.task_load import TRAFFIC_METRICS, MetricReading
@@ -307,9 +306,9 @@ def _reason_to_hold(service: Service, load: ServiceLoad) -> str:
     """Why the autoscaler must not scale a service down now (as during an update), or ""."""
     if load.serving and runs_once(service.spec):
         return "held, because its tasks are not started again"
-    if updater.is_paused(service):
+    if service.is_paused:
         return "held while the update is paused"
-    return "held until the update ends" if updater.in_progress(service) else ""
+    return "held until the update ends" if service.is_updating else ""
 
 
 def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> str:
@@ -323,7 +322,7 @@ def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> 
 
 def sidecar_reason(view: StoreView, service: Service) -> str:
     """A message that names a sidecar whose update needs tasks of this service, or ""."""
-    sidecar = next(filter(updater.in_progress, sidecars_of(view, service)), None)
+    sidecar = next((s for s in sidecars_of(view, service) if s.is_updating), None)
     return f"its sidecar {sidecar.spec.name} is being updated" if sidecar else ""
 
 

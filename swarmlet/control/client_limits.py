@@ -7,6 +7,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
+from swarmlet.state.lookup import older_node_names
 from swarmlet.state.store import StoreView
 
 
@@ -20,12 +21,7 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
             "clients on every node; upgrade swarmlet on all nodes"
         )
         return
-    older = [
-        node.hostname or node.id
-        for node in view.nodes()
-        if node.description and not node.description.network_version
-    ]
-    if older:
+    if older := older_node_names(view):
         yield (
             f"{ALLOW.name}: the ports are open to all clients on nodes with an older release "
             f"({name_some(older)}); upgrade swarmlet there"

@@ -116,7 +116,7 @@ def _service_gaps(view: StoreView, service: Service, gaps: Gaps) -> Iterator[str
     others = {other for host in hosts for other in gaps[host]}
     if not forwarding.is_published(view, service):
         others = {other for other in others if networks & forwarding.networks_on(view, other)}
-    names = {node.id: node.hostname or node.id for node in view.nodes()}
+    names = {node.id: node.display_name for node in view.nodes()}
     for host in sorted(hosts, key=names.__getitem__):
         by_reason: dict[str, list[str]] = {}
         for other in gaps[host].keys() & others:

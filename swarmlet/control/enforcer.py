@@ -31,7 +31,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.proxies import is_behind_proxy
-from swarmlet.model.specs import Availability, TaskSpec
+from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volume_labels import is_managed
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.state import formats, placement, volumes
@@ -116,11 +116,7 @@ def _active_tasks(view: StoreView, node_id: str) -> list[Task]:
 
 def keeps_tasks(node: Node | None) -> bool:
     """Whether a node may keep its tasks: it exists, and is neither down nor drained."""
-    return (
-        node is not None
-        and node.status.state is not NodeState.DOWN
-        and node.spec.availability is not Availability.DRAIN
-    )
+    return node is not None and node.status.state is not NodeState.DOWN and not node.is_drained
 
 
 def _tasks_to_evict(
@@ -136,7 +132,7 @@ def _tasks_to_evict(
     """
     node = view.node(node_id)
     wanted_tasks = [t for t in view.tasks_on_node(node_id) if t.is_active and not t.main_task]
-    if node is None or node.spec.availability is Availability.DRAIN:
+    if node is None or node.is_drained:
         return [task for task in wanted_tasks if not volumes.awaits_move(view, task)]
     overcommitted = _overcommitted_tasks(view, node)
     return [

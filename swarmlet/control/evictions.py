@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmlet.model.objects import Eviction, EvictionReason, EvictionState, Task, TaskState
-from swarmlet.model.specs import Availability
 from swarmlet.state.commands import AnnotateTasks, AnyCommand, TaskAnnotation
 from swarmlet.state.store import StoreView
 
@@ -44,7 +43,7 @@ def is_movable(task: Task) -> bool:
 def is_drained(view: StoreView, task: Task) -> bool:
     """Whether the node of a task is being drained."""
     node = view.node(task.node_id)
-    return node is not None and node.spec.availability is Availability.DRAIN
+    return node is not None and node.is_drained
 
 
 def rebalancing_tasks(view: StoreView) -> Iterator[Task]:

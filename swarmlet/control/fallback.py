@@ -101,7 +101,7 @@ def _working_version(view: StoreView, service: Service, now: Instant) -> Fallbac
         return earlier
     template = TaskTemplate(view, service)
     own = list(filter(template.is_up_to_date, view.tasks_of_service(service.id)))
-    if status and (status.state.in_progress or status.state.paused):  # its version is unproven
+    if service.has_open_update:  # its version is unproven
         works = any(_is_steady(view, task, now) for task in own)
     else:
         has_run = may_group_sleep(view, service) or any(task.running_at for task in own)
@@ -184,7 +184,7 @@ def _started(tasks: Iterable[Task]) -> Iterator[Task]:
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about the version that tasks keep during a paused update."""
-    if not (service.update_status and service.update_status.state.paused and service.fallback):
+    if not (service.is_paused and service.fallback):
         return
     if available(view, service):
         yield "while it is paused, tasks that it has not replaced keep the version that ran before"

@@ -79,7 +79,7 @@ def peer_record(node: Node, encryption: Encryption = Encryption.OFF) -> PeerReco
 
 
 def _with_proxy_settings(view: StoreView, node: Node, record: PeerRecord) -> PeerRecord:
-    labels = view.cluster.spec.labels if view.cluster else {}
+    labels = view.cluster_labels
     return replace(
         record,
         no_proxy=not runs_proxy(labels, node),
@@ -107,15 +107,9 @@ def service_record(service: Service, routes: tuple[RouteRecord, ...] = ()) -> Se
     if not service.attachments:
         return None
     ports = tuple(
-        PublishedPort(
-            protocol,
-            port.published_port,
-            port.target_port,
-            allowed_ranges(service.spec.labels, protocol, port.published_port),
-        )
+        PublishedPort(*port.key, port.target_port, allowed_ranges(service.spec.labels, *port.key))
         for port in service.ports
         if port.publish_mode != "host"
-        for protocol in (port.protocol or "tcp",)
     )
     scaling = scaling_policy(service.spec)
     record = ServiceRecord(
@@ -212,13 +206,13 @@ def _default_hostname(task: Task) -> str:
 
 def is_serving(task: Task) -> bool:
     """Whether a task may get new connections: its whole group is healthy, and it is to stay."""
-    runs = task.status.state is TaskState.RUNNING and not task.status.halted
+    runs = task.is_up
     return runs and task.desired <= TaskState.RUNNING and not task.missing_members
 
 
 def is_stopping(task: Task) -> bool:
     """Whether a task is marked for shutdown but still runs and answers connections."""
-    runs = task.status.state is TaskState.RUNNING and not task.status.halted
+    runs = task.is_up
     return runs and task.desired > TaskState.RUNNING
 
 

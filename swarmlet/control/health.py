@@ -162,7 +162,7 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     automatic = updater.is_automatic_rollback(service)
     if automatic and not reasons:
         reasons = list(_last_failure(view.tasks_of_service(service.id)))
-    elif updater.is_paused(service) and not reasons:  # the old task has kept the slot
+    elif service.is_paused and not reasons:  # the old task has kept the slot
         tasks = view.tasks_of_service(service.id)
         reasons = list(_last_failure(t for t in tasks if t.spec_version == service.spec_version))
     updated, since, warnings = yield from _survey(TaskTemplate(view, service), steady, slots)
@@ -230,9 +230,9 @@ def _state(
     service: Service, counts: TaskCounts, ended: int, causes: Sequence[SlotProblemCause]
 ) -> ServiceState:
     missing = counts.wanted - counts.running - ended
-    if updater.is_paused(service):
+    if service.is_paused:
         return ServiceState.PAUSED
-    if updater.in_progress(service):
+    if service.is_updating:
         return ServiceState.UPDATING
     if SlotProblemCause.FAILED in causes:
         return ServiceState.FAILED

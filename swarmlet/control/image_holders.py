@@ -10,7 +10,6 @@ from typing import Final
 from swarmlet.control.images import image_users, live_holders, settings, wanted_copies
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import Node, NodeState, StoredImage
-from swarmlet.model.specs import Availability
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
@@ -18,14 +17,10 @@ from swarmlet.state.store import StoreView
 _MAX_NAMED: Final = 5
 
 
-def _is_drained(node: Node) -> bool:
-    return node.spec.availability is Availability.DRAIN
-
-
 def has_staying_holder(view: StoreView, image: StoredImage, leavers: Collection[str]) -> bool:
     """Whether the image is on a node that is up, not drained and not leaving."""
     nodes = map(view.node, live_holders(view, image))
-    return any(node and not _is_drained(node) and node.id not in leavers for node in nodes)
+    return any(node and not node.is_drained and node.id not in leavers for node in nodes)
 
 
 def surplus_holders(
@@ -34,7 +29,7 @@ def surplus_holders(
     """The nodes that should delete their copy of an image; never a node that is down."""
     nodes = {ident: view.node(ident) for ident in image.holders}
     ready = [node for node in nodes.values() if node and node.status.state is NodeState.READY]
-    ready.sort(key=lambda node: (node.id in leavers, _is_drained(node)))
+    ready.sort(key=lambda node: (node.id in leavers, node.is_drained))
     removed = (ident for ident, node in nodes.items() if not node)
     return (*removed, *(node.id for node in ready[settings(view).copies :]))
 
@@ -52,12 +47,12 @@ def next_holder(
         return None
 
     def rank(node: Node) -> tuple[bool, bytes]:
-        return _is_drained(node), hashlib.sha256(f"{image.repository} {node.id}".encode()).digest()
+        return node.is_drained, hashlib.sha256(f"{image.repository} {node.id}".encode()).digest()
 
     taken = {*image.holders, *avoid, *leavers}
     free = [n for n in view.nodes() if n.status.state is NodeState.READY and n.id not in taken]
     best = min(free, key=rank, default=None)
-    return best.id if best and (is_short or not _is_drained(best)) else None
+    return best.id if best and (is_short or not best.is_drained) else None
 
 
 def last_copies(

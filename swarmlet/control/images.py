@@ -15,7 +15,7 @@ from swarmlet.state.store import StoreView
 
 def settings(view: StoreView) -> ImageSettings:
     """The cluster's settings for images."""
-    return read_settings(view.cluster.spec.labels if view.cluster else {})
+    return read_settings(view.cluster_labels)
 
 
 def image_source(view: StoreView, image: str) -> ImageSource | None:

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from swarmlet.control.sidecar_status import displayed_main
 from swarmlet.model.objects import Credentials, Node, NodeState, Task, TaskState
-from swarmlet.model.specs import Availability
 from swarmlet.runtime.clock import JUMP, SECOND, Instant, Nanos
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.store import StoreView
@@ -51,7 +50,7 @@ def may_resume(node: Node | None, task: Task) -> bool:
     return (
         node is not None
         and is_down(node)
-        and node.spec.availability is not Availability.DRAIN
+        and not node.is_drained
         and not has_left(node)
         and task.is_active
         and task.desired is TaskState.RUNNING
@@ -84,7 +83,7 @@ def replacement_final_at(
     task: Task, successor: Task, now: Instant, steady_since: Instant
 ) -> Instant | None:
     """The time after which a task on a down node is given up; None until its successor runs."""
-    if not _is_up(successor):
+    if not successor.is_up:
         return None
     if age_rank(successor) < age_rank(task):
         return now  # it is the original, and back
@@ -94,7 +93,7 @@ def replacement_final_at(
 def survivor_rank(task: Task) -> tuple[bool, int, str]:
     """A sort key for duplicate tasks of a slot. The highest is kept: running, then older."""
     created_at, ident = age_rank(task)
-    return (_is_up(task), -created_at, ident)
+    return (task.is_up, -created_at, ident)
 
 
 def age_rank(task: Task) -> tuple[Instant, str]:
@@ -131,13 +130,9 @@ def _replaces(view: StoreView, other: Task, task: Task) -> bool:
     return (
         other.id != task.id
         and other.is_active
-        and _is_up(other)
+        and other.is_up
         and not is_down(view.node(other.node_id))
     )
-
-
-def _is_up(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and not task.status.halted
 
 
 def displayed_task(view: StoreView, task: Task) -> Task:

@@ -257,7 +257,7 @@ class Migrator:
     def _fallback(self) -> Service | None:
         """The last working version, while an update is paused or none of its tasks runs."""
         old = fallback.available(self._view, self._service)
-        if old is None or updater.is_paused(self._service):
+        if old is None or self._service.is_paused:
             return old
         tasks = self._view.active_tasks(old.id)
         return (

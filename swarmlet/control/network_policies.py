@@ -28,6 +28,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
 from swarmlet.state.deployments import latest
 from swarmlet.state.grants import grants_of
+from swarmlet.state.lookup import older_node_names
 from swarmlet.state.store import StoreView
 
 _ADVICE: Final = "upgrade swarmlet on all nodes, or remove those that will not return"
@@ -76,7 +77,7 @@ def policy_record(view: StoreView, ident: str) -> ServiceRecord | None:
         return ServiceRecord(id=ident, name=task.service_name, policy=policy) if task else None
     policy = policy_of(view, service.spec.labels)
     host_ports = tuple(
-        PublishedPort(port.protocol or "tcp", port.published_port, port.target_port)
+        PublishedPort(*port.key, port.target_port)
         for port in service.ports
         if port.publish_mode == "host" and port.published_port
     )
@@ -125,14 +126,6 @@ def keep_closed_host(view: StoreView, spec: ServiceSpec, old: Service | None) ->
     return spec if grants_of(view, stack).of(OPEN_HOST) else with_closed_host(spec)
 
 
-def _older_nodes(view: StoreView) -> list[str]:
-    return [
-        node.hostname or node.id
-        for node in view.nodes()
-        if node.description and not node.description.network_version
-    ]
-
-
 def require_enforceable(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> None:
     """Raise FailedPrecondition for a new or changed policy while a node has an older release."""
     before = old.labels if old else {}
@@ -145,7 +138,7 @@ def require_enforceable(view: StoreView, spec: ServiceSpec, old: ServiceSpec | N
         return
     if view.format < formats.V0_3:
         reason = "a manager with an older release of swarmlet cannot enforce a policy"
-    elif older := _older_nodes(view):
+    elif older := older_node_names(view):
         reason = f"nodes with an older release cannot enforce a policy: {name_some(older)}"
     else:
         return
@@ -206,7 +199,7 @@ def gaps(view: StoreView, service: Service) -> Iterator[str]:
 def _older_release_gaps(view: StoreView, name: str) -> Iterator[str]:
     if view.format < formats.V0_3:
         yield f"a manager runs an older release, so the policy may not hold; {_ADVICE}"
-    elif older := _older_nodes(view):
+    elif older := older_node_names(view):
         yield (
             f"nodes with an older release ({name_some(older)}) enforce no policy and get no new "
             f"tasks of {name}; {_ADVICE}"

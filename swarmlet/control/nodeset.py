@@ -221,11 +221,7 @@ def load_of(view: StoreView, node: Node, *, without: str = "") -> NodeInfo:
 
 def host_ports(ports: tuple[PortConfig, ...]) -> tuple[HostPort, ...]:
     """The ports that a task binds on its node itself."""
-    return tuple(
-        (port.protocol or "tcp", port.published_port)
-        for port in ports
-        if port.publish_mode == "host" and port.published_port
-    )
+    return tuple(port.key for port in ports if port.publish_mode == "host" and port.published_port)
 
 
 def _counts(task: Task) -> bool:

@@ -190,8 +190,7 @@ class _ReplicatedReconciler(ServiceReconciler):
 
     def _running_surplus(self) -> Iterator[SlotPosition]:
         """Running slots, in the reverse of the order in which the scheduler fills nodes."""
-        cluster = self.view.cluster
-        policy = placement_policy(self.service.spec.labels, cluster.spec.labels if cluster else {})
+        policy = placement_policy(self.service.spec.labels, self.view.cluster_labels)
         tiers: dict[int, dict[str, list[SlotPosition]]] = {}
         for node_id, slots in self.index.running.items():
             tiers.setdefault(preference_rank(policy, self.view.node(node_id)), {})[node_id] = slots

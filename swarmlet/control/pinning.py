@@ -1,6 +1,5 @@
 """Which services keep their tasks in place when a rebalance or a new sidecar would move them."""
 
-from swarmlet.control import updater
 from swarmlet.control.restart import runs_once
 from swarmlet.model import placement
 from swarmlet.model.defaults import update_policy
@@ -22,9 +21,4 @@ def pin_reason(view: StoreView, service: Service) -> str:
     start_first = update_policy(service.spec.update_config).start_first
     if service.spec.replicas == 1 and not start_first and shutdown_delay(service.spec):
         return "its proxy would have no task for a while; set the update order to start-first"
-    return "its update has not finished" if is_updating(service) else ""
-
-
-def is_updating(service: Service) -> bool:
-    """Whether a service has an update that is in progress or paused."""
-    return updater.in_progress(service) or updater.is_paused(service)
+    return "its update has not finished" if service.has_open_update else ""

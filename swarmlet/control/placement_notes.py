@@ -21,7 +21,7 @@ _MAX_SLOTS: Final = 50
 
 def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
     """Lines that list a service's placement settings, and warn of those that cannot work."""
-    labels, cluster = service.spec.labels, view.cluster.spec.labels if view.cluster else {}
+    labels, cluster = service.spec.labels, view.cluster_labels
     settings = [
         f"{label.name.removeprefix(placement.PREFIX)} "
         + (labels[label.name] if label.name in labels else f"{cluster[label.name]} (cluster)")

@@ -105,7 +105,7 @@ def _publisher(
         (service, p.target_port)
         for service in view.services()
         for p in service.ports
-        if p.publish_mode != "host" and (p.protocol or "tcp", p.published_port) == port
+        if p.publish_mode != "host" and p.key == port
     )
     return next(matches, None)
 
@@ -120,7 +120,7 @@ def _port_text(protocol: str, port: int) -> str:
 
 def _party(view: StoreView, end: ConnectionEnd) -> Party:
     if isinstance(end, Service):
-        if any(network.target == "host" for network in end.spec.effective_networks):
+        if end.spec.is_in_host_network:
             return NODE
         return Party(PartyKind.CONTAINER, end.spec.name, policy_of(view, end.spec.labels))
     if end == PolicyPeer.METADATA:
@@ -163,7 +163,7 @@ def _reason(
 
 def _entrances(view: StoreView, service: Service) -> list[tuple[str, int]]:
     """The ports of a service's tasks that are published or routed."""
-    published = [(port.protocol or "tcp", port.target_port) for port in service.ports]
+    published = [port.target_key for port in service.ports]
     return [*published, *(("tcp", route.port) for route in view.routes.of(service.id))]
 
 
@@ -215,7 +215,7 @@ def refusal_notes(
             noun = "attempt" if total == 1 else "attempts"
             yield f"{verb} {total} {way} {noun}" + (f": {details}" if details else "")
     up = (node for node in view.nodes() if node.status.state is not NodeState.DOWN)
-    if silent := [node.hostname or node.id for node in up if node.id not in counts]:
+    if silent := [node.display_name for node in up if node.id not in counts]:
         yield f"the refusals on {name_some(silent)} are not known"
     elif not any(peers.total() for peers in totals.values()):
         yield "no refusal is counted"

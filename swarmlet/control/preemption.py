@@ -16,7 +16,7 @@ from swarmlet.control.nodeset import NodeInfo
 from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.restart import runs_once
 from swarmlet.control.sleepers import spare_replicas
-from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.objects import Service, Task
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.volume_labels import has_local_data
 from swarmlet.state.sidecars import group_spec
@@ -118,7 +118,7 @@ class Preemptor:
         taken = Counter(task.service_id for task in evicted) if self._takes_spares else Counter()
         own_priority = self._priority(self._needs.service_id)
         for task in sorted(self._view.tasks_on_node(load.node.id), key=lambda t: (-t.slot, t.id)):
-            stays = task.is_active and task.id not in self._evicted and _holds_room(task)
+            stays = task.is_active and task.id not in self._evicted and task.is_placed
             if not stays or task.job_iteration is not None or not self._gain(task.service_id):
                 continue
             service = self._view.service(task.service_id)
@@ -175,10 +175,6 @@ def after_stops(view: StoreView, load: NodeInfo, evicted: set[str]) -> NodeInfo:
     for task in view.tasks_on_node(load.node.id) if load.stopping or evicted else ():
         if task.id in evicted:
             later.add_task(task, -1)
-        elif not task.is_active and _holds_room(task):
+        elif not task.is_active and task.is_placed:
             later.reserve(task, -1)
     return later
-
-
-def _holds_room(task: Task) -> bool:
-    return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING

@@ -16,7 +16,7 @@ from swarmlet.control import evictions, scheduler, sleepers
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.nodeset import NodeInfo
-from swarmlet.control.pinning import is_updating, pin_reason
+from swarmlet.control.pinning import pin_reason
 from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.ranking import FULL, NodeRank, pack_order, rank_node, spread_levels
 from swarmlet.model.constraints import node_attribute
@@ -48,7 +48,7 @@ class PlannedMove(NamedTuple):
 def is_unsettled(view: StoreView, service: Service) -> bool:
     """Whether a service is being updated, or has tasks that start or move."""
     moving = view.open_evictions().get(service.id, {}).values()
-    if is_updating(service) or any(task.is_active for task in moving):
+    if service.has_open_update or any(task.is_active for task in moving):
         return True
     tasks = view.active_tasks(service.id) if view.unsteady_slots(service.id) else ()
     return any(TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING for task in tasks)

@@ -94,7 +94,7 @@ class ServiceReconciler(BaseReconciler):
 
     def fill_slot(self, key: SlotKey) -> None:
         """Create the next task of a slot whose restart policy allows one."""
-        is_open = updater.is_paused(self.service) or self._is_undecided or self._wakes_for_update
+        is_open = self.service.is_paused or self._is_undecided or self._wakes_for_update
         version = self._evaluator.fallback_for(key) if is_open else None
         start = self._evaluator.next_start(key, version=version)
         self._create(key, start or self.now, version=version)
@@ -133,14 +133,14 @@ class ServiceReconciler(BaseReconciler):
 
     def _update(self) -> None:
         """Advance the rolling update or canary release, or end, pause or roll it back."""
-        if updater.is_paused(self.service):
+        if self.service.is_paused:
             self._restore_premature()
             return
         if self.service.release:
             self._update_command = canaries.reconcile(self, self.cutoff, self.new_slots)
             return
         self._skip_feasible()
-        if not updater.in_progress(self.service):
+        if not self.service.is_updating:
             self._advance()
             return
         step = updater.UpdateStep(self.service, self.now, view=self.view)
@@ -165,7 +165,7 @@ class ServiceReconciler(BaseReconciler):
         """Recreate old-version tasks in slots that lost theirs before the new task was running."""
         for slot in self.first_slots(SlotCondition.PREMATURE):
             task, version = _task(slot), self._evaluator.fallback_for(slot.key)
-            is_paused = updater.is_paused(self.service)
+            is_paused = self.service.is_paused
             if version is None or (SlotCondition.EXPENDABLE in slot.conditions and not is_paused):
                 continue
             if is_paused or updater.is_unschedulable(task):

@@ -62,7 +62,7 @@ class RequestTable:
         for node in view.nodes():
             report = self._nodes.get(node.id)
             if node.id not in down and not (report and report.is_complete):
-                return f"node {node.hostname or node.id} does not report its requests"
+                return f"node {node.display_name} does not report its requests"
         return ""
 
     def rate_problem(self, view: StoreView, service_id: str, now: float) -> str:
@@ -72,7 +72,7 @@ class RequestTable:
         for node in filter(None, map(view.node, sorted(down))):
             is_recent = now - self._down_since[node.id] < SERVES_WHILE_DOWN
             if is_recent and service_id in self._last_services.get(node.id, {service_id}):
-                return f"node {node.hostname or node.id} is down, and may still serve requests"
+                return f"node {node.display_name} is down, and may still serve requests"
         return self.problem(view)
 
     def record(

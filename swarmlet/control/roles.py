@@ -90,14 +90,14 @@ def check_promotion(node: Node) -> None:
     """Raise FailedPrecondition if a node cannot become a manager now."""
     if node.behind_nat:
         raise FailedPrecondition(
-            f"{_PRECONDITION}node {node.hostname or node.id} is behind NAT and cannot become a "
+            f"{_PRECONDITION}node {node.display_name} is behind NAT and cannot become a "
             "manager: all nodes must be able to connect to a manager",
             advice="promote another node; or forward the node's ports on its router, and join it "
             "again with --advertise-addr and the router's address",
         )
     if node.role is Role.WORKER and node.status.state is NodeState.DOWN:
         raise FailedPrecondition(
-            f"{_PRECONDITION}node {node.hostname or node.id} is down and cannot become a manager",
+            f"{_PRECONDITION}node {node.display_name} is down and cannot become a manager",
             advice="start it, and promote it when swarmlet node ls shows it as Ready",
         )
 

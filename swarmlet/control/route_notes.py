@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from swarmlet.model.http_routes import changed_ports, has_routes, route_problems
 from swarmlet.model.http_settings import runs_proxy
-from swarmlet.model.objects import Node, Service
+from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
@@ -39,14 +39,8 @@ def write_warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) 
             f"requests go to port {after} at once, and fail or wait until a task listens there; "
             f"to lose none, first deploy a version that listens on {before} and on {after}"
         )
-    labels = view.cluster.spec.labels if view.cluster else {}
-    nodes = [node for node in view.nodes() if runs_proxy(labels, node)]
+    nodes = [node for node in view.nodes() if runs_proxy(view.cluster_labels, node)]
     if not nodes:
         yield "no node serves routes: none matches swarmlet update --http-nodes"
-    if older := [node.hostname or node.id for node in nodes if is_older(node)]:
+    if older := [node.display_name for node in nodes if node.is_older]:
         yield f"routes are not served on {name_some(older)}: upgrade swarmlet there"
-
-
-def is_older(node: Node) -> bool:
-    """Whether a node runs a version of swarmlet without a proxy."""
-    return node.description is not None and not node.description.network_version

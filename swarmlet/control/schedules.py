@@ -214,7 +214,7 @@ class SchedulePlan:
             return
         if self._is_blocked():
             self._skip(due, "an earlier run had not ended")
-        elif policy.restarts and (self._service.release or updater.is_paused(self._service)):
+        elif policy.restarts and (self._service.release or self._service.is_paused):
             self._skip(due, "a restart would go on with an update that is not decided")
         else:
             self._start(due)

@@ -22,6 +22,7 @@ from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.model import label_places, service_labels
 from swarmlet.model.objects import Service
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 
 
@@ -61,3 +62,8 @@ def service_notes(view: StoreView, service: Service) -> tuple[tuple[str, str], .
     return tuple(
         (topic, line) for topic, source in _SOURCES.items() for line in source(view, service)
     )
+
+
+def timed_notes(view: StoreView, service: Service, now: Instant) -> list[tuple[str, str]]:
+    """The notes that change with time alone."""
+    return [("volume", line) for line in volume_notes.service_risks(view, service, now)]

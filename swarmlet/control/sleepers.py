@@ -41,8 +41,8 @@ def spare_replicas(view: StoreView, service: Service) -> int:
 
     They may have taken the room of a service that slept. None is spare in an unfinished update.
     """
-    policy, status = scaling_policy(service.spec), service.update_status
-    if policy is None or (status and (status.state.in_progress or status.state.paused)):
+    policy = scaling_policy(service.spec)
+    if policy is None or service.has_open_update:
         return 0
     return max(0, len(view.steady_slots(service.id)) - policy.clamp(1))
 

@@ -180,6 +180,6 @@ def _inputs(service: Service) -> object:
     """The fields of a service that a :class:`SlotEvaluator` reads, except the replicas."""
     spec = service.spec
     template = (service.spec_version, spec.template, service.ports, service.attachments)
-    update = (updater.active_policy(service), updater.in_progress(service), not service.release)
+    update = (updater.active_policy(service), service.is_updating, not service.release)
     fallback = service.update_status.fallback if service.update_status else None
     return template, update, fallback and fallback.spec_version, spec.is_global, spec.is_job

@@ -142,7 +142,7 @@ class SlotEvaluator:
         self._restart_policy = restart_policy(service.spec.task_template)
         self._template = TaskTemplate(view, service)
         self._update_policy = updater.active_policy(service)
-        self._updating = updater.in_progress(service)
+        self._updating = service.is_updating
         self._fallback = fallback.available(view, service)
 
     def evaluate(self, key: SlotKey, *, feasible: bool = False) -> SlotStatus | None:

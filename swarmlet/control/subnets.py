@@ -93,4 +93,4 @@ def _host_subnets(view: StoreView) -> Iterator[_HostSubnet]:
                 subnet = ipaddress.IPv4Network(text)
             except ValueError:
                 continue
-            yield _HostSubnet(str(subnet), node.hostname or node.id)
+            yield _HostSubnet(str(subnet), node.display_name)

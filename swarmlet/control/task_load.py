@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.control import restart, updater
+from swarmlet.control import restart
 from swarmlet.control.forwarding import is_serving
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.scaling import ScalingPolicy
@@ -104,7 +104,7 @@ class LoadCounter:
 
 def failing_slots(view: StoreView, service: Service) -> int:
     """How many replicas are down because a paused update has left them on a failing version."""
-    old = service.fallback if updater.is_paused(service) else None
+    old = service.fallback if service.is_paused else None
     if old is None:
         return 0
     count = 0

@@ -139,10 +139,7 @@ def has_same_endpoint(first: ServiceSpec, second: ServiceSpec) -> bool:
 
 
 def _endpoint(spec: ServiceSpec) -> object:
-    ports = {
-        (port.protocol or "tcp", port.published_port, port.target_port, port.publish_mode == "host")
-        for port in spec.ports
-    }
+    ports = {(*port.key, port.target_port, port.publish_mode == "host") for port in spec.ports}
     return ports, {(net.target, frozenset(net.aliases)) for net in spec.effective_networks}
 
 

@@ -53,7 +53,7 @@ class TrafficTable:
         if node is None:
             return ""
         reason = self.sleep_blockers[node.id]
-        return f"stays awake, because node {node.hostname or node.id} cannot wake it ({reason})"
+        return f"stays awake, because node {node.display_name} cannot wake it ({reason})"
 
     def idle_for(self, view: StoreView, service_id: str, now: float) -> float | None:
         """A service's seconds without traffic; None if unknown, or if a node could not wake it."""

@@ -94,14 +94,14 @@ def _status_of_update(
     # What ports and networks the service will have is only known once the change is written.
     endpoint_changed = old.ports != spec.ports or needs_first_network(view, service, spec)
     changed = old.template != spec.template or endpoint_changed
-    if is_paused(service) and not changed and (is_asleep(spec) or spec.replicas < old.replicas):
+    if service.is_paused and not changed and (is_asleep(spec) or spec.replicas < old.replicas):
         return service.update_status  # the failing slot is removed; resuming would stop a good one
     template = TaskTemplate(view, replace(service, spec=spec, spec_version=_NO_VERSION))
     wanted_tasks = view.active_tasks(service.id)
     outdated = bool(wanted_tasks) and (
         endpoint_changed or template.count(wanted_tasks) < len(wanted_tasks)
     )
-    running = service.update_status if in_progress(service) else None
+    running = service.update_status if service.is_updating else None
     main = main_of(view, service)
     is_woken = is_asleep(main.spec) if main else is_asleep(old) and spec.replicas
     wakes = is_woken and not is_same_version(old, spec)
@@ -151,16 +151,6 @@ def is_automatic_rollback(service: Service) -> bool:
     status = service.update_status
     states = {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED}
     return status is not None and status.state in states and service.previous_spec is None
-
-
-def in_progress(service: Service) -> bool:
-    """Whether an update or a rollback of the service is in progress."""
-    return service.update_status is not None and service.update_status.state.in_progress
-
-
-def is_paused(service: Service) -> bool:
-    """Whether an update or a rollback of the service waits for a user."""
-    return service.update_status is not None and service.update_status.state.paused
 
 
 def final_status(status: UpdateStatus, now: Instant) -> UpdateStatus:
@@ -374,7 +364,7 @@ def tasks_to_retain(
 ) -> set[str]:
     """The IDs of a slot's tasks that the reaper must keep, because updates depend on them."""
     needed_tasks = [replaced_task(view, tasks)]
-    if in_progress(service):
+    if service.is_updating:
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
         needed_tasks.append(deciding_attempt(current_tasks, now))
     if old_version := service.fallback:

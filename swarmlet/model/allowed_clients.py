@@ -96,16 +96,14 @@ def allowed_ranges(labels: Mapping[str, str], protocol: str, port: int) -> tuple
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     """Refuse a client limit that cannot be enforced: the port would silently stay open."""
     for entry in ALLOW.get(spec.labels, ()):
-        if entry.port and not any(
-            entry.names(port.protocol or "tcp", port.published_port) for port in spec.ports
-        ):
+        if entry.port and not any(entry.names(*port.key) for port in spec.ports):
             name = f"{entry.port}/{entry.protocol}".rstrip("/")
             yield (
                 ALLOW.name,
                 f"the service does not publish port {name}; name the port that clients connect to",
             )
     for port in spec.ports:
-        ranges = allowed_ranges(spec.labels, port.protocol or "tcp", port.published_port)
+        ranges = allowed_ranges(spec.labels, *port.key)
         if port.publish_mode == "host" and ranges is not None:
             yield (
                 ALLOW.name,
@@ -115,7 +113,7 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
                     "client's address, or limit only other ports (PORT=RANGE)"
                 ),
             )
-    if any(network.target == "host" for network in spec.effective_networks):
+    if spec.is_in_host_network:
         yield (
             ALLOW.name,
             "cannot limit a service in the network host; use the firewall of its nodes",

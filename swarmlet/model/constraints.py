@@ -59,7 +59,7 @@ def parse_constraint(expression: str) -> Constraint | str:
     key, operator, value = _split(expression)
     if not operator:
         return "constraint expected one operator from ==, !="
-    if not _KEY.fullmatch(key) or not _is_valid_key(key):
+    if not _KEY.fullmatch(key) or not is_valid_key(key):
         return f"key '{key}' is invalid"
     if not _VALUE.fullmatch(value):
         return f"value '{value}' is invalid"
@@ -84,7 +84,7 @@ def preference_warnings(placement: Placement) -> list[str]:
     return [
         f'Placement.Preferences: "{key}" has no effect: node.labels.NAME or engine.labels.NAME has'
         for key in keys
-        if not _is_valid_key(key)
+        if not is_valid_key(key)
     ]
 
 
@@ -110,7 +110,7 @@ def _split(expression: str) -> tuple[str, str, str]:
     return expression, "", ""
 
 
-def _is_valid_key(key: str) -> bool:
+def is_valid_key(key: str) -> bool:
     normalized, label = _normalize_key(key)
     return normalized in _VALUES and (bool(label) or not normalized.endswith("."))
 
@@ -145,6 +145,9 @@ _VALUES: Final[dict[str, Callable[[Node, str], str]]] = {
         node.description.engine_labels.get(label, "") if node.description else ""
     ),
 }
+
+#: The keys as a user writes them.
+KEYS: Final = tuple(f"{key}NAME" if key.endswith(".") else key for key in _VALUES)
 
 
 def _network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:

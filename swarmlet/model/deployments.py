@@ -59,7 +59,7 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
 
 
 def decode_spec(encoded: bytes) -> ServiceSpec | None:
-    """Decode ``before`` or ``after`` of a :class:`ServiceChange`; None if it is empty."""
+    """Decode a spec that a history holds; None if it is empty."""
     return _decoder.decode(encoded) if encoded else None
 
 

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from swarmlet.model import placement, prometheus, volume_labels
+from swarmlet.model import network_policy, placement, prometheus, volume_labels
 from swarmlet.model.http_names import parse_host
 from swarmlet.model.images import ImageReference, is_repository
 from swarmlet.model.labels import one_of
@@ -35,7 +35,6 @@ GRANTABLE_ULIMITS: Final = ("memlock", "nice", "rtprio", "rttime")
 _RESERVED_LABELS: Final = ("swarmlet.", "com.docker.")
 _PUBLISH_LABELS: Final = re.compile(r"swarmlet\.publish\.[a-z0-9-]+")
 
-_PORTS: Final = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|sctp))?")
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.:/-]{0,254}")
 
 #: Networks that give access to the host, or to the published tasks of all stacks.
@@ -74,21 +73,20 @@ def _parse_name(text: str) -> str:
     return text
 
 
-def _port_range(text: str) -> tuple[int, int, str]:
-    match = _PORTS.fullmatch(text)
-    first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
-    if match is None or not 1 <= first <= last <= 65_535:
+def _port_range(text: str) -> tuple[str, int, int]:
+    try:
+        return network_policy.parse_ports(text)
+    except ValueError:
         raise ValueError(
             f"a port such as 8080, 8000-8099, 53/udp or {AUTO_PORT} is wanted, "
             f"not {quote_input(text)}"
-        )
-    return first, last, match[3] or "tcp"
+        ) from None
 
 
 def _parse_ports(text: str) -> str:
     if text == AUTO_PORT:
         return text
-    first, last, protocol = _port_range(text)
+    protocol, first, last = _port_range(text)
     numbers = str(first) if first == last else f"{first}-{last}"
     return numbers if protocol == "tcp" else f"{numbers}/{protocol}"
 
@@ -96,7 +94,7 @@ def _parse_ports(text: str) -> str:
 def _covers_ports(granted: str, requested: str) -> bool:
     if AUTO_PORT in {granted, requested}:
         return granted == requested
-    (low, high, protocol), (first, last, wanted) = _port_range(granted), _port_range(requested)
+    (protocol, low, high), (wanted, first, last) = _port_range(granted), _port_range(requested)
     return protocol == wanted and low <= first and last <= high
 
 

@@ -58,12 +58,6 @@ def _parse_bool(text: str) -> bool:
     return text == "true"
 
 
-def _parse_permission(text: str) -> bool:
-    if text not in {"true", "false"}:
-        raise ValueError("true or false is needed")
-    return text == "true"
-
-
 def _devices(text: str) -> tuple[Device, ...]:
     devices = []
     for part in map(str.strip, text.split(",")):
@@ -132,7 +126,7 @@ GPUS: Final = Label(
     "swarmlet.gpus", _gpus, "--gpus", "all|N", "GPUs of the host for each task.", _PLACES
 )
 ALLOWED: Final = Label(
-    "swarmlet.allow-privileged", _parse_permission, "--allow-privileged", "",
+    "swarmlet.allow-privileged", _parse_bool, "--allow-privileged", "",
     "Allow services to use devices, GPUs and privileged containers.", (Place.CLUSTER,),
 )  # fmt: skip
 

@@ -320,7 +320,7 @@ def _malformed(number: int, labels: Mapping[str, str]) -> Iterator[tuple[str, st
 def _service_problem(spec: "ServiceSpec") -> str:
     if spec.is_job:
         return "a job cannot have a route; use a replicated or a global service"
-    if spec.endpoint_spec is not None and spec.endpoint_spec.mode == "dnsrr":
+    if spec.is_dnsrr:
         return "a route needs the service's virtual address; use endpoint mode vip, not dnsrr"
     for network in spec.effective_networks:
         if network.target in NODE_LOCAL:

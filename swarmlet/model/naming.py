@@ -22,6 +22,8 @@ FORMER_LABELS: Final = {
 #: The full ID of an image, which can stand in place of its name.
 IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{64}")
 
+VOLUME_NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*")
+
 #: Label of a sidecar: the name of its main service (:mod:`.sidecars`).
 SIDECAR_LABEL: Final = "swarmlet.sidecar.of"
 

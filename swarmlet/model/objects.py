@@ -283,6 +283,16 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
         return self.desired <= _RUNNING and self.status.state <= _RUNNING
 
     @property
+    def is_placed(self) -> bool:
+        """Whether the task has a node and has not ended."""
+        return TaskState.ASSIGNED <= self.status.state <= _RUNNING
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the task runs, and its container is not halted."""
+        return self.status.state is _RUNNING and not self.status.halted
+
+    @property
     def is_leaving(self) -> bool:
         """Whether a successor on another node is about to take the task's slot."""
         return self.eviction is not None and self.eviction.state is EvictionState.STARTED
@@ -417,6 +427,20 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
         return self.update_status.release if self.update_status else None
 
     @property
+    def is_updating(self) -> bool:
+        """Whether an update or a rollback is in progress."""
+        return self.update_status is not None and self.update_status.state.in_progress
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether an update or a rollback waits for a user."""
+        return self.update_status is not None and self.update_status.state.paused
+
+    @property
+    def has_open_update(self) -> bool:
+        return self.is_updating or self.is_paused
+
+    @property
     def is_stopped(self) -> bool:
         """Whether the service is a stopped job, which starts no further task."""
         return self.job_status is not None and self.job_status.is_stopped
@@ -544,6 +568,19 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
     def hostname(self) -> str:
         """The node's hostname, "" before it first connected."""
         return self.description.hostname if self.description else ""
+
+    @property
+    def display_name(self) -> str:
+        return self.hostname or self.id
+
+    @property
+    def is_drained(self) -> bool:
+        return self.spec.availability is Availability.DRAIN
+
+    @property
+    def is_older(self) -> bool:
+        """Whether the node runs a release before 0.3: without proxy, policies and sidecars."""
+        return self.description is not None and not self.description.network_version
 
     @property
     def behind_nat(self) -> bool:

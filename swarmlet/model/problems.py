@@ -7,9 +7,8 @@ import msgspec
 
 from swarmlet.errors import InvalidInput
 from swarmlet.model.ids import MAX_NAME_LENGTH, is_service_name
+from swarmlet.model.sizes import LARGEST
 from swarmlet.model.specs import Labels
-
-INT64_MAX: Final = 2**63 - 1
 
 NOT_YET: Final = "not supported yet by swarmlet"
 
@@ -71,7 +70,7 @@ def integer_problems(
     """
     for field in fields:
         value = getattr(struct, field, None)
-        if struct is not None and value is not None and not 0 <= value <= INT64_MAX:
+        if struct is not None and value is not None and not 0 <= value <= LARGEST:
             description = "negative" if value < 0 else value
             name = "" if option is None else f"{option}-{field.replace('_', '-')} "
             yield FieldProblem(

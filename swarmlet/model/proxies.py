@@ -124,7 +124,7 @@ def _task_address_warnings(
 ) -> Iterator[tuple[str, str]]:
     """Warn of load balancer features that have no effect because Traefik picks tasks itself."""
     remedy = f"set the label {traefik.lbswarm}=true"
-    if _is_dnsrr(spec):
+    if spec.is_dnsrr:
         remedy += " and endpoint mode vip"
     bypass = "Traefik sends requests to the tasks directly"
     if scaling.MIN.read(spec.labels) == 0:
@@ -150,7 +150,7 @@ _COOKIE: Final = f"traefik.http.services.NAME{_STICKY}.cookie=true"
 def _vip_warnings(spec: "ServiceSpec", traefik: TraefikLabels) -> Iterator[tuple[str, str]]:
     """Warn of settings that fail when Traefik sends all requests to the virtual address."""
     remedy = f"remove the label {traefik.lbswarm}"
-    if _is_dnsrr(spec):
+    if spec.is_dnsrr:
         yield (
             traefik.lbswarm,
             (
@@ -168,10 +168,6 @@ def _vip_warnings(spec: "ServiceSpec", traefik: TraefikLabels) -> Iterator[tuple
         )
     if cookie := traefik.find(part=_STICKY):
         yield cookie, f"Traefik knows only the virtual address, so clients do not stick; {remedy}"
-
-
-def _is_dnsrr(spec: "ServiceSpec") -> bool:
-    return spec.endpoint_spec is not None and spec.endpoint_spec.mode == "dnsrr"
 
 
 def _rollback_stops_all(spec: "ServiceSpec") -> bool:

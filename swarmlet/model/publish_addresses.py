@@ -93,7 +93,7 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    if IPV6.name in spec.labels and any(port.publish_mode == "host" for port in spec.ports):
+    if IPV6.name in spec.labels and spec.has_host_ports:
         yield IPV6.name, "has no effect on ports in mode host, which the engine opens"
 
 

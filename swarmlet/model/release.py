@@ -164,11 +164,11 @@ def _obstacles(spec: "ServiceSpec") -> Iterator[str]:
     bypass = "bypass the load balancer, which sets the shares"
     if spec.is_job:
         yield "a job has no updates; remove the label"
-    if spec.endpoint_spec and spec.endpoint_spec.mode == "dnsrr":
+    if spec.is_dnsrr:
         yield f"clients of endpoint mode dnsrr {bypass}; use mode vip"
-    if any(port.publish_mode == "host" for port in spec.ports):
+    if spec.has_host_ports:
         yield f"ports in mode host {bypass}; use mode ingress"
-    if any(network.target == "host" for network in spec.effective_networks):
+    if spec.is_in_host_network:
         yield f"clients of network host {bypass}; use an overlay network"
     for mount in spec.task_template.container.mounts:
         writes = not mount.read_only and not is_opted_out(spec.labels)

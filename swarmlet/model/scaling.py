@@ -261,10 +261,8 @@ def is_asleep(spec: "ServiceSpec") -> bool:
 
 def is_load_balanced(spec: "ServiceSpec") -> bool:
     """Whether the service has clients, and all of them pass a node's load balancer."""
-    is_dnsrr = spec.endpoint_spec is not None and spec.endpoint_spec.mode == "dnsrr"
-    has_host_ports = any(port.publish_mode == "host" for port in spec.ports)
     has_clients = bool(spec.ports or spec.effective_networks) or has_routes(spec)
-    return has_clients and not is_dnsrr and not has_host_ports
+    return has_clients and not spec.is_dnsrr and not spec.has_host_ports
 
 
 def _targets(spec: "ServiceSpec") -> Iterator[ScalingTarget]:

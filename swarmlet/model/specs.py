@@ -413,6 +413,21 @@ class PortConfig(Spec, frozen=True):
     published_port: int = 0
     publish_mode: Literal["", "ingress", "host"] = ""
 
+    @property
+    def key(self) -> tuple[str, int]:
+        """The protocol and the published number."""
+        return self.protocol or "tcp", self.published_port
+
+    @property
+    def target_key(self) -> tuple[str, int]:
+        """The protocol and the number in the container."""
+        return self.protocol or "tcp", self.target_port
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the cluster chooses the published number."""
+        return not self.published_port and self.publish_mode != "host"
+
 
 class EndpointSpec(Spec, frozen=True):
     """How clients reach a service."""
@@ -478,6 +493,18 @@ class ServiceSpec(Spec, frozen=True):
     def ports(self) -> tuple[PortConfig, ...]:
         """The service's published ports."""
         return self.endpoint_spec.ports if self.endpoint_spec else ()
+
+    @property
+    def has_host_ports(self) -> bool:
+        return any(port.publish_mode == "host" for port in self.ports)
+
+    @property
+    def is_dnsrr(self) -> bool:
+        return self.endpoint_spec is not None and self.endpoint_spec.mode == "dnsrr"
+
+    @property
+    def is_in_host_network(self) -> bool:
+        return any(network.target == "host" for network in self.effective_networks)
 
 
 # --- node and cluster ---------------------------------------------------------------------------

@@ -10,15 +10,15 @@ from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
 from swarmlet.model.retention import parse_retention
 from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
+from swarmlet.runtime.clock import SECOND
 
-_SECOND: Final = 1_000_000_000
-DEFAULT_EVERY: Final = 600 * _SECOND
-DEFAULT_FAILOVER_AFTER: Final = 300 * _SECOND
-DEFAULT_MAX_PAUSE: Final = 60 * _SECOND
+DEFAULT_EVERY: Final = 600 * SECOND
+DEFAULT_FAILOVER_AFTER: Final = 300 * SECOND
+DEFAULT_MAX_PAUSE: Final = 60 * SECOND
 MAX_COPIES: Final = 5
 
 #: The default of ``max-age`` is three times ``every`` plus this time.
-_AGE_SLACK: Final = 30 * _SECOND
+_AGE_SLACK: Final = 30 * SECOND
 
 #: The names that engines accept, with room for the suffix of data that is set aside.
 VOLUME_NAME: Final = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,219}"
@@ -43,7 +43,7 @@ def _parse_copies(text: str) -> int:
 
 
 def _parse_period(text: str) -> int:
-    if not _SECOND <= (period := parse_duration(text)) <= 365 * 86_400 * _SECOND:
+    if not SECOND <= (period := parse_duration(text)) <= 365 * 86_400 * SECOND:
         raise ValueError("a duration from 1s to 8760h is wanted")
     return period
 

@@ -146,11 +146,6 @@ def _limit_ports(root: YamlNode, findings: Diagnostics) -> None:
                 raise StackError(findings.problems)
 
 
-def validate_namespace(name: str) -> str:
-    """Validate the name of a stack. Raises ValueError."""
-    return values.service_name(name)
-
-
 def _with_placeholder_ids(spec: Json) -> Json:
     """A spec with placeholder IDs for its secrets and configs, which are created later."""
     template = spec["TaskTemplate"]

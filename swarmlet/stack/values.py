@@ -7,21 +7,14 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from swarmlet.model import constraints
+from swarmlet.model.ids import MAX_NAME_LENGTH, is_service_name
+from swarmlet.model.naming import VOLUME_NAME
 from swarmlet.model.quantities import parse_count, parse_size, quote_input
 
 Json = Any
 
-_NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_-]*[a-zA-Z0-9])?", re.ASCII)
-NAME_LIMIT: Final = 63
-
-_CONSTRAINT: Final = re.compile(
-    r"\s*(?P<key>[A-Za-z0-9_./-]+)\s*(?P<op>==|!=)\s*(?P<value>\S(?:.*\S)?)\s*", re.ASCII
-)
-_CONSTRAINT_KEYS: Final = (
-    "node.id", "node.hostname", "node.ip", "node.role", "node.platform.os",
-    "node.platform.arch",
-)  # fmt: skip
-_CONSTRAINT_PREFIXES: Final = ("node.labels.", "engine.labels.")
+_CONSTRAINT: Final = re.compile(r"\s*([A-Za-z0-9_./-]+)\s*(?:==|!=)\s*\S.*", re.ASCII)
 
 _PORT: Final = re.compile(
     r"(?:(?:(?P<ip>\[[0-9a-fA-F:]+\]|[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:]*|[0-9.]*):)?"
@@ -31,14 +24,13 @@ _PORT: Final = re.compile(
 )
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
 PORT_RANGE: Final = 1000
-_VOLUME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", re.ASCII)
 
 
 def service_name(text: str) -> str:
     """Validate a name that becomes part of a DNS name and of a container's name."""
-    if len(text) > NAME_LIMIT or not _NAME.fullmatch(text):
+    if not is_service_name(text):
         raise ValueError(
-            f"a name of letters, digits, - and _ (at most {NAME_LIMIT}) is wanted,"
+            f"a name of letters, digits, - and _ (at most {MAX_NAME_LENGTH}) is wanted,"
             f" not {quote_input(text)}"
         )
     return text
@@ -47,27 +39,23 @@ def service_name(text: str) -> str:
 def name_in_stack(namespace: str, name: str) -> str:
     """A service's name in the cluster, ``STACK_SERVICE``; it must fit one DNS label."""
     full_name = f"{namespace}_{service_name(name)}"
-    if len(full_name) > NAME_LIMIT:
+    if len(full_name) > MAX_NAME_LENGTH:
         raise ValueError(
             f"{quote_input(full_name)} has {len(full_name)} characters; at most "
-            f"{NAME_LIMIT} are allowed"
+            f"{MAX_NAME_LENGTH} are allowed"
         )
     return full_name
 
 
 def parse_constraint(text: str) -> str:
     """Validate a constraint such as ``node.labels.disk==ssd``, and return it unchanged."""
-    match = _CONSTRAINT.fullmatch(text)
+    match = _CONSTRAINT.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"KEY==VALUE or KEY!=VALUE is wanted, not {quote_input(text)}")
-    key = match["key"].lower()
-    if key not in _CONSTRAINT_KEYS and not (
-        key.startswith(_CONSTRAINT_PREFIXES) and not key.endswith(".")
-    ):
+    if not constraints.is_valid_key(match[1]):
+        *others, last = constraints.KEYS
         raise ValueError(
-            f"unknown constraint {quote_input(match['key'])}; there are "
-            f"{', '.join(_CONSTRAINT_KEYS)},"
-            " node.labels.NAME and engine.labels.NAME"
+            f"unknown constraint {quote_input(match[1])}; there are {', '.join(others)} and {last}"
         )
     return text
 
@@ -282,7 +270,7 @@ def _source(kind: str, source: str) -> str:
         raise ValueError(
             f"the source of a bind mount is an absolute path, not {quote_input(source)}"
         )
-    if kind == "volume" and not _VOLUME.fullmatch(source) and "{{" not in source:
+    if kind == "volume" and not VOLUME_NAME.fullmatch(source) and "{{" not in source:
         raise ValueError(f"the name of a volume is wanted, not {quote_input(source)}")
     if kind == "tmpfs":
         raise ValueError("a tmpfs has no source")

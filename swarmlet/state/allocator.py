@@ -25,6 +25,7 @@ from swarmlet.model.networks import (
     find_overlap,
 )
 from swarmlet.model.objects import Network, Service, Task, TaskState, TaskStatus
+from swarmlet.model.paths import name_first
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.runtime.clock import Instant
@@ -104,8 +105,7 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
     )
     for kind, users in (("service", services), ("task", tasks), ("container", containers)):
         if users:
-            suffix = f" and {len(users) - 1} more" if len(users) > 1 else ""
-            reason = f"network {network.spec.name} is in use by {kind} {users[0]}{suffix}"
+            reason = f"network {network.spec.name} is in use by {kind} {name_first(users, 1)}"
             if network.spec.ingress:
                 reason = (
                     f"ingress network cannot be removed because {kind} {users[0]} depends on it"
@@ -139,7 +139,7 @@ def allocate_endpoint(
     if isinstance(requested, Refusal):
         return requested
     networks, ports, routes = requested
-    if _is_dnsrr(new):
+    if new.spec.is_dnsrr:
         attachments = tuple(Attachment(network.id, "", aliases) for network, aliases in networks)
         return ServiceEndpoint(attachments, ports, routes)
     old_addresses = _addresses(old)
@@ -192,7 +192,7 @@ def _resolve_endpoint(
     if isinstance(networks, Refusal):
         return networks
     old_addresses = _addresses(old)
-    for network, _ in () if _is_dnsrr(new) else networks:
+    for network, _ in () if new.spec.is_dnsrr else networks:
         if not old_addresses.get(network.id) and ingress.is_full(view, network.id, now):
             return Refusal(FailedPrecondition.code, network_full_message(view, network))
     return networks, ports, routes
@@ -211,10 +211,6 @@ def _keeps_ingress(view: StoreView, new: Service, old: Service | None) -> bool:
         return False
     networks = (view.network(attachment.network_id) for attachment in old.attachments)
     return any(network is not None and network.spec.ingress for network in networks)
-
-
-def _is_dnsrr(service: Service) -> bool:
-    return service.spec.endpoint_spec is not None and service.spec.endpoint_spec.mode == "dnsrr"
 
 
 def _addresses(service: Service | None) -> dict[str, str]:
@@ -272,15 +268,13 @@ def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortCon
         return ()
     old_ports = _dynamic_ports(old) if old is not None else {}
     allocated: list[PortConfig] = []
-    own_ports: set[PortKey] = {
-        (p.protocol or "tcp", p.published_port) for p in new.spec.ports if p.published_port
-    }
+    own_ports = {port.key for port in new.spec.ports if port.published_port}
     reserved, on_hosts = _reserved_ports(store), _host_port_owners(store, new.id)
-    free_ports = cache(partial(_free_ports, store, own_ports))
+    free = cache(partial(free_ports, store, own_ports))
     for port in new.spec.ports:
         protocol = port.protocol or "tcp"
         if port.published_port:
-            if port.publish_mode != "host" and (owner := reserved.get(_key(port))):
+            if port.publish_mode != "host" and (owner := reserved.get(port.key)):
                 return Refusal(
                     InvalidInput.code,
                     "rpc error: code = InvalidArgument desc = "
@@ -294,9 +288,9 @@ def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortCon
         if port.publish_mode == "host":
             allocated.append(port)  # the engine chooses
             continue
-        old_port = old_ports.get((protocol, port.target_port), 0)
+        old_port = old_ports.get(port.target_key, 0)
         number = old_port if (protocol, old_port) not in own_ports else 0
-        number = number or next(free_ports(protocol), 0)
+        number = number or next(free(protocol), 0)
         if not number:
             return Refusal(
                 FailedPrecondition.code,
@@ -305,10 +299,6 @@ def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortCon
         own_ports.add((protocol, number))
         allocated.append(replace(port, published_port=number))
     return tuple(allocated)
-
-
-def _key(port: PortConfig) -> PortKey:
-    return (port.protocol or "tcp", port.published_port)
 
 
 def _reserved_ports(store: StoreView) -> dict[PortKey, str]:
@@ -329,9 +319,9 @@ def _reserved_ports(store: StoreView) -> dict[PortKey, str]:
 def _dynamic_ports(old: Service) -> dict[PortKey, int]:
     """The published ports that were allocated for a service, by protocol and target port."""
     return {
-        (allocated.protocol or "tcp", allocated.target_port): allocated.published_port
+        allocated.target_key: allocated.published_port
         for requested, allocated in zip(old.spec.ports, old.ports, strict=False)
-        if not requested.published_port and requested.publish_mode != "host"
+        if requested.is_automatic
     }
 
 
@@ -341,7 +331,7 @@ def _host_port_owners(store: StoreView, service_id: str) -> dict[PortKey, Servic
     for other in store.services():
         for port in other.spec.ports if other.id != service_id else ():
             if port.publish_mode == "host":
-                owners.setdefault(_key(port), other)
+                owners.setdefault(port.key, other)
     return owners
 
 
@@ -349,16 +339,16 @@ def _conflicting_service(
     store: StoreView, service_id: str, port: PortConfig, on_hosts: Mapping[PortKey, Service]
 ) -> Service | None:
     """Another service whose published port conflicts with this one, in ingress or host mode."""
-    owner = store.publisher(_key(port))
+    owner = store.publisher(port.key)
     if owner is not None and owner.id != service_id:
         return owner
     if port.publish_mode == "host":
         return None  # two services may have a host port, on nodes of their own
-    return on_hosts.get(_key(port))
+    return on_hosts.get(port.key)
 
 
 def _port_conflict(port: PortConfig, other: Service) -> Refusal:
-    is_ingress = any(p.publish_mode != "host" and _key(p) == _key(port) for p in other.ports)
+    is_ingress = any(p.publish_mode != "host" and p.key == port.key for p in other.ports)
     mode = "an ingress" if is_ingress else "a host-published"
     return Refusal(
         InvalidInput.code,
@@ -367,7 +357,8 @@ def _port_conflict(port: PortConfig, other: Service) -> Refusal:
     )
 
 
-def _free_ports(store: StoreView, own_ports: set[PortKey], protocol: str) -> Iterator[int]:
+def free_ports(store: StoreView, own_ports: set[PortKey], protocol: str) -> Iterator[int]:
+    """The ports that the cluster may choose, in the order in which it does."""
     return (
         number
         for number in range(FIRST_PORT, LAST_PORT + 1)

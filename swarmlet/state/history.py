@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.model.deployments import decode_spec
 from swarmlet.model.objects import Author, Revision, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.store import Store, StoreView
@@ -18,7 +19,6 @@ KEPT: Final = 20
 SPEC_BYTES: Final = 32 * 1024
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_decoder: Final = msgspec.msgpack.Decoder(ServiceSpec)
 
 
 def record_revision(
@@ -77,7 +77,7 @@ def spec_changes(view: StoreView, service: Service) -> Iterator[SpecChange]:
     after: ServiceSpec | None = service.spec
     revisions: Sequence[Revision] = view.history(service.id)
     for revision in reversed(revisions):
-        before = _decoder.decode(revision.before) if revision.before else None
+        before = decode_spec(revision.before or b"")
         if after is not None and revision.replicas is not None:
             after = after.with_replicas(revision.replicas)
         yield SpecChange(revision, before, after)

@@ -18,7 +18,11 @@ def find_node(view: StoreView, reference: str) -> Node:
 def node_name(view: StoreView, node_id: str) -> str:
     """A node's name for messages: its hostname, or else its identifier."""
     node = view.node(node_id)
-    return (node.hostname if node else "") or node_id
+    return node.display_name if node else node_id
+
+
+def older_node_names(view: StoreView) -> list[str]:
+    return [node.display_name for node in view.nodes() if node.is_older]
 
 
 def find_service(view: StoreView, reference: str) -> Service:

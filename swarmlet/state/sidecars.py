@@ -43,8 +43,7 @@ def sidecars_of(view: StoreView, service: Service | None) -> list[Service]:
 
 def version_to_start(sidecar: Service) -> Service:
     """The version of a sidecar for new groups: the last working one while its update is paused."""
-    is_paused = sidecar.update_status is not None and sidecar.update_status.state.paused
-    return (sidecar.fallback if is_paused else None) or sidecar
+    return (sidecar.fallback if sidecar.is_paused else None) or sidecar
 
 
 def with_main_replicas(view: StoreView, sidecar: Service) -> ServiceSpec:
@@ -156,7 +155,7 @@ def _present_member(
 ) -> GroupMember:
     """A member of a placed group. It keeps its room between two of its tasks."""
     tasks = tasks_beside(view, main, sidecar.id)
-    placed = [t for t in tasks if TaskState.ASSIGNED <= t.status.state <= TaskState.RUNNING]
+    placed = [t for t in tasks if t.is_placed]
     reserved = [task.spec.reservations for task in placed]
     if not reserved:
         reserved = [before.reservations if before else Resources()]
@@ -176,7 +175,7 @@ def _present_member(
 
 
 def _is_up(task: Task) -> bool:
-    return task.is_active and task.status.state is TaskState.RUNNING and not task.status.halted
+    return task.is_active and task.is_up
 
 
 def _has_finished(task: Task) -> bool:

@@ -763,11 +763,7 @@ def full_change_set(view: StoreView) -> ChangeSet:
 
 def ingress_ports(ports: tuple[PortConfig, ...]) -> list[PortKey]:
     """The ports that are published on every node."""
-    return [
-        (port.protocol or "tcp", port.published_port)
-        for port in ports
-        if port.publish_mode != "host" and port.published_port
-    ]
+    return [port.key for port in ports if port.publish_mode != "host" and port.published_port]
 
 
 def _tunnel_keys(node: Node) -> Iterable[str]:

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from swarmlet.model import volume_labels
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
-from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import VolumeGroup, slot_volumes, task_volumes
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
@@ -89,7 +88,7 @@ def moves_with_drain(view: StoreView, group: VolumeGroup) -> bool:
     node = view.node(group.primary)
     return (
         node is not None
-        and node.spec.availability is Availability.DRAIN
+        and node.is_drained
         and node.status.state is not NodeState.DOWN
         and volume_labels.POLICY.read(group_labels(view, group)) == "move"
     )

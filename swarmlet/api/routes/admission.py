@@ -26,8 +26,8 @@ from swarmlet.control import (
 from swarmlet.control.release import without_promotion
 from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
-from swarmlet.control.updater import in_progress, is_paused
 from swarmlet.control.volumes.notes import volume_warnings
+from swarmlet.errors import InvalidInput
 from swarmlet.model import constraints, viewer_socket
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.objects import ScalingStatus, Service
@@ -68,7 +68,7 @@ async def admit(
     A spec that a rollback restores was read and stored before, perhaps by an older release. It
     skips the steps that did that, and takes all that ask whether it may run today.
     """
-    is_new, warnings = not is_restored, list[str]()
+    is_new = not is_restored
     if is_new:
         spec = sidecars.without_default_network(spec)
         spec = await _with_unsent_fields(call, spec, old)
@@ -79,11 +79,12 @@ async def admit(
         network_policies.require_enforceable(call.backend.view(), spec, old.spec if old else None)
         spec = await with_changed_networks(call, spec, old.spec if old else ServiceSpec())
         spec = spec if old else without_promotion(spec)
-    await check_route_secrets(call, spec, old.spec if old else None)
+    warnings = await _check_certificates(call, spec, old, is_restored=is_restored)
     spec = await policy.admit(call, spec, old)
     if is_new:
         spec = await with_network_ids(call, spec)
-        spec, warnings = await service_images.resolve_image(call, spec, old)
+        spec, notices = await service_images.resolve_image(call, spec, old)
+        warnings += notices
     moved, conflicts = await port_conflicts.resolve_port_conflicts(call.unfiltered, spec, old)
     requested = moved if is_new else spec
     if is_new:
@@ -160,6 +161,19 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
         raise formats.older_manager("cannot store this", subject=", ".join(names))
 
 
+async def _check_certificates(
+    call: ApiCall, spec: ServiceSpec, old: Service | None, *, is_restored: bool
+) -> list[str]:
+    """An unusable secret blocks no rollback, because the present certificate serves on."""
+    try:
+        await check_route_secrets(call, spec, old.spec if old else None)
+    except InvalidInput as exc:
+        if is_restored:
+            return [exc.message]
+        raise
+    return []
+
+
 async def _normalized(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
     spec = shapes.strip_client_defaults(spec)
     return await call.step(shapes.keep_unchanged_parts, spec, old.spec) if old else spec
@@ -189,6 +203,6 @@ def _with_replicas(call: ApiCall, admitted: Admitted, old: Service | None) -> Ad
 def _changed_volumes(service: Service, new: ServiceSpec) -> list[str]:
     """Warnings about volumes that differ between the new spec and the specs that tasks run."""
     in_use = [service.spec]
-    if service.previous_spec and (in_progress(service) or is_paused(service)):
+    if service.previous_spec and service.has_open_update:
         in_use.append(service.previous_spec)
     return list(dict.fromkeys(text for old in in_use for text in changed_volume_warnings(old, new)))

@@ -34,9 +34,8 @@ from swarmlet.errors import (
 from swarmlet.model import defaults
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.objects import Network, Task
-from swarmlet.model.problems import NOT_YET, FieldProblem
+from swarmlet.model.problems import NOT_YET, FieldProblem, raise_problems
 from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
-from swarmlet.model.validate.specs import raise_problems
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import commands, deployments, lookup

@@ -8,8 +8,9 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedi
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.model.objects import Node
+from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
-from swarmlet.model.validate.specs import node_problems, raise_problems
+from swarmlet.model.validate.specs import node_problems
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.lookup import find_node, node_name

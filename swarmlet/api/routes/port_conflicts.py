@@ -16,7 +16,7 @@ from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.publish_addresses import ANY_IPV4, OVERRIDE, publish_addresses
 from swarmlet.model.specs import PortConfig, ServiceSpec
-from swarmlet.state.allocator import FIRST_PORT, LAST_PORT
+from swarmlet.state.allocator import FIRST_PORT, LAST_PORT, free_ports
 from swarmlet.state.http_routes import has_inactive_routes
 from swarmlet.state.store import PortKey, StoreView, ingress_ports
 
@@ -32,7 +32,7 @@ async def resolve_port_conflicts(
     await _require_free_proxy_ports(backend, spec, old)
     new = _newly_taken(spec, old)
     old_ports = _allocated_ports(old) if old else {}
-    needs_port = any(_is_automatic(port) and _target(port) not in old_ports for port in spec.ports)
+    needs_port = any(port.is_automatic and port.target_key not in old_ports for port in spec.ports)
     hosts = await _hosts(backend) if new or needs_port else []
     occupied = {(listener.protocol, listener.port) for host in hosts for listener in host.listeners}
     spec = with_free_ports(backend.view(), spec, old_ports, occupied)
@@ -46,8 +46,7 @@ async def _require_free_proxy_ports(
     view = backend.view()
     if not has_routes(spec) or view.routes or (old and has_inactive_routes(view, old, spec)):
         return
-    labels = view.cluster.spec.labels if view.cluster else {}
-    hosts = await _hosts(backend, partial(runs_proxy, labels))
+    hosts = await _hosts(backend, partial(runs_proxy, view.cluster_labels))
     for conflict in find_conflicts([("tcp", port) for port in PROXY_PORTS], hosts):
         raise FailedPrecondition(
             f"service {spec.name} cannot have a route: {conflict.program} listens on port "
@@ -119,7 +118,7 @@ async def _hosts(
 ) -> list[HostListeners]:
     by_node = await backend.listeners()
     return [
-        HostListeners(node.hostname or node.id, node.status.addr, listeners)
+        HostListeners(node.display_name, node.status.addr, listeners)
         for ident, listeners in by_node.items()
         if (node := backend.view().node(ident)) and is_wanted(node)
     ]
@@ -140,13 +139,9 @@ def with_free_ports(
     ports: list[PortConfig] = []
     for port in spec.ports:
         number, protocol = 0, port.protocol or "tcp"
-        if _is_automatic(port):
-            before, was_explicit = old_ports.get(_target(port), (0, False))
-            free = (
-                n
-                for n in range(FIRST_PORT, LAST_PORT + 1)
-                if (protocol, n) not in own_ports and view.publisher((protocol, n)) is None
-            )
+        if port.is_automatic:
+            before, was_explicit = old_ports.get(port.target_key, (0, False))
+            free = free_ports(view, own_ports, protocol)
             preferred = before or next(free, 0)
             if not before and (protocol, preferred) in occupied:
                 number = next((n for n in free if (protocol, n) not in occupied), 0)
@@ -161,15 +156,7 @@ def with_free_ports(
 
 def _allocated_ports(old: Service) -> AllocatedPorts:
     return {
-        _target(allocated): (allocated.published_port, bool(requested.published_port))
+        allocated.target_key: (allocated.published_port, bool(requested.published_port))
         for requested, allocated in zip(old.spec.ports, old.ports, strict=False)
         if requested.publish_mode != "host" and FIRST_PORT <= allocated.published_port <= LAST_PORT
     }
-
-
-def _is_automatic(port: PortConfig) -> bool:
-    return not port.published_port and port.publish_mode != "host"
-
-
-def _target(port: PortConfig) -> PortKey:
-    return (port.protocol or "tcp", port.target_port)

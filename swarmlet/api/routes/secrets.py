@@ -132,10 +132,10 @@ def _require_no_kept_task(view: StoreView, stored: Secret | Config) -> None:
     This happens when a deployment renames a secret without changing its data: the tasks are kept.
     """
     for service in view.services():
-        container, status = service.spec.task_template.container, service.update_status
+        container = service.spec.task_template.container
         if not (container.secrets or container.configs) or stored.id in _file_ids(container):
             continue
-        if service.spec.is_job or (status and (status.state.in_progress or status.state.paused)):
+        if service.spec.is_job or service.has_open_update:
             continue
         tasks = view.active_tasks(service.id)
         if any(stored.id in _file_ids(task.spec.container) for task in tasks):

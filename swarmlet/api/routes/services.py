@@ -19,6 +19,7 @@ from swarmlet.api.routes import (
 from swarmlet.control import (
     fallback,
     logins,
+    service_notes,
 )
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
@@ -26,7 +27,6 @@ from swarmlet.control.updater import (
     with_new_spec,
     with_previous_spec,
 )
-from swarmlet.control.volumes.notes import service_risks
 from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.model.ids import generate_name
 from swarmlet.model.objects import Author, JobStatus, Service
@@ -97,9 +97,8 @@ async def inspect_service(call: ApiCall) -> ApiResponse:
 
 
 async def _live_notes(call: ApiCall, service: Service) -> tuple[tuple[str, str], ...]:
-    """The lines of ``service why`` about volume risks, and those from optional features."""
-    risks = list(service_risks(call.backend.view(), service, call.backend.now()))
-    return (*(("volume", line) for line in risks), *await call.backend.service_notes(service))
+    timed = service_notes.timed_notes(call.backend.view(), service, call.backend.now())
+    return (*timed, *await call.backend.service_notes(service))
 
 
 async def check_service(call: ApiCall) -> ApiResponse:

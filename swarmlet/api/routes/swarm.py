@@ -18,6 +18,7 @@ from swarmlet.model.encryption import LABEL, encryption_of
 from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_POOLS, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Cluster
+from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import Availability, ClusterSpec, EncryptionConfig
 from swarmlet.model.validate import network, specs
 from swarmlet.runtime.backoff import retry_on_conflict
@@ -90,7 +91,7 @@ async def init_swarm(call: ApiCall) -> ApiResponse:
     """``POST /swarm/init``: create a cluster with this node as its first manager."""
     body = await call.body(InitBody)
     pools = _pools(body)
-    specs.raise_problems(
+    raise_problems(
         specs.cluster_problems(body.spec)
         + network.pool_problems(pools, body.subnet_size, body.data_path_port)
     )
@@ -145,7 +146,7 @@ async def update_swarm(call: ApiCall) -> ApiResponse:
     version = call.object_version()
     worker, manager = map(call.checked_flag, ("rotateWorkerToken", "rotateManagerToken"))
     spec = await call.body(ClusterSpec)
-    specs.raise_problems(specs.cluster_problems(spec))
+    raise_problems(specs.cluster_problems(spec))
     await retry_on_conflict(lambda: _write(call, version, spec))
     if worker or manager:
         await retry_on_conflict(lambda: call.backend.rotate_tokens(worker=worker, manager=manager))

@@ -29,11 +29,12 @@ from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.plan import Stack, validate_namespace, validate_stack
+from swarmlet.stack.plan import Stack, validate_stack
 from swarmlet.stack.problems import Diagnostic, StackError
 from swarmlet.stack.project import load_project
 from swarmlet.stack.references import SECRET
 from swarmlet.stack.resources import DataSource, StackFileObject
+from swarmlet.stack.values import service_name
 
 #: The name that a stack has while its file is only checked.
 UNNAMED: Final = "stack"
@@ -72,7 +73,7 @@ def load_stack(
     only with ``deploys``. With ``has_name``, the files can use the stack's name as a variable.
     """
     data: list[bytes] = []
-    parse_option("the name of the stack", validate_namespace, name)
+    parse_option("the name of the stack", service_name, name)
     with report_stack_errors(app, after=after):
         project = load_project(
             [*chain.from_iterable(map(_split_file_list, sources.files))],

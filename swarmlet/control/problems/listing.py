@@ -19,7 +19,7 @@ from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
 from swarmlet.model.deployments import stack_of
 from swarmlet.model.objects import Node, NodeState, Service
-from swarmlet.model.specs import Availability, Role
+from swarmlet.model.specs import Role
 from swarmlet.model.volume_labels import is_local_volume
 from swarmlet.model.volumes import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant
@@ -78,8 +78,7 @@ def _node_problems(view: StoreView, node: Node) -> Iterator[ClusterProblem]:
 
     A drain does not end a problem that was reported: the node is still down.
     """
-    is_drained = node.spec.availability is Availability.DRAIN
-    is_dispensable = node.role is Role.WORKER and (is_drained or lost_nodes.has_left(node))
+    is_dispensable = node.role is Role.WORKER and (node.is_drained or lost_nodes.has_left(node))
     is_reported = open_problem(view, ProblemKind.NODE_DOWN.id_for(node.id)) is not None
     if node.status.state is not NodeState.READY and (is_reported or not is_dispensable):
         reason = node.status.message or "it sends no heartbeats"

@@ -71,7 +71,7 @@ def route_problem(
             return replace(
                 problem, caused_by=(ProblemKind.SERVICE_UNHEALTHY.id_for(route.service),)
             )
-        labels = view.cluster.spec.labels if view.cluster else {}
+        labels = view.cluster_labels
         proxies = sorted(node.id for node in view.nodes() if runs_proxy(labels, node))
         kinds = (ProblemKind.NODE_DOWN, ProblemKind.PROXY_FAILED)
         return replace(

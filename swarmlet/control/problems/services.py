@@ -24,7 +24,6 @@ from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.objects import THE_CLUSTER, NodeState, Service, Task, TaskState
 from swarmlet.model.quantities import format_age
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
-from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes
@@ -70,7 +69,7 @@ def absent_nodes(view: StoreView, is_needed: Callable[[str], bool]) -> tuple[str
     absent = (
         node.id
         for node in view.nodes()
-        if node.status.state is not NodeState.READY or node.spec.availability is Availability.DRAIN
+        if node.status.state is not NodeState.READY or node.is_drained
     )
     return tuple(sorted(filter(is_needed, absent)))
 
@@ -134,7 +133,7 @@ def _awaits_volume(view: StoreView, task: Task) -> bool:
 
 def _slow_task(view: StoreView, service: Service, now: Instant) -> Task | None:
     """A task that should have started by now. An update has its own deadline for that."""
-    if updater.in_progress(service):
+    if service.is_updating:
         return None
     for key in view.unsteady_slots(service.id):
         for task in view.tasks_in_slot(key):
@@ -224,7 +223,7 @@ def _job_failure(
 
 
 def _paused_update(service: Service, health: ServiceHealth) -> Iterator[ClusterProblem]:
-    if (status := service.update_status) and updater.is_paused(service):
+    if (status := service.update_status) and service.is_paused:
         reason = _with_failure(status.message, health)
         yield service_problem(ProblemKind.UPDATE_PAUSED, service, reason, service.updated_at)
 

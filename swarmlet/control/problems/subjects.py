@@ -13,7 +13,7 @@ def node_problem(kind: ProblemKind, node: Node, reason: str, since: int = 0) -> 
     return ClusterProblem(
         id=kind.id_for(node.id),
         kind=kind,
-        object=node.hostname or node.id,
+        object=node.display_name,
         reason=reason,
         since=Instant(since),
         node_ids=(node.id,),

@@ -13,6 +13,7 @@ from swarmlet.model.sidecars import OF, change_warning, is_sidecar, main_name, r
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
 from swarmlet.state.grants import grants_of
+from swarmlet.state.lookup import older_node_names
 from swarmlet.state.sidecars import main_of, sidecars_of
 from swarmlet.state.store import StoreView
 
@@ -59,11 +60,7 @@ def require_possible(
 
 
 def _require_new_nodes(view: StoreView, spec: ServiceSpec) -> None:
-    older = [
-        node.hostname or node.id
-        for node in view.nodes()
-        if node.description and not node.description.network_version
-    ]
+    older = older_node_names(view)
     if older or view.format < formats.V0_3:
         raise FailedPrecondition(
             f"service {spec.name} cannot be a sidecar while nodes run an older release of "
@@ -90,9 +87,8 @@ def _require_no_chain(
 
 
 def _require_off_host(view: StoreView, main: ServiceSpec, sidecars: list[ServiceSpec]) -> None:
-    is_on_host = any(network.target == "host" for network in main.effective_networks)
     for spec in sidecars:
-        if is_on_host and spec.name in grants_of(view, stack_of(spec)).confined:
+        if main.is_in_host_network and spec.name in grants_of(view, stack_of(spec)).confined:
             raise InvalidInput(
                 f"{main.name} is in the host's network, where its sidecar {spec.name} would run "
                 "too, and a deployer wrote that; remove the sidecar first"

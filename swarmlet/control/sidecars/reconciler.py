@@ -71,7 +71,7 @@ class _SidecarReconciler:
         self._main = main_of(view, service)
         self._template = TaskTemplate(view, service)
         self._policy = updater.active_policy(service)
-        self._is_paused = updater.is_paused(service)
+        self._is_paused = service.is_paused
         self._fallback = fallback.available(view, service) if self._is_paused else None
         self._changes: list[TaskChange] = []
         #: By spec version.
@@ -195,7 +195,7 @@ class _SidecarReconciler:
 
     def _watch_progress(self, starting: Task) -> None:
         """Enforce an update's timeout on a task that may start."""
-        if not updater.in_progress(self._service):
+        if not self._service.is_updating:
             return
         deadline = updater.progress_deadline(self._service, starting)
         is_prepared = starting.status.state is starting.desired is TaskState.READY
@@ -207,9 +207,9 @@ class _SidecarReconciler:
     def _give_up_group(self, pair: _Pair, version: Service) -> None:
         """Fail the main service's update if the sidecar keeps failing beside a new task."""
         main = pair.main
-        if self._main is None or not updater.in_progress(self._main):
+        if self._main is None or not self._main.is_updating:
             return
-        if main.running_at or main.late_at or updater.in_progress(self._service):
+        if main.running_at or main.late_at or self._service.is_updating:
             return
         exits = sum(
             task.spec_version == version.spec_version and restart.ended_by_itself(task)
@@ -227,7 +227,7 @@ class _SidecarReconciler:
         main, name = self._main, self._service.spec.name
         others = [main] if main and not main.release else []
         others += (other for other in sidecars_of(self._view, main) if other.spec.name < name)
-        return next(filter(updater.in_progress, others), None)
+        return next((other for other in others if other.is_updating), None)
 
     def _is_outdated(self, pair: _Pair) -> bool:
         return pair.running is not None and not self._template.is_up_to_date(pair.running)
@@ -278,7 +278,7 @@ class _SidecarReconciler:
 
     def _check_failures(self, pairs: list[_Pair]) -> AnyCommand | None:
         """The command that pauses or rolls back the update, if too many groups have failed."""
-        if not updater.in_progress(self._service):
+        if not self._service.is_updating:
             return None
         step = updater.UpdateStep(self._service, self._now, view=self._view)
         failed = [pair.attempt for pair in pairs if pair.attempt and self._has_failed(pair)]

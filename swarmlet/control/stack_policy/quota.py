@@ -32,7 +32,7 @@ def specs_in_use(service: Service) -> Iterator[ServiceSpec]:
     """A service's spec, and those that tasks can still get while its update has not ended."""
     yield service.spec
     status = service.update_status
-    if status and (status.state.in_progress or status.state.paused):
+    if status and service.has_open_update:
         yield from filter(None, (service.previous_spec, status.fallback and status.fallback.spec))
 
 

@@ -206,11 +206,9 @@ def _older_node_denials(scope: StackScope) -> Denials:
     """An older agent would mount an existing volume without checking its options."""
     constraints = scope.spec.task_template.effective_placement.constraints
     older = [
-        node.hostname or node.id
+        node.display_name
         for node in (scope.view.nodes() if references.volume_patterns(scope) else ())
-        if node.description
-        and not node.description.network_version
-        and node_matches(constraints, node)
+        if node.is_older and node_matches(constraints, node)
     ]
     if older:
         yield Denial(

@@ -169,7 +169,7 @@ def _step(
     if service is None:
         return Step(name, Action.CREATE, None, initial_spec(spec), first.registry_auth)
     spec = keep_replicas(service.spec, _with_adjustments(spec, decode_spec(last.after), service))
-    is_done = spec == service.spec and not updater.is_paused(service)
+    is_done = spec == service.spec and not service.is_paused
     auth = login_for(service, spec, first.registry_auth)
     return Step(name, Action.KEEP if is_done else Action.UPDATE, service, spec, auth)
 
@@ -272,7 +272,7 @@ def confined(view: StoreView, steps: Sequence[Step], *, by_deployer: bool) -> li
             return step
         service = step.service
         spec = admission.confine(view, step.restored, service, by_deployer=by_deployer)
-        is_done = service and spec == service.spec and not updater.is_paused(service)
+        is_done = service and spec == service.spec and not service.is_paused
         return step._replace(spec=spec, action=Action.KEEP if is_done else step.action)
 
     return list(map(confine, steps))
@@ -335,7 +335,7 @@ def _spec_obstacles(
 def port_holders(view: StoreView, step: Step) -> set[str]:
     """The names of the other services that hold ports which this step's service needs."""
     ports = step.spec.ports if step.spec else ()
-    holders = [view.publisher((port.protocol or "tcp", port.published_port)) for port in ports]
+    holders = [view.publisher(port.key) for port in ports]
     if step.spec and published_proxy_port(step.spec):
         holders += map(view.service, view.routes)
     if step.spec and has_routes(step.spec) and not view.routes:

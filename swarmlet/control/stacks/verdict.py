@@ -3,7 +3,6 @@
 import enum
 from typing import Final, NamedTuple
 
-from swarmlet.control import updater
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
 from swarmlet.model.deployments import Deployment, ServiceChange, decode_spec
 from swarmlet.model.objects import Service
@@ -72,7 +71,7 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
         return Verdict(Readiness.FAILED, reason or "it was changed")
     health = _complete(evaluate_health(view, service))
     status = service.update_status
-    if status is not None and updater.is_paused(service):
+    if status is not None and service.is_paused:
         return Verdict(Readiness.FAILED, status.message)
     if status is not None and service.release and not service.release.waiting:
         return Verdict(Readiness.IN_RELEASE, status.message)
@@ -105,7 +104,7 @@ def _lacks_room(health: ServiceHealth, change: ServiceChange | None) -> bool:
 def _reason(service: Service, health: ServiceHealth) -> str:
     if health.main_reason is not None:
         return health.main_reason.message
-    if service.update_status is not None and updater.in_progress(service):
+    if service.update_status is not None and service.is_updating:
         return service.update_status.message
     if service.spec.is_job:
         return "the job has not completed"

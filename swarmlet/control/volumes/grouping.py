@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import operations, settings
-from swarmlet.control.volumes.settings import is_lost, is_placed
+from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.defaults import failure_timeouts
 from swarmlet.model.objects import Task, TaskState
@@ -53,7 +53,7 @@ def locate(
     if any(volume.storage for volume in by_node.values()):
         return VolumeGroup(names=(name,), shared=True)
     in_use = {task.node_id for task in tasks if task.is_active}
-    unreachable = {t.node_id for t in tasks if t.running_at or is_placed(t)} - listings.keys()
+    unreachable = {t.node_id for t in tasks if t.running_at or t.is_placed} - listings.keys()
     holders = sorted(
         in_use or unreachable.union(n for n, v in by_node.items() if not v.is_snapshot)
     )
@@ -81,7 +81,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
     if view.format < formats.V0_3:
         return updated
     has_copies = group.primary and (group.copies or labels.COPIES.get(group_labels, 1) > 1)
-    is_idle = has_copies and not any(map(is_placed, tasks))
+    is_idle = has_copies and not any(task.is_placed for task in tasks)
     idle_since = group.idle_since
     if settings.is_ready(view, group.primary) and idle_since < settings.drained_since(view, group):
         idle_since = 0  # a plain container may have written since the last task
@@ -101,7 +101,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
 def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
     """Unset the primary node if tasks also wrote elsewhere while the volumes were unmanaged."""
     known = {group.primary, *(stale.node_id for stale in group.stale if stale.volumes)}
-    others = {task.node_id for task in tasks if task.is_active and is_placed(task)} - known
+    others = {task.node_id for task in tasks if task.is_active and task.is_placed} - known
     if not others or not group.primary or group.operation:
         return group
     candidates = tuple(sorted({group.primary, *others}))
@@ -116,14 +116,14 @@ def _with_first_use(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> V
     A primary that left a task unreported stays, marked as stale: the task may have written there.
     """
     if not group.primary:  # a task may have been placed just before the primary was unset
-        placed = (task.node_id for task in tasks if task.is_active and is_placed(task))
+        placed = (task.node_id for task in tasks if task.is_active and task.is_placed)
         group = replace(group, primary=next(placed, ""))
     if any(task.container_id or task.running_at for task in tasks):
         return replace(group, empty=False)
     if not view.node(group.primary) or _is_in_doubt(group) or any(may_run(view, t) for t in tasks):
         return group
     own = [task for task in tasks if task.node_id == group.primary]
-    if own and not any(is_placed(t) or t.status.state is TaskState.ORPHANED for t in own):
+    if own and not any(t.is_placed or t.status.state is TaskState.ORPHANED for t in own):
         return replace(group, primary="")
     return operations.with_stale(group, StaleData(group.primary))
 

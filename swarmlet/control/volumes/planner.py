@@ -9,7 +9,7 @@ from swarmlet.control import restart
 from swarmlet.control.decision import change_commands, shut_down
 from swarmlet.control.volumes import grouping, operations, protection, settings
 from swarmlet.control.volumes.operations import without_operation, write
-from swarmlet.control.volumes.settings import is_lost, is_placed, is_ready
+from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Task, TaskState
@@ -146,7 +146,7 @@ class _Planner:
         return min(self._view.format, self._inputs.format_of(node_id)) >= formats.V0_3
 
     def _is_in_use(self, node_id: str) -> bool:
-        return any(is_placed(task) and task.node_id == node_id for task in self._tasks)
+        return any(task.is_placed and task.node_id == node_id for task in self._tasks)
 
     def _awaits_start(self) -> bool:
         """Whether volume operations must wait for a starting task, which may have no volume yet.
@@ -216,7 +216,7 @@ class _Planner:
             for task in self._tasks
             if group.primary
             and task.is_active
-            and is_placed(task)
+            and task.is_placed
             and (stops_all or task.node_id != group.primary)
         ]
         if op and op.phase is Phase.INSTALL and op.kind is not Kind.MOVE:

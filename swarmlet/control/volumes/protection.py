@@ -7,6 +7,7 @@ from swarmlet.control.volumes import settings
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Secret, TaskState
+from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import format_age, format_duration
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import OperationKind as Kind
@@ -58,7 +59,7 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
     if copy.snapshot < group.restored_as:
         return "it has the data from before the last restore"
     primary = view.node(group.primary)
-    if primary and primary.spec.availability is Availability.DRAIN and not group.lost_in_service:
+    if primary and primary.is_drained and not group.lost_in_service:
         return f"node {primary.hostname} was drained, and the copy lacks its last writes"
     limit, lacking = (
         labels.max_age(volumes.group_labels(view, group)),
@@ -207,9 +208,8 @@ def secret_removal_warning(view: StoreView, secret: Secret) -> str:
     )
     if not names:
         return ""
-    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
     return (
-        f"the backups of {', '.join(names[:_MAX_NAMED])}{more} fail until you create the secret "
+        f"the backups of {name_first(names)} fail until you create the secret "
         f"{secret.spec.name} again with the same RESTIC_PASSWORD, or set {labels.SECRET.flag}"
     )
 

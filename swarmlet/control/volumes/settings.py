@@ -12,10 +12,10 @@ from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.sidecar_status import suits_group
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model import volume_labels as labels
-from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
+from swarmlet.model.objects import Node, NodeState, Service, Task
 from swarmlet.model.retention import Retention
 from swarmlet.model.scaling import is_asleep
-from swarmlet.model.specs import Availability, Mount, Resources
+from swarmlet.model.specs import Mount, Resources
 from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, slot_volumes
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.sidecars import group_spec
@@ -37,16 +37,10 @@ def is_ready(view: StoreView, node_id: str) -> bool:
     return node is not None and node.status.state is NodeState.READY
 
 
-def is_placed(task: Task) -> bool:
-    """Whether a task has a node and has not ended."""
-    return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
-
-
 def drained_since(view: StoreView, group: VolumeGroup) -> int:
     """If the volumes' primary node is drained, the Raft index of its last edit; otherwise 0."""
     node = view.node(group.primary)
-    is_drained = node is not None and node.spec.availability is Availability.DRAIN
-    return max(view.last_edit_index(group.primary), 1) if is_drained else 0
+    return max(view.last_edit_index(group.primary), 1) if node and node.is_drained else 0
 
 
 def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int], ...]:

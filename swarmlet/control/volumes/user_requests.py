@@ -6,7 +6,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import grouping, operations, planner, protection, settings
-from swarmlet.control.volumes.settings import is_lost, is_placed
+from swarmlet.control.volumes.settings import is_lost
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Node, TaskState
@@ -193,7 +193,7 @@ def restorable_with(view: StoreView, saved: Iterable[str]) -> list[str]:
         name
         for name in sorted(saved)
         if ((group := view.volumes.get(name)) is None or operations.is_vacant(group))
-        and not any(task.is_active and is_placed(task) for task in tasks_of(view, name))
+        and not any(task.is_active and task.is_placed for task in tasks_of(view, name))
     ]
 
 
@@ -276,7 +276,7 @@ def require_unused(view: StoreView, name: str, *, force: bool) -> None:
     if (group := view.volumes.get(name)) and not group.shared:
         _require_idle(group, replaces=Kind.MOVE)
     for task in tasks_of(view, name):
-        if is_placed(task) and not is_lost(view, task.node_id):
+        if task.is_placed and not is_lost(view, task.node_id):
             raise FailedPrecondition(
                 f"volume {name} is in use by service {task.service_name}",
                 advice="remove the service or scale it to 0, and wait until its tasks have stopped",
@@ -308,7 +308,7 @@ def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCom
         return []
     rest = grouping.part_of(group, set(group.names) - {name})
     groups = (VolumeGroup(names=(name,)), *([rest] if rest.names else []))
-    lost = [task for task in tasks_of(view, name) if task.is_active and is_placed(task)]
+    lost = [task for task in tasks_of(view, name) if task.is_active and task.is_placed]
     return [
         ReplaceVolumeGroups(expect={group.id: group.version}, groups=groups),
         *planner.stop_tasks(view, lost, new_id),

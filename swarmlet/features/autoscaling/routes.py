@@ -12,8 +12,8 @@ from swarmlet.api.routes.admission import spec_problems
 from swarmlet.errors import Unavailable
 from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.model import label_places, service_labels
+from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.validate.specs import raise_problems
 from swarmlet.state.lookup import find_service
 
 #: Timeout in seconds for the leader's dry run.

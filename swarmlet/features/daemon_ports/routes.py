@@ -18,9 +18,10 @@ from swarmlet.model import daemon_ports
 from swarmlet.model.daemon_ports import OFF, PORTS, DaemonPort
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import Node
+from swarmlet.model.problems import raise_problems
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.specs import Role
-from swarmlet.model.validate.specs import cluster_problems, raise_problems
+from swarmlet.model.validate.specs import cluster_problems
 from swarmlet.rpc.nodes import failure_reason, for_each_node
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state.commands import PutCluster

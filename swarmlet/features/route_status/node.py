@@ -5,7 +5,6 @@ from typing import Final
 
 import trio
 
-from swarmlet.control import route_notes
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.proxy.core.messages import ProxyCheck
@@ -48,11 +47,7 @@ class RouteChecker(NodePart):
 
     async def survey(self, view: StoreView, hosts: Collection[str]) -> surveys.RouteSurvey:
         """Check all nodes and look up these names, within a few seconds."""
-        nodes = [
-            n
-            for n in view.nodes()
-            if n.status.state is not NodeState.DOWN and not route_notes.is_older(n)
-        ]
+        nodes = [n for n in view.nodes() if n.status.state is not NodeState.DOWN and not n.is_older]
         checks: dict[str, ProxyCheck | str] = {node.id: "it does not answer" for node in nodes}
 
         async def check_node(node: Node) -> None:

@@ -7,9 +7,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from swarmlet.model.naming import IMAGE_ID
+from swarmlet.model.naming import IMAGE_ID, VOLUME_NAME
 from swarmlet.model.problems import (
-    INT64_MAX,
     NOT_YET,
     FieldProblem,
     FieldProblems,
@@ -18,6 +17,7 @@ from swarmlet.model.problems import (
     label_problems,
     problem_if,
 )
+from swarmlet.model.sizes import LARGEST
 from swarmlet.model.specs import (
     AppArmor,
     ContainerSpec,
@@ -196,7 +196,7 @@ def _mount(path: str, mount: Mount) -> FieldProblems:
         mount.type == "tmpfs" and bool(mount.source), f"{path}.Source", "a tmpfs has no source"
     )
     if mount.type == "volume" and mount.source and not is_template(mount.source):
-        fits = re.fullmatch(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", mount.source)
+        fits = VOLUME_NAME.fullmatch(mount.source)
         yield from problem_if(not fits, f"{path}.Source", f'invalid volume name: "{mount.source}"')
     for other, options in _mount_options(mount):
         yield from problem_if(
@@ -243,7 +243,7 @@ def _health(path: str, health: HealthConfig | None) -> FieldProblems:
     for field in ("interval", "timeout", "start_period", "start_interval"):
         value, name = getattr(health, field), api_name(health, field)
         yield from problem_if(
-            value != 0 and not _HEALTH_MIN <= value <= INT64_MAX,
+            value != 0 and not _HEALTH_MIN <= value <= LARGEST,
             f"{path}.{name}",
             f"{name} in HealthConfig cannot be less than 1ms",
         )
@@ -275,7 +275,7 @@ def resource_problems(path: str, needs: ResourceRequirements | None) -> FieldPro
     )
     swap, swappiness = needs.swap_bytes, needs.memory_swappiness
     yield from problem_if(
-        swap is not None and not -1 <= swap <= INT64_MAX,
+        swap is not None and not -1 <= swap <= LARGEST,
         f"{path}.SwapBytes",
         "needs a size, or -1 for no limit",
     )
@@ -294,16 +294,16 @@ def resource_problems(path: str, needs: ResourceRequirements | None) -> FieldPro
 def _amounts(path: str, amounts: Resources) -> FieldProblems:
     cpus, memory = amounts.nano_cpus, amounts.memory_bytes
     yield from problem_if(
-        cpus != 0 and not _CPU_MIN <= cpus <= INT64_MAX,
+        cpus != 0 and not _CPU_MIN <= cpus <= LARGEST,
         "",
         f"invalid cpu value {cpus / 1e9:g}: Must be at least {_CPU_MIN / 1e9:g}",
     )
     yield from problem_if(
-        memory != 0 and not _MEMORY_MIN <= memory <= INT64_MAX,
+        memory != 0 and not _MEMORY_MIN <= memory <= LARGEST,
         "",
         f"invalid memory value {memory}: Must be at least 4MiB",
     )
-    yield from problem_if(not -1 <= amounts.pids <= INT64_MAX, f"{path}.Pids", "cannot be negative")
+    yield from problem_if(not -1 <= amounts.pids <= LARGEST, f"{path}.Pids", "cannot be negative")
     for i, resource in enumerate(amounts.generic_resources):
         yield from _generic(f"{path}.GenericResources[{i}]", resource)
 

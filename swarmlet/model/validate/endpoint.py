@@ -14,7 +14,7 @@ def endpoint_problems(spec: ServiceSpec) -> FieldProblems:
         yield from _ports(spec.endpoint_spec)
     address = spec.labels.get(ADDRESS.name)
     yield from problem_if(
-        address is not None and any(port.publish_mode == "host" for port in spec.ports),
+        address is not None and spec.has_host_ports,
         "EndpointSpec.Ports",
         "a port in mode host is open at every address of its node; use mode ingress (the "
         f"default) to open it only at {address}",
@@ -71,13 +71,12 @@ def _ports(endpoint: EndpointSpec) -> FieldProblems:
     for i, port in enumerate(endpoint.ports):
         path = f"EndpointSpec.Ports[{i}]"
         yield from _port(path, port)
-        key = (port.protocol or "tcp", port.published_port)
         yield from problem_if(
-            port.published_port != 0 and key in used_ports,
+            port.published_port != 0 and port.key in used_ports,
             path,
-            f"duplicate published ports provided: {port.published_port}/{key[0]}",
+            f"duplicate published ports provided: {port.published_port}/{port.key[0]}",
         )
-        used_ports.add(key)
+        used_ports.add(port.key)
     ingress = any(port.publish_mode != "host" for port in endpoint.ports)
     yield from problem_if(
         ingress and endpoint.mode == "dnsrr",

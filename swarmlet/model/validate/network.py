@@ -31,8 +31,6 @@ from swarmlet.model.problems import (
     problem_if,
 )
 
-__all__ = ["network_problems", "network_warnings", "pool_problems"]
-
 #: Networks of every engine: these names are taken everywhere.
 PREDEFINED: Final = frozenset({*NODE_LOCAL, "default"})
 

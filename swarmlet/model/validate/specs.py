@@ -14,7 +14,6 @@ from swarmlet.model import defaults, label_places, service_labels, sidecars
 from swarmlet.model.basic_labels import RERUN
 from swarmlet.model.labels import Place
 from swarmlet.model.problems import (
-    INT64_MAX,
     NOT_YET,
     FieldProblem,
     FieldProblems,
@@ -22,9 +21,9 @@ from swarmlet.model.problems import (
     label_problems,
     name_problems,
     problem_if,
-    raise_problems,
 )
 from swarmlet.model.scaling import MAX_REPLICAS
+from swarmlet.model.sizes import LARGEST
 from swarmlet.model.specs import (
     ClusterSpec,
     Labels,
@@ -39,17 +38,6 @@ from swarmlet.model.specs import (
 from swarmlet.model.validate.container import container_problems, mount_warnings, resource_problems
 from swarmlet.model.validate.endpoint import endpoint_problems, endpoint_warnings
 from swarmlet.runtime.clock import SECOND
-
-__all__ = [
-    "FieldProblem",
-    "cluster_problems",
-    "node_problems",
-    "raise_problems",
-    "restart_limit_warning",
-    "service_change_problems",
-    "service_problems",
-    "service_warnings",
-]
 
 
 def service_problems(spec: ServiceSpec) -> list[FieldProblem]:
@@ -287,7 +275,7 @@ def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
 def _times(spec: ClusterSpec) -> FieldProblems:
     period = spec.dispatcher.heartbeat_period if spec.dispatcher else 0
     yield from problem_if(
-        period != 0 and not _HEARTBEAT_MIN <= period <= INT64_MAX,
+        period != 0 and not _HEARTBEAT_MIN <= period <= LARGEST,
         "Dispatcher.HeartbeatPeriod",
         "heartbeat period must be at least 100ms",
     )
@@ -305,7 +293,7 @@ def _authority(spec: ClusterSpec) -> FieldProblems:
     yield from integer_problems("CAConfig", ca, "force_rotate")
     if ca is not None:
         yield from problem_if(
-            ca.node_cert_expiry != 0 and not _CERT_MIN <= ca.node_cert_expiry <= INT64_MAX,
+            ca.node_cert_expiry != 0 and not _CERT_MIN <= ca.node_cert_expiry <= LARGEST,
             "CAConfig.NodeCertExpiry",
             "minimum certificate expiry time is: 1h0m0s",
         )

@@ -4,7 +4,6 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from swarmlet.control.route_notes import is_older
 from swarmlet.features.proxy.core.messages import ProxyCheck
 from swarmlet.host.core.checks import opening_advice
 from swarmlet.model.http_routes import PROXY_PORTS
@@ -24,7 +23,7 @@ def node_report(
         return NodeProxyReport(name, ProxyState.EXCLUDED)
     if node.status.state is NodeState.DOWN:
         return NodeProxyReport(name, ProxyState.DOWN)
-    if is_older(node):
+    if node.is_older:
         problem, advice = "it runs an older swarmlet", "upgrade swarmlet there"
         return NodeProxyReport(name, ProxyState.FAILED, problem=problem, advice=advice)
     if isinstance(check, str):

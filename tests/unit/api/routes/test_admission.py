@@ -54,13 +54,18 @@ def sidecar(**fields):
     return shop_json("shop_app", labels={OF.name: "web"}, **fields)
 
 
-async def test_a_secret_whose_certificate_does_not_fit_any_more_is_refused(shop, restore):
+async def test_an_unusable_certificate_refuses_an_update_and_warns_of_a_rollback(shop):
     await create_secret(shop.api, shop.backend)
     await deploy(shop, first := shop_json(labels=route_labels(HOST, tls="secret:site")))
     await deploy(shop, shop_json())
     await shop.ok("DELETE", "/secrets/site", as_admin=True)
     await create_secret(shop.api, shop.backend, host="other.test")
-    assert f"is for other.test, not for {HOST}" in await restore(first)
+    path, reason = f"{WEB}/update?version=VERSION", f"is for other.test, not for {HOST}"
+    assert reason in (await shop.send("POST", path, first, as_admin=True)).message
+    plan = await shop.ok("POST", f"{STACK}/rollback", {"To": 1, "DryRun": True}, as_admin=True)
+    reply = await shop.write(first, "&rollback=previous", as_admin=True)
+    assert not plan["Obstacles"]
+    assert all(reason in "".join(answer["Warnings"]) for answer in (plan, reply))
 
 
 @pytest.mark.parametrize("is_running", [True, False])
