@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.job_runs import JobRun
 from swarmlet.model.objects import (
     ApiClient,
@@ -41,6 +42,7 @@ V0_2: Final = 6
 V0_3: Final = 7
 #: The format of swarmlet 0.4. A standby copy names a plain container that would block its takeover.
 #: Every address that counts as free is allocated, also if the clocks of managers differ.
+#: A service that keeps some of its routes gets no spec that rules routes out.
 V0_4: Final = 8
 #: The newest format that this version reads.
 NEWEST: Final = V0_4
@@ -99,6 +101,15 @@ def common_format(nodes: Iterable[Node], reads: Mapping[str, int]) -> int:
     """
     managers = [node.id for node in nodes if Role.MANAGER in (node.spec.role, node.role)]
     return min((reads.get(ident, FIRST) for ident in managers), default=FIRST)
+
+
+def older_manager(effect: str, *, subject: str = "") -> FailedPrecondition:
+    """The error for a request that needs a newer format than the managers write."""
+    reason = f"a manager with an older release of swarmlet {effect}"
+    return FailedPrecondition(
+        f"{subject}: {reason}" if subject else reason,
+        advice="upgrade swarmlet on all managers, then try again",
+    )
 
 
 def downgrade(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands hold
