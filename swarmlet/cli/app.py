@@ -1,11 +1,12 @@
 """The object that every command receives: API client, clock, global options and output."""
 
+import json
 import os
 import shutil
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
@@ -28,9 +29,10 @@ SLOW_AFTER: Final = 1.0
 
 
 class CapturedOutput(NamedTuple):
-    """The lines of data and the warnings that a command printed while it was captured."""
+    """What a command printed while it was captured: lines, rows for JSON, and warnings."""
 
     data: list[str]
+    rows: list[Mapping[str, str]]
     warnings: list[str]
 
 
@@ -111,6 +113,13 @@ class App:
         else:
             self._capture.data.append(text)
 
+    def out_row(self, row: Mapping[str, str]) -> None:
+        """Print the row of a table as a line of JSON."""
+        if self._capture is None:
+            console.echo(json.dumps(dict(row)))
+        else:
+            self._capture.rows.append(row)
+
     def out_document(self, text: str) -> None:
         """Print JSON or YAML, which a pipe gets unchanged."""
         console.echo_document(text)
@@ -124,7 +133,7 @@ class App:
         """Collect data and warnings instead of printing them, repeated warnings included."""
         quiet, self.quiet = self.quiet, False
         self._stale_warned, self._printed_warnings = False, set()
-        self._capture = CapturedOutput([], [])
+        self._capture = CapturedOutput([], [], [])
         try:
             yield self._capture
         finally:

@@ -12,9 +12,9 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import Json, quote_segment
+from swarmlet.display.amounts import run_time
 from swarmlet.errors import NotFound
 from swarmlet.model.cron import parse_zone
-from swarmlet.model.quantities import NANOS, format_duration
 from swarmlet.runtime.plain_text import one_line
 
 _JOB_COLUMNS: Final = (
@@ -164,10 +164,11 @@ def _print_log(app: App, record: Json) -> None:
 def _job_row(job: Json) -> TableRow:
     last = job["LastRun"]
     reason = " (time limit)" if last and last.get("TimedOut") else ""
+    last_run = ago.describe_age(last["StartedAt"], last["State"], f" ago{reason}") if last else ""
     return {
         **{key: job[key] for key in ("ID", "Name", "Schedule", "Zone", "State")},
         "NextRun": _format_time(job["NextRun"], job["Zone"]),
-        "LastRun": f"{last['State']} {ago.format_age(last['StartedAt'])}{reason}" if last else "",
+        "LastRun": last_run,
     }
 
 
@@ -184,15 +185,11 @@ def _run_row(record: Json, zone: str) -> TableRow:
         "Time": _format_time(record["DueAt" if record["State"] == "missed" else "StartedAt"], zone),
         "State": record["State"],
         "ExitCode": "" if record["ExitCode"] is None else str(record["ExitCode"]),
-        "Duration": "" if record["Duration"] is None else _format_duration(record["Duration"]),
+        "Duration": "" if record["Duration"] is None else run_time(record["Duration"]),
         "Node": record["Node"],
         "Details": "; ".join(filter(None, details)),
         "Log": log,
     }
-
-
-def _format_duration(nanos: int) -> str:
-    return f"{nanos / NANOS:.1f}s" if nanos < 60 * NANOS else format_duration(round(nanos, -9))
 
 
 def _format_time(stamp: str, zone: str) -> str:

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.common.ago import format_age
+from swarmlet.cli.common.ago import describe_age
 from swarmlet.cli.common.options import FILE, NODE, SERVICE, STACK, F, ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import BadValue
@@ -142,7 +142,7 @@ def receiver_fault(status: Json, receiver: Json) -> str:
     if not receiver["Error"]:
         return ""
     dropped = f", {receiver['Dropped']} messages dropped" if receiver["Dropped"] else ""
-    return f"failing {format_age(receiver['FailingSince'], 'for {}')}{dropped}: {receiver['Error']}"
+    return describe_age(receiver["FailingSince"], "failing for", f"{dropped}: {receiver['Error']}")
 
 
 def describe_silence(entry: Json) -> str:

@@ -155,8 +155,8 @@ def _ls(kind: FileObjectKind) -> click.Command:
             {
                 "ID": obj["ID"],
                 "Name": obj["Spec"]["Name"],
-                "CreatedAt": ago.format_age(obj["CreatedAt"]),
-                "UpdatedAt": ago.format_age(obj["UpdatedAt"]),
+                "CreatedAt": ago.describe_age(obj["CreatedAt"]),
+                "UpdatedAt": ago.describe_age(obj["UpdatedAt"]),
             }
             for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
         ]

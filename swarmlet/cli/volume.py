@@ -112,11 +112,11 @@ def _row(volume: Json) -> dict[str, str]:
         **{field: volume[field] for field in ("Name", "Node", "Role")},
         "Status": volume["Status"] or ("at risk" if problems else ""),
         "Size": "" if volume["Size"] is None else format_bytes(volume["Size"]),
-        "CreatedAt": ago.format_age(volume["CreatedAt"]),
-        "UpdatedAt": ago.format_age(volume["UpdatedAt"]),
+        "CreatedAt": ago.describe_age(volume["CreatedAt"]),
+        "UpdatedAt": ago.describe_age(volume["UpdatedAt"]),
         "Services": ", ".join(volume["Services"]),
         **{
-            field: (ago.format_age(protection[field]) or "never") if protection else ""
+            field: (ago.describe_age(protection[field]) or "never") if protection else ""
             for field in _PROTECTION_TIMES
         },
         "Problems": "; ".join(problems),
@@ -206,9 +206,9 @@ def backups(
         {
             "ID": backup["ID"] if no_trunc else backup["ID"][:8],
             "Time": f"{backup['CreatedAt'][:19].replace('T', ' ')} UTC",
-            "CreatedAt": ago.format_age(backup["CreatedAt"]),
+            "CreatedAt": ago.describe_age(backup["CreatedAt"]),
             "Volumes": ", ".join(backup["Volumes"]),
-            "VerifiedAt": ago.format_age(backup["VerifiedAt"]),
+            "VerifiedAt": ago.describe_age(backup["VerifiedAt"]),
         }
         for backup in entries
     ]

@@ -131,7 +131,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         session
         | {
             "Stacks": ", ".join(session["Stacks"]) or "all",
-            "CreatedAt": ago.format_age(session["CreatedAt"]),
+            "CreatedAt": ago.describe_age(session["CreatedAt"]),
         }
         for session in sessions
     ]

@@ -8,7 +8,6 @@ from swarmlet.model.sizes import LARGEST, parse_size, quote_input
 __all__ = [
     "NANOS",
     "format_duration",
-    "format_size",
     "parse_bool",
     "parse_count",
     "parse_cpus",
@@ -108,15 +107,9 @@ def format_duration(nanos: int) -> str:
 
 
 def format_age(nanos: int) -> str:
-    """Format an age in whole seconds, such as ``4m12s``. A negative age (clock skew) is ``0s``."""
-    return format_duration(max(nanos // NANOS, 0) * NANOS)
-
-
-def format_size(number: int) -> str:
-    """Format a number of bytes, as in ``64MiB``."""
-    amount = float(number)
-    for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
-        if amount < 1024 or unit == "TiB":
-            return f"{amount:.4g}{unit}"
-        amount /= 1024
-    raise AssertionError("unreachable")
+    """Format an age in two units at most: ``4m12s``, ``2d4h``. Below zero (clock skew): ``0s``."""
+    if nanos < _UNITS["d"]:
+        step = _UNITS["s" if nanos < _UNITS["h"] else "m"]
+        return format_duration(max(nanos, 0) // step * step)
+    days, hours = divmod(nanos // _UNITS["h"], 24)
+    return f"{days}d{hours}h" if hours and days < 100 else f"{days}d"

@@ -24,12 +24,12 @@ def parse_size(text: str) -> int:
     return int(total)
 
 
-def format_bytes(size: float) -> str:
-    """Format a number of bytes, as in ``12B`` or ``1.5GiB``."""
+def format_bytes(size: float, *, short: bool = False) -> str:
+    """Format a size as ``12B`` or ``1.5GiB``; if ``short``, in at most five cells: ``1.5G``."""
     power = 0
     while size >= 1024 and power < len(_UNITS) - 1:
         size, power = size / 1024, power + 1
-    return f"{round(size, 1 if size < 100 else None):g}{_UNITS[power]}"
+    return f"{round(size, 1 if size < 100 else None):g}{_UNITS[power][: 1 if short else None]}"
 
 
 def quote_input(text: str) -> str:

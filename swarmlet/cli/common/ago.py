@@ -1,33 +1,32 @@
 """Formats the age of a timestamp as Docker does."""
 
 import datetime as dt
-import re
-from typing import Final
 
-_FORM: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:\d\d)")
+
+class AgeText(str):
+    """A text with an age in it. ``steady`` is the rest, which the passing of time leaves alone."""
+
+    __slots__ = ("steady",)
+    steady: tuple[str, str]
 
 
 def parse_timestamp(stamp: str) -> dt.datetime | None:
     """Parse an API timestamp, to the microsecond; None if it is unset or invalid."""
-    match = _FORM.fullmatch(stamp)
-    if match is None or stamp.startswith("0001-"):
+    try:
+        return None if stamp.startswith("0001-") else dt.datetime.fromisoformat(stamp)
+    except ValueError:
         return None
-    zone = "+00:00" if match[3] == "Z" else match[3]
-    return dt.datetime.fromisoformat(f"{match[1]}{(match[2] or '')[:7]}{zone}")
 
 
-def format_age(stamp: str, form: str = "{} ago") -> str:
-    """Format the age of an API timestamp, such as ``3 seconds ago``; "" if it is unset."""
+def describe_age(stamp: str, before: str = "", after: str = " ago") -> str:
+    """The age of an API timestamp between two texts; only ``before`` if the timestamp is unset."""
     moment = parse_timestamp(stamp)
     if moment is None:
-        return ""
-    seconds = (dt.datetime.now(dt.UTC) - moment).total_seconds()
-    return form.format(format_elapsed(max(0, int(seconds))))
-
-
-def without_ages(text: str) -> str:
-    """Remove each output of :func:`format_age` from a text."""
-    return re.sub(r"(less than a second|about an? \w+|\d+ \w+) ago", "", text)
+        return before
+    seconds = int((dt.datetime.now(dt.UTC) - moment).total_seconds())
+    text = AgeText(f"{before} {format_elapsed(seconds)}{after}".strip())
+    text.steady = before, after
+    return text
 
 
 def format_elapsed(seconds: int) -> str:

@@ -169,7 +169,7 @@ def _networks(app: App) -> Iterable[Completion]:
 def _files(path: str) -> Callable[[App], Iterable[Completion]]:
     def read(app: App) -> Iterable[Completion]:
         for obj in app.client.get(path):
-            yield obj["Spec"]["Name"], f"created {ago.format_age(obj['CreatedAt'])}"
+            yield obj["Spec"]["Name"], f"created {ago.describe_age(obj['CreatedAt'])}"
 
     return read
 

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from swarmlet.cli.common import ago, services
 from swarmlet.client.api import Json
 from swarmlet.model import quantities
+from swarmlet.model.sizes import format_bytes
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
@@ -54,8 +55,8 @@ def describe_file_object(obj: Json) -> list[str]:
         "Name": spec["Name"],
         "Labels": _pairs(spec.get("Labels")),
         "Template": (spec.get("Templating") or {}).get("Name", ""),
-        "Created": ago.format_age(obj["CreatedAt"]),
-        "Updated": ago.format_age(obj["UpdatedAt"]),
+        "Created": ago.describe_age(obj["CreatedAt"]),
+        "Updated": ago.describe_age(obj["UpdatedAt"]),
     }
     return _lines(values)
 
@@ -90,7 +91,7 @@ def _amounts(resources: Json) -> str:
     if resources.get("NanoCPUs"):
         parts.append(f"{resources['NanoCPUs'] / quantities.NANOS:g} CPUs")
     if resources.get("MemoryBytes"):
-        parts.append(quantities.format_size(resources["MemoryBytes"]))
+        parts.append(format_bytes(resources["MemoryBytes"]))
     if resources.get("Pids"):
         parts.append(f"{resources['Pids']} processes")
     for generic in resources.get("GenericResources") or ():

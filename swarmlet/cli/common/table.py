@@ -1,6 +1,5 @@
 """Prints lists as tables, as one JSON object per line, or through a template."""
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -71,7 +70,7 @@ def print_table(
             app.out(one_line(ident))
     elif style == "json":
         for row in rows:
-            app.out(json.dumps(dict(row)))
+            app.out_row(row)
     elif style == "table":
         width = None if no_trunc else app.width()
         for line in render_table(columns, rows, width=width, color=app.uses_color()):

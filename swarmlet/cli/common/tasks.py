@@ -108,7 +108,6 @@ def task_rows(tasks: Sequence[Json], names: NameCache, *, no_trunc: bool = False
 def _row(task: Json, name: str, node: str, *, no_trunc: bool) -> TableRow:
     status = task.get("Status") or {}
     state = str(status.get("State", "")).capitalize()
-    since = ago.format_age(str(status.get("Timestamp", "")))
     error = error_of(task)
     image = str(container_spec(task).get("Image", ""))
     if not no_trunc:
@@ -121,7 +120,7 @@ def _row(task: Json, name: str, node: str, *, no_trunc: bool) -> TableRow:
         "Image": image,
         "Node": node,
         "DesiredState": str(task.get("DesiredState", "")).capitalize(),
-        "CurrentState": f"{state} {since}".strip(),
+        "CurrentState": ago.describe_age(str(status.get("Timestamp", "")), state),
         "Error": f'"{error}"' if error else "",
         "Ports": _ports(status),
     }

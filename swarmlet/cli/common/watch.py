@@ -34,7 +34,7 @@ def _redraw(app: App, read: Callable[[], object]) -> None:
     while True:
         output = retry.poll(lambda: _capture(app, read))
         if output is not None:
-            table, warnings[:] = output
+            table, warnings[:] = output.data, output.warnings
         lines = [*table, *warnings]
         console.echo(frame.render(lines, *shutil.get_terminal_size()), newline=False)
         app.sleep(PERIOD)
@@ -82,7 +82,7 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
                 warnings = output.warnings
                 for warning in warnings or ["the warning does not apply any more"]:
                     console.echo(warning, err=True)
-            current = {_row_key(row): row for row in map(json.loads, output.data)}
+            current = {_row_key(row): row for row in output.rows}
             for row in diff_rows(before, current):
                 if quiet:
                     app.out(one_line(_row_key(row)))
@@ -106,7 +106,9 @@ def diff_rows(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[J
 
 
 def _without_ages(row: Json) -> Json:
-    return {key: ago.without_ages(text) for key, text in row.items()}
+    return {
+        key: text.steady if isinstance(text, ago.AgeText) else text for key, text in row.items()
+    }
 
 
 def _row_key(row: Json) -> str:

@@ -78,7 +78,9 @@ def _row(image: Json) -> dict[str, str]:
         "ID": f"{image['Repository']}@{image['Digest']}",
         "Repository": image["Repository"],
         "Size": format_bytes(image["Size"]),
-        "Stored": ago.format_age(image["PushedAt"]) + (" (cache)" if image["Cached"] else ""),
+        "Stored": ago.describe_age(
+            image["PushedAt"], after=" ago (cache)" if image["Cached"] else " ago"
+        ),
         "Copies": f"{sum(node['Up'] for node in nodes)}/{image['WantedCopies']}",
         "Nodes": ", ".join(sorted(n["Hostname"] + ("" if n["Up"] else " (down)") for n in nodes)),
         "Services": ", ".join(image["Services"]),

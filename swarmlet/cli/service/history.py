@@ -71,14 +71,14 @@ def recent_changes(app: App, service: str) -> list[str]:
 def _row(change: Json) -> TableRow:
     return {
         "Version": str(change["Version"]["Index"]),
-        "When": ago.format_age(change["At"]),
+        "When": ago.describe_age(change["At"]),
         **author_cells(change["Author"]),
         "Change": summarize_revision(change),
     }
 
 
 def _print_details(app: App, change: Json) -> None:
-    when, origin = ago.format_age(change["At"]), describe_origin(change["Author"])
+    when, origin = ago.describe_age(change["At"]), describe_origin(change["Author"])
     app.out(one_line(f"version {change['Version']['Index']}, {when}, {origin}"))
     if change["Reason"]:
         app.out(one_line(f"  {change['Reason']}"))

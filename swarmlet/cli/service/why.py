@@ -179,10 +179,10 @@ def task(app: App, name: str) -> None:
     names = NameCache(app)
     status = details.get("Status") or {}
     node_name = names.node(details)
-    duration = ago.format_age(str(status.get("Timestamp", "")), " for {}")
+    duration = ago.describe_age(str(status.get("Timestamp", "")), "for", "")
     lines = [
         f"{names.task(details)} ({details['ID']}){f' on {node_name}' if node_name else ''}",
-        f"It has been {status.get('State')}{duration}.",
+        f"It has been {status.get('State')} {duration}.",
         f"It should be {details.get('DesiredState')}.",
         *(f"  {message}" for message in (status.get("Message"), error_of(details)) if message),
     ]

@@ -85,7 +85,7 @@ def _row(entry: Json) -> TableRow:
     is_recorded = entry["State"] != "unrecorded"
     return {
         "Version": str(entry["Version"]),
-        "When": ago.format_age(entry["StartedAt"]) if is_recorded else "",
+        "When": ago.describe_age(entry["StartedAt"]) if is_recorded else "",
         "Who": author_cells(entry["Author"])["Who"] if is_recorded else "",
         "Result": deployment_result(entry) if is_recorded else "",
         "Changes": summarize_deployment(entry) if is_recorded else _UNRECORDED,
@@ -97,7 +97,7 @@ def _print_details(app: App, entry: Json) -> None:
     if entry["State"] == "unrecorded":
         app.out(f"version {entry['Version']}: {_UNRECORDED}")
         return
-    when, origin = ago.format_age(entry["StartedAt"]), describe_origin(entry["Author"])
+    when, origin = ago.describe_age(entry["StartedAt"]), describe_origin(entry["Author"])
     heading = (f"version {entry['Version']}", when, origin, rollback_note(entry))
     app.out(f"{', '.join(filter(None, heading))}: {deployment_result(entry)}")
     if entry["Message"]:

@@ -7,7 +7,7 @@ from swarmlet.control.volumes import settings
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Secret, TaskState
-from swarmlet.model.quantities import format_age, format_duration
+from swarmlet.model.quantities import NANOS, format_age, format_duration
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import VolumeCopy, VolumeGroup
@@ -68,7 +68,7 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
         lacking = primary.status.since - copy.data_at
     if abs(lacking) > limit:
         return (
-            f"it lacks the writes of {format_age(abs(lacking))}, "
+            f"it lacks the writes of {format_duration(abs(lacking) // NANOS * NANOS)}, "
             f"and {labels.MAX_AGE.name} allows {format_duration(limit)}"
         )
     return ""

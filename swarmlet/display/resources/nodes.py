@@ -102,13 +102,13 @@ TABLE: Final[TableSpec] = TableSpec(
         ),
         numeric_column(
             "IN",
-            lambda c, r: Span(amounts.format_bytes(node_usage(c, r).received)),
+            lambda c, r: Span(amounts.short_bytes(node_usage(c, r).received)),
             lambda c, r: node_usage(c, r).received,
             rank=8,
         ),
         numeric_column(
             "OUT",
-            lambda c, r: Span(amounts.format_bytes(node_usage(c, r).sent)),
+            lambda c, r: Span(amounts.short_bytes(node_usage(c, r).sent)),
             lambda c, r: node_usage(c, r).sent,
             rank=8,
         ),

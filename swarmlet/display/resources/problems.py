@@ -35,7 +35,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("STACK", lambda _, r: Span(r.problem.stack), 6, 20, 2),
         ColumnSpec(
             "SINCE",
-            lambda c, r: Span(amounts.format_age(r.problem.since, c.at)),
+            lambda c, r: Span(amounts.age(r.problem.since, c.at)),
             6,
             rank=1,
             right=True,

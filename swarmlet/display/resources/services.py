@@ -102,7 +102,7 @@ def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> Span:
     if not word:
         return Span("waiting", "busy")
     since = min(task.since for task in summary.live if task.state == word)
-    age = amounts.format_age(since, cluster.at)
+    age = amounts.age(since, cluster.at)
     return Span(f"{word} {age}", "warn" if word == "pending" else "busy")
 
 
@@ -134,7 +134,7 @@ def _cpu(cluster: ClusterModel, row: ServiceRow) -> Span:
 
 def _memory(cluster: ClusterModel, row: ServiceRow) -> Span:
     usage = cluster.sample.services.get(row.id)
-    return Span(amounts.format_bytes(usage.memory)) if usage else Span("–", "dim")
+    return Span(amounts.short_bytes(usage.memory)) if usage else Span("–", "dim")
 
 
 def _trend(cluster: ClusterModel, row: ServiceRow) -> Span:
@@ -193,7 +193,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("STACK", lambda _, r: Span(r.stack), 6, 20, 8, wide=True),
         ColumnSpec(
             "AGE",
-            lambda c, r: Span(amounts.format_age(r.created, c.at)),
+            lambda c, r: Span(amounts.age(r.created, c.at)),
             6,
             rank=8,
             wide=True,

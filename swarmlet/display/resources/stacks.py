@@ -77,13 +77,13 @@ TABLE: Final[TableSpec] = TableSpec(
         ),
         numeric_column(
             "MEM",
-            lambda c, r: Span(amounts.format_bytes(_usage(c, r).memory)),
+            lambda c, r: Span(amounts.short_bytes(_usage(c, r).memory)),
             lambda c, r: _usage(c, r).memory,
             rank=3,
         ),
         ColumnSpec(
             "AGE",
-            lambda c, r: Span(amounts.format_age(r.created, c.at)),
+            lambda c, r: Span(amounts.age(r.created, c.at)),
             6,
             rank=4,
             right=True,

@@ -81,7 +81,7 @@ def _memory(cluster: ClusterModel, task: TaskRow) -> Span:
     if usage is None:
         return Span("–", "dim")
     full = task.memory and usage.memory > 0.9 * task.memory
-    return Span(amounts.format_bytes(usage.memory), "warn" if full else "")
+    return Span(amounts.short_bytes(usage.memory), "warn" if full else "")
 
 
 def task_error(cluster: ClusterModel, task: TaskRow) -> str:
@@ -137,7 +137,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("STATE", task_state, 9, rank=1),
         ColumnSpec(
             "SINCE",
-            lambda c, t: Span(amounts.format_age(t.since, c.at)),
+            lambda c, t: Span(amounts.age(t.since, c.at)),
             6,
             rank=3,
             right=True,

@@ -190,4 +190,4 @@ def test_elapsed_times_are_worded_as_in_docker(seconds, words):
     ids=["none", "word", "zero", "bad"],
 )
 def test_unset_or_invalid_timestamp_has_no_age(stamp):
-    assert ago.format_age(stamp) == ""
+    assert ago.describe_age(stamp) == ""

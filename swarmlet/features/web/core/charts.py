@@ -43,5 +43,4 @@ def usage_chart(cluster: ClusterModel, table: str, ident: str, field: str) -> Us
 def _format(field: str, value: int) -> str:
     if field == "cpu":
         return amounts.format_cpu(value)
-    text = amounts.format_bytes(value)
-    return (f"{text}B" if text.isdigit() else text) + ("" if field == "memory" else "/s")
+    return amounts.short_bytes(value) + ("" if field == "memory" else "/s")

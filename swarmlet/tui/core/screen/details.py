@@ -7,7 +7,7 @@ from textwrap import wrap
 from typing import Final, NamedTuple
 
 from swarmlet.display import amounts
-from swarmlet.display.amounts import format_bytes, format_cpu, format_percent
+from swarmlet.display.amounts import format_cpu, format_percent, short_bytes
 from swarmlet.display.cells import Span, sparkline
 from swarmlet.display.cluster import NOTHING, ClusterModel, UsagePeriod, trend
 from swarmlet.display.resources import networks, nodes, routes, services, tasks
@@ -109,7 +109,7 @@ def _service_facts(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterat
     yield "ports", Span(services.format_ports(row) or "–")
     names = [cluster.networks[i].name for i in row.networks if i in cluster.networks]
     yield "networks", Span(" ".join(names) or "–")
-    yield "age", Span(amounts.format_age(row.created, cluster.at))
+    yield "age", Span(amounts.age(row.created, cluster.at))
 
 
 def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
@@ -120,7 +120,7 @@ def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
     yield "address", Span(row.addr)
     yield (
         "machine",
-        Span(f"{row.nano_cpus / 1e9:g} cores, {amounts.format_bytes(row.memory)} memory"),
+        Span(f"{row.nano_cpus / 1e9:g} cores, {short_bytes(row.memory)} memory"),
     )
     yield "engine", Span(row.engine)
     if row.labels:
@@ -139,20 +139,15 @@ def _task_facts(cluster: ClusterModel, task: TaskRow, width: int) -> Iterator[De
     location = f" on {tasks.task_node(cluster, task)}" if task.node else ""
     yield (
         "state",
-        Span(
-            f"{state.text}{location} for {amounts.format_age(task.since, cluster.at)}", state.style
-        ),
+        Span(f"{state.text}{location} for {amounts.age(task.since, cluster.at)}", state.style),
     )
     if error := tasks.task_error(cluster, task):
         yield from _wrapped("why", Span(error, tasks.task_severity(cluster, task) or "warn"), width)
     usage = tasks.task_usage(cluster, task)
-    limit = f" of {amounts.format_bytes(task.memory)}" if task.memory else ""
+    limit = f" of {short_bytes(task.memory)}" if task.memory else ""
     yield (
         "uses",
-        Span(
-            f"{amounts.format_cpu(usage.cpu)} CPU, "
-            f"{amounts.format_bytes(usage.memory)}{limit} memory"
-        ),
+        Span(f"{format_cpu(usage.cpu)} CPU, {short_bytes(usage.memory)}{limit} memory"),
     )
     yield "image", Span(image_version(task.image, task.digest))
 
@@ -192,18 +187,18 @@ def _disk(usage: ResourceUsage) -> int:
 
 
 def _flow(count: float) -> str:
-    return f"{format_bytes(count)}/s"
+    return f"{short_bytes(count)}/s"
 
 
 def _gauges(cluster: ClusterModel) -> tuple[Gauge, ...]:
     usage, nodes = cluster.used, cluster.nodes.values()
     cpus, memory = sum(n.nano_cpus for n in nodes), sum(n.memory for n in nodes)
     busy, full = format_percent(usage.cpu, cpus), format_percent(usage.memory, memory)
-    flow = f"↓{format_bytes(usage.received)} ↑{format_bytes(usage.sent)}/s"
-    disk = f"r {format_bytes(usage.read)} w {format_bytes(usage.written)}/s"
+    flow = f"↓{short_bytes(usage.received)} ↑{short_bytes(usage.sent)}/s"
+    disk = f"r {short_bytes(usage.read)} w {short_bytes(usage.written)}/s"
     return (
         Gauge("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
-        Gauge("Memory", attrgetter("memory"), f"{full} of {format_bytes(memory)}", full, memory),
+        Gauge("Memory", attrgetter("memory"), f"{full} of {short_bytes(memory)}", full, memory),
         Gauge("Network", _traffic, flow, _flow(_traffic(usage))),
         Gauge("Disk", _disk, disk, _flow(_disk(usage))),
     )
@@ -253,7 +248,7 @@ def cluster_line(cluster: ClusterModel, width: int) -> Line:
 #: The lines of an object's usage: title, field of its usage, and formatter.
 _PARTS: Final[tuple[tuple[str, Callable[[ResourceUsage], int], Callable[[int], str]], ...]] = (
     ("CPU", attrgetter("cpu"), format_cpu),
-    ("memory", attrgetter("memory"), format_bytes),
+    ("memory", attrgetter("memory"), short_bytes),
     ("in", attrgetter("received"), _flow),
     ("out", attrgetter("sent"), _flow),
     ("read", attrgetter("read"), _flow),

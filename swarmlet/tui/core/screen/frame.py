@@ -5,12 +5,12 @@ from collections.abc import Iterator, Sequence
 from textwrap import wrap
 from typing import Final
 
-from swarmlet.display import amounts
 from swarmlet.display.actions import ACTIONS
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import events
 from swarmlet.model.access import ClientRole
+from swarmlet.model.quantities import format_age
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import actions, commands, keymap, navigation
 from swarmlet.tui.core.line_editor import TextInput
@@ -152,7 +152,7 @@ def _prompt(state: DashboardState) -> Line:
 
 def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
     """The title and lines of the banner for a lost connection or quorum; None without one."""
-    as_of = amounts.format_duration(int((state.clock - state.received_at) * 1e9))
+    as_of = format_age(int((state.clock - state.received_at) * 1e9))
     if state.lost:
         lines = [
             (Span(one_line(state.lost.why)),),

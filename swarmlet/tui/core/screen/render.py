@@ -10,6 +10,7 @@ from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import events, services
 from swarmlet.display.resources.nodes import node_severity, node_state
+from swarmlet.model.sizes import format_bytes
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.keys import MouseEvent
 from swarmlet.tui.core.lists import TABLES
@@ -225,7 +226,7 @@ def _raft(cluster: ClusterModel) -> list[Line]:
     facts = (
         ("term", f"{raft.term}"),
         ("commit", f"{raft.commit}, last snapshot at {raft.snapshot}"),
-        ("log", f"{raft.log_bytes / 1024:.0f} KiB since the snapshot"),
+        ("log", f"{format_bytes(raft.log_bytes)} since the snapshot"),
         ("quorum", f"{count // 2 + 1} of {count} managers; {max(0, count - 1) // 2} may fail"),
     )
     return [(Span(f" {key:<9}", "dim"), Span(value)) for key, value in facts]

@@ -6,6 +6,7 @@ from typing import Any
 
 import pyte
 import pytest
+from swarmlet.cli.common.ago import describe_age
 from swarmlet.cli.common.watch import LiveRegion, diff_rows
 
 from tests.fakes import swarm
@@ -74,10 +75,13 @@ def test_watch_fails_at_once_for_an_unknown_service(api, cli):
 
 
 def test_watch_does_not_report_a_growing_age_as_a_change():
-    before = {"a": {"ID": "a", "State": "Running about a minute ago"}}
-    assert diff_rows(before, {"a": {"ID": "a", "State": "Running 2 minutes ago"}}) == []
-    [row] = diff_rows(before, {"a": {"ID": "a", "State": "Failed 1 second ago"}})
+    def table(state, age, error=""):
+        return {"a": {"ID": "a", "State": describe_age(swarm.ago(age), state), "Error": error}}
+
+    assert diff_rows(table("Running", 60), table("Running", 120)) == []
+    [row] = diff_rows(table("Running", 60), table("Failed", 1))
     assert row["Change"] == "changed"
+    assert diff_rows(table("Failed", 1, "2 days ago"), table("Failed", 1, "3 days ago"))
 
 
 def test_live_region_redraws_only_its_own_lines():
