@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import services, task_lookup
+from swarmlet.cli.common import message_codes, services, task_lookup
 from swarmlet.cli.common.log_lines import (
     LOGS_PATH,
     LogPart,
@@ -133,7 +133,7 @@ def _show(
         printer.show_all(read_log_parts(app.client.stream(LOGS_PATH, {**targets, **query})))
     except RemoteError as error:
         if not is_older_manager(error):
-            raise _with_advice(error) from None
+            raise _with_advice(error, targets) from None
         if newer := [name for name in ("until", "grep", "last") if name in query]:
             raise NotSupported(
                 f"--{newer[0]} needs swarmlet 0.3.0 on the manager",
@@ -167,13 +167,13 @@ def _query(options: Mapping[str, Json]) -> dict[str, str]:
     }
 
 
-def _with_advice(error: RemoteError) -> Exception:
+def _with_advice(error: RemoteError, targets: Mapping[str, str]) -> Exception:
     """The error for a stack or task that is not found, in the words of the other commands."""
-    match = re.fullmatch(r"(stack|task) (.*) not found", error.message)
-    if error.status != 404 or match is None:
-        return error
-    advice = error.advice or f"swarmlet {match[1]} ls lists the {match[1]}s"
-    return NoSuchObject(f"there is no {match[1]} {match[2]}", advice=advice)
+    for kind in targets.keys() & {"stack", "task"}:
+        if name := message_codes.missing_name(error, kind, targets[kind].split(",")):
+            advice = error.advice or f"swarmlet {kind} ls lists the {kind}s"
+            return NoSuchObject(f"there is no {kind} {name}", advice=advice)
+    return error
 
 
 # --- output -------------------------------------------------------------------------------------

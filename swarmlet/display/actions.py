@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from swarmlet.display import amounts
-from swarmlet.display.cluster import ENDED, ClusterModel
+from swarmlet.display.cells import ENDED
+from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import nodes, services, tasks
 from swarmlet.model.board import NodeRow, ServiceRow, image_version
 

@@ -1,7 +1,13 @@
-"""The cell of a table: a text with a style, or a small chart. Pure."""
+"""The cells that the command line, the dashboard and the web page have in common. Pure."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
+
+from swarmlet.model.objects import TaskState
+from swarmlet.model.specs import ServiceSpec
+
+#: The states in which a task will never run again, as the API names them.
+ENDED: Final = frozenset(state.api_name for state in TaskState if state.ended)
 
 #: Bars in eighths of a cell's height; the first is for zero.
 LEVELS: Final = " ▁▂▃▄▅▆▇█"
@@ -23,3 +29,23 @@ def sparkline(values: Sequence[float], top: float) -> str:
         LEVELS[min(steps, max(1, round(steps * value / top)))] if value > 0 else LEVELS[0]
         for value in values
     )
+
+
+def mode_of(spec: ServiceSpec) -> str:
+    """A service's mode as flags and filters spell it, such as ``global-job``."""
+    kind = "global" if spec.is_global else "replicated"
+    return f"{kind}-job" if spec.is_job else kind
+
+
+def format_mode(mode: str) -> str:
+    """A mode as lists show it: ``global job``."""
+    return mode.replace("-", " ")
+
+
+def short_image(name: str) -> str:
+    """An image's name without its digest."""
+    return name.partition("@sha256:")[0]
+
+
+def format_labels(labels: Mapping[str, str], separator: str = ", ") -> str:
+    return separator.join(f"{key}={value}" for key, value in sorted(labels.items()))

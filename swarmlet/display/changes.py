@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from swarmlet.display.cells import short_image
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff
 
@@ -53,9 +54,7 @@ def summarize_fields(changed: Iterable[FieldDiff]) -> str:
 
 
 def _values(difference: FieldDiff) -> str:
-    before, after = (
-        str(value).partition("@sha256:")[0] for value in (difference.before, difference.after)
-    )
+    before, after = short_image(str(difference.before)), short_image(str(difference.after))
     return f"{before} → {after}" if before != after else f"{after} (another digest)"
 
 

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import astuple, replace
 
+from swarmlet.display.cells import ENDED
 from swarmlet.model.access import ClientRole
 from swarmlet.model.board import (
     Board,
@@ -28,14 +29,11 @@ from swarmlet.model.board import (
     UsageSample,
 )
 from swarmlet.model.cluster_problems import ProblemKind
-from swarmlet.model.objects import TaskState
 from swarmlet.runtime.clock import SECOND, Instant
 
 # --- task summaries -----------------------------------------------------------------------------
 # The tasks of a service in the order of the tables, sorted when one of them changes.
 
-#: States in which a task will never run again.
-ENDED: Final = frozenset(state.name.lower() for state in TaskState if state.ended)
 #: The ended states of a task that was stopped on purpose.
 STOPPED: Final = frozenset({"shutdown", "remove", "orphaned"})
 #: The ended states of a task that failed.

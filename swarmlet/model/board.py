@@ -14,6 +14,7 @@ from msgspec.structs import astuple
 
 from swarmlet.model.access import ClientRole
 from swarmlet.model.cluster_problems import ClusterProblem
+from swarmlet.model.specs import PortConfig
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 # --- board --------------------------------------------------------------------------------------
@@ -98,6 +99,8 @@ class ServiceRow(BoardRow, frozen=True):
     update: str = ""
     message: str = ""
     ports: tuple[str, ...] = ()
+    #: The same ports as data; managers up to version 0.3 do not send them.
+    published: tuple[PortConfig, ...] = ()
     networks: tuple[str, ...] = ()
     #: Pairs of a topic and a line, as in ``service why``.
     notes: tuple[tuple[str, str], ...] = ()

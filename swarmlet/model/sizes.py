@@ -29,7 +29,9 @@ def format_bytes(size: float, *, short: bool = False) -> str:
     power = 0
     while size >= 1024 and power < len(_UNITS) - 1:
         size, power = size / 1024, power + 1
-    return f"{round(size, 1 if size < 100 else None):g}{_UNITS[power][: 1 if short else None]}"
+    if short:  # with a steady number of digits, since such a figure is redrawn in place
+        return f"{size:.{int(power > 0 and size < 9.95)}f}{_UNITS[power][0]}"
+    return f"{round(size, 1 if size < 100 else None):g}{_UNITS[power]}"
 
 
 def quote_input(text: str) -> str:

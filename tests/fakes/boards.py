@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any, Final
 
 import msgspec
+from swarmlet.display.ports import format_ports
 from swarmlet.model.board import (
     Board,
     BoardEvent,
@@ -20,6 +21,7 @@ from swarmlet.model.board import (
     TaskRow,
     UsageSample,
 )
+from swarmlet.model.specs import PortConfig
 from swarmlet.runtime.clock import SECOND, Instant
 
 #: 2026-03-14 14:02:10 UTC.
@@ -52,10 +54,15 @@ def node(name: str, **more: object) -> NodeRow:
     return NodeRow(id=f"id-{name}", name=name, **(fields | more))
 
 
+def port(published, target, **more):
+    return PortConfig(published_port=published, target_port=target, **more)
+
+
 def service(name: str, wanted: int, image: str, **more: object) -> ServiceRow:
     """A replicated service; the part of its name before ``_`` is its stack."""
     stack = name.partition("_")[0] if "_" in name else ""
     fields = {"mode": "replicated", "version": 11, "created": ago(9 * _DAY), "stack": stack}
+    fields["ports"] = tuple(format_ports([port]) for port in more.get("published", ()))
     fields["networks"] = (f"net-{stack}",) if stack else ()
     return ServiceRow(id=f"svc-{name}", name=name, wanted=wanted, image=image, **(fields | more))
 
@@ -111,19 +118,23 @@ def _shop_rows() -> BoardRows:
     nodes += [node(n, labels={"zone": "ab"[i % 2]}) for i, n in enumerate(workers)]
     nodes[-1] = node("wrk-4", availability="drain")
     agent = service(
-        "mon_agent", 6, "prom/node-exporter:1.9", mode="global", ports=("*:9100->9100/tcp host",)
+        "mon_agent",
+        6,
+        "prom/node-exporter:1.9",
+        mode="global",
+        published=(port(9100, 9100, publish_mode="host"),),
     )
     api = service(
         *("shop_api", 8, "shop/api:1.9.1"),
         before="shop/api:1.9.0",
         update="updating",
         message="update in progress",
-        ports=("*:8080->80/tcp",),
+        published=(port(8080, 80),),
     )
     graf = service(
-        "mon_graf", 1, "grafana/grafana:12", ports=("*:3000->3000/tcp",), created=ago(41)
+        "mon_graf", 1, "grafana/grafana:12", published=(port(3000, 3000),), created=ago(41)
     )
-    web = service("shop_web", 12, "shop/web:4.2.0", ports=("*:80->80/tcp", "*:443->443/tcp"))
+    web = service("shop_web", 12, "shop/web:4.2.0", published=(port(80, 80), port(443, 443)))
     worker = service("shop_worker", 20, "shop/worker:1.9.0")
     base = service("shop_db", 1, "postgres:17")
     batch = service("batch_nightly", 60, "batch/nightly:7", mode="replicated-job")

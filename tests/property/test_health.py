@@ -8,6 +8,7 @@ from swarmlet.api.core import board, service_status, shapes
 from swarmlet.api.core.json_stream import join_fragments
 from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli.common import services
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.service.convergence import parse_progress
 from swarmlet.cli.service.why import explanation_lines
 from swarmlet.control import health
@@ -108,7 +109,8 @@ def compare(world: World) -> None:
     shown["ServiceStatus"] = result_of(service_status.task_counts_to_json(service, world.store))
     document = service_status.health_to_json(service, world.store, detailed=False)
     shown["Health"] = msgspec.json.decode(join_fragments(document))
-    now = parse_progress(shown)
+    details = decode(shown, ApiService)
+    now = parse_progress(details)
     row = board.service_row(service, result_of(health.evaluate_health(world.store, service)))
     no_tasks = ClusterModel()  # the dashboard needs none for its answer
     assert (now.running, now.desired) == (dashboard.ready_count(no_tasks, row), row.wanted)
@@ -126,9 +128,9 @@ def compare(world: World) -> None:
         "OtherTasks",
     ):
         assert legacy[key] == shown["Health"][key]
-    listed = services.format_replicas(shown)
+    listed = services.format_replicas(details)
     assert f"{now.running}/{now.desired}" in listed
-    lines = explanation_lines(now, shown)
+    lines = explanation_lines(now, details)
     assert now.summary in lines[0] or (now.desired == 0 and not now.endings)
     state = result_of(health.evaluate_health(world.store, service)).state
     if state is ServiceState.RUNNING and not service.spec.is_job:

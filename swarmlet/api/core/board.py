@@ -13,12 +13,14 @@ import msgspec
 
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.api.core.board_routes import NO_FACTS, RouteFacts, route_rows
-from swarmlet.api.core.filters import mode_of, template_of
+from swarmlet.api.core.filters import template_of
 from swarmlet.control import lost_nodes
 from swarmlet.control.decision import short_reason
 from swarmlet.control.health import ServiceHealth, evaluate_health, total_completions
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.task_template import TaskTemplate
+from swarmlet.display.cells import mode_of, short_image
+from swarmlet.display.ports import format_ports
 from swarmlet.model.board import (
     MARK_LENGTH,
     BoardEvent,
@@ -36,7 +38,7 @@ from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState, UpdateState
 from swarmlet.model.scaling import is_asleep
-from swarmlet.model.specs import PortConfig, Resources, Role
+from swarmlet.model.specs import Resources, Role
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, StoreView, task_batches
@@ -224,11 +226,11 @@ def service_row(
 ) -> ServiceRow:
     """The dashboard row of a service."""
     spec, before, update = service.spec, service.previous_spec, service.update_status
-    counts, reason = health.counts, health.main_reason
+    counts, reason, ports = health.counts, health.main_reason, service.ports or spec.ports
     return ServiceRow(
         id=service.id,
         name=spec.name,
-        mode=mode_of(service),
+        mode=mode_of(spec),
         wanted=total_completions(service, counts) if spec.is_job else counts.wanted,
         health=HealthSummary(
             converged=health.converged,
@@ -249,25 +251,15 @@ def service_row(
         before_digest=_short_digest(before.task_template.container.image) if before else "",
         update=update.state if update else "",
         message=update.message if update else "",
-        ports=tuple(_port(port) for port in service.ports or spec.ports),
+        ports=tuple(format_ports([port]) for port in ports),
+        published=ports,
         networks=tuple(attachment.network_id for attachment in service.attachments),
         notes=notes,
     )
 
 
-def short_image(name: str) -> str:
-    """An image's name without its digest."""
-    return name.partition("@sha256:")[0]
-
-
 def _short_digest(name: str) -> str:
     return name.partition("@sha256:")[2][:MARK_LENGTH]
-
-
-def _port(port: PortConfig) -> str:
-    """A published port as in ``*:8080->80/tcp``, followed by ``host`` in host mode."""
-    text = f"*:{port.published_port or ''}->{port.target_port}/{port.protocol or 'tcp'}"
-    return f"{text} host" if port.publish_mode == "host" else text
 
 
 def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:

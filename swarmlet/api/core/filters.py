@@ -11,6 +11,7 @@ import msgspec
 from swarmlet.api.core.json_stream import sort_incrementally
 from swarmlet.control import lost_nodes, task_template
 from swarmlet.control.task_template import TaskTemplate
+from swarmlet.display.cells import mode_of
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
 from swarmlet.model.quantities import parse_duration
@@ -111,12 +112,6 @@ def filter_nodes(view: StoreView, criteria: Filters) -> list[Node]:
     ]
 
 
-def mode_of(service: Service) -> str:
-    """A service's mode as Docker spells it, such as ``global-job``."""
-    kind = "global" if service.spec.is_global else "replicated"
-    return f"{kind}-job" if service.spec.is_job else kind
-
-
 def filter_services(view: StoreView, criteria: Filters) -> list[Service]:
     """The services that match the filters of a list request."""
     if not criteria:  # as in most lists
@@ -131,7 +126,7 @@ def filter_services(view: StoreView, criteria: Filters) -> list[Service]:
         if _matches_prefix(criteria, "id", service.id)
         and _matches_prefix(criteria, "name", service.spec.name)
         and _matches_labels(criteria, "label", service.spec.labels)
-        and (not modes or mode_of(service) in modes)
+        and (not modes or mode_of(service.spec) in modes)
     ]
 
 

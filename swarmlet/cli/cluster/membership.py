@@ -14,6 +14,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import require_support
 from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initial_cluster_spec
+from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.node.change import volume_losses
@@ -153,10 +154,9 @@ def init(
 
 def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
     """Show a new cluster, and the command that joins it."""
-    node = app.client.get(f"/nodes/{quote_segment(node_id)}")
+    node = decode(app.client.get(f"/nodes/{quote_segment(node_id)}"), ApiNode)
     tokens = app.client.get("/swarm")["JoinTokens"]
-    address = str(node.get("ManagerStatus", {}).get("Addr", ""))
-    name = str(node.get("Description", {}).get("Hostname", ""))
+    address, name = node.manager_status.addr, node.description.hostname
     worker = join_command(tokens["Worker"], address)
     host = address.rpartition(":")[0].strip("[]")
     if isinstance(app.path, Path) and not _is_local_address(host):
@@ -325,8 +325,8 @@ def join_token(app: App, role: str, *, rotate: bool, quiet: bool) -> None:
     if quiet or app.quiet:
         app.out(token)
         return
-    node = app.client.get(f"/nodes/{quote_segment(app.client.node_id())}")
-    address = str((node.get("ManagerStatus") or {}).get("Addr") or f"{node['Status']['Addr']}:2377")
+    node = decode(app.client.get(f"/nodes/{quote_segment(app.client.node_id())}"), ApiNode)
+    address = node.manager_status.addr or f"{node.status.addr}:2377"
     app.note(f"To add a {role}, run on the other machine:\n")
     line = join_command(token, address)
     app.out(f"    sudo {line}" if app.is_terminal() else line)

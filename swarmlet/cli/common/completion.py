@@ -5,7 +5,6 @@ The user is waiting, so slow answers are left out and errors are not shown.
 
 import os
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,8 +16,9 @@ from click.shell_completion import CompletionItem
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, services, tasks
+from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.output import count_of
-from swarmlet.model.naming import STACK_LABEL
+from swarmlet.display.cells import short_image
 
 #: Timeout in seconds for fetching the candidates of one kind.
 TIMEOUT: Final = 0.3
@@ -110,23 +110,19 @@ def _read_with_timeout(read: Callable[[], Iterable[Completion]]) -> list[Complet
 
 
 def _services(app: App) -> Iterable[Completion]:
-    for service in services.fetch_services(app):
-        yield (
-            service["Spec"]["Name"],
-            f"{services.format_replicas(service)} {services.format_image(service)}",
-        )
+    for service in services.list_services(app):
+        image = short_image(service.spec.task_template.container.image)
+        yield service.spec.name, f"{services.format_replicas(service)} {image}"
 
 
 def _scales(app: App) -> Iterable[Completion]:
-    for service in services.fetch_services(app):
-        yield f"{service['Spec']['Name']}=", services.format_replicas(service)
+    for service in services.list_services(app):
+        yield f"{service.spec.name}=", services.format_replicas(service)
 
 
 def _nodes(app: App) -> Iterable[Completion]:
-    for node in app.client.get("/nodes"):
-        spec = node["Spec"]
-        details = (spec["Role"], node["Status"]["State"], spec["Availability"])
-        yield node["Description"]["Hostname"], ", ".join(details)
+    for node in decode(app.client.get("/nodes"), list[ApiNode]):
+        yield node.name, f"{node.spec.role}, {node.status.state}, {node.spec.availability}"
 
 
 def _images(app: App) -> Iterable[Completion]:
@@ -142,22 +138,15 @@ def _volumes(app: App) -> Iterable[Completion]:
 
 def _tasks(app: App) -> Iterable[Completion]:
     names = tasks.NameCache(app)
-    for task in tasks.sort_tasks(tasks.fetch_tasks(app, {}), names):
-        if task["DesiredState"] == "running":
-            slot = task.get("Slot") or names.node(task)
-            service = names.services.get(task["ServiceID"], task["ServiceID"])
-            yield (
-                f"{service}.{slot}",
-                f"{task['Status']['State']} on {names.node(task) or 'no node'}",
-            )
+    for task in tasks.sort_tasks(tasks.fetch_tasks(app), names):
+        if task.desired_state == "running":
+            service = names.services.get(task.service_id, task.service_id)
+            node = names.node(task.node_id)
+            yield f"{service}.{task.slot or node}", f"{task.status.state} on {node or 'no node'}"
 
 
 def _stacks(app: App) -> Iterable[Completion]:
-    labels = [service["Spec"].get("Labels") or {} for service in services.fetch_services(app)]
-    counts = Counter(
-        service_labels[STACK_LABEL] for service_labels in labels if STACK_LABEL in service_labels
-    )
-    for name, count in sorted(counts.items()):
+    for name, count in services.count_by_stack(app):
         yield name, count_of(count, "service")
 
 
@@ -200,10 +189,9 @@ def _contexts(app: App) -> Iterable[Completion]:
 
 def _constraints(app: App) -> Iterable[Completion]:
     yield from (("node.role==manager", ""), ("node.role==worker", ""))
-    nodes = app.client.get("/nodes")
-    for node in nodes:
-        yield f"node.hostname=={node['Description']['Hostname']}", ""
-    labels = (label for node in nodes for label in (node["Spec"].get("Labels") or {}).items())
+    nodes = decode(app.client.get("/nodes"), list[ApiNode])
+    yield from ((f"node.hostname=={node.name}", "") for node in nodes)
+    labels = (label for node in nodes for label in node.spec.labels.items())
     for key, value in sorted(set(labels)):
         yield f"node.labels.{key}=={value}", ""
 

@@ -5,8 +5,10 @@ only the text. So the wording that is matched here must not change.
 """
 
 import enum
+from collections.abc import Iterable
 
 from swarmlet.api.core.messages import PAGE_NOT_FOUND
+from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.client.api import Json, RemoteError
 from swarmlet.errors import OutOfSequence
 from swarmlet.model import naming, objects
@@ -25,10 +27,10 @@ class NodeCondition(enum.Enum):
     COPIED = enum.auto()
 
 
-def node_condition(node: Json) -> NodeCondition:
+def node_condition(node: ApiNode) -> NodeCondition:
     """Classify the status message of a node from the API."""
-    message = node["Status"].get("Message")
-    is_copied = message and node["Status"].get("State") == "ready"
+    message = node.status.message
+    is_copied = message and node.status.state == "ready"
     return {
         naming.NODE_SHUT_DOWN: NodeCondition.SHUT_DOWN,
         objects.HEARD_BY_OTHERS: NodeCondition.HEARD_BY_OTHERS,
@@ -39,6 +41,11 @@ def node_condition(node: Json) -> NodeCondition:
 def is_unknown_route(error: RemoteError) -> bool:
     """Whether the daemon is too old for a route. A missing object has the same status and code."""
     return error.message == PAGE_NOT_FOUND
+
+
+def missing_name(error: RemoteError, kind: str, names: Iterable[str]) -> str:
+    """The one of these names of which an error says, in Docker's words, that it is not found."""
+    return next((name for name in names if error.message == f"{kind} {name} not found"), "")
 
 
 def is_out_of_sequence(error: RemoteError) -> bool:

@@ -10,6 +10,7 @@ from typing import Final
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App
 from swarmlet.cli.common import message_codes
+from swarmlet.cli.common.api_objects import ApiTask, decode
 from swarmlet.cli.common.log_lines import EVERYTHING, LogPart, LogSource, TaskLogLine, stream_lines
 from swarmlet.cli.common.tasks import NameCache
 from swarmlet.client.api import Json, quote_segment
@@ -46,7 +47,7 @@ def read_older_logs(
 
 def _task(app: App, names: NameCache, line: TaskLogLine) -> Json:
     task = app.client.find(f"/tasks/{quote_segment(line.task)}")
-    name, node = names.task(task) if task else line.task, names.node({"NodeID": line.node})
+    name, node = names.task(decode(task, ApiTask)) if task else line.task, names.node(line.node)
     return {"ID": line.task, "Name": name, "Node": node, "Ended": False}
 
 

@@ -3,44 +3,47 @@
 from collections.abc import Mapping
 
 from swarmlet.cli.common import ago, services
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.client.api import Json
+from swarmlet.display.cells import format_labels, format_mode, mode_of
 from swarmlet.model import quantities
 from swarmlet.model.sizes import format_bytes
+from swarmlet.model.specs import FileTarget, Mount, Resources, RestartPolicy
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 
-def describe_service(service: Json) -> list[str]:
+def describe_service(service: ApiService) -> list[str]:
     """Describe a service with one line for each field that is set."""
-    spec = service["Spec"]
-    template = spec.get("TaskTemplate") or {}
-    container = template.get("ContainerSpec") or {}
-    placement = template.get("Placement") or {}
-    status = service.get("UpdateStatus") or {}
-    spread = [(p.get("Spread") or {}).get("SpreadDescriptor", "") for p in
-              placement.get("Preferences") or ()]  # fmt: skip
+    spec, update, template = service.spec, service.update_status, service.spec.task_template
+    container, placement = template.container, template.effective_placement
     values = {
-        "ID": service["ID"],
-        "Name": spec["Name"],
-        "Labels": _pairs(spec.get("Labels")),
-        "Mode": services.format_mode(spec),
-        "Replicas": ((spec.get("Mode") or {}).get("Replicated") or {}).get("Replicas", ""),
-        "Update": f"{status.get('State', '')} {status.get('Message', '')}".strip(),
-        "Image": container.get("Image", ""),
-        "Entrypoint": " ".join(container.get("Command") or ()),
-        "Command": " ".join(container.get("Args") or ()),
-        "Env": " ".join(container.get("Env") or ()),
-        "User": container.get("User", ""),
-        "Directory": container.get("Dir", ""),
-        "Mounts": "; ".join(_mount(m) for m in container.get("Mounts") or ()),
-        "Secrets": _files(container, SECRET),
-        "Configs": _files(container, CONFIG),
-        "Constraints": ", ".join(placement.get("Constraints") or ()),
-        "Spread over": ", ".join(spread),
-        "Max per node": placement.get("MaxReplicas") or "",
-        "Limits": _amounts((template.get("Resources") or {}).get("Limits")),
-        "Reserved": _amounts((template.get("Resources") or {}).get("Reservations")),
-        "Restart": _restart(template.get("RestartPolicy") or {}),
+        "ID": service.id,
+        "Name": spec.name,
+        "Labels": format_labels(spec.labels),
+        "Mode": format_mode(mode_of(spec)),
+        "Replicas": str(spec.replicas) if spec.mode.replicated else "",
+        "Update": f"{update.state} {update.message}".strip(),
+        "Image": container.image,
+        "Entrypoint": " ".join(container.command),
+        "Command": " ".join(container.args),
+        "Env": " ".join(container.env),
+        "User": container.user,
+        "Directory": container.dir,
+        "Mounts": "; ".join(map(_mount, container.mounts)),
+        "Secrets": ", ".join(
+            _file(secret.secret_name, secret.file) for secret in container.secrets
+        ),
+        "Configs": ", ".join(
+            _file(config.config_name, config.file) for config in container.configs
+        ),
+        "Constraints": ", ".join(placement.constraints),
+        "Spread over": ", ".join(
+            choice.spread.spread_descriptor for choice in placement.preferences if choice.spread
+        ),
+        "Max per node": str(placement.max_replicas or ""),
+        "Limits": _amounts(template.limits),
+        "Reserved": _amounts(template.reservations),
+        "Restart": _restart(template.restart_policy) if template.restart_policy else "",
         "Ports": services.format_ports(service),
         "Routes": services.format_routes(service),
     }
@@ -53,7 +56,7 @@ def describe_file_object(obj: Json) -> list[str]:
     values = {
         "ID": obj["ID"],
         "Name": spec["Name"],
-        "Labels": _pairs(spec.get("Labels")),
+        "Labels": format_labels(spec.get("Labels") or {}),
         "Template": (spec.get("Templating") or {}).get("Name", ""),
         "Created": ago.describe_age(obj["CreatedAt"]),
         "Updated": ago.describe_age(obj["UpdatedAt"]),
@@ -61,51 +64,38 @@ def describe_file_object(obj: Json) -> list[str]:
     return _lines(values)
 
 
-def _lines(values: Mapping[str, Json]) -> list[str]:
-    return [
-        one_line(f"{name + ':':<14}{value}") for name, value in values.items() if str(value) != ""
-    ]
+def _lines(values: Mapping[str, str]) -> list[str]:
+    return [one_line(f"{name + ':':<14}{value}") for name, value in values.items() if value]
 
 
-def _files(container: Json, kind: FileObjectKind) -> str:
-    """List the secrets or configs of a container as ``name->file name``."""
-    references = container.get(kind.field) or ()
-    return ", ".join(
-        f"{reference[kind.name]}->{(reference.get('File') or {}).get('Name')}"
-        for reference in references
-    )
+def _file(name: str, target: FileTarget | None) -> str:
+    return f"{name}->{target.name}" if target else name
 
 
-def _pairs(labels: Json) -> str:
-    return ", ".join(f"{key}={value}" for key, value in sorted((labels or {}).items()))
+def _mount(mount: Mount) -> str:
+    mode = " read-only" if mount.read_only else ""
+    return f"{mount.type or 'bind'} {mount.source}->{mount.target}{mode}"
 
 
-def _mount(mount: Json) -> str:
-    mode = " read-only" if mount.get("ReadOnly") else ""
-    return f"{mount.get('Type')} {mount.get('Source', '')}->{mount.get('Target')}{mode}"
-
-
-def _amounts(resources: Json) -> str:
-    resources = resources or {}
+def _amounts(resources: Resources) -> str:
     parts = []
-    if resources.get("NanoCPUs"):
-        parts.append(f"{resources['NanoCPUs'] / quantities.NANOS:g} CPUs")
-    if resources.get("MemoryBytes"):
-        parts.append(format_bytes(resources["MemoryBytes"]))
-    if resources.get("Pids"):
-        parts.append(f"{resources['Pids']} processes")
-    for generic in resources.get("GenericResources") or ():
-        resource = generic.get("DiscreteResourceSpec") or generic.get("NamedResourceSpec") or {}
-        parts.append(f"{resource.get('Kind')}={resource.get('Value', 0)}")
+    if resources.nano_cpus:
+        parts.append(f"{resources.nano_cpus / quantities.NANOS:g} CPUs")
+    if resources.memory_bytes:
+        parts.append(format_bytes(resources.memory_bytes))
+    if resources.pids:
+        parts.append(f"{resources.pids} processes")
+    generic = (
+        r.discrete_resource_spec or r.named_resource_spec for r in resources.generic_resources
+    )
+    parts += [f"{resource.kind}={resource.value}" for resource in generic if resource]
     return ", ".join(parts)
 
 
-def _restart(policy: Json) -> str:
-    if not policy:
-        return ""
-    parts = [policy.get("Condition") or "any"]
-    if policy.get("Delay") is not None:
-        parts.append(f"after {quantities.format_duration(policy['Delay'])}")
-    if policy.get("MaxAttempts"):
-        parts.append(f"{policy['MaxAttempts']} attempts")
+def _restart(policy: RestartPolicy) -> str:
+    parts: list[str] = [policy.condition or "any"]
+    if policy.delay is not None:
+        parts.append(f"after {quantities.format_duration(policy.delay)}")
+    if policy.max_attempts:
+        parts.append(f"{policy.max_attempts} attempts")
     return ", ".join(parts)

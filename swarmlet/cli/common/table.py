@@ -9,8 +9,6 @@ from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
 GAP: Final = 3
-#: The length of an identifier in a list, unless ``--no-trunc`` is given.
-SHORT_ID: Final = 12
 #: The minimum width to which a column shrinks, unless its title is longer.
 MIN_WIDTH: Final = 8
 

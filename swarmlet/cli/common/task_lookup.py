@@ -37,7 +37,7 @@ def _find(app: App, reference: str, *, runs: bool) -> Json | None:
     owner = _get(app, f"/services/{quote_segment(service)}")
     if owner is None or service not in (owner["ID"], owner["Spec"]["Name"]):
         return _get(app, f"/tasks/{quote_segment(reference)}")
-    candidates = tasks.fetch_tasks(app, encode_filters(service=[owner["ID"]]))
+    candidates = app.client.get("/tasks", encode_filters(service=[owner["ID"]])) or ()
     by_name = slot and not slot.isdigit()
     task = newest_task(candidates, slot, tasks.NameCache(app).nodes if by_name else {}, runs=runs)
     if task is None:
@@ -57,7 +57,7 @@ def newest_task(
     """
 
     def rank(task: Json) -> tuple[int, str]:
-        state = (task.get("Status") or {}).get("State")
+        state = task["Status"]["State"]
         return (RUNNING.index(state) if state in RUNNING else -1, str(task.get("CreatedAt", "")))
 
     def is_in_slot(task: Json) -> bool:

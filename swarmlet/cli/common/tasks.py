@@ -3,15 +3,16 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-import msgspec
-
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
+from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask, decode
 from swarmlet.cli.common.log_lines import last_lines
-from swarmlet.cli.common.table import SHORT_ID, Column, TableRow, print_table
+from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import Json
+from swarmlet.display.cells import ENDED, short_image
+from swarmlet.display.ports import single_port
 from swarmlet.errors import SwarmletError
-from swarmlet.model.service_health import HealthReport
+from swarmlet.model.ids import SHORT_ID
 
 COLUMNS: Final = (
     Column("ID", "ID"),
@@ -30,12 +31,6 @@ ERROR_CELLS: Final = 75
 MAX_DETAILED: Final = 3
 LOG_LINES: Final = 3
 
-#: The states of a task in order, and the final states.
-ORDER: Final = (
-    "new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting",
-    "running", "complete", "shutdown", "failed", "rejected", "remove", "orphaned",
-)  # fmt: skip
-ENDED: Final = frozenset(ORDER[ORDER.index("complete") :])
 FILTERS: Final = ("id", "name", "node", "service", "desired-state", "label")
 
 
@@ -47,17 +42,13 @@ class NameCache:
             _list_or_empty(app, path) if resolve else () for path in ("/services", "/nodes")
         )
         self.services = {s["ID"]: str(s["Spec"]["Name"]) for s in services}
-        self.nodes = {n["ID"]: _hostname(n) for n in nodes}
+        self.nodes = {node.id: node.name for node in decode(nodes, list[ApiNode])}
 
-    def task(self, task: Json) -> str:
+    def task(self, task: ApiTask) -> str:
         """Return a task's name: ``service.slot``, or ``service.node`` for a global service."""
-        service_id = str(task.get("ServiceID", ""))
-        service = self.services.get(service_id, service_id)
-        return f"{service}.{task.get('Slot') or task.get('NodeID', '')}"
+        return f"{self.services.get(task.service_id, task.service_id)}.{task.slot or task.node_id}"
 
-    def node(self, task: Json) -> str:
-        """The name of a task's node."""
-        node_id = str(task.get("NodeID", ""))
+    def node(self, node_id: str) -> str:
         return self.nodes.get(node_id, node_id)
 
 
@@ -69,23 +60,18 @@ def _list_or_empty(app: App, path: str) -> Sequence[Json]:
         return ()
 
 
-def _hostname(node: Json) -> str:
-    return str((node.get("Description") or {}).get("Hostname") or node["ID"])
+def fetch_tasks(app: App, query: Mapping[str, str] | None = None) -> list[ApiTask]:
+    return decode(app.client.get("/tasks", query or None) or (), list[ApiTask])
 
 
-def fetch_tasks(app: App, query: Mapping[str, str]) -> list[Json]:
-    """Fetch the tasks that match a query."""
-    return list(app.client.get("/tasks", dict(query) or None) or ())
-
-
-def sort_tasks(tasks: Sequence[Json], names: NameCache) -> list[Json]:
+def sort_tasks(tasks: Sequence[ApiTask], names: NameCache) -> list[ApiTask]:
     """Sort tasks by name, then those that are desired to run first, then the newest first.
 
     The newest task is not always the running one: a replacement is stopped if a frozen node
     returns.
     """
-    newest = sorted(tasks, key=lambda t: str(t.get("CreatedAt", "")), reverse=True)
-    return sorted(newest, key=lambda t: (_natural(names.task(t)), t.get("DesiredState") in ENDED))
+    newest = sorted(tasks, key=lambda t: t.created_at, reverse=True)
+    return sorted(newest, key=lambda t: (_natural(names.task(t)), t.desired_state in ENDED))
 
 
 def _natural(name: str) -> tuple[str, int]:
@@ -93,111 +79,64 @@ def _natural(name: str) -> tuple[str, int]:
     return (head, int(tail)) if tail.isdigit() else (name, 0)
 
 
-def task_rows(tasks: Sequence[Json], names: NameCache, *, no_trunc: bool = False) -> list[TableRow]:
-    """Build the table rows of tasks; earlier tasks of a slot are indented below the current one."""
-    result: list[TableRow] = []
-    before = ""
-    for task in sort_tasks(tasks, names):
-        name = names.task(task)
-        label = f" \\_ {name}" if name == before else name
-        before = name
-        result.append(_row(task, label, names.node(task), no_trunc=no_trunc))
-    return result
-
-
-def _row(task: Json, name: str, node: str, *, no_trunc: bool) -> TableRow:
-    status = task.get("Status") or {}
-    state = str(status.get("State", "")).capitalize()
-    error = error_of(task)
-    image = str(container_spec(task).get("Image", ""))
-    if not no_trunc:
-        image = image.partition("@sha256:")[0]
-        if len(error) > ERROR_CELLS:
-            error = error[: ERROR_CELLS - 1] + "…"
+def _row(task: ApiTask, name: str, node: str, error: str, *, no_trunc: bool) -> TableRow:
+    image, status = task.spec.container.image, task.status
+    if not no_trunc and len(error) > ERROR_CELLS:
+        error = error[: ERROR_CELLS - 1] + "…"
     return {
-        "ID": task["ID"] if no_trunc else task["ID"][:SHORT_ID],
+        "ID": task.id if no_trunc else task.id[:SHORT_ID],
         "Name": name,
-        "Image": image,
+        "Image": image if no_trunc else short_image(image),
         "Node": node,
-        "DesiredState": str(task.get("DesiredState", "")).capitalize(),
-        "CurrentState": ago.describe_age(str(status.get("Timestamp", "")), state),
+        "DesiredState": task.desired_state.capitalize(),
+        "CurrentState": ago.describe_age(status.timestamp, status.state.capitalize()),
         "Error": f'"{error}"' if error else "",
-        "Ports": _ports(status),
+        "Ports": ",".join(single_port(port).mapping() for port in status.port_status.ports),
     }
-
-
-def container_spec(task: Json) -> Json:
-    """The container spec of a task."""
-    return ((task.get("Spec") or {}).get("ContainerSpec")) or {}
-
-
-def error_of(task: Json) -> str:
-    """Return a task's error and failed health check in one line; "" if it has neither."""
-    status = task.get("Status") or {}
-    error = " ".join(str(status.get("Err", "")).split())
-    code = (status.get("ContainerStatus") or {}).get("ExitCode")
-    if not error and status.get("State") == "failed" and code:
-        error = f"task: non-zero exit ({code})"
-    return "; ".join(filter(None, (status.get("FailedCheck"), error)))
-
-
-def _ports(status: Json) -> str:
-    ports = (status.get("PortStatus") or {}).get("Ports") or ()
-    return ",".join(
-        f"*:{p.get('PublishedPort', '')}->{p['TargetPort']}/{p.get('Protocol', 'tcp')}"
-        for p in ports
-    )
 
 
 def print_tasks(
     app: App,
-    tasks: Sequence[Json],
+    tasks: Sequence[ApiTask],
     *,
     style: str,
     quiet: bool,
     no_trunc: bool,
     no_resolve: bool = False,
 ) -> None:
-    """Print tasks as a list command prints them."""
+    """List tasks. The earlier tasks of a slot are indented below its current one."""
     names = NameCache(app, resolve=not no_resolve)
-    if no_trunc and not quiet:
-        tasks = _with_shortages(app, _with_log_tails(app, tasks, names))
-    cells = task_rows(tasks, names, no_trunc=no_trunc)
+    tasks = sort_tasks(tasks, names)
+    errors = (
+        _log_tails(app, tasks, names) | _shortages(app, tasks) if no_trunc and not quiet else {}
+    )
+    cells, before = [], ""
+    for task in tasks:
+        name, error = names.task(task), errors.get(task.id, task.error)
+        label, before = f" \\_ {name}" if name == before else name, name
+        cells.append(_row(task, label, names.node(task.node_id), error, no_trunc=no_trunc))
     ids = [row["ID"] for row in cells] if quiet or app.quiet else None
     columns = COLUMNS if any(row["Ports"] for row in cells) else COLUMNS[:-1]
     print_table(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
-def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[Json]:
-    """Append the last log lines to the errors of the latest failed tasks."""
-    failed = {names.task(t): t["ID"] for t in reversed(sort_tasks(tasks, names)) if _has_failed(t)}
-    selected = list(failed.values())[:MAX_DETAILED]
-    annotated: list[Json] = []
-    for task in tasks:
-        lines = last_lines(app, task["ID"], LOG_LINES) if task["ID"] in selected else []
-        if lines:
-            message = f"{error_of(task)}: {' / '.join(lines)}"
-            task = task | {"Status": task["Status"] | {"Err": message, "FailedCheck": ""}}  # noqa: PLW2901
-        annotated.append(task)
-    return annotated
+def _log_tails(app: App, tasks: Sequence[ApiTask], names: NameCache) -> dict[str, str]:
+    """The errors of the latest failed tasks with their last log lines, by task ID."""
+    failed = {names.task(task): task for task in reversed(tasks) if task.status.state == "failed"}
+    return {
+        task.id: " ".join(f"{task.error}: {' / '.join(lines)}".split())
+        for task in list(failed.values())[:MAX_DETAILED]
+        if (lines := last_lines(app, task.id, LOG_LINES))
+    }
 
 
-def _with_shortages(app: App, tasks: Sequence[Json]) -> list[Json]:
-    """Append to the errors of pending tasks the constraint or resource that no node offers."""
-    pending = {t["ServiceID"] for t in tasks if error_of(t) and t["Status"]["State"] == "pending"}
-    errors: dict[str, str] = {}
-    for service_id in sorted(pending)[:MAX_DETAILED]:
-        service = app.client.find(f"/services/{service_id}", {"health": "why"}) or {}
-        for reason in msgspec.convert(service.get("Health", {}), HealthReport).reasons:
-            if reason.lacking:
-                errors[reason.task_id] = "; ".join([reason.message, *reason.lacking])
-    return [
-        task | {"Status": task["Status"] | {"Err": errors[task["ID"]]}}
-        if task["ID"] in errors
-        else task
-        for task in tasks
-    ]
-
-
-def _has_failed(task: Json) -> bool:
-    return bool((task.get("Status") or {}).get("State") == "failed")
+def _shortages(app: App, tasks: Sequence[ApiTask]) -> dict[str, str]:
+    """The errors of pending tasks with the constraint or resource that no node offers."""
+    pending = {task.service_id for task in tasks if task.error and task.status.state == "pending"}
+    return {
+        reason.task_id: "; ".join([reason.message, *reason.lacking])
+        for service_id in sorted(pending)[:MAX_DETAILED]
+        if (service := app.client.find(f"/services/{service_id}", {"health": "why"}))
+        for reason in decode(service, ApiService).health.reasons
+        if reason.lacking
+    }

@@ -17,8 +17,9 @@ from swarmlet.cli.common.options import (
     parse_pairs,
 )
 from swarmlet.cli.common.output import print_objects
-from swarmlet.cli.common.table import SHORT_ID, Column, print_table
+from swarmlet.cli.common.table import Column, print_table
 from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.model.ids import SHORT_ID
 
 COLUMNS: Final = (
     Column("NETWORK ID", "ID", 1),

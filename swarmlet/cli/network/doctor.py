@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
@@ -109,21 +110,20 @@ def check_networks(
 
 def list_check_targets(app: App) -> list[CheckTarget]:
     """Fetch all nodes of the cluster as targets for checks. Needs a manager."""
-    return [_node(node) for node in app.client.get("/nodes") or ()]
+    return [_node(node) for node in decode(app.client.get("/nodes"), list[ApiNode])]
 
 
-def _node(node: Json) -> CheckTarget:
-    status, condition = node["Status"], node_condition(node)
-    name = str((node.get("Description") or {}).get("Hostname", "")) or str(node["ID"])
+def _node(node: ApiNode) -> CheckTarget:
+    status, condition = node.status, node_condition(node)
     return CheckTarget(
-        str(node["ID"]),
-        name,
-        str(status.get("Addr", "")),
-        up=status.get("State") != "down",
-        heard=status.get("State") == "ready" or condition is NodeCondition.HEARD_BY_OTHERS,
-        manager=node["Spec"]["Role"] == "manager",
-        copied=status["Message"] if condition is NodeCondition.COPIED else "",
-        differs=condition is NodeCondition.STATE_DIFFERS and status["State"] == "ready",
+        node.id,
+        node.name,
+        status.addr,
+        up=status.state != "down",
+        heard=status.state == "ready" or condition is NodeCondition.HEARD_BY_OTHERS,
+        manager=node.spec.role == "manager",
+        copied=status.message if condition is NodeCondition.COPIED else "",
+        differs=condition is NodeCondition.STATE_DIFFERS and status.state == "ready",
     )
 
 

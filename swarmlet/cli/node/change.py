@@ -7,6 +7,7 @@ import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context, polling, tasks
+from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import NODE, TIMEOUT
@@ -200,7 +201,7 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
 
     def live() -> int:
         node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
-        count = sum(1 for t in node_tasks if (t.get("Status") or {}).get("State") in LIVE)
+        count = sum(task.status.state in LIVE for task in node_tasks)
         # The last changes of a volume are copied after its tasks have stopped.
         moving = app.client.find(f"/swarmlet/nodes/{node_id}/moving-volumes") or ()
         for line in (line for line in moving if line not in shown):
@@ -210,7 +211,8 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
         if (
             count
             and not shown
-            and node_condition(resolve_node(app, node_id)) is NodeCondition.SHUT_DOWN
+            and node_condition(decode(resolve_node(app, node_id), ApiNode))
+            is NodeCondition.SHUT_DOWN
         ):
             app.note(f"{name} has left the cluster or shut down")
             return 0

@@ -6,6 +6,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import tasks
+from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.options import (
     INSPECT_FORMAT,
     NO_RESOLVE,
@@ -17,6 +18,7 @@ from swarmlet.cli.common.options import (
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.display.cells import format_labels
 from swarmlet.model.paths import name_some
 
 COLUMNS: Final = (
@@ -37,48 +39,40 @@ FILTERS: Final = ("id", "label", "membership", "name", "node.label", "role")
 @pass_app
 def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List nodes. The star marks the node that answers this command."""
-    nodes = list(app.client.get("/nodes", filters_query(wanted) or None) or ())
+    nodes = decode(app.client.get("/nodes", filters_query(wanted) or None) or (), list[ApiNode])
     own_id = app.client.node_id()
-    nodes.sort(key=lambda n: (str((n.get("Description") or {}).get("Hostname", "")), n["ID"]))
+    nodes.sort(key=lambda node: (node.description.hostname, node.id))
     style = style or app.style or "table"
     cells = [_row(node, own_id, mark=style == "table") for node in nodes]
-    ids = [str(node["ID"]) for node in nodes] if quiet or app.quiet else None
-    columns = (*COLUMNS, NETWORK) if any("Connectivity" in node for node in nodes) else COLUMNS
+    ids = [node.id for node in nodes] if quiet or app.quiet else None
+    columns = (*COLUMNS, NETWORK) if any(node.connectivity for node in nodes) else COLUMNS
     print_table(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
-def _row(node: Json, own_id: str, *, mark: bool) -> TableRow:
-    spec = node.get("Spec") or {}
-    self_ = node["ID"] == own_id
+def _row(node: ApiNode, own_id: str, *, mark: bool) -> TableRow:
     return {
-        "ID": f"{node['ID']} *" if self_ and mark else node["ID"],
-        "Hostname": str((node.get("Description") or {}).get("Hostname", "")),
-        "Status": str((node.get("Status") or {}).get("State", "")).capitalize(),
-        "Availability": str(spec.get("Availability", "")).capitalize(),
+        "ID": f"{node.id} *" if node.id == own_id and mark else node.id,
+        "Hostname": node.description.hostname,
+        "Status": node.status.state.capitalize(),
+        "Availability": node.spec.availability.capitalize(),
         "ManagerStatus": _manager(node),
-        "EngineVersion": str(
-            ((node.get("Description") or {}).get("Engine") or {}).get("EngineVersion", "")
-        ),
-        "Self": "true" if self_ else "false",
+        "EngineVersion": node.description.engine.engine_version,
+        "Self": "true" if node.id == own_id else "false",
         "Network": _network(node),
     }
 
 
-def _network(node: Json) -> str:
-    if "Connectivity" not in node:
+def _network(node: ApiNode) -> str:
+    if node.connectivity is None:
         return ""
-    connectivity = node["Connectivity"]
-    parts = ["behind NAT"] if connectivity["BehindNAT"] else []
-    if names := [peer["Hostname"] for peer in connectivity["Unreached"]]:
+    parts = ["behind NAT"] if node.connectivity.behind_nat else []
+    if names := [peer.hostname for peer in node.connectivity.unreached]:
         parts.append(f"cannot reach {name_some(names)}")
     return "; ".join(parts)
 
 
-def _manager(node: Json) -> str:
-    status = node.get("ManagerStatus")
-    if not status:
-        return ""
-    return "Leader" if status.get("Leader") else str(status.get("Reachability", "")).capitalize()
+def _manager(node: ApiNode) -> str:
+    return "Leader" if node.manager_status.leader else node.manager_status.reachability.capitalize()
 
 
 @click.command(epilog=example("swarmlet node ps", "swarmlet node ps wrk-1"))
@@ -113,19 +107,17 @@ def inspect(app: App, node: tuple[str, ...], style: str, *, pretty: bool) -> Non
     if not pretty:
         print_objects(app, nodes, style or app.style)
         return
-    for details in nodes:
-        spec, description = details.get("Spec") or {}, details.get("Description") or {}
-        status = details.get("Status") or {}
+    for details in decode(nodes, list[ApiNode]):
         facts = {
-            "ID": details["ID"],
-            "Hostname": description.get("Hostname", ""),
-            "Role": spec.get("Role", ""),
-            "State": " ".join(filter(None, (status.get("State"), status.get("Message")))),
-            "Availability": spec.get("Availability", ""),
-            "Address": status.get("Addr", ""),
+            "ID": details.id,
+            "Hostname": details.description.hostname,
+            "Role": details.spec.role,
+            "State": f"{details.status.state} {details.status.message}",
+            "Availability": details.spec.availability,
+            "Address": details.status.addr,
             "Manager": _manager(details) or "no",
-            "Engine": (description.get("Engine") or {}).get("EngineVersion", ""),
-            "Labels": ", ".join(f"{k}={v}" for k, v in sorted((spec.get("Labels") or {}).items())),
+            "Engine": details.description.engine.engine_version,
+            "Labels": format_labels(details.spec.labels),
         }
         if network := _network(details):
             facts["Network"] = network

@@ -3,13 +3,12 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import msgspec
-
 from swarmlet.cli.common import message_codes
-from swarmlet.cli.common.tasks import ORDER
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.client.api import Client, Json, encode_filters, quote_segment
 from swarmlet.model import scaling
 from swarmlet.model.naming import SIDECAR_LABEL
+from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import HealthReport, ServiceState, SlotProblemCause, SlotReport
 
 
@@ -84,7 +83,8 @@ class ServiceProgress(NamedTuple):
     def others(self) -> dict[str, int]:
         """Count the tasks that are not running by state, such as ``{"pending": 2}``."""
         counts = self.health.other_tasks
-        return {state: counts[state] for state in (*ORDER, "waiting") if counts.get(state)}
+        states = (*(state.api_name for state in TaskState), "waiting")
+        return {state: counts[state] for state in states if counts.get(state)}
 
     @property
     def endings(self) -> list[SlotReport]:
@@ -151,13 +151,14 @@ def with_failing_checks(
 
 def fetch_progress(
     client: Client, name: str, *, detailed: bool = False
-) -> tuple[Json, ServiceProgress]:
+) -> tuple[ApiService, ServiceProgress]:
     """Fetch a service and its progress; ``detailed`` adds why tasks cannot be scheduled."""
     query = {"health": "why" if detailed else "true"}
     service = client.get(f"/services/{quote_segment(name)}", query)
     if "Health" not in service:
         service["Health"] = _legacy_health(client, service)
-    return service, parse_progress(service)
+    details = decode(service, ApiService)
+    return details, parse_progress(details)
 
 
 def _legacy_health(client: Client, service: Json) -> Json:
@@ -172,33 +173,30 @@ def _legacy_health(client: Client, service: Json) -> Json:
     return health_of(service, client.get("/nodes"), up_to_date, others)
 
 
-def parse_progress(service: Json) -> ServiceProgress:
+def parse_progress(service: ApiService) -> ServiceProgress:
     """Derive the progress from a service that was fetched with its health."""
-    health, spec = msgspec.convert(service["Health"], HealthReport), service["Spec"]
+    health, spec = service.health, service.spec
     if health.state == ServiceState.SCHEDULED:  # the tasks of its current run are not waited for
         checks = health.failing_checks
         health = HealthReport(health.state, failing_checks=checks, notes=health.notes)
-        return ServiceProgress(spec["Name"], 0, 0, health, idle=True)
-    mode, labels = spec.get("Mode") or {}, spec.get("Labels") or {}
+        return ServiceProgress(spec.name, 0, 0, health, idle=True)
     running, desired = health.running_tasks, health.desired_tasks
-    if job := service.get("JobStatus") is not None:
+    if spec.is_job:
         running = health.completed_tasks
-        total = (mode.get("ReplicatedJob") or {}).get("TotalCompletions")
-        desired = desired + running if total is None else total
-    update = service.get("UpdateStatus") or {}
+        desired = service.completions(desired + running)
     progress = ServiceProgress(
-        spec["Name"],
+        spec.name,
         desired,
         running,
         health,
         problems=[_problem(r) for r in health.reasons if r.cause != SlotProblemCause.ENDED],
-        failed=_failure_message(health, update, desired),
-        rolled_back=_rollback_message(health, update),
-        job=job,
-        idle=(mode.get("Replicated") or {}).get("Replicas") == 0,
-        asleep=labels.get(scaling.CURRENT_LABEL) == "0" and scaling.MIN.read(labels) == 0,
-        main=labels.get(SIDECAR_LABEL, ""),
-        step=update["Message"] if health.release else "",
+        failed=_failure_message(service, desired),
+        rolled_back=_rollback_message(service),
+        job=spec.is_job,
+        idle=spec.mode.replicated is not None and not spec.replicas,
+        asleep=spec.labels.get(scaling.CURRENT_LABEL) == "0" and scaling.MIN.read(spec.labels) == 0,
+        main=spec.labels.get(SIDECAR_LABEL, ""),
+        step=service.update_status.message if health.release else "",
         ends_in_step=bool(health.release and health.release.awaits_promotion),
     )
     return progress._replace(accepts_partial=progress.partial and _is_rolled_out(service))
@@ -210,27 +208,25 @@ def _problem(slot: SlotReport) -> TaskProblem:
     return TaskProblem(slot.task, slot.node, message, slot.times, task_id, unplaced, slot.lacking)
 
 
-def _failure_message(health: HealthReport, update: Json, desired: int) -> str:
-    if operation := {"paused": "update", "rollback_paused": "rollback"}.get(update.get("State")):
-        return f"the {operation} was paused: {update.get('Message', '')}"
-    failed = sum(reason.cause == SlotProblemCause.FAILED for reason in health.reasons)
+def _failure_message(service: ApiService, desired: int) -> str:
+    update = service.update_status
+    if operation := {"paused": "update", "rollback_paused": "rollback"}.get(update.state):
+        return f"the {operation} was paused: {update.message}"
+    failed = sum(reason.cause == SlotProblemCause.FAILED for reason in service.health.reasons)
     return f"{failed} of {desired} tasks failed and will not be started again" if failed else ""
 
 
-def _rollback_message(health: HealthReport, update: Json) -> str:
-    if not health.rolled_back_by_itself:
+def _rollback_message(service: ApiService) -> str:
+    if not service.health.rolled_back_by_itself:
         return ""
-    message, is_aborted = str(update.get("Message", "")), health.release_aborted
+    message, is_aborted = service.update_status.message, service.health.release_aborted
     if is_aborted or (is_aborted is None and message_codes.is_aborted_release(message)):
         return f"the update was {message.removeprefix('update ')}"
-    suffix = f": {message}" if update["State"] == "rollback_started" else ""
+    suffix = f": {message}" if service.update_status.state == "rollback_started" else ""
     return f"the update was rolled back{suffix}"
 
 
-def _is_rolled_out(service: Json) -> bool:
+def _is_rolled_out(service: ApiService) -> bool:
     """Whether an update or rollback has completed, and did not add replicas."""
-    before = ((service.get("PreviousSpec") or {}).get("Mode") or {}).get("Replicated") or {}
-    current = (service["Spec"].get("Mode") or {}).get("Replicated") or {}
-    grown = current.get("Replicas", 1) > before.get("Replicas", 1)
-    state = (service.get("UpdateStatus") or {}).get("State")
-    return state in ("completed", "rollback_completed") and not grown
+    grown = service.spec.replicas > service.previous_spec.replicas
+    return service.update_status.state in ("completed", "rollback_completed") and not grown

@@ -1,16 +1,22 @@
 """``service endpoints``: the addresses of a service, and the tasks behind them."""
 
+from collections.abc import Iterator, Mapping
+from itertools import zip_longest
 from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
+from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask, decode
 from swarmlet.cli.common.options import FORMAT, SERVICE
-from swarmlet.cli.common.table import SHORT_ID, Column, TableRow, print_table
-from swarmlet.cli.common.tasks import ENDED
+from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.client.api import Json, encode_filters
+from swarmlet.display.cells import ENDED
+from swarmlet.display.ports import port_ranges
 from swarmlet.model.basic_labels import WEIGHT
+from swarmlet.model.ids import SHORT_ID
 
 COLUMNS: Final = (
     Column("NETWORK", "Network", 1),
@@ -33,68 +39,48 @@ def endpoints(app: App, service: str, style: str) -> None:
     CONNECTIONS is the present number of TCP connections of a task, or "?" if its node does not
     answer.
     """
-    details = services.get_service(app, service)
+    details = decode(services.get_service(app, service), ApiService)
     names = {str(n["Id"]): str(n["Name"]) for n in app.client.get("/networks") or ()}
-    nodes = {str(n["ID"]): n for n in app.client.get("/nodes") or ()}
-    tasks = app.client.get("/tasks", encode_filters(service=[str(details["ID"])])) or ()
-    answer = app.client.get(f"/swarmlet/services/{details['ID']}/connections")
-    counts, canaries = answer["Connections"], set(answer.get("Canaries", ()))
-    rows = [*_vip_rows(details, names), *_published_rows(details)]
-    for task in sorted(tasks, key=lambda t: (t.get("Slot", 0), t["ID"])):
-        rows += _task_rows(task, str(details["Spec"]["Name"]), nodes, counts, canaries)
+    nodes = {node.id: node for node in decode(app.client.get("/nodes"), list[ApiNode])}
+    tasks = fetch_tasks(app, encode_filters(service=[details.id]))
+    answer = app.client.get(f"/swarmlet/services/{details.id}/connections")
+    rows = list(_service_rows(details, names))
+    for task in sorted(tasks, key=lambda task: (task.slot, task.id)):
+        if task.status.state not in ENDED:
+            rows += _task_rows(task, details.spec.name, nodes.get(task.node_id), answer)
     print_table(app, COLUMNS, rows, style=style)
 
 
-def _row(network: str, address: str, endpoint: str, *extra_cells: str) -> TableRow:
-    cells = (network, address, endpoint, *extra_cells)
-    padded = (*cells, *("" for _ in range(len(COLUMNS) - len(cells))))
-    return {column.field: cell for column, cell in zip(COLUMNS, padded, strict=True)}
+def _row(*cells: str) -> TableRow:
+    return dict(zip_longest((column.field for column in COLUMNS), cells, fillvalue=""))
 
 
-def _vip_rows(service: Json, names: dict[str, str]) -> list[TableRow]:
-    addresses = (service.get("Endpoint") or {}).get("VirtualIPs") or ()
+def _service_rows(service: ApiService, networks: Mapping[str, str]) -> Iterator[TableRow]:
+    name = service.spec.name
+    for vip in service.endpoint.virtual_ips:
+        network = networks.get(vip.network_id, vip.network_id[:SHORT_ID])
+        yield _row(network, _without_prefix(vip.addr), name, "", "virtual")
+    for run in port_ranges(service.ports):
+        mapping = run.mapping(services.publish_address(service))
+        yield _row("(nodes)", mapping, name, "", "host" if run.is_host_mode else "all")
+
+
+def _task_rows(task: ApiTask, service: str, node: ApiNode | None, traffic: Json) -> list[TableRow]:
+    host = node.description.hostname if node else ""
+    is_lost = node is not None and node.status.state == "down"
+    canary = " (canary)" if task.id in traffic.get("Canaries", ()) else ""
     return [
         _row(
-            names.get(str(a["NetworkID"]), str(a["NetworkID"])[:SHORT_ID]),
-            _without_prefix(a["Addr"]),
-            str(service["Spec"]["Name"]),
-            "",
-            "virtual",
-        )
-        for a in addresses
-    ]
-
-
-def _published_rows(service: Json) -> list[TableRow]:
-    name = str(service["Spec"]["Name"])
-    ranges = services.port_ranges(service)
-    return [_row("(nodes)", text, name, "", "host" if host else "all") for text, host in ranges]
-
-
-def _task_rows(
-    task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int], canaries: set[str]
-) -> list[TableRow]:
-    state = str((task.get("Status") or {}).get("State", ""))
-    if state in ENDED:
-        return []
-    node = nodes.get(str(task.get("NodeID", "")), {})
-    host = str((node.get("Description") or {}).get("Hostname", ""))
-    is_lost = (node.get("Status") or {}).get("State") == "down"
-    labels = ((task.get("Spec") or {}).get("ContainerSpec") or {}).get("Labels") or {}
-    slot = task.get("Slot") or host
-    return [
-        _row(
-            str(network.get("Spec", {}).get("Name") or network.get("ID", "")[:SHORT_ID]),
+            attachment.network.spec.name or attachment.network.id[:SHORT_ID],
             _without_prefix(address),
-            f"{service}.{slot}" + (" (canary)" if task["ID"] in canaries else ""),
+            f"{service}.{task.slot or host}{canary}",
             host,
-            "node down" if is_lost else _serving_state(state, str(task.get("DesiredState", ""))),
-            str(labels.get(WEIGHT.name, "1")),
-            str(counts.get(str(task["ID"]), "?")),
+            "node down" if is_lost else _serving_state(task.status.state, task.desired_state),
+            task.spec.container.labels.get(WEIGHT.name, "1"),
+            str(traffic["Connections"].get(task.id, "?")),
         )
-        for attachment in task.get("NetworksAttachments") or ()
-        for network in (attachment.get("Network") or {},)
-        for address in attachment.get("Addresses") or ()
+        for attachment in task.networks_attachments
+        for address in attachment.addresses
     ]
 
 

@@ -4,6 +4,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services, tasks
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.options import (
     INSPECT_FORMAT,
     NO_RESOLVE,
@@ -23,7 +24,7 @@ from swarmlet.client.api import encode_filters
 @pass_app
 def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List services."""
-    matches = services.fetch_services(app, filters_query(wanted))
+    matches = services.list_services(app, filters_query(wanted))
     services.print_services(app, matches, style=style, quiet=quiet, no_trunc=no_trunc)
 
 
@@ -55,7 +56,7 @@ def inspect(app: App, service: tuple[str, ...], style: str, *, pretty: bool) -> 
         print_objects(app, documents, style or app.style)
         return
     for details in documents:
-        for line in describe_service(details):
+        for line in describe_service(decode(details, ApiService)):
             app.out(line)
         for number, line in enumerate(recent_changes(app, details["ID"])):
             app.out(f"{'' if number else 'Changed:':<14}{line}")

@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, message_codes
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge
@@ -20,9 +21,9 @@ from swarmlet.cli.service.convergence import (
     fetch_progress,
     with_failing_checks,
 )
-from swarmlet.client.api import Json
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.plain_text import one_line
 
 _DIGITS: Final = re.compile(r"\d+")
@@ -128,7 +129,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
                 view.print_line(f"the change continues; follow it with: {follow}")
             raise
         except DidNotConverge:
-            for line in failure_log_tail(app, watch.problems()):
+            for line in failure_log_tail(app, (problem.task_id for problem in watch.problems())):
                 view.print_line(line)
             raise
     for status in statuses:
@@ -160,9 +161,9 @@ def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
             app.warn(str(warning))
 
 
-def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
+def failure_log_tail(app: App, task_ids: Iterable[str]) -> list[str]:
     """Fetch the last log lines of the most recently listed failed task, formatted to print."""
-    task_ids = [problem.task_id for problem in problems if problem.task_id]
+    task_ids = list(filter(None, task_ids))
     if not task_ids:
         return []
     lines = last_lines(app, task_ids[-1], SHOWN)
@@ -191,7 +192,7 @@ class _ProgressDeadline:
         self._failing_since: float | None = None
         self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
 
-    def observe(self, service: Json, status: ServiceProgress, now: float) -> None:
+    def observe(self, service: ApiService, status: ServiceProgress, now: float) -> None:
         """Record a poll of the service; if it is stuck too long, set ``exceeded`` (seconds)."""
         if status.step and (release := status.health.release):
             self._observe_release(status, now, is_blocked=release.blocked)
@@ -207,7 +208,7 @@ class _ProgressDeadline:
         all_wait = status.others.keys() <= {"pending", "waiting", "complete"}
         unplaced = all_wait and all(problem.unschedulable for problem in status.problems)
         stuck = self._is_crash_looping(service, status) or unplaced
-        limit = _update_deadline(service["Spec"]) if status.updating else PROGRESS_DEADLINE
+        limit = _update_deadline(service.spec) if status.updating else PROGRESS_DEADLINE
         if stuck and now - self._failing_since > limit:
             self.exceeded = now - self._failing_since
 
@@ -218,10 +219,10 @@ class _ProgressDeadline:
         blocked = now - self._failing_since
         self.exceeded = blocked if blocked > UPDATE_DEADLINE else 0.0
 
-    def _is_crash_looping(self, service: Json, status: ServiceProgress) -> bool:
+    def _is_crash_looping(self, service: ApiService, status: ServiceProgress) -> bool:
         """Whether the service's tasks keep exiting, and no restart limit will stop that."""
-        policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
-        if policy.get("MaxAttempts") and not policy.get("Window"):
+        policy = service.spec.task_template.restart_policy
+        if policy and policy.max_attempts and not policy.window:
             return False
         looping = False
         for reason in status.health.reasons:
@@ -233,11 +234,11 @@ class _ProgressDeadline:
         return looping
 
 
-def _update_deadline(spec: Json) -> float:
+def _update_deadline(spec: ServiceSpec) -> float:
     """Return the progress deadline of an update, extended by the service's own delays."""
-    configs = (spec.get(key) or {} for key in ("UpdateConfig", "RollbackConfig"))
-    pause: int = max(config.get("Delay", 0) + config.get("Monitor", 0) for config in configs)
-    grace: int = spec["TaskTemplate"]["ContainerSpec"].get("StopGracePeriod", 0)
+    configs = filter(None, (spec.update_config, spec.rollback_config))
+    pause = max((config.delay + config.monitor for config in configs), default=0)
+    grace = spec.task_template.container.stop_grace_period or 0
     return UPDATE_DEADLINE + (pause + grace) / NANOS
 
 
@@ -397,7 +398,7 @@ class _ConvergenceWatcher:
                 status = status._replace(accepts_partial=False, ends_in_step=False)
             statuses.append(status)
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
-            monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)
+            monitors.append(service.spec.update_config.monitor if service.spec.update_config else 0)
         self.monitor = max((m / NANOS for m in monitors if m), default=MONITOR)
         self._stable = {
             status.name

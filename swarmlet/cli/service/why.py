@@ -8,12 +8,14 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, message_codes, services, task_lookup
+from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
 from swarmlet.cli.common.options import SERVICE, TASK
 from swarmlet.cli.common.output import count_of
-from swarmlet.cli.common.tasks import ENDED, NameCache, error_of
+from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
-from swarmlet.client.api import Json
+from swarmlet.display.cells import ENDED
+from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.plain_text import one_line
 
@@ -30,10 +32,10 @@ def service(app: App, name: str) -> None:
     conflicts = [
         f"Its {conflict['Conflict']}."
         for conflict in services.port_conflicts(app)
-        if conflict["ServiceID"] == details["ID"]
+        if conflict["ServiceID"] == details.id
     ]
     lines = explanation_lines(status, details, has_conflicts=bool(conflicts))
-    lines += failure_log_tail(app, status.problems)
+    lines += failure_log_tail(app, (problem.task_id for problem in status.problems))
     if any(reason.cause == SlotProblemCause.RESTARTING for reason in status.health.reasons):
         lines.append(
             "The command of a service must keep running. To run it once: --mode replicated-job"
@@ -48,7 +50,7 @@ def _title(topic: str) -> str:
 
 
 def explanation_lines(
-    status: ServiceProgress, details: Json, *, has_conflicts: bool = False
+    status: ServiceProgress, details: ApiService, *, has_conflicts: bool = False
 ) -> list[str]:
     """Explain a service's state. It is called healthy only if no other line has a problem."""
     name, status = status.name, status._replace(ends_in_step=False)
@@ -72,39 +74,35 @@ def explanation_lines(
     return [*lines, *warnings, *_explain_unreachable(status)]
 
 
-def _verdict(status: ServiceProgress, details: Json) -> str:
+def _verdict(status: ServiceProgress, details: ApiService) -> str:
     """Describe a service that has no problem."""
     if status.desired:
         return (
             f"{status.name} {'is complete' if status.job else 'runs as asked'}: {status.summary}."
         )
-    if _is_global(details) or status.main:
+    if details.spec.is_global or status.main:
         return _headline(status, details)
     return f"{status.name} runs as asked: it is {status.idle_state}."
 
 
-def _headline(status: ServiceProgress, details: Json) -> str:
+def _headline(status: ServiceProgress, details: ApiService) -> str:
     name = status.name
     if status.desired or status.running or status.endings:
         return f"{name}: {status.summary}."
-    if status.main or not _is_global(details):
+    if status.main or not details.spec.is_global:
         return f"{name} is {status.idle_state}."
     if status.converged:
         return f"{name} is global, and no node can run it: check its constraints and node ls."
     return f"{name}: no task runs."
 
 
-def _is_global(details: Json) -> bool:
-    return services.has_mode(details["Spec"], "Global", "GlobalJob")
-
-
-def _explain_status(status: ServiceProgress, details: Json) -> Iterator[str]:
-    update = details.get("UpdateStatus") or {}
+def _explain_status(status: ServiceProgress, details: ApiService) -> Iterator[str]:
+    update = details.update_status
     if status.failed:
         yield f"{status.failed[0].upper()}{status.failed[1:]}."
     if status.updating:
-        change = "rolled back" if update.get("State") == "rollback_started" else "updated"
-        yield ": ".join(filter(None, (f"It is being {change}", update.get("Message")))) + "."
+        change = "rolled back" if update.state == "rollback_started" else "updated"
+        yield ": ".join(filter(None, (f"It is being {change}", update.message))) + "."
     elif status.rolled_back and not status.failed:
         past = " The last failure was:" if status.converged and status.problems else ""
         yield f"Its last update was rolled back, so it has the version from before.{past}"
@@ -130,28 +128,26 @@ def _explain_problems(status: ServiceProgress) -> Iterator[str]:
             yield f"  and {count - MAX_ALIKE} more: {message}"
 
 
-def _explain_completion(details: Json) -> str:
+def _explain_completion(details: ApiService) -> str:
     """Explain why a task that exited with success is not restarted."""
-    condition = (details["Spec"]["TaskTemplate"].get("RestartPolicy") or {}).get("Condition")
-    restarts = condition in (None, "", "any")
+    policy = details.spec.task_template.restart_policy
     reason = (
-        "it has reached its maximum number of restarts"
-        if restarts
-        else f"its restart condition is {condition}"
+        f"its restart condition is {policy.condition}"
+        if policy and policy.condition not in ("", "any")
+        else "it has reached its maximum number of restarts"
     )
     return f"ended with exit code 0; {reason}"
 
 
-def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
+def _advice(status: ServiceProgress, details: ApiService) -> Iterator[str]:
     """Name the settings that keep tasks from being scheduled."""
-    placement = details["Spec"]["TaskTemplate"].get("Placement") or {}
-    constraints = placement.get("Constraints") or ()
+    constraints = details.spec.task_template.effective_placement.constraints
     unmet = [
         problem for problem in status.problems if problem.unschedulable and not problem.lacking
     ]
     if constraints and unmet:
         yield f"Its constraints: {', '.join(constraints)}."
-    order = (details["Spec"].get("UpdateConfig") or {}).get("Order")
+    order = details.spec.update_config and details.spec.update_config.order
     starts_first = status.updating and not status.step and status.running >= status.desired
     if (
         starts_first
@@ -175,23 +171,20 @@ def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
 @pass_app
 def task(app: App, name: str) -> None:
     """Explain the state of a task."""
-    details = task_lookup.find_latest_task(app, name)
-    names = NameCache(app)
-    status = details.get("Status") or {}
-    node_name = names.node(details)
-    duration = ago.describe_age(str(status.get("Timestamp", "")), "for", "")
+    details = decode(task_lookup.find_latest_task(app, name), ApiTask)
+    names, status = NameCache(app), details.status
+    node_name, container = names.node(details.node_id), status.container_status
+    age = ago.describe_age(status.timestamp, after="")
     lines = [
-        f"{names.task(details)} ({details['ID']}){f' on {node_name}' if node_name else ''}",
-        f"It has been {status.get('State')} {duration}.",
-        f"It should be {details.get('DesiredState')}.",
-        *(f"  {message}" for message in (status.get("Message"), error_of(details)) if message),
+        f"{names.task(details)} ({details.id}){f' on {node_name}' if node_name else ''}",
+        f"It has been {status.state}{f' for {age}' if age else ''}.",
+        f"It should be {details.desired_state}.",
+        *(f"  {message}" for message in (status.message, details.error) if message),
     ]
-    container = status.get("ContainerStatus") or {}
-    if container.get("ContainerID"):
+    if container.container_id:
         # The API also reports exit code 0 for a container that has not started.
-        code, has_ended = container.get("ExitCode"), status.get("State") in ENDED
-        has_code = code is not None and has_ended and not container.get("PID")
-        exit_text = f", exit code {code}" if has_code else ""
-        lines.append(f"Container {container['ContainerID'][:12]}{exit_text}")
+        has_code = container.exit_code is not None and status.state in ENDED and not container.pid
+        exit_text = f", exit code {container.exit_code}" if has_code else ""
+        lines.append(f"Container {container.container_id[:SHORT_ID]}{exit_text}")
     for line in lines:
         app.out(one_line(line))

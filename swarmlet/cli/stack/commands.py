@@ -1,6 +1,5 @@
 """``stack ls``, ``ps``, ``services`` and ``rm``. A stack is the services that carry its label."""
 
-from collections import Counter
 from typing import Final
 
 import click
@@ -8,6 +7,7 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common import services as listing
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.options import (
     NO_RESOLVE,
     STACK,
@@ -23,6 +23,7 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
 from swarmlet.cli.stack import idempotent, networks, secrets
 from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.display.cells import ENDED
 from swarmlet.model.naming import STACK_LABEL
 
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
@@ -46,11 +47,7 @@ def require_stack_services(app: App, name: str) -> list[Json]:
 @pass_app
 def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List stacks."""
-    stack_services = listing.fetch_services(app, encode_filters(label=[STACK_LABEL]))
-    counts = Counter(
-        str((s["Spec"].get("Labels") or {}).get(STACK_LABEL, "")) for s in stack_services
-    )
-    rows = [{"Name": name, "Services": str(n)} for name, n in sorted(counts.items())]
+    rows = [{"Name": name, "Services": str(n)} for name, n in listing.count_by_stack(app)]
     ids = [row["Name"] for row in rows] if quiet or app.quiet else None
     print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
 
@@ -61,13 +58,11 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
 @pass_app
 def services(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
     """List the services of a stack."""
-    stack_services = require_stack_services(app, stack)
+    members = decode(require_stack_services(app, stack), list[ApiService])
     if wanted:
-        fit = {s["ID"] for s in listing.fetch_services(app, filters_query(wanted))}
-        stack_services = [s for s in stack_services if s["ID"] in fit]
-    listing.print_services(
-        app, stack_services, style=style, quiet=how["quiet"], no_trunc=how["no_trunc"]
-    )
+        fit = {service.id for service in listing.list_services(app, filters_query(wanted))}
+        members = [service for service in members if service.id in fit]
+    listing.print_services(app, members, style=style, **how)
 
 
 @click.command(epilog=example("swarmlet stack ps shop"))
@@ -136,10 +131,9 @@ def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) 
 
     def running() -> int:
         # the services are gone already, so the API cannot be asked for their tasks by name
-        stack_tasks = [t for t in tasks.fetch_tasks(app, {}) if t.get("ServiceID") in ids]
-        active = [t for t in stack_tasks if (t.get("Status") or {}).get("State") not in tasks.ENDED]
+        stack_tasks = [task for task in tasks.fetch_tasks(app) if task.service_id in ids]
         down = {n["ID"] for n in app.client.get("/nodes") if n["Status"]["State"] == "down"}
-        return sum(1 for t in active if t.get("NodeID") not in down)
+        return sum(t.status.state not in ENDED and t.node_id not in down for t in stack_tasks)
 
     polling.wait_until_gone(
         app,

@@ -10,6 +10,7 @@ from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.common.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.output import count_of
@@ -26,6 +27,7 @@ from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stack.deployment import RecordedDeployment
 from swarmlet.cli.stack.routes import plan_routes
 from swarmlet.client.api import Json, quote_segment
+from swarmlet.display.ports import port_ranges
 from swarmlet.model import host_access
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.stack.dependencies import Dependency, deployment_stages
@@ -150,7 +152,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
 
 def _conclude(app: App, name: str, count: int, releasing: Sequence[str], *, seconds: float) -> None:
     """Remove unused versions of secrets and configs, and print the result of the deployment."""
-    deployed = list_stack_services(app, name)
+    deployed = decode(list_stack_services(app, name), list[ApiService])
     secrets.prune_files(app, name, deployed)
     if releasing:
         app.note(f"{name}: waits for the promotion of {', '.join(releasing)}")
@@ -158,7 +160,7 @@ def _conclude(app: App, name: str, count: int, releasing: Sequence[str], *, seco
         app.note(f"{name}: {count_of(count, 'service')} converged in {seconds:.0f} s")
     for line in describe_published_ports(deployed):
         app.note(line)
-    if any(map(services.routes_of, deployed)):
+    if any(service.endpoint.routes for service in deployed):
         print_urls(app, stack=name)
 
 
@@ -326,21 +328,17 @@ def port_holders(
     return previous_owners
 
 
-def describe_published_ports(deployed: Sequence[Json]) -> Iterator[str]:
+def describe_published_ports(deployed: Sequence[ApiService]) -> Iterator[str]:
     """Yield a line with ports and addresses for each service that publishes in ingress mode."""
     for service in deployed:
-        runs = services.group_port_ranges((service.get("Endpoint") or {}).get("Ports") or ())
-        runs = [run for run in runs if run[0].published and not run[0].is_host_mode]
-        ports = [
-            services.format_port_range(run[0].published, run[-1].published)
-            + ("" if run[0].protocol == "tcp" else f"/{run[0].protocol}")
-            for run in runs
+        runs = [
+            run for run in port_ranges(service.endpoint.ports) if run.first and not run.is_host_mode
         ]
-        if ports:
-            is_plural = sum(map(len, runs)) > 1
-            port_list = f"port{'s' if is_plural else ''} {', '.join(ports)}"
+        if runs:
+            noun = "ports" if len(runs) > 1 or runs[0].first < runs[0].last else "port"
+            ports = ", ".join(run.published + run.suffix for run in runs)
             where = " and ".join(services.limited_addresses(service)) or "every node"
-            yield f"{service['Spec']['Name']} is published on {port_list} of {where}"
+            yield f"{service.spec.name} is published on {noun} {ports} of {where}"
 
 
 def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:

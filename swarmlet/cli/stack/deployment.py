@@ -1,14 +1,13 @@
 """Registers a ``stack deploy`` with the cluster, reports its progress, and explains failures."""
 
-import re
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
-from swarmlet.cli.service.convergence import TaskProblem
 from swarmlet.cli.service.wait import failure_log_tail
 from swarmlet.cli.stack import rollback
 from swarmlet.cli.stack.commands import list_stack_services
@@ -23,8 +22,6 @@ HEARTBEAT: Final = 10.0
 
 #: The maximum number of services that an error names; the others are counted.
 _MAX_NAMES: Final = 20
-
-_FAILED_TASK: Final = re.compile(r"early termination of task ([^\s:]+)")
 
 
 class RecordedDeployment:
@@ -165,9 +162,10 @@ class RecordedDeployment:
 
     def _print_failed_log(self, error: SwarmletError) -> None:
         """Print the end of the log of a task whose failure the cluster saw before this client."""
-        tasks = [TaskProblem("", "", "", task_id=t) for t in _FAILED_TASK.findall(error.message)]
-        for line in failure_log_tail(self._app, tasks):
-            self._app.note(one_line(line))
+        with suppress(SwarmletError):
+            named = [task.id for task in fetch_tasks(self._app) if task.id in error.message]
+            for line in failure_log_tail(self._app, named):
+                self._app.note(one_line(line))
 
     def _explain(self, error: SwarmletError) -> None:
         try:

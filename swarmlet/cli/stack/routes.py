@@ -7,6 +7,7 @@ import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import services
+from swarmlet.cli.common.api_objects import ApiRoute, ApiService
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.client.api import Json
@@ -64,7 +65,7 @@ def plan_routes(
             advice="upgrade swarmlet on all managers, then deploy again",
         )
     refusals = []
-    for conflict in _conflicts(changed, services.fetch_services(app)):
+    for conflict in _conflicts(changed, services.list_services(app)):
         if conflict.other not in desired and not (prune and conflict.other in existing):
             hint = ", which --prune would remove" if conflict.other in existing else ""
             refusals.append(conflict.message + hint)
@@ -91,16 +92,16 @@ def _needs(spec: ServiceSpec) -> tuple[tuple[HttpRoute, ...], int]:
     return declared_routes(spec), published_proxy_port(spec)
 
 
-def _conflicts(specs: Sequence[ServiceSpec], deployed: Sequence[Json]) -> Iterator[_Conflict]:
-    owners: dict[str, list[tuple[str, Json]]] = {}
+def _conflicts(specs: Sequence[ServiceSpec], deployed: Sequence[ApiService]) -> Iterator[_Conflict]:
+    owners: dict[str, list[tuple[str, ApiRoute]]] = {}
     routed, publishers = [], []
     for service in deployed:
-        other, routes = service["Spec"]["Name"], services.routes_of(service)
+        other, routes = service.spec.name, service.endpoint.routes
         routed += [other] if routes else []
-        if port := published_proxy_port(_routing_spec(service["Spec"])):
+        if port := published_proxy_port(service.spec):
             publishers.append((other, port))
         for route in routes:
-            for host in (*route["Hosts"], *route["RedirectFrom"]):
+            for host in (*route.hosts, *route.redirect_from):
                 owners.setdefault(host, []).append((other, route))
     for spec in specs:
         name, (declared, own_port) = spec.name, _needs(spec)
@@ -115,17 +116,15 @@ def _conflicts(specs: Sequence[ServiceSpec], deployed: Sequence[Json]) -> Iterat
 
 
 def _name_conflicts(
-    name: str, route: HttpRoute, owners: Mapping[str, Sequence[tuple[str, Json]]]
+    name: str, route: HttpRoute, owners: Mapping[str, Sequence[tuple[str, ApiRoute]]]
 ) -> Iterator[_Conflict]:
     for host in route.names:
         for other, taken in owners.get(host, ()):
             subject = f"the route {host}{route.path} of {name}"
-            if taken["Path"] == route.path:
+            if taken.path == route.path:
                 yield _Conflict(name, other, f"{subject} is taken by {other}", is_port=False)
-            elif taken["TLS"] != route.tls and not _are_secrets(taken["TLS"], route.tls):
-                message = (
-                    f"{subject} needs tls {taken['TLS']}, like {host}{taken['Path']} of {other}"
-                )
+            elif taken.tls != route.tls and not _are_secrets(taken.tls, route.tls):
+                message = f"{subject} needs tls {taken.tls}, like {host}{taken.path} of {other}"
                 yield _Conflict(name, other, message, is_port=False)
 
 

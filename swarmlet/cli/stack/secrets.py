@@ -7,6 +7,7 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stack import idempotent
 from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
@@ -121,21 +122,19 @@ def warn_of_backup_secrets(
             )
 
 
-def prune_files(app: App, stack: str, services: Sequence[Json]) -> None:
+def prune_files(app: App, stack: str, services: Sequence[ApiService]) -> None:
     """Remove the versions of secrets and configs that no service, rollback or backup needs."""
-    specs = [service.get(key) or {} for service in services for key in ("Spec", "PreviousSpec")]
-    containers = [(spec.get("TaskTemplate") or {}).get("ContainerSpec") or {} for spec in specs]
+    specs = [spec for service in services for spec in (service.spec, service.previous_spec)]
+    containers = [spec.task_template.container for spec in specs]
     files = list_stack_files(app, stack)
     earlier = app.client.find(f"/swarmlet/stacks/{quote_segment(stack)}/files") if files else None
-    certificates = {
-        name for spec in specs for name in tls_secrets(spec.get("Labels") or {}).values()
-    }
+    used_ids = {secret.secret_id for container in containers for secret in container.secrets}
+    used_ids |= {config.config_id for container in containers for config in container.configs}
+    used_ids.update(earlier or ())
+    certificates = {name for spec in specs for name in tls_secrets(spec.labels).values()}
     for kind, obj in files:
         if kind == SECRET and obj["Spec"]["Name"] in certificates:
             continue
-        used_ids = {
-            file[kind.ident] for container in containers for file in container.get(kind.field) or ()
-        }.union(earlier or ())
         if VERSION_LABEL in obj["Spec"]["Labels"] and obj["ID"] not in used_ids:
             with suppress(RemoteError):  # a service outside the stack uses it
                 remove_files(app, [(kind, obj)])

@@ -6,8 +6,9 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL, retry_on_conflict, wait_until_gone
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.cli.swarm_import.core.swarm import ENDED, SwarmService
+from swarmlet.cli.swarm_import.core.swarm import SwarmService
 from swarmlet.client.api import Client, Json, encode_filters
+from swarmlet.display.cells import ENDED
 
 #: Seconds for a scheduler to choose nodes.
 _PLACEMENT_TIMEOUT: Final = 60.0

@@ -13,10 +13,11 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import Column, print_table, render_table
-from swarmlet.cli.common.tasks import ENDED
+from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import PartialFailure
 from swarmlet.cli.network.doctor import list_check_targets, query_nodes
 from swarmlet.client.api import Client, Json, RemoteError, quote_segment
+from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
 from swarmlet.model.images import STORE_ADDRESSES
 from swarmlet.model.naming import familiar_image_name
@@ -367,8 +368,7 @@ def _live(app: App) -> frozenset[str]:
     """Return the IDs of tasks that have not ended; none on a worker, which cannot list them."""
     if not app.swarm_info().get("ControlAvailable"):
         return frozenset()
-    tasks = app.client.get("/tasks") or ()
-    return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in ENDED)
+    return frozenset(task.id for task in fetch_tasks(app) if task.status.state not in ENDED)
 
 
 def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:

@@ -335,10 +335,10 @@ def _volume_findings(app: App) -> Iterator[CheckResult]:
     yield from _protection_findings(groups := _volume_groups(app, NODE_CHECK_TIMEOUT))
     named = {problem["Message"] for group in groups for problem in group["Problems"]}
     tasks = fetch_tasks(app, encode_filters(**{"desired-state": ["running"]}))
-    running = [t for t in tasks if t["Status"]["State"] == "running" and t["Status"].get("Err")]
+    running = [t for t in tasks if t.status.state == "running" and t.status.err]
     names = NameCache(app) if running else None
-    errors = ((task, " ".join(task["Status"]["Err"].split())) for task in running)
-    warnings = {(names.node(task), text) for task, text in errors if names and text not in named}
+    errors = ((task.node_id, " ".join(task.status.err.split())) for task in running)
+    warnings = {(names.node(node), text) for node, text in errors if names and text not in named}
     for node, message in sorted(warnings):
         fix = (
             f"on {node}, run docker volume rm while no task uses the volume (this deletes its "

@@ -11,6 +11,7 @@ from swarmlet.cli.common import template
 from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option, filters_query
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.client.api import Json
+from swarmlet.display.cells import format_labels
 from swarmlet.runtime.plain_text import one_line
 
 FILTERS: Final = (
@@ -50,7 +51,7 @@ def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -
 def format_event(event: Json) -> str:
     """Format an event as Docker does: time, type, action, ID and attributes."""
     actor = event.get("Actor") or {}
-    attributes = ", ".join(f"{k}={v}" for k, v in sorted((actor.get("Attributes") or {}).items()))
+    attributes = format_labels(actor.get("Attributes") or {})
     seconds, nanos = divmod(int(event["timeNano"]), 1_000_000_000)
     when = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone().isoformat()
     zone = when[19:].replace("+00:00", "Z")

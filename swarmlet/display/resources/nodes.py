@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import Span, sparkline
+from swarmlet.display.cells import Span, format_labels, sparkline
 from swarmlet.display.cluster import NOTHING, ClusterModel, trend
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.model.board import NodeRow, ResourceUsage
@@ -70,9 +70,8 @@ def node_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
     return sorted(cluster.nodes.values(), key=lambda row: (not row.manager, row.name))
 
 
-def format_labels(row: NodeRow) -> str:
-    """Format a node's labels, such as ``disk=ssd zone=a``."""
-    return " ".join(f"{key}={value}" for key, value in sorted(row.labels.items()))
+def node_labels(row: NodeRow) -> str:
+    return format_labels(row.labels, " ")
 
 
 TABLE: Final[TableSpec] = TableSpec(
@@ -114,10 +113,10 @@ TABLE: Final[TableSpec] = TableSpec(
         ),
         ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 9),
         ColumnSpec("ENGINE", lambda _, r: Span(r.engine, "dim"), 6, 12, 10),
-        ColumnSpec("LABELS", lambda _, r: Span(format_labels(r), "dim"), 8, 60, 11, wide=True),
+        ColumnSpec("LABELS", lambda _, r: Span(node_labels(r), "dim"), 8, 60, 11, wide=True),
     ),
     rows=node_rows,
-    words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {format_labels(r)}",
+    words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {node_labels(r)}",
     severity=node_severity,
     note=_status_note,
     labels=lambda r: r.labels,

@@ -1,12 +1,12 @@
 """The dashboard's table of services. Pure."""
 
-import re
 from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import Span, sparkline
+from swarmlet.display.cells import Span, format_mode, sparkline
 from swarmlet.display.cluster import NOTHING, ClusterModel, TaskSummary, trend
+from swarmlet.display.ports import short_ports
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow, image_version
 
@@ -14,9 +14,6 @@ from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow, image
 UPDATING: Final = frozenset({"updating", "rollback_started"})
 HALTED: Final = frozenset({"paused", "rollback_paused"})
 BAR: Final = 8
-#: The board has ports only as text, also from daemons of swarmlet 0.1 and 0.2.
-_PORT: Final = re.compile(r"\*:(\d+)->(\d+)/(\w+)")
-_MODES: Final = {"replicated-job": "job", "global-job": "global job"}
 #: Cells of the small chart, three periods each: five minutes.
 TREND: Final = 10
 _PERIODS_PER_CELL: Final = 3
@@ -106,10 +103,6 @@ def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> Span:
     return Span(f"{word} {age}", "warn" if word == "pending" else "busy")
 
 
-def _mode(_: ClusterModel, row: ServiceRow) -> Span:
-    return Span(_MODES.get(row.mode, row.mode), "dim")
-
-
 def _image(_: ClusterModel, row: ServiceRow) -> Span:
     current, before = row.image, row.before
     if row.update not in UPDATING or not before:
@@ -144,14 +137,7 @@ def _trend(cluster: ClusterModel, row: ServiceRow) -> Span:
 
 
 def format_ports(row: ServiceRow) -> str:
-    """Format a service's published ports compactly: ``80 8443→443 53/udp``."""
-    return " ".join(_PORT.sub(_port, port) for port in row.ports)
-
-
-def _port(match: re.Match[str]) -> str:
-    published, target, protocol = match.groups()
-    text = published if published == target else f"{published}→{target}"
-    return text if protocol == "tcp" else f"{text}/{protocol}"
+    return short_ports(row.published) or " ".join(row.ports)
 
 
 def service_note(cluster: ClusterModel, row: ServiceRow) -> str:
@@ -182,7 +168,7 @@ TABLE: Final[TableSpec] = TableSpec(
     name="services",
     columns=(
         ColumnSpec("SERVICE", lambda _, r: Span(r.name, "bold"), 12, 40),
-        ColumnSpec("MODE", _mode, 10, rank=6),
+        ColumnSpec("MODE", lambda _, r: Span(format_mode(r.mode), "dim"), 10, 14, 6),
         numeric_column("REPLICAS", format_replicas, ready_count, min_width=8, rank=1),
         ColumnSpec("STATE", service_state, 14, 18, 2, key=_urgency, high_first=True),
         ColumnSpec("IMAGE", _image, 12, 50, 5, end=True),

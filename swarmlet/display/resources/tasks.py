@@ -4,14 +4,14 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import Span
-from swarmlet.display.cluster import BROKEN, ENDED, NOTHING, ClusterModel, TaskSummary, first_error
+from swarmlet.display.cells import ENDED, Span
+from swarmlet.display.cluster import BROKEN, NOTHING, ClusterModel, TaskSummary, first_error
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.model.board import ResourceUsage, TaskRow, image_version, task_label
+from swarmlet.model.ids import SHORT_ID
 
 #: States on the way to running.
 _STARTING_STATES: Final = frozenset({"assigned", "accepted", "preparing", "ready", "starting"})
-SHORT_ID: Final = 12
 
 
 def task_style(task: TaskRow) -> str:

@@ -11,13 +11,13 @@ from swarmlet.cli.swarm_import.core.data import DataPlanner
 from swarmlet.cli.swarm_import.core.facts import ImportFinding, ImportSurvey, differs, refused
 from swarmlet.cli.swarm_import.core.nodes import NodeMap
 from swarmlet.cli.swarm_import.core.swarm import (
-    ENDED,
     Json,
     SwarmService,
     constraints_of,
     container_of,
     with_constraints,
 )
+from swarmlet.display.cells import ENDED
 from swarmlet.model.images import ImageReference
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_LOCAL, NetworkSpec, find_overlap
 from swarmlet.model.specs import ConfigSpec, SecretSpec

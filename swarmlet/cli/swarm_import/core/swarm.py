@@ -19,8 +19,6 @@ STOPPED_LABEL: Final = "org.swarmlet-import.stopped"
 _NOWHERE: Final = "node.id==stopped-by-swarmlet-import"
 _AT_ONCE: Final = {"Parallelism": 0, "FailureAction": "continue", "Order": "stop-first"}
 
-ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "orphaned", "remove"})
-
 
 def hostname(node: Json) -> str:
     """A node's host name, or its ID if it has none."""

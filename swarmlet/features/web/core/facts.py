@@ -5,8 +5,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import Any, Final, NamedTuple
 
-from swarmlet.display.cells import Span
-from swarmlet.display.cluster import ENDED, ClusterModel
+from swarmlet.display.cells import ENDED, Span
+from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import nodes, routes, services, tasks
 from swarmlet.display.table import ListScope, TableSpec
 from swarmlet.features.web.core.places import PAGE_ROWS, PagePlace, link, log_span
@@ -54,7 +54,8 @@ def service_status(cluster: ClusterModel, row: ServiceRow) -> Span:
     severity = services.service_severity(cluster, row)
     if row.update in services.UPDATING:
         verb = "rolling back" if row.update == "rollback_started" else "updating"
-        return Span(f"{verb} {state.text.rpartition(' ')[2]}", severity or state.style)
+        updated = services.service_health(cluster, row).updated
+        return Span(f"{verb} {updated}/{row.wanted}", severity or state.style)
     if state.text:
         return Span(state.text, severity or state.style)
     if services.service_health(cluster, row).running:

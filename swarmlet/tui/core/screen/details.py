@@ -124,7 +124,7 @@ def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
     )
     yield "engine", Span(row.engine)
     if row.labels:
-        yield "labels", Span(nodes.format_labels(row))
+        yield "labels", Span(nodes.node_labels(row))
 
 
 def _network_facts(cluster: ClusterModel, row: NetworkRow) -> Iterator[Detail]:

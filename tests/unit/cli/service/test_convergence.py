@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.service import convergence
 from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem
 from swarmlet.cli.service.progress import render_progress
@@ -25,7 +26,7 @@ NODES = {n["ID"]: n for n in (swarm.node("mgr-1"), swarm.node("wrk-1"))}
 
 def progress_of(service: Json, tasks: list[Json], nodes: Json = None) -> ServiceProgress:
     health = health_of(service, (nodes or NODES).values(), tasks)
-    return convergence.parse_progress(service | {"Health": health})
+    return convergence.parse_progress(decode(service | {"Health": health}, ApiService))
 
 
 def test_all_replicas_running_is_converged():
@@ -155,7 +156,9 @@ def test_rollback_counts_as_automatic_if_the_service_has_no_previous_spec():
 def test_rollback_message_names_the_step_only_for_an_aborted_release(health, message, shown):
     web = swarm.health(swarm.service("web"), "running", RolledBackByItself=True, **health)
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": message}
-    assert convergence.parse_progress(web).rolled_back == f"the update was {shown}"
+    assert (
+        convergence.parse_progress(decode(web, ApiService)).rolled_back == f"the update was {shown}"
+    )
 
 
 _STATES = st.sampled_from([state.api_name for state in TaskState])
@@ -208,7 +211,9 @@ def test_the_live_view_draws_bars_and_reasons():
 def test_why_counts_tasks_with_the_same_problem_and_hides_no_other():
     problems = [TaskProblem(f"web.{slot}", "", "no room") for slot in range(1, 26)]
     problems.append(TaskProblem("web.26", "w1", "no image"))
-    lines = explanation_lines(ServiceProgress("web", 26, 0, problems=problems), WEB)
+    lines = explanation_lines(
+        ServiceProgress("web", 26, 0, problems=problems), decode(WEB, ApiService)
+    )
     assert lines[20:] == ["  web.20: no room", "  web.26 on w1: no image", "  and 5 more: no room"]
 
 

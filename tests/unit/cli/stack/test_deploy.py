@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 from swarmlet.api.core.shapes import service_spec_to_json, strip_client_defaults
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.service import wait
 from swarmlet.cli.stack.changes import preserve_unmanaged_fields, runs_again
 from swarmlet.cli.stack.deploy import describe_published_ports
@@ -418,6 +419,7 @@ def test_failure_that_the_cluster_saw_first_shows_the_log_of_its_task(api, cli):
     _running(api, web, db)
     bad = swarm.task(db, 1, "failed", number=7)
     _serve_log(api, bad, "no space left")
+    api.on("GET /tasks", [bad, swarm.task(web, 1, "failed")])
     reason = f"update paused due to failure or early termination of task {bad['ID']}: exit (1)"
     path = "/swarmlet/stacks/shop/deployments"
     api.on(f"POST {path}", {"ID": "d"})
@@ -680,7 +682,7 @@ def test_deploy_lists_the_ports_that_are_published_on_every_node():
         {"TargetPort": 81, "PublishedPort": 81, "PublishMode": "host"},
     ]
     web = swarm.service("shop_web") | {"Endpoint": {"Ports": ports}}
-    assert [*describe_published_ports([web])] == [
+    assert [*describe_published_ports([decode(web, ApiService)])] == [
         "shop_web is published on ports 8000-8002, 53/udp of every node"
     ]
 

@@ -13,19 +13,29 @@ MIB = 1 << 20
 
 
 def task(ident: str, service: str, **more: Json) -> Json:
-    return {"id": ident, "service": service, "state": "running", "node": "n1", "slot": 1, **more}
+    row = {"id": ident, "service": service, "state": "running", "node": "n1", "slot": 1}
+    return row | {"desired": "running", "since": 1, "created": 1} | more
 
 
 def used(*tasks: tuple[str, int]) -> Json:
     """A usage sample from (task ID, thousandths of a core) pairs."""
-    return {"tasks": {ident: [cpu * 10**6, 3 * MIB, 2048, 0, 0, 5] for ident, cpu in tasks}}
+    return {
+        "at": 1,
+        "tasks": {ident: [cpu * 10**6, 3 * MIB, 2048, 0, 0, 5] for ident, cpu in tasks},
+    }
 
 
+SERVICE = {"mode": "replicated", "wanted": 1, "image": "app", "version": 1, "created": 1}
 FIRST: Json = {
     "whole": True,
     "rows": {
-        "nodes": [{"id": "n1", "name": "w1"}],
-        "services": [{"id": "s1", "name": "web"}, {"id": "s2", "name": "agent"}],
+        "nodes": [
+            {"id": "n1", "name": "w1", "role": "worker", "state": "ready", "availability": ""}
+        ],
+        "services": [
+            {"id": "s1", "name": "web", **SERVICE},
+            {"id": "s2", "name": "agent", **SERVICE},
+        ],
         "tasks": [
             task("t1", "s1", memory=64 * MIB),
             task("t2", "s2", slot=0),
@@ -33,7 +43,7 @@ FIRST: Json = {
             task("t4", "s1", slot=3, state="failed"),
         ],
     },
-    "samples": [{"services": {}}, used(("t1", 15), ("t2", 400))],
+    "samples": [{"at": 1}, used(("t1", 15), ("t2", 400))],
 }
 CHANGE: Json = {"gone": {"tasks": ["t2"]}}
 SECOND: Json = {"samples": [used(("t1", 1000))], "doubt": "no quorum"}
@@ -42,7 +52,9 @@ SECOND: Json = {"samples": [used(("t1", 1000))], "doubt": "no quorum"}
 @pytest.fixture(autouse=True)
 def board(api):
     """Serve three messages, split at arbitrary bytes."""
-    text = b"".join(json.dumps(line).encode() + b"\n" for line in (FIRST, CHANGE, SECOND))
+    text = b"".join(
+        json.dumps(line | {"at": 1}).encode() + b"\n" for line in (FIRST, CHANGE, SECOND)
+    )
     api.on("GET /swarmlet/board", Pieces([text[:50], text[50:700], text[700:]]))
 
 

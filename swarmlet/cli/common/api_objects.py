@@ -1,0 +1,183 @@
+"""Services, tasks and nodes as the API answers, with the fields that commands read.
+
+A command that prints an object whole, or writes it back, keeps its JSON instead: these types drop
+the fields that they do not know.
+"""
+
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec import field
+
+from swarmlet.cli.errors import CliError
+from swarmlet.client.api import Json
+from swarmlet.model.naming import docker_name
+from swarmlet.model.service_health import HealthReport
+from swarmlet.model.specs import PortConfig, ServiceSpec, TaskSpec
+
+T = TypeVar("T")
+
+
+class _Part(msgspec.Struct, frozen=True, rename=docker_name):
+    pass
+
+
+class ApiRoute(_Part, frozen=True):
+    urls: tuple[str, ...] = field(default=(), name="URLs")
+    hosts: tuple[str, ...] = ()
+    redirect_from: tuple[str, ...] = ()
+    path: str = ""
+    port: int = 0
+    tls: str = ""
+
+
+class _VirtualIp(_Part, frozen=True):
+    network_id: str
+    addr: str
+
+
+class _Endpoint(_Part, frozen=True):
+    ports: tuple[PortConfig, ...] = ()
+    virtual_ips: tuple[_VirtualIp, ...] = ()
+    routes: tuple[ApiRoute, ...] = ()
+
+
+class _TaskCounts(_Part, frozen=True):
+    running_tasks: int = 0
+    desired_tasks: int = 0
+    completed_tasks: int = 0
+
+
+class _Status(_Part, frozen=True):
+    """The status of an update or of a node; only a node has an ``addr``."""
+
+    state: str = ""
+    message: str = ""
+    addr: str = ""
+
+
+class ApiService(_Part, frozen=True):
+    """``service_status`` and ``health`` are filled only if the request asked for them."""
+
+    id: str
+    spec: ServiceSpec
+    previous_spec: ServiceSpec = field(default_factory=ServiceSpec)
+    endpoint: _Endpoint = _Endpoint()
+    update_status: _Status = _Status()
+    service_status: _TaskCounts = _TaskCounts()
+    health: HealthReport = HealthReport()
+
+    @property
+    def ports(self) -> tuple[PortConfig, ...]:
+        """The allocated ports, or else the requested ones."""
+        return self.endpoint.ports or self.spec.ports
+
+    def completions(self, default: int) -> int:
+        """The number of tasks that a job must complete; ``default`` if its spec names none."""
+        job = self.spec.mode.replicated_job
+        return default if job is None or job.total_completions is None else job.total_completions
+
+
+class _ContainerStatus(_Part, frozen=True):
+    container_id: str = ""
+    pid: int = 0
+    exit_code: int | None = None
+
+
+class _TaskStatus(_Status, frozen=True):
+    timestamp: str = ""
+    err: str = ""
+    failed_check: str = ""
+    container_status: _ContainerStatus = _ContainerStatus()
+    port_status: _Endpoint = _Endpoint()
+
+
+class _Named(_Part, frozen=True):
+    name: str = ""
+
+
+class _Network(_Part, frozen=True):
+    id: str = ""
+    spec: _Named = _Named()
+
+
+class _Attachment(_Part, frozen=True):
+    network: _Network = _Network()
+    addresses: tuple[str, ...] = ()
+
+
+class ApiTask(_Part, frozen=True):
+    id: str
+    created_at: str = ""
+    service_id: str = ""
+    slot: int = 0
+    node_id: str = ""
+    spec: TaskSpec = TaskSpec()
+    status: _TaskStatus = _TaskStatus()
+    desired_state: str = ""
+    networks_attachments: tuple[_Attachment, ...] = ()
+
+    @property
+    def error(self) -> str:
+        """The task's failed health check and its error in one line; "" if it has neither."""
+        error, code = " ".join(self.status.err.split()), self.status.container_status.exit_code
+        if not error and self.status.state == "failed" and code:
+            error = f"task: non-zero exit ({code})"
+        return "; ".join(filter(None, (self.status.failed_check, error)))
+
+
+class _NodeSpec(_Part, frozen=True):
+    role: str = ""
+    availability: str = ""
+    labels: dict[str, str] = {}
+
+
+class _Engine(_Part, frozen=True):
+    engine_version: str = ""
+
+
+class _Host(_Part, frozen=True):
+    hostname: str = ""
+    engine: _Engine = _Engine()
+
+
+class _ManagerStatus(_Part, frozen=True):
+    """Empty on a worker."""
+
+    leader: bool = False
+    reachability: str = ""
+    addr: str = ""
+
+
+class _Connectivity(_Part, frozen=True):
+    behind_nat: bool = field(default=False, name="BehindNAT")
+    unreached: tuple[_Host, ...] = ()
+
+
+class ApiNode(_Part, frozen=True):
+    id: str
+    spec: _NodeSpec = field(default_factory=_NodeSpec)
+    description: _Host = _Host()
+    status: _Status = _Status()
+    manager_status: _ManagerStatus = _ManagerStatus()
+    connectivity: _Connectivity | None = None
+
+    @property
+    def name(self) -> str:
+        return self.description.hostname or self.id
+
+
+#: The dashboard runs commands in threads, and msgspec can crash if two are the first to use a type.
+_PREPARED: Final = msgspec.json.Decoder(tuple[ApiService, ApiTask, ApiNode])
+
+
+def decode(answer: Json, kind: type[T]) -> T:
+    """Give a type to an answer of the API. Raises CliError."""
+    try:
+        return msgspec.convert(answer, kind)
+    except msgspec.ValidationError as error:
+        raise CliError(
+            "this command does not understand the daemon's answer",
+            why=str(error),
+            advice="use the same release of swarmlet as the daemon",
+        ) from error
