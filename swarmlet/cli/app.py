@@ -116,7 +116,7 @@ class App:
     def out_row(self, row: Mapping[str, str]) -> None:
         """Print the row of a table as a line of JSON."""
         if self._capture is None:
-            console.echo(json.dumps(dict(row)))
+            self.out(json.dumps(dict(row)))
         else:
             self._capture.rows.append(row)
 

@@ -28,8 +28,7 @@ _COLUMNS: Final = (
 def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List the certificates of routes, and why one is missing."""
     rows = [_row(certificate) for certificate in app.client.get(_PATH)]
-    ids = [row["Name"] for row in rows] if quiet or app.quiet else None
-    print_table(app, _COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
 
 
 def _row(certificate: Json) -> TableRow:

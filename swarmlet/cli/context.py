@@ -107,8 +107,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     for name in store.names():
         context = store.get(name)
         rows.append(_row(name, ", ".join(context.hosts), context.description, choice))
-    names = [row["Name"] for row in rows] if quiet or app.quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
 
 
 def _row(

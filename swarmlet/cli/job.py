@@ -44,9 +44,8 @@ _JOBS: Final = click.argument("names", metavar="JOB...", nargs=-1, required=True
 def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List scheduled jobs."""
     jobs = app.client.get("/swarmlet/jobs")
-    ids = [job["ID"] for job in jobs] if quiet or app.quiet else None
     rows = [_job_row(job) for job in jobs]
-    print_table(app, _JOB_COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, _JOB_COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet job history backup", "swarmlet job history --log 7 backup"))
@@ -63,8 +62,7 @@ def history(
         _print_log(app, _find_run(job, log))
         return
     rows = [_run_row(record, job["Zone"]) for record in job["Runs"]]
-    ids = [row["Run"] for row in rows] if quiet or app.quiet else None
-    print_table(app, _RUN_COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, _RUN_COLUMNS, rows, style=style, quiet=quiet, key="Run", no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet job run backup"))

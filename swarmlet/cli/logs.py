@@ -15,7 +15,6 @@ from swarmlet.cli.common.log_lines import (
     LogPart,
     LogSource,
     TaskLogLine,
-    is_older_manager,
     read_log_parts,
     service_log_source,
     task_log_source,
@@ -132,7 +131,7 @@ def _show(
     try:
         printer.show_all(read_log_parts(app.client.stream(LOGS_PATH, {**targets, **query})))
     except RemoteError as error:
-        if not is_older_manager(error):
+        if not message_codes.lacks_merged_logs(error):
             raise _with_advice(error, targets) from None
         if newer := [name for name in ("until", "grep", "last") if name in query]:
             raise NotSupported(

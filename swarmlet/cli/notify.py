@@ -129,8 +129,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for receiver in status["Receivers"]
     ]
-    ids = [receiver["Name"] for receiver in status["Receivers"]] if quiet or app.quiet else None
-    print_table(app, _COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
     for entry in () if quiet else status["Silences"]:
         app.note(describe_silence(entry))
 

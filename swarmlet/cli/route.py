@@ -67,9 +67,8 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
     routes = [route for report in reports for route in report.routes]
     nodes = max((report.nodes for report in reports), key=len)
     selected = sum(node.state is not ProxyState.EXCLUDED for node in nodes)
-    ids = [route.url for route in routes] if quiet or app.quiet else None
     rows = [_row(route, selected) for route in routes]
-    print_table(app, _COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
     for line in dict.fromkeys(line for report in reports for line in _warnings(report)):
         app.warn(line)
 

@@ -160,8 +160,7 @@ def _ls(kind: FileObjectKind) -> click.Command:
             }
             for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
         ]
-        ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-        print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+        print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
     return ls
 

@@ -91,11 +91,12 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
     volumes = [volume for volume in volumes if _matches(volume, wanted)]
     volumes.sort(key=lambda v: (v["Name"], v["Role"] != "primary", v["Node"]))
     rows = list(map(_row, volumes))
-    names = list(dict.fromkeys(row["Name"] for row in rows)) if quiet else None
+    if quiet:
+        rows = list({row["Name"]: row for row in rows}.values())
     # These columns are of use only where the cluster manages volumes.
     is_managed = any(volume.get("Protection") for volume in volumes)
     columns = [c for c in COLUMNS if is_managed or c.field not in _PROTECTION_TIMES]
-    print_table(app, columns, rows, style=style, ids=names, no_trunc=no_trunc)
+    print_table(app, columns, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
     problems = (f"volume {v['Name']}: {text}" for v in volumes for text in _problems(v))
     for line in () if quiet else dict.fromkeys(problems):
         app.warn(line)
@@ -212,8 +213,7 @@ def backups(
         }
         for backup in entries
     ]
-    ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-    print_table(app, BACKUP_COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, BACKUP_COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet volume verify shop_data"))

@@ -135,8 +135,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for session in sessions
     ]
-    ids = [session["ID"] for session in sessions] if quiet or app.quiet else None
-    print_table(app, _COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 @web.command(epilog=example("swarmlet web rm q3x0f8c1a2bd", "swarmlet web rm --all"))

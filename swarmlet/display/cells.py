@@ -20,6 +20,9 @@ class Span(NamedTuple):
     style: str = ""
 
 
+NO_VALUE: Final = Span("–", "dim")
+
+
 def sparkline(values: Sequence[float], top: float) -> str:
     """A sparkline with one cell per value, scaled to ``top``. Any positive value is visible."""
     if top <= 0:

@@ -111,6 +111,9 @@ R = TypeVar("R", bound=BoardRow)
 PERIOD: Final = 10 * SECOND
 #: Periods that are kept: ten minutes.
 PERIODS: Final = 60
+#: The cells of a table's small chart, and the periods of each: five minutes.
+TREND: Final = 10
+TREND_PERIODS: Final = 3
 #: The number of events that are kept for scrolling back.
 EVENTS: Final = 1000
 

@@ -3,8 +3,11 @@
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from swarmlet.display.cells import Span
-from swarmlet.display.cluster import ClusterModel
+from swarmlet.display import amounts
+from swarmlet.display.cells import NO_VALUE, Span
+from swarmlet.display.cluster import NOTHING, ClusterModel
+from swarmlet.model.board import ResourceUsage
+from swarmlet.runtime.clock import Instant
 
 
 class ListScope(NamedTuple):
@@ -51,6 +54,36 @@ def numeric_column(
 ) -> ColumnSpec:
     """A right-aligned column of numbers that sorts in descending order by default."""
     return ColumnSpec(title, cell, min_width, rank=rank, right=True, key=key, high_first=True)
+
+
+def usage_column(
+    title: str, field: str, usage_of: Callable[[ClusterModel, Any], ResourceUsage | None], rank: int
+) -> ColumnSpec:
+    """A column for one field of a row's usage, if that is known."""
+    formatter, width = (amounts.format_cpu, 6) if field == "cpu" else (amounts.short_bytes, 5)
+
+    def cell(cluster: ClusterModel, row: object) -> Span:
+        usage = usage_of(cluster, row)
+        return Span(formatter(getattr(usage, field))) if usage else NO_VALUE
+
+    return numeric_column(
+        title,
+        cell,
+        lambda c, r: getattr(usage_of(c, r) or NOTHING, field),
+        min_width=width,
+        rank=rank,
+    )
+
+
+def age_column(title: str, since: Callable[[Any], Instant], rank: int) -> ColumnSpec:
+    return ColumnSpec(
+        title,
+        lambda cluster, row: Span(amounts.age(since(row), cluster.at)),
+        6,
+        rank=rank,
+        right=True,
+        key=lambda _, row: -since(row),
+    )
 
 
 class TableSpec(NamedTuple):

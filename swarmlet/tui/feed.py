@@ -11,7 +11,7 @@ import trio
 import trio.abc
 
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
-from swarmlet.cli.common import log_lines
+from swarmlet.cli.common import log_lines, message_codes
 from swarmlet.cli.errors import rewrite_docker_message
 from swarmlet.client.api import Client, DaemonAddress, DaemonUnreachable, TlsAddress, quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
@@ -191,7 +191,7 @@ async def follow_log(
         try:
             await consume_stream(partial(_open, client, log_lines.LOGS_PATH, query), use_merged)
         except SwarmletError as error:
-            if not log_lines.is_older_manager(error):
+            if not message_codes.lacks_merged_logs(error):
                 raise
             source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
             query = {**log_lines.EVERYTHING, "follow": "1", "tail": str(LOG_TAIL)}

@@ -62,7 +62,7 @@ def service(name: str, wanted: int, image: str, **more: object) -> ServiceRow:
     """A replicated service; the part of its name before ``_`` is its stack."""
     stack = name.partition("_")[0] if "_" in name else ""
     fields = {"mode": "replicated", "version": 11, "created": ago(9 * _DAY), "stack": stack}
-    fields["ports"] = tuple(format_ports([port]) for port in more.get("published", ()))
+    fields["ports"] = tuple(format_ports([p]) for p in more.get("published", ()))
     fields["networks"] = (f"net-{stack}",) if stack else ()
     return ServiceRow(id=f"svc-{name}", name=name, wanted=wanted, image=image, **(fields | more))
 

@@ -228,8 +228,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for client in app.client.get("/swarmlet/clients") or ()
     ]
-    names = [row["Name"] for row in rows] if quiet or app.quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet client rm laptop"))

@@ -101,8 +101,7 @@ def ls(app: App, stack: str | None, style: str, *, quiet: bool, no_trunc: bool) 
         for row in app.client.get("/swarmlet/grants")
         if stack in {None, row["Stack"]}
     ]
-    ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 def _option(kind: str, value: str) -> str:

@@ -9,7 +9,5 @@ from swarmlet.model.labels import Place
 
 def warn_of_ignored_labels(app: App, names: Collection[str], noun: str) -> None:
     """Warn of ``swarmlet.*`` labels that have no effect on a node, secret or config."""
-    if not names:
-        return
     for warning in label_places.describe(names, Place[noun.upper()]):
         app.warn(warning)

@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl
 from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.cli.app import App
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import SwarmletError
 
 
@@ -64,12 +64,6 @@ def read_log_parts(chunks: Iterable[bytes]) -> Iterator[LogPart]:
 def _from_json(line: Json) -> TaskLogLine:
     text = base64.b64decode(line["Data"]) if "Data" in line else line["Text"].encode()
     return TaskLogLine(line["Stream"], line["Time"].encode(), line["Task"], "", text)
-
-
-def is_older_manager(error: SwarmletError) -> bool:
-    """Whether an error says that the manager lacks :data:`LOGS_PATH`, as 0.1.0 and 0.2.0 do."""
-    names_an_object = error.message.startswith(("service ", "stack ", "task "))
-    return isinstance(error, RemoteError) and error.status == 404 and not names_an_object
 
 
 #: The query for both streams, with the timestamp, task and node of each line.

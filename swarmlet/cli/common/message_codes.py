@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.client.api import Json, RemoteError
-from swarmlet.errors import OutOfSequence
+from swarmlet.errors import OutOfSequence, SwarmletError
 from swarmlet.model import naming, objects
 
 
@@ -41,6 +41,12 @@ def node_condition(node: ApiNode) -> NodeCondition:
 def is_unknown_route(error: RemoteError) -> bool:
     """Whether the daemon is too old for a route. A missing object has the same status and code."""
     return error.message == PAGE_NOT_FOUND
+
+
+def lacks_merged_logs(error: SwarmletError) -> bool:
+    """Whether an error says that the manager cannot merge logs, as 0.1.0 and 0.2.0 cannot."""
+    names_an_object = error.message.startswith(("service ", "stack ", "task "))
+    return isinstance(error, RemoteError) and error.status == 404 and not names_an_object
 
 
 def missing_name(error: RemoteError, kind: str, names: Iterable[str]) -> str:

@@ -54,8 +54,7 @@ def print_services(
 ) -> None:
     """Print services as a list command prints them."""
     cells = [_row(service, no_trunc=no_trunc) for service in services]
-    ids = [row["ID"] for row in cells] if quiet or app.quiet else None
-    print_table(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, COLUMNS, cells, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 def _row(service: ApiService, *, no_trunc: bool) -> TableRow:

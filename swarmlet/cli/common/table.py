@@ -49,23 +49,24 @@ class Column(NamedTuple):
 TableRow = Mapping[str, str]
 
 
-def print_table(
+def print_table(  # noqa: PLR0913 - options by keyword
     app: App,
     columns: Sequence[Column],
     rows: Sequence[TableRow],
     *,
     style: str = "",
-    ids: Sequence[str] | None = None,
+    quiet: bool = False,
+    key: str = "",
     no_trunc: bool = False,
 ) -> None:
-    """Print rows in the chosen ``--format``; or only ``ids``, which callers pass for ``-q``.
+    """Print rows in the chosen ``--format``; with ``-q``, only their field ``key``.
 
     With ``no_trunc``, no cell is cut, however narrow the terminal is.
     """
     style = style or app.style or "table"
-    if ids is not None:
-        for ident in ids:
-            app.out(one_line(ident))
+    if key and (quiet or app.quiet):
+        for row in rows:
+            app.out(one_line(row[key]))
     elif style == "json":
         for row in rows:
             app.out_row(row)

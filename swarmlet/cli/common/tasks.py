@@ -115,9 +115,8 @@ def print_tasks(
         name, error = names.task(task), errors.get(task.id, task.error)
         label, before = f" \\_ {name}" if name == before else name, name
         cells.append(_row(task, label, names.node(task.node_id), error, no_trunc=no_trunc))
-    ids = [row["ID"] for row in cells] if quiet or app.quiet else None
     columns = COLUMNS if any(row["Ports"] for row in cells) else COLUMNS[:-1]
-    print_table(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, columns, cells, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 def _log_tails(app: App, tasks: Sequence[ApiTask], names: NameCache) -> dict[str, str]:

@@ -68,8 +68,9 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
         for image in images
         for tag in image["Tags"] or ["<none>"]
     ]
-    ids = list(dict.fromkeys(row["ID"] for row in rows)) if quiet or app.quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    if quiet or app.quiet:
+        rows = list({row["ID"]: row for row in rows}.values())
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 def _row(image: Json) -> dict[str, str]:

@@ -113,8 +113,7 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
         }
         for network in sorted(networks, key=lambda n: str(n["Name"]))
     ]
-    ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 @click.command(

@@ -43,10 +43,11 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
     own_id = app.client.node_id()
     nodes.sort(key=lambda node: (node.description.hostname, node.id))
     style = style or app.style or "table"
-    cells = [_row(node, own_id, mark=style == "table") for node in nodes]
-    ids = [node.id for node in nodes] if quiet or app.quiet else None
+    cells = [
+        _row(node, own_id, mark=style == "table" and not (quiet or app.quiet)) for node in nodes
+    ]
     columns = (*COLUMNS, NETWORK) if any(node.connectivity for node in nodes) else COLUMNS
-    print_table(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, columns, cells, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 def _row(node: ApiNode, own_id: str, *, mark: bool) -> TableRow:

@@ -48,8 +48,7 @@ def require_stack_services(app: App, name: str) -> list[Json]:
 def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List stacks."""
     rows = [{"Name": name, "Services": str(n)} for name, n in listing.count_by_stack(app)]
-    ids = [row["Name"] for row in rows] if quiet or app.quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet stack services shop"))

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -15,12 +15,13 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import SERVICE, YES
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError, UsageError
+from swarmlet.cli.swarm_import import ending
 from swarmlet.cli.swarm_import.core.facts import ImportChoices
+from swarmlet.cli.swarm_import.restart import resume_nodes
+from swarmlet.cli.swarm_import.survey import ImportSides, read_swarm
+from swarmlet.cli.swarm_import.takeover import Takeover
 from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
-
-if TYPE_CHECKING:
-    from swarmlet.cli.swarm_import.survey import ImportSides
 
 _DOCKER_SOCKET: Final = "unix:///var/run/docker.sock"
 
@@ -108,8 +109,6 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
     HOST is a manager of the Swarm, as in DOCKER_HOST, which is the default. The command reports
     what would differ, and asks before it changes anything. Run again, it goes on where it stopped.
     """
-    from swarmlet.cli.swarm_import.survey import ImportSides
-
     if how["dry_run"] + how["undo"] + how["finish"] > 1 or how["old_data"] > how["undo"]:
         raise UsageError("give one of --dry-run, --undo and --finish; --old-data needs --undo")
     how |= {"nodes": _pairs("--node", how["nodes"]), "volumes": _pairs("--volume", how["volumes"])}
@@ -129,9 +128,7 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
         action(stack, sides, limit, how)
 
 
-def _import(stack: ExitStack, sides: "ImportSides", limit: float | None, how: Json) -> None:
-    from swarmlet.cli.swarm_import.takeover import Takeover
-
+def _import(stack: ExitStack, sides: ImportSides, limit: float | None, how: Json) -> None:
     app = sides.app
     sides.connect_swarm(stack)
     sides.connect_cluster(stack)
@@ -153,10 +150,7 @@ def _import(stack: ExitStack, sides: "ImportSides", limit: float | None, how: Js
     app.note("the same command with --undo goes back; with --finish, it ends the import for good")
 
 
-def _undo(stack: ExitStack, sides: "ImportSides", limit: float | None, how: Json) -> None:
-    from swarmlet.cli.swarm_import import ending
-    from swarmlet.cli.swarm_import.restart import resume_nodes
-
+def _undo(stack: ExitStack, sides: ImportSides, limit: float | None, how: Json) -> None:
     data = "without what they wrote in the cluster" if how["old_data"] else "with their new data"
     question = f"The imported services are removed, and start in the Swarm {data}."
     sides.app.confirm(question, assume_yes=how["yes"])
@@ -166,10 +160,7 @@ def _undo(stack: ExitStack, sides: "ImportSides", limit: float | None, how: Json
     ending.undo(sides, limit, old_data=how["old_data"])
 
 
-def _finish(stack: ExitStack, sides: "ImportSides", _limit: float | None, how: Json) -> None:
-    from swarmlet.cli.swarm_import import ending
-    from swarmlet.cli.swarm_import.survey import read_swarm
-
+def _finish(stack: ExitStack, sides: ImportSides, _limit: float | None, how: Json) -> None:
     swarm = read_swarm(sides.swarm)
     ending.require_complete(sides, swarm)
     question = "The cluster's machines leave the Swarm. After that, there is no way back."

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.tasks import fetch_tasks
@@ -349,9 +350,10 @@ def _images(app: App) -> frozenset[str]:
     if not app.swarm_info().get("ControlAvailable"):
         return frozenset()
     images = set[str]()
-    for service in app.client.get("/services") or ():
-        for spec in filter(None, (service["Spec"], service.get("PreviousSpec"))):
-            image = str((spec["TaskTemplate"].get("ContainerSpec") or {}).get("Image", ""))
+    for service in decode(app.client.get("/services") or (), list[ApiService]):
+        for image in {
+            spec.task_template.container.image for spec in (service.spec, service.previous_spec)
+        } - {""}:
             name, _, digest = image.partition("@")
             images.add(familiar_image_name(name))
             if digest:

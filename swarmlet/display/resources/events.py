@@ -22,9 +22,8 @@ def format_time(instant: Instant, zone: dt.tzinfo) -> str:
     return dt.datetime.fromtimestamp(instant // 1_000_000_000, zone).strftime("%H:%M:%S")
 
 
-def event_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[EventRow]:
+def event_rows(cluster: ClusterModel, _: ListScope) -> Sequence[EventRow]:
     """The rows of all stored events, newest first."""
-    del scope
     events = cluster.events
     return [
         EventRow(id=f"{event.at} {event.name} {event.text}", event=event)

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from swarmlet.display.cells import Span
+from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.model.board import NodeRow
@@ -28,7 +28,7 @@ def raft_lag(cluster: ClusterModel, row: NodeRow) -> int:
 def _lag(cluster: ClusterModel, row: NodeRow) -> Span:
     entries = raft_lag(cluster, row)
     if entries < 0:
-        return Span("–", "dim")
+        return NO_VALUE
     return Span(str(entries), "warn" if entries > MAX_HEALTHY_LAG else "")
 
 
@@ -38,9 +38,8 @@ def _level(cluster: ClusterModel, row: NodeRow) -> str:
     return "warn" if raft_lag(cluster, row) > MAX_HEALTHY_LAG else ""
 
 
-def manager_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
+def manager_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NodeRow]:
     """The rows of all managers, sorted by name."""
-    del scope
     return sorted((n for n in cluster.nodes.values() if n.manager), key=lambda row: row.name)
 
 

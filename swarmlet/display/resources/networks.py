@@ -37,9 +37,8 @@ def _services(cluster: ClusterModel, row: NetworkRow) -> int:
     return sum(row.id in service.networks for service in cluster.services.values())
 
 
-def network_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NetworkRow]:
+def network_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NetworkRow]:
     """The rows of all networks, sorted by name."""
-    del scope
     return sorted(cluster.networks.values(), key=lambda row: row.name)
 
 

@@ -4,13 +4,17 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import Span, format_labels, sparkline
-from swarmlet.display.cluster import NOTHING, ClusterModel, trend
-from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.display.cells import NO_VALUE, Span, format_labels, sparkline
+from swarmlet.display.cluster import NOTHING, TREND, TREND_PERIODS, ClusterModel, trend
+from swarmlet.display.table import (
+    ColumnSpec,
+    ListScope,
+    TableSpec,
+    numeric_column,
+    usage_column,
+)
 from swarmlet.model.board import NodeRow, ResourceUsage
 
-TREND: Final = 10
-_PERIODS_PER_CELL: Final = 3
 #: Shares above which a machine is busy, and full.
 BUSY: Final = 0.75
 FULL: Final = 0.9
@@ -40,7 +44,7 @@ def node_usage(cluster: ClusterModel, row: NodeRow) -> ResourceUsage:
 def load_cell(part: float, total: float) -> Span:
     """A cell with a percentage of load, coloured by how high it is."""
     if not total or not part:
-        return Span("–", "dim")
+        return NO_VALUE
     ratio = part / total
     return Span(
         amounts.format_percent(part, total),
@@ -49,7 +53,7 @@ def load_cell(part: float, total: float) -> Span:
 
 
 def _trend(cluster: ClusterModel, row: NodeRow) -> Span:
-    values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
+    values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, TREND_PERIODS)
     return Span(sparkline(values, row.nano_cpus), "busy")
 
 
@@ -64,9 +68,8 @@ def _status_note(_: ClusterModel, row: NodeRow) -> str:
     return row.message if row.state != "ready" else ""
 
 
-def node_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
+def node_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NodeRow]:
     """The rows of all nodes: managers first, then sorted by name."""
-    del scope
     return sorted(cluster.nodes.values(), key=lambda row: (not row.manager, row.name))
 
 
@@ -99,18 +102,8 @@ TABLE: Final[TableSpec] = TableSpec(
             lambda c, r: node_usage(c, r).memory,
             rank=3,
         ),
-        numeric_column(
-            "IN",
-            lambda c, r: Span(amounts.short_bytes(node_usage(c, r).received)),
-            lambda c, r: node_usage(c, r).received,
-            rank=8,
-        ),
-        numeric_column(
-            "OUT",
-            lambda c, r: Span(amounts.short_bytes(node_usage(c, r).sent)),
-            lambda c, r: node_usage(c, r).sent,
-            rank=8,
-        ),
+        usage_column("IN", "received", node_usage, 8),
+        usage_column("OUT", "sent", node_usage, 8),
         ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 9),
         ColumnSpec("ENGINE", lambda _, r: Span(r.engine, "dim"), 6, 12, 10),
         ColumnSpec("LABELS", lambda _, r: Span(node_labels(r), "dim"), 8, 60, 11, wide=True),

@@ -3,10 +3,9 @@
 from collections.abc import Sequence
 from typing import Final
 
-from swarmlet.display import amounts
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.table import ColumnSpec, ListScope, TableSpec
+from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
 from swarmlet.model.board import BoardRow
 from swarmlet.model.cluster_problems import ClusterProblem
 
@@ -22,9 +21,8 @@ def problem_severity(problem: ClusterProblem) -> str:
     return "warn" if problem.kind.is_event else "bad"
 
 
-def problem_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[ProblemRow]:
+def problem_rows(cluster: ClusterModel, _: ListScope) -> Sequence[ProblemRow]:
     """The rows of all problems, those of nodes first."""
-    del scope
     return [ProblemRow(id=problem.id, problem=problem) for problem in cluster.problems.found]
 
 
@@ -33,14 +31,7 @@ TABLE: Final[TableSpec] = TableSpec(
     columns=(
         ColumnSpec("PROBLEM", lambda _, r: Span(r.problem.title, "bold"), 24, 120),
         ColumnSpec("STACK", lambda _, r: Span(r.problem.stack), 6, 20, 2),
-        ColumnSpec(
-            "SINCE",
-            lambda c, r: Span(amounts.age(r.problem.since, c.at)),
-            6,
-            rank=1,
-            right=True,
-            key=lambda _, r: -r.problem.since,
-        ),
+        age_column("SINCE", lambda r: r.problem.since, 1),
     ),
     rows=problem_rows,
     words=lambda _, r: f"{r.problem.title} {r.problem.reason}",

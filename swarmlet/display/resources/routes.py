@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from swarmlet.display.cells import Span
+from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.model.board import RouteRow
@@ -11,8 +11,6 @@ from swarmlet.model.requests import format_latency
 
 #: The share of failed requests above which a route has a problem.
 FAILING: Final = 0.05
-
-_NOTHING: Final = Span("–", "dim")
 
 
 def _error_rate(row: RouteRow) -> float:
@@ -43,14 +41,14 @@ def _rate(_: ClusterModel, row: RouteRow) -> Span:
 
 def _errors(_: ClusterModel, row: RouteRow) -> Span:
     if not row.requests:
-        return _NOTHING
+        return NO_VALUE
     rate = _error_rate(row)
     text = f"{100 * rate:.1f} %" if 0 < rate < 0.1 else f"{100 * rate:.0f} %"
     return Span("<0.1 %" if 0 < rate < 0.001 else text, "bad" if rate > FAILING else "")
 
 
 def _latency(milliseconds: int) -> Span:
-    return Span(format_latency(milliseconds)) if milliseconds else _NOTHING
+    return Span(format_latency(milliseconds)) if milliseconds else NO_VALUE
 
 
 def route_summary(cluster: ClusterModel, row: RouteRow) -> Span:

@@ -5,18 +5,22 @@ from typing import Final
 
 from swarmlet.display import amounts
 from swarmlet.display.cells import Span, format_mode, sparkline
-from swarmlet.display.cluster import NOTHING, ClusterModel, TaskSummary, trend
+from swarmlet.display.cluster import NOTHING, TREND, TREND_PERIODS, ClusterModel, TaskSummary, trend
 from swarmlet.display.ports import short_ports
-from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.display.table import (
+    ColumnSpec,
+    ListScope,
+    TableSpec,
+    age_column,
+    numeric_column,
+    usage_column,
+)
 from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow, image_version
 
 #: The states of an update that is in progress, and of one that is paused.
 UPDATING: Final = frozenset({"updating", "rollback_started"})
 HALTED: Final = frozenset({"paused", "rollback_paused"})
 BAR: Final = 8
-#: Cells of the small chart, three periods each: five minutes.
-TREND: Final = 10
-_PERIODS_PER_CELL: Final = 3
 
 _NONE: Final = TaskSummary()
 
@@ -120,19 +124,9 @@ def service_usage(cluster: ClusterModel, row: ServiceRow) -> ResourceUsage:
     return cluster.sample.services.get(row.id, NOTHING)
 
 
-def _cpu(cluster: ClusterModel, row: ServiceRow) -> Span:
-    usage = cluster.sample.services.get(row.id)
-    return Span(amounts.format_cpu(usage.cpu)) if usage else Span("–", "dim")
-
-
-def _memory(cluster: ClusterModel, row: ServiceRow) -> Span:
-    usage = cluster.sample.services.get(row.id)
-    return Span(amounts.short_bytes(usage.memory)) if usage else Span("–", "dim")
-
-
 def _trend(cluster: ClusterModel, row: ServiceRow) -> Span:
     """A sparkline of a service's CPU usage in the last five minutes, scaled to its peak."""
-    values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
+    values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, TREND_PERIODS)
     return Span(sparkline(values, max(values)), "busy")
 
 
@@ -172,19 +166,12 @@ TABLE: Final[TableSpec] = TableSpec(
         numeric_column("REPLICAS", format_replicas, ready_count, min_width=8, rank=1),
         ColumnSpec("STATE", service_state, 14, 18, 2, key=_urgency, high_first=True),
         ColumnSpec("IMAGE", _image, 12, 50, 5, end=True),
-        numeric_column("CPU", _cpu, lambda c, r: service_usage(c, r).cpu, min_width=6, rank=3),
-        numeric_column("MEM", _memory, lambda c, r: service_usage(c, r).memory, rank=3),
+        usage_column("CPU", "cpu", lambda c, r: c.sample.services.get(r.id), 3),
+        usage_column("MEM", "memory", lambda c, r: c.sample.services.get(r.id), 3),
         ColumnSpec("5 MIN", _trend, TREND, rank=4),
         ColumnSpec("PORTS", lambda _, r: Span(format_ports(r)), 5, 24, 7),
         ColumnSpec("STACK", lambda _, r: Span(r.stack), 6, 20, 8, wide=True),
-        ColumnSpec(
-            "AGE",
-            lambda c, r: Span(amounts.age(r.created, c.at)),
-            6,
-            rank=8,
-            wide=True,
-            key=lambda _, r: -r.created,
-        ),
+        age_column("AGE", lambda r: r.created, 8)._replace(wide=True),
     ),
     rows=service_rows,
     words=lambda _, r: f"{r.name} {r.mode} {r.image} {r.stack} {' '.join(r.ports)}",

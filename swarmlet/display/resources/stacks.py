@@ -5,11 +5,17 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from swarmlet.display import amounts
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import NOTHING, ClusterModel
 from swarmlet.display.resources import services
-from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.display.table import (
+    ColumnSpec,
+    ListScope,
+    TableSpec,
+    age_column,
+    numeric_column,
+    usage_column,
+)
 from swarmlet.model.board import BoardRow, ResourceUsage, ServiceRow
 from swarmlet.runtime.clock import Instant
 
@@ -21,9 +27,8 @@ class StackRow(BoardRow, frozen=True):
     created: Instant
 
 
-def stack_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[StackRow]:
+def stack_rows(cluster: ClusterModel, _: ListScope) -> Sequence[StackRow]:
     """The rows of all stacks, sorted by name."""
-    del scope
     stacked = sorted((s for s in cluster.services.values() if s.stack), key=attrgetter("stack"))
     stacks = []
     for name, group in groupby(stacked, attrgetter("stack")):
@@ -68,27 +73,9 @@ TABLE: Final[TableSpec] = TableSpec(
         numeric_column(
             "TASKS", _tasks, lambda _, r: sum(s.wanted for s in r.services), min_width=9, rank=2
         ),
-        numeric_column(
-            "CPU",
-            lambda c, r: Span(amounts.format_cpu(_usage(c, r).cpu)),
-            lambda c, r: _usage(c, r).cpu,
-            min_width=7,
-            rank=3,
-        ),
-        numeric_column(
-            "MEM",
-            lambda c, r: Span(amounts.short_bytes(_usage(c, r).memory)),
-            lambda c, r: _usage(c, r).memory,
-            rank=3,
-        ),
-        ColumnSpec(
-            "AGE",
-            lambda c, r: Span(amounts.age(r.created, c.at)),
-            6,
-            rank=4,
-            right=True,
-            key=lambda _, r: -r.created,
-        ),
+        usage_column("CPU", "cpu", _usage, 3)._replace(min_width=7),
+        usage_column("MEM", "memory", _usage, 3),
+        age_column("AGE", lambda r: r.created, 4),
     ),
     rows=stack_rows,
     words=lambda _, r: f"{r.id} {' '.join(service.name for service in r.services)}",

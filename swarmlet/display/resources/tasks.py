@@ -4,14 +4,20 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import ENDED, Span
+from swarmlet.display.cells import ENDED, NO_VALUE, Span
 from swarmlet.display.cluster import BROKEN, NOTHING, ClusterModel, TaskSummary, first_error
-from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.display.table import (
+    ColumnSpec,
+    ListScope,
+    TableSpec,
+    age_column,
+    numeric_column,
+)
 from swarmlet.model.board import ResourceUsage, TaskRow, image_version, task_label
 from swarmlet.model.ids import SHORT_ID
 
 #: States on the way to running.
-_STARTING_STATES: Final = frozenset({"assigned", "accepted", "preparing", "ready", "starting"})
+STARTING_STATES: Final = frozenset({"assigned", "accepted", "preparing", "ready", "starting"})
 
 
 def task_style(task: TaskRow) -> str:
@@ -22,7 +28,7 @@ def task_style(task: TaskRow) -> str:
         return "dim"
     if task.desired in ENDED and task.desired != "complete":
         return "warn"  # it is being stopped
-    if task.state in _STARTING_STATES:
+    if task.state in STARTING_STATES:
         return "busy"
     return "good" if task.state == "running" else "warn"
 
@@ -71,7 +77,7 @@ def task_usage(cluster: ClusterModel, task: TaskRow) -> ResourceUsage:
 def _cpu(cluster: ClusterModel, task: TaskRow) -> Span:
     usage = cluster.sample.tasks.get(task.id)
     if usage is None:
-        return Span("–", "dim")
+        return NO_VALUE
     full = task.nano_cpus and usage.cpu > 0.9 * task.nano_cpus
     return Span(amounts.format_cpu(usage.cpu), "warn" if full else "")
 
@@ -79,7 +85,7 @@ def _cpu(cluster: ClusterModel, task: TaskRow) -> Span:
 def _memory(cluster: ClusterModel, task: TaskRow) -> Span:
     usage = cluster.sample.tasks.get(task.id)
     if usage is None:
-        return Span("–", "dim")
+        return NO_VALUE
     full = task.memory and usage.memory > 0.9 * task.memory
     return Span(amounts.short_bytes(usage.memory), "warn" if full else "")
 
@@ -135,14 +141,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ),
         ColumnSpec("NODE", lambda c, t: Span(task_node(c, t)), 6, 24, 2),
         ColumnSpec("STATE", task_state, 9, rank=1),
-        ColumnSpec(
-            "SINCE",
-            lambda c, t: Span(amounts.age(t.since, c.at)),
-            6,
-            rank=3,
-            right=True,
-            key=lambda _, t: -t.since,
-        ),
+        age_column("SINCE", lambda t: t.since, 3),
         numeric_column("CPU", _cpu, lambda c, t: task_usage(c, t).cpu, min_width=6, rank=4),
         numeric_column("MEM", _memory, lambda c, t: task_usage(c, t).memory, rank=4),
         ColumnSpec("IMAGE", _image, 12, 40, 6, end=True),

@@ -43,9 +43,11 @@ def test_no_existing_command_is_listed_as_unsupported():
     assert not supported & set(NOT_SUPPORTED)
 
 
-def test_listing_services_imports_nothing_heavy():
+def test_listing_anything_imports_nothing_heavy():
+    lists = [list(path) for path in paths() if path[-1] in {"ls", "ps", "services", "history"}]
     code = (
-        "import sys; from swarmlet.cli.main import run; run(['-H', '/none', 'service', 'ls']);"
+        "import sys; from swarmlet.cli.main import run;"
+        f"[run(['-H', '/none', *path]) for path in {lists} if path[0] != 'context'];"
         "heavy = ('trio', 'jsonschema', 'yaml', 'rich', 'cryptography', 'h11');"
         "print([m for m in heavy if m in sys.modules])"
     )

@@ -54,6 +54,18 @@ def test_service_ls_joins_consecutive_ports_into_ranges(api, cli, published, sho
     assert cli("service", "ls", "--format", "{{.Ports}}").out == f"{shown}\n"
 
 
+def test_an_answer_that_does_not_fit_its_type_names_the_field_and_the_way_out(api, cli):
+    api.on("GET /services", [swarm.service("web", Mode={"Replicated": {"Replicas": "two"}})])
+    result = cli("service", "ls")
+    assert result.status == 1
+    assert "Spec.Mode.Replicated.Replicas" in result.err
+    assert "same release" in result.err
+
+
+def test_node_ls_quiet_prints_ids_without_the_star(cli):
+    assert cli("node", "ls", "-q").out.split() == [swarm.node(n)["ID"] for n in ("mgr-1", "wrk-1")]
+
+
 def test_node_ls_marks_itself_and_the_leader(api, cli):
     assert cli("node", "ls").out.splitlines() == [
         (

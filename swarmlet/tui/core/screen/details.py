@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from swarmlet.display import amounts
 from swarmlet.display.amounts import format_cpu, format_percent, short_bytes
-from swarmlet.display.cells import Span, sparkline
-from swarmlet.display.cluster import NOTHING, ClusterModel, UsagePeriod, trend
+from swarmlet.display.cells import Span, format_mode, sparkline
+from swarmlet.display.cluster import BROKEN, NOTHING, PERIODS, ClusterModel, UsagePeriod, trend
 from swarmlet.display.resources import networks, nodes, routes, services, tasks
 from swarmlet.display.table import ListScope
 from swarmlet.model.board import (
@@ -103,7 +103,7 @@ def _service_facts(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterat
     if (before := image_version(row.before, row.before_digest)) not in ("", current):
         yield "before", Span(keep_end(before, width - _INDENT))
     count = services.format_replicas(cluster, row)
-    yield "replicas", Span(f"{count.text} {row.mode}", count.style)
+    yield "replicas", Span(f"{count.text} {format_mode(row.mode)}", count.style)
     if (state := services.service_state(cluster, row)).text:
         yield "state", state
     yield "ports", Span(services.format_ports(row) or "–")
@@ -157,15 +157,10 @@ def _task_facts(cluster: ClusterModel, task: TaskRow, width: int) -> Iterator[De
 #: The segments of the task bar: style, glyph, word, and the task states that each counts.
 _STRIP: Final = (
     ("good", "■", "running", ("running",)),
-    ("busy", "▣", "starting", ("assigned", "accepted", "preparing", "ready", "starting")),
+    ("busy", "▣", "starting", tasks.STARTING_STATES),
     ("warn", "□", "pending", ("new", "allocated", "pending")),
-    ("bad", "×", "failed", ("failed", "rejected")),
+    ("bad", "×", "failed", BROKEN),
 )
-#: Shares of a limit above which usage is shown as high, and as critical.
-BUSY: Final = 0.75
-FULL: Final = 0.9
-#: The greatest width of an object's charts: one cell for each stored period.
-LONGEST: Final = 60
 
 
 class Gauge(NamedTuple):
@@ -223,7 +218,7 @@ def cluster_charts(cluster: ClusterModel, width: int, height: int) -> list[Line]
 def _area(cluster: ClusterModel, gauge: Gauge, width: int, height: int) -> list[Line]:
     values = _values(cluster, gauge, width - 1)
     fraction = values[-1] / gauge.limit if gauge.limit else 0
-    style = "bad" if fraction > FULL else "warn" if fraction > BUSY else "busy"
+    style = "bad" if fraction > nodes.FULL else "warn" if fraction > nodes.BUSY else "busy"
     rows = chart(values, gauge.limit or max(values), height)
     return [(Span(f" {row}", style),) for row in rows]
 
@@ -264,7 +259,7 @@ def usage_lines(
     limits: ResourceUsage = NOTHING,
 ) -> list[Line]:
     """Sparklines of one object's recent usage, with its current and peak values."""
-    cells = max(1, min(LONGEST, width - 30))
+    cells = max(1, min(PERIODS, width - 30))
     lines = []
     for title, part, formatter in _PARTS:
         values = _part(cluster, usage_of, part, cells)

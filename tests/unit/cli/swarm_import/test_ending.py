@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.swarm_import import command, ending, services, takeover
+from swarmlet.cli.swarm_import import command, ending, services
 from swarmlet.cli.swarm_import.core.facts import ClusterState, DataPlace, DataTransfer, ImportRecord
 from swarmlet.cli.swarm_import.core.swarm import SwarmState, constraints_of
 
@@ -144,7 +144,7 @@ def test_finish_refuses_to_lose_a_config(sides):
 
 @pytest.mark.parametrize("copies", [True, False])
 def test_import_on_the_same_machines_warns_of_deployments_to_the_swarm(sides, monkeypatch, copies):
-    monkeypatch.setattr(takeover, "Takeover", Mock())
+    monkeypatch.setattr(command, "Takeover", Mock())
     place = TRANSFER.source
     sides.store.record.transfers = [DataTransfer(source=place, target=place, copies=copies)]
     how = {"nodes": {}, "volumes": {}, "skip": (), "dry_run": False, "yes": True}

@@ -159,6 +159,14 @@ async def test_a_service_row_shows_the_desired_task_count_of_its_mode(
     assert (row.mode, row.wanted) == expected
 
 
+async def test_a_service_row_has_its_ports_as_data_and_as_text(backend, dashboard, autojump_clock):
+    port = PortConfig(target_port=80, published_port=8080, publish_mode="host")
+    service(backend, endpoint_spec=EndpointSpec(ports=(port,)))
+    [row] = (await dashboard.until(lambda line: line.rows.services)).rows.services
+    assert [(port.published_port, port.target_port) for port in row.published] == [(8080, 80)]
+    assert row.ports == ("*:8080->80/tcp host",)
+
+
 async def test_later_lines_of_the_board_have_only_changed_rows(backend, dashboard, autojump_clock):
     web = service(backend, mode=ServiceMode(replicated=Replicated(replicas=3)))
     await dashboard.until(lambda line: line.rows.tasks)
