@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.common.ago import format_age
+from swarmlet.cli.common.ago import describe_age
 from swarmlet.cli.common.options import FILE, NODE, SERVICE, STACK, F, ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import BadValue
@@ -129,8 +129,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for receiver in status["Receivers"]
     ]
-    ids = [receiver["Name"] for receiver in status["Receivers"]] if quiet or app.quiet else None
-    print_table(app, _COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
     for entry in () if quiet else status["Silences"]:
         app.note(describe_silence(entry))
 
@@ -142,7 +141,7 @@ def receiver_fault(status: Json, receiver: Json) -> str:
     if not receiver["Error"]:
         return ""
     dropped = f", {receiver['Dropped']} messages dropped" if receiver["Dropped"] else ""
-    return f"failing {format_age(receiver['FailingSince'], 'for {}')}{dropped}: {receiver['Error']}"
+    return describe_age(receiver["FailingSince"], "failing for", f"{dropped}: {receiver['Error']}")
 
 
 def describe_silence(entry: Json) -> str:

@@ -155,13 +155,12 @@ def _ls(kind: FileObjectKind) -> click.Command:
             {
                 "ID": obj["ID"],
                 "Name": obj["Spec"]["Name"],
-                "CreatedAt": ago.format_age(obj["CreatedAt"]),
-                "UpdatedAt": ago.format_age(obj["UpdatedAt"]),
+                "CreatedAt": ago.describe_age(obj["CreatedAt"]),
+                "UpdatedAt": ago.describe_age(obj["UpdatedAt"]),
             }
             for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
         ]
-        ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-        print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+        print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
     return ls
 

@@ -1,6 +1,5 @@
 """Prints lists as tables, as one JSON object per line, or through a template."""
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -10,8 +9,6 @@ from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
 GAP: Final = 3
-#: The length of an identifier in a list, unless ``--no-trunc`` is given.
-SHORT_ID: Final = 12
 #: The minimum width to which a column shrinks, unless its title is longer.
 MIN_WIDTH: Final = 8
 
@@ -52,26 +49,27 @@ class Column(NamedTuple):
 TableRow = Mapping[str, str]
 
 
-def print_table(
+def print_table(  # noqa: PLR0913 - options by keyword
     app: App,
     columns: Sequence[Column],
     rows: Sequence[TableRow],
     *,
     style: str = "",
-    ids: Sequence[str] | None = None,
+    quiet: bool = False,
+    key: str = "",
     no_trunc: bool = False,
 ) -> None:
-    """Print rows in the chosen ``--format``; or only ``ids``, which callers pass for ``-q``.
+    """Print rows in the chosen ``--format``; with ``-q``, only their field ``key``.
 
     With ``no_trunc``, no cell is cut, however narrow the terminal is.
     """
     style = style or app.style or "table"
-    if ids is not None:
-        for ident in ids:
-            app.out(one_line(ident))
+    if key and (quiet or app.quiet):
+        for row in rows:
+            app.out(one_line(row[key]))
     elif style == "json":
         for row in rows:
-            app.out(json.dumps(dict(row)))
+            app.out_row(row)
     elif style == "table":
         width = None if no_trunc else app.width()
         for line in render_table(columns, rows, width=width, color=app.uses_color()):

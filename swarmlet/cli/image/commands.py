@@ -68,8 +68,9 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
         for image in images
         for tag in image["Tags"] or ["<none>"]
     ]
-    ids = list(dict.fromkeys(row["ID"] for row in rows)) if quiet or app.quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    if quiet or app.quiet:
+        rows = list({row["ID"]: row for row in rows}.values())
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 def _row(image: Json) -> dict[str, str]:
@@ -78,7 +79,9 @@ def _row(image: Json) -> dict[str, str]:
         "ID": f"{image['Repository']}@{image['Digest']}",
         "Repository": image["Repository"],
         "Size": format_bytes(image["Size"]),
-        "Stored": ago.format_age(image["PushedAt"]) + (" (cache)" if image["Cached"] else ""),
+        "Stored": ago.describe_age(
+            image["PushedAt"], after=" ago (cache)" if image["Cached"] else " ago"
+        ),
         "Copies": f"{sum(node['Up'] for node in nodes)}/{image['WantedCopies']}",
         "Nodes": ", ".join(sorted(n["Hostname"] + ("" if n["Up"] else " (down)") for n in nodes)),
         "Services": ", ".join(image["Services"]),

@@ -17,8 +17,9 @@ from swarmlet.cli.common.options import (
     parse_pairs,
 )
 from swarmlet.cli.common.output import print_objects
-from swarmlet.cli.common.table import SHORT_ID, Column, print_table
+from swarmlet.cli.common.table import Column, print_table
 from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.model.ids import SHORT_ID
 
 COLUMNS: Final = (
     Column("NETWORK ID", "ID", 1),
@@ -112,8 +113,7 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
         }
         for network in sorted(networks, key=lambda n: str(n["Name"]))
     ]
-    ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 
 
 @click.command(

@@ -11,12 +11,14 @@ from typing import Final, NamedTuple, TypeVar
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import Column, print_table, render_table
-from swarmlet.cli.common.tasks import ENDED
+from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import PartialFailure
 from swarmlet.cli.network.doctor import list_check_targets, query_nodes
 from swarmlet.client.api import Client, Json, RemoteError, quote_segment
+from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
 from swarmlet.model.images import STORE_ADDRESSES
 from swarmlet.model.naming import familiar_image_name
@@ -348,9 +350,10 @@ def _images(app: App) -> frozenset[str]:
     if not app.swarm_info().get("ControlAvailable"):
         return frozenset()
     images = set[str]()
-    for service in app.client.get("/services") or ():
-        for spec in filter(None, (service["Spec"], service.get("PreviousSpec"))):
-            image = str((spec["TaskTemplate"].get("ContainerSpec") or {}).get("Image", ""))
+    for service in decode(app.client.get("/services") or (), list[ApiService]):
+        for image in {
+            spec.task_template.container.image for spec in (service.spec, service.previous_spec)
+        } - {""}:
             name, _, digest = image.partition("@")
             images.add(familiar_image_name(name))
             if digest:
@@ -367,8 +370,7 @@ def _live(app: App) -> frozenset[str]:
     """Return the IDs of tasks that have not ended; none on a worker, which cannot list them."""
     if not app.swarm_info().get("ControlAvailable"):
         return frozenset()
-    tasks = app.client.get("/tasks") or ()
-    return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in ENDED)
+    return frozenset(task.id for task in fetch_tasks(app) if task.status.state not in ENDED)
 
 
 def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:

@@ -1,25 +1,26 @@
 """The dashboard's table of services. Pure."""
 
-import re
 from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import Span, sparkline
-from swarmlet.display.cluster import NOTHING, ClusterModel, TaskSummary, trend
-from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.display.cells import Span, format_mode, sparkline
+from swarmlet.display.cluster import NOTHING, TREND, TREND_PERIODS, ClusterModel, TaskSummary, trend
+from swarmlet.display.ports import short_ports
+from swarmlet.display.table import (
+    ColumnSpec,
+    ListScope,
+    TableSpec,
+    age_column,
+    numeric_column,
+    usage_column,
+)
 from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow, image_version
 
 #: The states of an update that is in progress, and of one that is paused.
 UPDATING: Final = frozenset({"updating", "rollback_started"})
 HALTED: Final = frozenset({"paused", "rollback_paused"})
 BAR: Final = 8
-#: The board has ports only as text, also from daemons of swarmlet 0.1 and 0.2.
-_PORT: Final = re.compile(r"\*:(\d+)->(\d+)/(\w+)")
-_MODES: Final = {"replicated-job": "job", "global-job": "global job"}
-#: Cells of the small chart, three periods each: five minutes.
-TREND: Final = 10
-_PERIODS_PER_CELL: Final = 3
 
 _NONE: Final = TaskSummary()
 
@@ -102,12 +103,8 @@ def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> Span:
     if not word:
         return Span("waiting", "busy")
     since = min(task.since for task in summary.live if task.state == word)
-    age = amounts.format_age(since, cluster.at)
+    age = amounts.age(since, cluster.at)
     return Span(f"{word} {age}", "warn" if word == "pending" else "busy")
-
-
-def _mode(_: ClusterModel, row: ServiceRow) -> Span:
-    return Span(_MODES.get(row.mode, row.mode), "dim")
 
 
 def _image(_: ClusterModel, row: ServiceRow) -> Span:
@@ -127,31 +124,14 @@ def service_usage(cluster: ClusterModel, row: ServiceRow) -> ResourceUsage:
     return cluster.sample.services.get(row.id, NOTHING)
 
 
-def _cpu(cluster: ClusterModel, row: ServiceRow) -> Span:
-    usage = cluster.sample.services.get(row.id)
-    return Span(amounts.format_cpu(usage.cpu)) if usage else Span("–", "dim")
-
-
-def _memory(cluster: ClusterModel, row: ServiceRow) -> Span:
-    usage = cluster.sample.services.get(row.id)
-    return Span(amounts.format_bytes(usage.memory)) if usage else Span("–", "dim")
-
-
 def _trend(cluster: ClusterModel, row: ServiceRow) -> Span:
     """A sparkline of a service's CPU usage in the last five minutes, scaled to its peak."""
-    values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
+    values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, TREND_PERIODS)
     return Span(sparkline(values, max(values)), "busy")
 
 
 def format_ports(row: ServiceRow) -> str:
-    """Format a service's published ports compactly: ``80 8443→443 53/udp``."""
-    return " ".join(_PORT.sub(_port, port) for port in row.ports)
-
-
-def _port(match: re.Match[str]) -> str:
-    published, target, protocol = match.groups()
-    text = published if published == target else f"{published}→{target}"
-    return text if protocol == "tcp" else f"{text}/{protocol}"
+    return short_ports(row.published) or " ".join(row.ports)
 
 
 def service_note(cluster: ClusterModel, row: ServiceRow) -> str:
@@ -182,23 +162,16 @@ TABLE: Final[TableSpec] = TableSpec(
     name="services",
     columns=(
         ColumnSpec("SERVICE", lambda _, r: Span(r.name, "bold"), 12, 40),
-        ColumnSpec("MODE", _mode, 10, rank=6),
+        ColumnSpec("MODE", lambda _, r: Span(format_mode(r.mode), "dim"), 10, 14, 6),
         numeric_column("REPLICAS", format_replicas, ready_count, min_width=8, rank=1),
         ColumnSpec("STATE", service_state, 14, 18, 2, key=_urgency, high_first=True),
         ColumnSpec("IMAGE", _image, 12, 50, 5, end=True),
-        numeric_column("CPU", _cpu, lambda c, r: service_usage(c, r).cpu, min_width=6, rank=3),
-        numeric_column("MEM", _memory, lambda c, r: service_usage(c, r).memory, rank=3),
+        usage_column("CPU", "cpu", lambda c, r: c.sample.services.get(r.id), 3),
+        usage_column("MEM", "memory", lambda c, r: c.sample.services.get(r.id), 3),
         ColumnSpec("5 MIN", _trend, TREND, rank=4),
         ColumnSpec("PORTS", lambda _, r: Span(format_ports(r)), 5, 24, 7),
         ColumnSpec("STACK", lambda _, r: Span(r.stack), 6, 20, 8, wide=True),
-        ColumnSpec(
-            "AGE",
-            lambda c, r: Span(amounts.format_age(r.created, c.at)),
-            6,
-            rank=8,
-            wide=True,
-            key=lambda _, r: -r.created,
-        ),
+        age_column("AGE", lambda r: r.created, 8)._replace(wide=True),
     ),
     rows=service_rows,
     words=lambda _, r: f"{r.name} {r.mode} {r.image} {r.stack} {' '.join(r.ports)}",

@@ -7,9 +7,9 @@ from textwrap import wrap
 from typing import Final, NamedTuple
 
 from swarmlet.display import amounts
-from swarmlet.display.amounts import format_bytes, format_cpu, format_percent
-from swarmlet.display.cells import Span, sparkline
-from swarmlet.display.cluster import NOTHING, ClusterModel, UsagePeriod, trend
+from swarmlet.display.amounts import format_cpu, format_percent, short_bytes
+from swarmlet.display.cells import Span, format_mode, sparkline
+from swarmlet.display.cluster import BROKEN, NOTHING, PERIODS, ClusterModel, UsagePeriod, trend
 from swarmlet.display.resources import networks, nodes, routes, services, tasks
 from swarmlet.display.table import ListScope
 from swarmlet.model.board import (
@@ -103,13 +103,13 @@ def _service_facts(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterat
     if (before := image_version(row.before, row.before_digest)) not in ("", current):
         yield "before", Span(keep_end(before, width - _INDENT))
     count = services.format_replicas(cluster, row)
-    yield "replicas", Span(f"{count.text} {row.mode}", count.style)
+    yield "replicas", Span(f"{count.text} {format_mode(row.mode)}", count.style)
     if (state := services.service_state(cluster, row)).text:
         yield "state", state
     yield "ports", Span(services.format_ports(row) or "–")
     names = [cluster.networks[i].name for i in row.networks if i in cluster.networks]
     yield "networks", Span(" ".join(names) or "–")
-    yield "age", Span(amounts.format_age(row.created, cluster.at))
+    yield "age", Span(amounts.age(row.created, cluster.at))
 
 
 def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
@@ -120,11 +120,11 @@ def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
     yield "address", Span(row.addr)
     yield (
         "machine",
-        Span(f"{row.nano_cpus / 1e9:g} cores, {amounts.format_bytes(row.memory)} memory"),
+        Span(f"{row.nano_cpus / 1e9:g} cores, {short_bytes(row.memory)} memory"),
     )
     yield "engine", Span(row.engine)
     if row.labels:
-        yield "labels", Span(nodes.format_labels(row))
+        yield "labels", Span(nodes.node_labels(row))
 
 
 def _network_facts(cluster: ClusterModel, row: NetworkRow) -> Iterator[Detail]:
@@ -139,20 +139,15 @@ def _task_facts(cluster: ClusterModel, task: TaskRow, width: int) -> Iterator[De
     location = f" on {tasks.task_node(cluster, task)}" if task.node else ""
     yield (
         "state",
-        Span(
-            f"{state.text}{location} for {amounts.format_age(task.since, cluster.at)}", state.style
-        ),
+        Span(f"{state.text}{location} for {amounts.age(task.since, cluster.at)}", state.style),
     )
     if error := tasks.task_error(cluster, task):
         yield from _wrapped("why", Span(error, tasks.task_severity(cluster, task) or "warn"), width)
     usage = tasks.task_usage(cluster, task)
-    limit = f" of {amounts.format_bytes(task.memory)}" if task.memory else ""
+    limit = f" of {short_bytes(task.memory)}" if task.memory else ""
     yield (
         "uses",
-        Span(
-            f"{amounts.format_cpu(usage.cpu)} CPU, "
-            f"{amounts.format_bytes(usage.memory)}{limit} memory"
-        ),
+        Span(f"{format_cpu(usage.cpu)} CPU, {short_bytes(usage.memory)}{limit} memory"),
     )
     yield "image", Span(image_version(task.image, task.digest))
 
@@ -162,15 +157,10 @@ def _task_facts(cluster: ClusterModel, task: TaskRow, width: int) -> Iterator[De
 #: The segments of the task bar: style, glyph, word, and the task states that each counts.
 _STRIP: Final = (
     ("good", "■", "running", ("running",)),
-    ("busy", "▣", "starting", ("assigned", "accepted", "preparing", "ready", "starting")),
+    ("busy", "▣", "starting", tasks.STARTING_STATES),
     ("warn", "□", "pending", ("new", "allocated", "pending")),
-    ("bad", "×", "failed", ("failed", "rejected")),
+    ("bad", "×", "failed", BROKEN),
 )
-#: Shares of a limit above which usage is shown as high, and as critical.
-BUSY: Final = 0.75
-FULL: Final = 0.9
-#: The greatest width of an object's charts: one cell for each stored period.
-LONGEST: Final = 60
 
 
 class Gauge(NamedTuple):
@@ -192,18 +182,18 @@ def _disk(usage: ResourceUsage) -> int:
 
 
 def _flow(count: float) -> str:
-    return f"{format_bytes(count)}/s"
+    return f"{short_bytes(count)}/s"
 
 
 def _gauges(cluster: ClusterModel) -> tuple[Gauge, ...]:
     usage, nodes = cluster.used, cluster.nodes.values()
     cpus, memory = sum(n.nano_cpus for n in nodes), sum(n.memory for n in nodes)
     busy, full = format_percent(usage.cpu, cpus), format_percent(usage.memory, memory)
-    flow = f"↓{format_bytes(usage.received)} ↑{format_bytes(usage.sent)}/s"
-    disk = f"r {format_bytes(usage.read)} w {format_bytes(usage.written)}/s"
+    flow = f"↓{short_bytes(usage.received)} ↑{short_bytes(usage.sent)}/s"
+    disk = f"r {short_bytes(usage.read)} w {short_bytes(usage.written)}/s"
     return (
         Gauge("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
-        Gauge("Memory", attrgetter("memory"), f"{full} of {format_bytes(memory)}", full, memory),
+        Gauge("Memory", attrgetter("memory"), f"{full} of {short_bytes(memory)}", full, memory),
         Gauge("Network", _traffic, flow, _flow(_traffic(usage))),
         Gauge("Disk", _disk, disk, _flow(_disk(usage))),
     )
@@ -228,7 +218,7 @@ def cluster_charts(cluster: ClusterModel, width: int, height: int) -> list[Line]
 def _area(cluster: ClusterModel, gauge: Gauge, width: int, height: int) -> list[Line]:
     values = _values(cluster, gauge, width - 1)
     fraction = values[-1] / gauge.limit if gauge.limit else 0
-    style = "bad" if fraction > FULL else "warn" if fraction > BUSY else "busy"
+    style = "bad" if fraction > nodes.FULL else "warn" if fraction > nodes.BUSY else "busy"
     rows = chart(values, gauge.limit or max(values), height)
     return [(Span(f" {row}", style),) for row in rows]
 
@@ -253,7 +243,7 @@ def cluster_line(cluster: ClusterModel, width: int) -> Line:
 #: The lines of an object's usage: title, field of its usage, and formatter.
 _PARTS: Final[tuple[tuple[str, Callable[[ResourceUsage], int], Callable[[int], str]], ...]] = (
     ("CPU", attrgetter("cpu"), format_cpu),
-    ("memory", attrgetter("memory"), format_bytes),
+    ("memory", attrgetter("memory"), short_bytes),
     ("in", attrgetter("received"), _flow),
     ("out", attrgetter("sent"), _flow),
     ("read", attrgetter("read"), _flow),
@@ -269,7 +259,7 @@ def usage_lines(
     limits: ResourceUsage = NOTHING,
 ) -> list[Line]:
     """Sparklines of one object's recent usage, with its current and peak values."""
-    cells = max(1, min(LONGEST, width - 30))
+    cells = max(1, min(PERIODS, width - 30))
     lines = []
     for title, part, formatter in _PARTS:
         values = _part(cluster, usage_of, part, cells)
