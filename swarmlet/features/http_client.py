@@ -1,93 +1,171 @@
-"""HTTP requests of the leader to servers outside the cluster, each on its own connection."""
+"""The daemon's HTTP client for servers outside the cluster. Only the ACME library has its own.
 
+Each request has its own connection. An HTTPS server needs a certificate of one of the system's CAs.
+Every wait ends after :data:`IDLE_TIMEOUT`, every read has a limit, and every failure raises
+ConnectionLost. A caller adds the timeout for its whole request.
+"""
+
+import base64
 import ssl
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+import string
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from functools import cache
-from typing import Final, Protocol
+from typing import Final
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 import h11
 import trio
 
+from swarmlet import __version__
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
+
+#: Timeout in seconds for connecting and sending a request, and for each read.
+IDLE_TIMEOUT: Final = 20.0
+MAX_REDIRECTS: Final = 10
+
+_MAX_HEAD: Final = 64 << 10
+_PORTS: Final = {"http": 80, "https": 443}
+_REDIRECTS: Final = (301, 302, 303, 307, 308)
+_HEADERS: Final = {
+    "User-Agent": f"swarmlet/{__version__}",
+    "Accept-Encoding": "identity",
+    "Connection": "close",
+}
 
 _tls_context: Final = cache(ssl.create_default_context)
 
 
-class OutsideServer(Protocol):
-    """The address of an HTTP server. With ``tls``, one of the system's CAs must certify it."""
+class Response:
+    """The response to one request. The names in ``headers`` are in lower case."""
 
-    @property
-    def host(self) -> str:
-        """A name or an IP address."""
-        ...
-
-    @property
-    def port(self) -> int:
-        """The TCP port."""
-        ...
-
-    @property
-    def tls(self) -> bool:
-        """Whether to use HTTPS."""
-        ...
-
-    @property
-    def authority(self) -> str:
-        """The value of the ``Host`` header."""
-        ...
-
-
-class OutsideConnection:
-    """A connection for one request. It follows no redirect, and has no timeout of its own."""
-
-    def __init__(self, stream: trio.abc.Stream, authority: str) -> None:
-        self._stream = stream
-        self._authority = authority
-        self._protocol = h11.Connection(h11.CLIENT)
-        #: The part of the response's body that has arrived.
+    def __init__(self, stream: trio.abc.Stream, peer: str) -> None:
+        self.status = 0
+        self.headers: dict[str, str] = {}
+        #: The part of the body that has arrived. Clear it to read a large body in pieces.
         self.body = bytearray()
-
-    async def request(
-        self, method: str, target: str, headers: Iterable[tuple[str, str]] = (), body: bytes = b""
-    ) -> h11.Response:
-        """Send a request, and return the status and the headers of the response."""
-        fields = [("Host", self._authority), ("Connection", "close"), *headers]
-        fields += [("Content-Length", str(len(body)))] if body else []
-        data = self._protocol.send(h11.Request(method=method, target=target, headers=fields))
-        await self._stream.send_all(data + body)
-        while not isinstance(event := await self._next_event(), h11.Response):
-            pass
-        return event
+        self._stream = stream
+        self._peer = peer
+        self._protocol = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEAD)
 
     async def read_body(self, limit: int) -> bool:
-        """Read the response's body; return False as soon as it has more than ``limit`` bytes."""
-        while not isinstance(event := await self._next_event(), h11.EndOfMessage):
-            if isinstance(event, h11.Data):
-                self.body += event.data
-                if len(self.body) > limit:
-                    return False
+        """Read to the body's end; return False as soon as ``body`` exceeds ``limit`` bytes."""
+        with _errors(self._peer):
+            while not isinstance(event := await self._next_event(), h11.EndOfMessage):
+                if isinstance(event, h11.Data):
+                    self.body += event.data
+                    if len(self.body) > limit:
+                        return False
         return True
+
+    async def exchange(
+        self, method: str, target: str, headers: dict[str, str], body: bytes
+    ) -> None:
+        """Send the request, and read the head. :func:`request` does this."""
+        length = [("Content-Length", str(len(body)))] if body else []
+        head = h11.Request(method=method, target=target, headers=[*headers.items(), *length])
+        with trio.fail_after(IDLE_TIMEOUT):
+            await self._stream.send_all(self._protocol.send(head) + body)
+            while not isinstance(event := await self._next_event(), h11.Response):
+                pass
+        self.status = event.status_code
+        self.headers = {
+            name.decode(): text.decode("latin-1") for name, text in reversed(event.headers)
+        }
 
     async def _next_event(self) -> object:
         while (event := self._protocol.next_event()) is h11.NEED_DATA:
-            self._protocol.receive_data(bytes(await self._stream.receive_some()))
+            with trio.fail_after(IDLE_TIMEOUT):
+                self._protocol.receive_data(bytes(await self._stream.receive_some(_MAX_HEAD)))
         return event
 
 
 @asynccontextmanager
-async def connect_outside(server: OutsideServer, peer: str) -> AsyncIterator[OutsideConnection]:
-    """Connect to a server. Each failure raises ConnectionLost, which calls the server ``peer``."""
+async def request(
+    method: str,
+    url: str,
+    *,
+    peer: str,
+    headers: Mapping[str, str] = {},
+    body: bytes = b"",
+    public: bool = False,
+) -> AsyncIterator[Response]:
+    """Send a request, and yield the response after its head. Errors call the server ``peer``.
+
+    Only a request for ``public`` data follows redirects and obeys ``HTTPS_PROXY``, ``HTTP_PROXY``
+    and ``NO_PROXY``. Any other goes directly to the server that the user has named.
+    """
+    for _ in range(MAX_REDIRECTS + 1):
+        with _errors(peer):
+            parts = urlsplit(url)
+            if parts.scheme not in _PORTS:
+                raise ConnectionLost(f"{peer} redirects to a URL that is not HTTP")
+            proxy = _proxy_for(parts) if public else None
+            host, port = _address(proxy or parts)
+            with trio.fail_after(IDLE_TIMEOUT):
+                socket = await trio.open_tcp_stream(host, port)
+        async with socket:
+            with _errors(peer):
+                stream, target, fields = await _prepare(socket, parts, proxy, peer)
+                response = Response(stream, peer)
+                await response.exchange(method, target, {**fields, **headers}, body)
+                location = response.headers.get("location", "")
+                if is_redirected := public and response.status in _REDIRECTS and location:
+                    url = urljoin(url, quote(location, string.punctuation, "latin-1"))
+            if not is_redirected:
+                yield response
+                return
+        # Registries redirect to storage services, which must not see their token, and refuse it.
+        headers = {name: text for name, text in headers.items() if name != "Authorization"}
+    raise ConnectionLost(f"{peer} redirects more than {MAX_REDIRECTS} times")
+
+
+async def _prepare(
+    stream: trio.abc.Stream, url: SplitResult, proxy: SplitResult | None, peer: str
+) -> tuple[trio.abc.Stream, str, dict[str, str]]:
+    """Add a proxy's tunnel and TLS as needed. Returns the stream, the target and the headers."""
+    authority = url.netloc.rpartition("@")[2]
+    target = (url.path or "/") + (f"?{url.query}" if url.query else "")
+    server, fields = url, {"Host": authority, **_HEADERS}
+    if proxy and url.scheme == "https":
+        tunnel, end = Response(stream, peer), authority if url.port else f"{authority}:443"
+        await tunnel.exchange("CONNECT", end, {"Host": end, **_login(proxy)}, b"")
+        if tunnel.status != 200:
+            raise ConnectionLost(f"the proxy refuses to connect to {end}: HTTP {tunnel.status}")
+    elif proxy:
+        server, target, fields = proxy, f"http://{authority}{target}", fields | _login(proxy)
+    if server.scheme == "https":
+        context = await trio.to_thread.run_sync(_tls_context)  # it reads all CAs
+        stream = trio.SSLStream(
+            stream, context, server_hostname=server.hostname, https_compatible=True
+        )
+    return stream, target, fields
+
+
+def _address(url: SplitResult) -> tuple[str, int]:
+    if not url.hostname:
+        raise ValueError("no host")
+    return url.hostname, url.port or _PORTS.get(url.scheme, 80)
+
+
+def _proxy_for(url: SplitResult) -> SplitResult | None:
+    proxy = getproxies().get(url.scheme)
+    if not proxy or proxy_bypass(url.netloc):
+        return None
+    return urlsplit(proxy if "://" in proxy else f"{url.scheme}://{proxy}")
+
+
+def _login(proxy: SplitResult) -> dict[str, str]:
+    login = base64.b64encode(unquote_to_bytes(f"{proxy.username}:{proxy.password}")).decode()
+    return {"Proxy-Authorization": f"Basic {login}"} if proxy.password else {}
+
+
+@contextmanager
+def _errors(peer: str) -> Iterator[None]:
     try:
         with stream_errors(peer):
-            async with await trio.open_tcp_stream(server.host, server.port) as socket:
-                stream: trio.abc.Stream = socket
-                if server.tls:
-                    context = await trio.to_thread.run_sync(_tls_context)  # it reads all CAs
-                    stream = trio.SSLStream(
-                        socket, context, server_hostname=server.host, https_compatible=True
-                    )
-                yield OutsideConnection(stream, server.authority)
+            yield
     except h11.ProtocolError as exc:
         raise ConnectionLost(f"{peer} sends no complete HTTP answer") from exc
     except ValueError as exc:

@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 import msgspec
 import trio
 
-from swarmlet.features.http_client import connect_outside
+from swarmlet.features import http_client
 from swarmlet.model.prometheus import PrometheusServer, QueryFailed
 from swarmlet.rpc.channel import ConnectionLost
 
@@ -40,14 +40,14 @@ async def query_range(
 
 
 async def _get(server: PrometheusServer, endpoint: str, **params: object) -> tuple[int, bytes]:
-    target = f"{server.prefix}/api/v1/{endpoint}?{urlencode(params | {'timeout': QUERY_TIMEOUT})}"
+    url = f"{'https' if server.tls else 'http'}://{server.authority}{server.prefix}"
+    url += f"/api/v1/{endpoint}?{urlencode(params | {'timeout': QUERY_TIMEOUT})}"
     peer = f"Prometheus at {server.authority}"
     try:
         with trio.move_on_after(QUERY_TIMEOUT):
-            async with connect_outside(server, peer) as connection:
-                response = await connection.request("GET", target)
-                if await connection.read_body(MAX_ANSWER):
-                    return response.status_code, bytes(connection.body)
+            async with http_client.request("GET", url, peer=peer) as response:
+                if await response.read_body(MAX_ANSWER):
+                    return response.status, bytes(response.body)
             raise QueryFailed("the answer is larger than 1 MiB; combine its series with sum()")
     except ConnectionLost as exc:
         raise QueryFailed(exc.message) from exc

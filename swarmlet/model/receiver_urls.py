@@ -11,7 +11,6 @@ HIDDEN: Final = "[hidden]"
 #: Names of receivers. No URL is a valid name.
 RECEIVER_NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 
-_PORTS: Final = {"http": 80, "https": 443}
 _DISCORD: Final = re.compile(r"((ptb|canary)\.)?discord(app)?\.com")
 _DISCORD_PATH: Final = re.compile(r"/api(/v\d+)?/webhooks/\d+/[\w-]+/?")
 
@@ -21,15 +20,9 @@ class ReceiverUrl(NamedTuple):
 
     parts: SplitResult
     host: str
-    port: int
 
     def __repr__(self) -> str:
         return self.shown
-
-    @property
-    def tls(self) -> bool:
-        """Whether the scheme is HTTPS."""
-        return self.parts.scheme == "https"
 
     @property
     def authority(self) -> str:
@@ -96,11 +89,11 @@ def parse_receiver_url(text: str) -> ReceiverUrl:
         host.encode("idna")
     except ValueError:
         raise expected from None
-    if parts.scheme not in _PORTS or not re.fullmatch(r"[\w.:-]+", host) or port == 0:
+    if parts.scheme not in {"http", "https"} or not re.fullmatch(r"[\w.:-]+", host) or port == 0:
         raise expected
     if "#" in text:
         raise ValueError("the URL has a #, which no request sends; in a password, write %23")
-    url = ReceiverUrl(parts, host, port or _PORTS[parts.scheme])
+    url = ReceiverUrl(parts, host)
     if not re.fullmatch(r"(\w+ [!-~]+)?", url.authorization):
         raise ValueError("the token in the URL has a space or a character beyond ASCII")
     return url

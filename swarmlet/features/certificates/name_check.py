@@ -7,6 +7,10 @@ from typing import Final
 
 import trio
 
+from swarmlet.errors import first_of
+from swarmlet.features import http_client
+from swarmlet.rpc.channel import ConnectionLost
+
 HTTP_PORT = 80
 #: Seconds for the lookup of a name, and for the request to one address.
 TIMEOUT: Final = 3.0
@@ -47,20 +51,22 @@ async def resolve(host: str) -> list[str]:
 async def _request_challenge(address: str, host: str, thumbprint: str) -> str:
     if ipaddress.ip_address(address).is_link_local:  # such as a cloud's metadata service
         return "which no CA can reach"
-    request = (
-        f"GET /.well-known/acme-challenge/{_TOKEN} HTTP/1.1\r\n"
-        f"Host: {host}\r\nConnection: close\r\n\r\n"
-    )
-    reply = b""
+    server = f"[{address}]" if ":" in address else address
+    url = f"http://{server}:{HTTP_PORT}/.well-known/acme-challenge/{_TOKEN}"
+    reply = None
     with trio.move_on_after(TIMEOUT):
         try:
-            async with await trio.open_tcp_stream(address, HTTP_PORT) as stream:
-                await stream.send_all(request.encode())
-                while len(reply) < _MAX_REPLY and (piece := await stream.receive_some()):
-                    reply += piece
-                    if f"{_TOKEN}.{thumbprint}".encode() in reply:
-                        return ""
-        except (OSError, trio.BrokenResourceError) as error:
-            if ":" in address and getattr(error.__cause__, "errno", 0) == errno.ENETUNREACH:
+            async with http_client.request("GET", url, peer=host, headers={"Host": host}) as reply:
+                await reply.read_body(_MAX_REPLY)
+        except ConnectionLost as error:
+            if ":" in address and _has_no_route(error):
                 return ""  # this node has no IPv6, so it cannot judge the address
-    return "where another server answers" if reply else "where port 80 does not answer the leader"
+    if reply is None:
+        return "where port 80 does not answer the leader"
+    return "" if f"{_TOKEN}.{thumbprint}".encode() in reply.body else "where another server answers"
+
+
+def _has_no_route(error: ConnectionLost) -> bool:
+    attempts = error.__cause__ and error.__cause__.__cause__  # trio's error has one per address
+    reason = first_of(attempts, OSError) if isinstance(attempts, ExceptionGroup) else None
+    return reason is not None and reason.errno == errno.ENETUNREACH

@@ -308,12 +308,14 @@ class ImageService:
 
     def new_leader(self) -> ImageLeader:
         """Build the leader's part of the store. Raises Unavailable on a worker."""
-        return ImageLeader(self.catalog(), self._mirror)
+        return ImageLeader(self.catalog(), self.mirror)
 
-    async def _mirror(
+    async def mirror(
         self, url: str, reference: ImageReference, architectures: Collection[str]
     ) -> None:
-        await _in_thread(partial(UpstreamImage(self.store, url, reference).mirror, architectures))
+        """Copy an image from the public registry at ``url`` into the store."""
+        image = UpstreamImage(self.store, url, reference, self._on_loop)
+        await _in_thread(partial(image.mirror, architectures))
 
 
 async def _supervise(work: Callable[[], Awaitable[None]]) -> None:

@@ -5,9 +5,8 @@ from typing import Final
 
 import trio
 
-from swarmlet import __version__
 from swarmlet.control.notifications.redaction import shorten
-from swarmlet.features.http_client import connect_outside
+from swarmlet.features import http_client
 from swarmlet.features.notifications.forms import ReceiverRequest
 from swarmlet.model.notifications import DeliveryResult
 from swarmlet.model.receiver_urls import parse_receiver_url
@@ -25,27 +24,25 @@ _SHOWN_BYTES: Final = 200
 async def send_request(secret_url: str, request: ReceiverRequest) -> DeliveryResult:
     """Send a request. Any status from 200 to 299 is a success, whatever the body is."""
     url = parse_receiver_url(secret_url)
-    headers = [("User-Agent", f"swarmlet/{__version__}"), *request.headers]
-    headers += [("Authorization", url.authorization)] if url.authorization else []
-    response, body = None, bytearray()
-    failure = f"the receiver did not answer within {TIMEOUT:g} s"
+    address = f"{url.parts.scheme}://{url.authority}{url.target}"
+    headers = dict(request.headers)
+    headers |= {"Authorization": url.authorization} if url.authorization else {}
+    response, failure = None, f"the receiver did not answer within {TIMEOUT:g} s"
     try:
         with trio.move_on_after(TIMEOUT) as timeout:
-            async with connect_outside(url, "the receiver") as connection:
-                response = await connection.request(
-                    request.method, url.target, headers, request.body
-                )
+            async with http_client.request(
+                request.method, address, peer="the receiver", headers=headers, body=request.body
+            ) as response:
                 timeout.deadline = trio.current_time() + BODY_TIMEOUT
-                body = connection.body
-                await connection.read_body(_BODY_BYTES)
+                await response.read_body(_BODY_BYTES)
     except ConnectionLost as exc:
         failure = exc.message
     if response is None:
         return DeliveryResult(ok=False, answer=one_line(url.hide_in(failure)))
-    status, retry_after = response.status_code, 0
+    status, retry_after = response.status, 0
     with suppress(KeyError, ValueError):
-        retry_after = max(0, int(dict(response.headers)[b"retry-after"][:9]))
-    text = url.hide_in(body.decode(errors="replace"))
+        retry_after = max(0, int(response.headers["retry-after"][:9]))
+    text = url.hide_in(response.body.decode(errors="replace"))
     text = shorten(" ".join(one_line(text).split()), _SHOWN_BYTES)
     if 300 <= status < 400:
         text = "a redirect is not followed; add the receiver with its final URL"

@@ -1,6 +1,8 @@
 """Orders, renewals, back-off and limits, against a CA in memory and in virtual time."""
 
+import errno
 import itertools
+from unittest import mock
 
 import pytest
 import trio
@@ -364,6 +366,15 @@ async def test_stalled_leader_does_not_finalize_its_late_order(acme, autojump_cl
     await acme.route(HOST)
     await trio.sleep(60)
     assert [order.status for order in acme.ca.orders] == ["valid", "pending"]
+
+
+async def test_a_leader_without_ipv6_does_not_judge_an_ipv6_address(addresses):
+    no_route = OSError(errno.ENETUNREACH, "Network is unreachable")
+    trio.socket.set_custom_socket_factory(mock.Mock(socket=mock.Mock(side_effect=no_route)))
+    addresses[HOST] = ["::1"]
+    assert await name_check.misdirection(HOST, "thumbprint") == ""
+    addresses[HOST] = ["127.0.0.1"]
+    assert "does not answer the leader" in await name_check.misdirection(HOST, "thumbprint")
 
 
 async def test_check_of_a_name_sends_nothing_to_a_link_local_address(addresses, monkeypatch):

@@ -3,6 +3,7 @@
 import http.server
 import json
 import os
+import random
 import stat
 import threading
 
@@ -11,8 +12,7 @@ import trio
 from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.images import messages
-from swarmlet.features.images.blobs import BlobStore, NoSpace
-from swarmlet.features.images.upstream import UpstreamImage
+from swarmlet.features.images.blobs import CHUNK, BlobStore, NoSpace
 from swarmlet.model.images import MAX_BLOB_BYTES, MAX_BLOBS, MAX_MANIFEST_BYTES, ImageReference
 from swarmlet.model.manifests import digest_of
 from swarmlet.model.objects import StoredImage
@@ -228,6 +228,7 @@ class Upstream(http.server.BaseHTTPRequestHandler):
     """A registry that answers from ``server.files``, by the last part of the path.
 
     With a ``server.realm``, it requires a token and names that token service.
+    The first transfer of a large blob breaks off.
     """
 
     def do_GET(self):
@@ -237,28 +238,31 @@ class Upstream(http.server.BaseHTTPRequestHandler):
             self.send_header("WWW-Authenticate", f'Bearer realm="{self.server.realm}"')
             self.end_headers()
             return
-        body = self.server.files[name]
-        self.send_response_only(200)
+        offset = int(self.headers.get("Range", "bytes=0-")[6:-1]) * self.server.resumes
+        body = self.server.files[name][offset:]
+        self.send_response_only(206 if offset else 200)
         self.send_header("Docker-Content-Digest", digest_of(body))
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
+        if len(body) > CHUNK and name not in self.server.cut:
+            self.server.cut.add(name)
+            body = body[:-1]
         self.wfile.write(body * (self.command == "GET"))
 
     do_HEAD = do_GET  # noqa: N815 - the name that http.server calls
 
 
-async def cache(rig, files, realm=""):
+async def cache(rig, files, realm="", *, layer=LAYER, resumes=True):
     """Cache ``app:1`` by its digest, from a registry in which ``files`` replace the image's own."""
-    blobs = image_blobs(LAYER)
+    blobs = image_blobs(layer)
     reference = ImageReference.parse(f"app:1@{digest_of(blobs[-1])}")
     with http.server.HTTPServer(("127.0.0.1", 0), Upstream) as server:
         server.files = {digest_of(blob): blob for blob in blobs} | {"1": blobs[-1]} | files
         url = f"http://127.0.0.1:{server.server_port}"
-        server.realm = realm.format(url=url)
+        server.realm, server.resumes, server.cut = realm.format(url=url), resumes, set()
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        image = UpstreamImage(rig.nodes["m1"].store, url, reference)
         try:
-            await trio.to_thread.run_sync(image.mirror, {"amd64"})
+            await rig.nodes["m1"].mirror(url, reference, {"amd64"})
         finally:
             server.shutdown()
 
@@ -275,6 +279,13 @@ async def test_a_blob_that_does_not_match_its_digest_is_not_cached(rig, blob):
         await cache(rig, {digest_of(blob): blob[::-1]})
     assert not rig.view.images
     assert digest_of(blob) not in rig.files("m1")
+
+
+@pytest.mark.parametrize("resumes", [True, False])
+async def test_a_download_that_breaks_off_continues_with_or_without_ranges(rig, resumes):
+    layer = random.Random(1).randbytes(3 * CHUNK)
+    await cache(rig, {}, layer=layer, resumes=resumes)
+    assert digest_of(layer) in rig.files("m1")
 
 
 async def test_a_registry_may_name_a_web_service_for_tokens_but_no_local_file(rig, tmp_path):

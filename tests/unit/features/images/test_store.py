@@ -20,7 +20,6 @@ from swarmlet.errors import FailedPrecondition, NotAllowed, Unavailable
 from swarmlet.features.images import leader, messages, registry, service, transfer
 from swarmlet.features.images.node import ImageLeaderTask, NodeImages
 from swarmlet.features.images.store import describe_image
-from swarmlet.features.images.upstream import UpstreamImage
 from swarmlet.manager.loops import feed_changes
 from swarmlet.manager.replica import Replica
 from swarmlet.model.images import ImageReference
@@ -468,18 +467,18 @@ async def test_a_public_image_is_downloaded_once_and_only_for_the_platforms_of_t
     amd, arm = image_blobs(LAYER), image_blobs(b"arm", architecture="arm64")
     index = index_of(amd64=amd[-1], arm64=arm[-1])
 
-    def mirror(name):
+    async def mirror(name):
         reference = ImageReference.parse(f"{name}@{digest_of(index)}")
-        UpstreamImage(rig.nodes["m1"].store, server.url, reference).mirror({"amd64"})
+        await rig.nodes["m1"].mirror(server.url, reference, {"amd64"})
 
     with http.server.HTTPServer(("127.0.0.1", 0), TokenRegistry) as server:
         server.url, server.fetched = f"http://127.0.0.1:{server.server_port}", Counter()
         server.blobs = {digest_of(blob): blob for blob in (*amd, *arm, index)}
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
-            await trio.to_thread.run_sync(mirror, "public")
+            await mirror("public")
             with pytest.raises(Unavailable, match="401"):
-                await trio.to_thread.run_sync(mirror, "private")
+                await mirror("private")
         finally:
             server.shutdown()
     assert server.fetched == Counter(map(digest_of, (*amd, index)))
