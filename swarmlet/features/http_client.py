@@ -9,7 +9,7 @@ import base64
 import ssl
 import string
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import cache
 from typing import Final
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
@@ -20,8 +20,9 @@ import trio
 
 from swarmlet import __version__
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
+from swarmlet.rpc.tls_stream import TlsStream
 
-#: Timeout in seconds for connecting and sending a request, and for each read.
+#: Timeout in seconds for connecting, for the head of a response, and for each read of its body.
 IDLE_TIMEOUT: Final = 20.0
 MAX_REDIRECTS: Final = 10
 
@@ -77,7 +78,7 @@ class Response:
     async def _next_event(self) -> object:
         while (event := self._protocol.next_event()) is h11.NEED_DATA:
             with trio.fail_after(IDLE_TIMEOUT):
-                self._protocol.receive_data(bytes(await self._stream.receive_some(_MAX_HEAD)))
+                self._protocol.receive_data(bytes(await self._stream.receive_some()))
         return event
 
 
@@ -97,17 +98,9 @@ async def request(
     and ``NO_PROXY``. Any other goes directly to the server that the user has named.
     """
     for _ in range(MAX_REDIRECTS + 1):
-        with _errors(peer):
-            parts = urlsplit(url)
-            if parts.scheme not in _PORTS:
-                raise ConnectionLost(f"{peer} redirects to a URL that is not HTTP")
-            proxy = _proxy_for(parts) if public else None
-            host, port = _address(proxy or parts)
-            with trio.fail_after(IDLE_TIMEOUT):
-                socket = await trio.open_tcp_stream(host, port)
-        async with socket:
+        async with AsyncExitStack() as streams:
             with _errors(peer):
-                stream, target, fields = await _prepare(socket, parts, proxy, peer)
+                stream, target, fields = await _connect(streams, urlsplit(url), peer, public=public)
                 response = Response(stream, peer)
                 await response.exchange(method, target, {**fields, **headers}, body)
                 location = response.headers.get("location", "")
@@ -121,32 +114,36 @@ async def request(
     raise ConnectionLost(f"{peer} redirects more than {MAX_REDIRECTS} times")
 
 
-async def _prepare(
-    stream: trio.abc.Stream, url: SplitResult, proxy: SplitResult | None, peer: str
+async def _connect(
+    streams: AsyncExitStack, url: SplitResult, peer: str, *, public: bool
 ) -> tuple[trio.abc.Stream, str, dict[str, str]]:
-    """Add a proxy's tunnel and TLS as needed. Returns the stream, the target and the headers."""
+    """Return a stream for a request, with the target and the headers that suit its proxy."""
+    if url.scheme not in _PORTS or not url.hostname:
+        raise ConnectionLost(f"{peer} redirects to a URL that is not HTTP")
     authority = url.netloc.rpartition("@")[2]
     target = (url.path or "/") + (f"?{url.query}" if url.query else "")
-    server, fields = url, {"Host": authority, **_HEADERS}
-    if proxy and url.scheme == "https":
-        tunnel, end = Response(stream, peer), authority if url.port else f"{authority}:443"
-        await tunnel.exchange("CONNECT", end, {"Host": end, **_login(proxy)}, b"")
-        if tunnel.status != 200:
-            raise ConnectionLost(f"the proxy refuses to connect to {end}: HTTP {tunnel.status}")
-    elif proxy:
-        server, target, fields = proxy, f"http://{authority}{target}", fields | _login(proxy)
-    if server.scheme == "https":
+    fields = {"Host": authority, **_HEADERS}
+    proxy = _proxy_for(url) if public else None
+    server = proxy or url
+    with trio.fail_after(IDLE_TIMEOUT):
+        port = server.port or _PORTS.get(server.scheme, 80)
+        socket = await trio.open_tcp_stream(server.hostname or "", port)
+        await streams.enter_async_context(socket)
+        if proxy and url.scheme == "https":
+            server, end = url, authority if url.port else f"{authority}:443"
+            tunnel = Response(socket, peer)
+            await tunnel.exchange("CONNECT", end, {"Host": end, **_login(proxy)}, b"")
+            if tunnel.status != 200:
+                raise ConnectionLost(f"the proxy refuses to connect to {end}: HTTP {tunnel.status}")
+        elif proxy:
+            target, fields = f"http://{authority}{target}", fields | _login(proxy)
+        if server.scheme != "https":
+            return socket, target, fields
         context = await trio.to_thread.run_sync(_tls_context)  # it reads all CAs
-        stream = trio.SSLStream(
-            stream, context, server_hostname=server.hostname, https_compatible=True
-        )
+        stream = TlsStream(socket, context, server_name=server.hostname)
+        await streams.enter_async_context(stream)
+        await stream.do_handshake()
     return stream, target, fields
-
-
-def _address(url: SplitResult) -> tuple[str, int]:
-    if not url.hostname:
-        raise ValueError("no host")
-    return url.hostname, url.port or _PORTS.get(url.scheme, 80)
 
 
 def _proxy_for(url: SplitResult) -> SplitResult | None:
