@@ -9,7 +9,7 @@ import base64
 import ssl
 import string
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import cache
 from typing import Final
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
@@ -27,6 +27,7 @@ IDLE_TIMEOUT: Final = 20.0
 MAX_REDIRECTS: Final = 10
 
 _MAX_HEAD: Final = 64 << 10
+_BATCH: Final = 256 << 10
 _PORTS: Final = {"http": 80, "https": 443}
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _HEADERS: Final = {
@@ -78,7 +79,12 @@ class Response:
     async def _next_event(self) -> object:
         while (event := self._protocol.next_event()) is h11.NEED_DATA:
             with trio.fail_after(IDLE_TIMEOUT):
-                self._protocol.receive_data(bytes(await self._stream.receive_some()))
+                data = bytearray(await self._stream.receive_some())
+            if isinstance(self._stream, TlsStream):  # a turn of the loop per record is too slow
+                with suppress(OSError):  # the next read fails too
+                    while len(data) < _BATCH and (record := self._stream.receive_nowait()):
+                        data += record
+            self._protocol.receive_data(bytes(data))
         return event
 
 
