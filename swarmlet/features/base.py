@@ -120,10 +120,13 @@ class FeatureContext(NamedTuple):
         """Call the leader from a manager, once. Raises the leader's refusal, or Unavailable."""
         if (manager := self.manager()) is None:
             raise Unavailable("this node is not a manager")
-        leader = manager.replica.view.node(manager.member.leadership.leader or "")
-        if leader is None:
-            raise manager.proposer.no_quorum_error()
-        return await self.nodes.call(Peer(leader.id, leader.manager_addr), method, request)
+
+        async def call(leader: str) -> Reply:
+            if (node := manager.replica.view.node(leader)) is None:
+                raise manager.proposer.no_quorum_error()
+            return await self.nodes.call(Peer(node.id, node.manager_addr), method, request)
+
+        return await manager.proposer.call_leader(call)
 
 
 class Feature(NamedTuple):

@@ -10,7 +10,6 @@ import trio
 from swarmlet.consensus.interface import Consensus, NotLeader, OutcomeUnknown
 from swarmlet.control import roles
 from swarmlet.errors import (
-    FailedPrecondition,
     NotAllowed,
     ReplicaBehind,
     SwarmletError,
@@ -164,7 +163,7 @@ class Manager:
             await self._follow_leadership(nursery)
 
     @property
-    def leader(self) -> "Leader | None":
+    def leader(self) -> Leader | None:
         """The leader's components; None unless this manager leads."""
         return self._leader
 
@@ -189,10 +188,9 @@ class Manager:
 
         Only the leader has the workers' ports; if it does not answer, the default port is assumed.
         """
-        leader = self.member.leadership.leader
-        if self._leader is None and leader is not None:
+        if self._leader is None:
             with trio.move_on_after(ADDRESSES_TIMEOUT), suppress(SwarmletError):
-                answer = await self._pool.call(leader, AddressesRequest())
+                answer = await self.proposer.send_to_leader(AddressesRequest())
                 assert isinstance(answer, AddressesResponse)
                 return list(answer.peers)
         return self._node_addresses()
@@ -265,12 +263,10 @@ class Manager:
         if leader == self.node_id:
             await self.member.transfer_leadership(member)
         else:
-            try:
+            try:  # not by call_leader, which gives up when the leader changes
                 await self._pool.call(leader, TransferLeadershipRequest(member=member))
             except CallRefused as exc:
-                if exc.remote_code != FailedPrecondition.code:
-                    raise Unavailable(exc.message, advice=exc.advice) from exc
-                raise FailedPrecondition(exc.message, advice=exc.advice) from exc
+                raise exc.for_user() from exc
             except ConnectionLost as exc:
                 raise Unavailable(
                     f"the leader did not answer this request: {exc.message}",

@@ -8,7 +8,7 @@ import itertools
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, NoReturn
+from typing import Final, NoReturn, TypeVar
 
 import msgspec
 import structlog
@@ -51,6 +51,8 @@ from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import AnyCommand, Outcome, Refusal, decode_outcomes, encode
 
 log = structlog.get_logger()
+
+T = TypeVar("T")
 
 
 # --- connections to other managers --------------------------------------------------------------
@@ -192,7 +194,7 @@ class Proposer:
         deadline = trio.current_time() + (LEADER_SILENT_AFTER if within is None else within)
         index = None
         with trio.move_on_at(deadline):
-            index = await self._read_index()
+            index = await self._retry(self._read_index, is_final=lambda _: False)
         if index is None:
             raise self._missing_quorum() or LeaderTimeout
         if self._consensus.applied >= index:
@@ -203,24 +205,35 @@ class Proposer:
         self._warn_if_lagging(index)
         raise ReplicaBehind(applied=self._consensus.applied, committed=index)
 
+    async def call_leader(self, call: Callable[[str], Awaitable[T]]) -> T:
+        """Run ``call`` once with the leader's ID, which may be this manager's.
+
+        It is cancelled when the leader changes, since a powered-off host never answers. Raises
+        its error, NoQuorum if nobody leads, or OutcomeUnknown.
+        """
+        if (leader := self._consensus.leadership.leader) is None:
+            raise self.no_quorum_error()
+        with self._consensus.while_led_by(leader):
+            return await call(leader)
+        raise OutcomeUnknown(
+            "the leader changed before it answered; it may have done what was asked"
+        )
+
+    async def send_to_leader(self, body: RpcRequest) -> RpcResponse:
+        """Send a request with :meth:`call_leader`. Also raises ConnectionLost or CallRefused."""
+        return await self.call_leader(lambda leader: self._pool.call(leader, body))
+
     async def ask_leader(self, body: RpcRequest, *, seconds: float) -> RpcResponse | None:
         """Send an idempotent request to the leader, with retries; None if this manager leads.
 
-        Raises CallRefused, NoQuorum, or LeaderTimeout.
+        Raises the leader's refusal, NoQuorum, or LeaderTimeout.
         """
-        started_at = trio.current_time()
+
+        async def ask() -> RpcResponse | None:
+            return None if self._consensus.leadership.is_leader else await self.send_to_leader(body)
+
         with trio.move_on_after(seconds):
-            while not (leadership := self._consensus.leadership).is_leader:
-                try:
-                    if leadership.leader is not None:
-                        return await self._call_leader(leadership.leader, body)
-                except (OutcomeUnknown, ConnectionLost):
-                    pass
-                except CallRefused as exc:
-                    if exc.remote_code != NotLeader.code:
-                        raise
-                await self._pause(started_at)
-            return None
+            return await self._retry(ask, is_final=lambda code: code != NotLeader.code)
         raise LeaderTimeout
 
     def no_quorum_error(self, *, proposed: bool = False) -> NoQuorum:
@@ -246,12 +259,34 @@ class Proposer:
             log.warning("replica-behind", applied=applied, known=index)
         self._missed_index = max(self._missed_index, index)
 
-    async def _pause(self, started_at: float, *, proposed: bool = False) -> None:
-        """Wait before a retry. Raises NoQuorum if a quorum is missing longer than an election."""
-        await self._consensus.wait_leadership_change(trio.current_time() + RETRY)
-        missing = self._missing_quorum(proposed=proposed)
-        if missing is not None and trio.current_time() >= started_at + NO_QUORUM_AFTER:
-            raise missing
+    async def _retry(
+        self,
+        attempt: Callable[[], Awaitable[T]],
+        *,
+        is_final: Callable[[str], bool],
+        writes: bool = False,
+    ) -> T:
+        """Repeat an attempt until a leader takes it, or refuses it with a code that ``is_final``.
+
+        Raises that refusal, or NoQuorum if a quorum is missing for longer than an election.
+        """
+        started_at, proposed = trio.current_time(), False
+        while True:
+            try:
+                if self._consensus.leadership.leader is not None:
+                    return await attempt()
+            except NotLeader:
+                pass
+            except (OutcomeUnknown, ConnectionLost):
+                proposed = writes
+            except CallRefused as exc:
+                if is_final(exc.remote_code):
+                    raise exc.for_user() from exc
+                proposed |= writes and exc.remote_code != NotLeader.code
+            await self._consensus.wait_leadership_change(trio.current_time() + RETRY)
+            missing = self._missing_quorum(proposed=proposed)
+            if missing is not None and trio.current_time() >= started_at + NO_QUORUM_AFTER:
+                raise missing
 
     def _missing_quorum(self, *, proposed: bool = False) -> NoQuorum | None:
         """A NoQuorum error if there is no leader, or if this leader reaches no majority."""
@@ -261,58 +296,27 @@ class Proposer:
         return None
 
     async def _commit(self, data: bytes, seq: int) -> ApplyResult:
-        started_at, proposed = trio.current_time(), False
-        while True:
+        async def propose() -> ApplyResult:
             ident = ProposalId(self._client_id, seq, next(iter(self._open)))
-            leadership = self._consensus.leadership
-            try:
-                if leadership.is_leader:
-                    return await self._consensus.propose(data, ident=ident)
-                if leadership.leader is not None:
-                    return await self._forward(leadership.leader, data, ident)
-            except NotLeader:
-                pass
-            except (OutcomeUnknown, ConnectionLost):
-                proposed = True  # the identity makes the next try the same proposal
-            except CallRefused as exc:
-                if exc.remote_code == InvalidInput.code:  # too large: no manager will take it
-                    raise InvalidInput(exc.message, advice=exc.advice) from exc
-                proposed |= exc.remote_code != NotLeader.code
-            await self._pause(started_at, proposed=proposed)
+            if self._consensus.leadership.is_leader:
+                return await self._consensus.propose(data, ident=ident)
+            answer = await self.send_to_leader(
+                ProposeRequest(client=ident.client, seq=seq, floor=ident.floor, command=data)
+            )
+            assert isinstance(answer, ProposeResponse)
+            return ApplyResult(answer.index, answer.value)
 
-    async def _forward(self, leader: str, data: bytes, ident: ProposalId) -> ApplyResult:
-        answer = await self._call_leader(
-            leader,
-            ProposeRequest(client=ident.client, seq=ident.seq, floor=ident.floor, command=data),
+        # The identity makes each try the same proposal. One that is too large is invalid anywhere.
+        return await self._retry(
+            propose, is_final=lambda code: code == InvalidInput.code, writes=True
         )
-        assert isinstance(answer, ProposeResponse)
-        return ApplyResult(answer.index, answer.value)
-
-    async def _call_leader(self, leader: str, body: RpcRequest) -> RpcResponse:
-        """Call the leader, and give up when leadership changes: a powered-off host never answers.
-
-        Raises ConnectionLost, CallRefused, or OutcomeUnknown after a change of leader.
-        """
-        with self._consensus.while_led_by(leader):
-            return await self._pool.call(leader, body)
-        raise OutcomeUnknown(f"{leader} is no longer the leader")
 
     async def _read_index(self) -> int:
-        started_at = trio.current_time()
-        while True:
-            leadership = self._consensus.leadership
-            try:
-                if leadership.is_leader:
-                    return await self._consensus.read_index()
-                if leadership.leader is not None:
-                    answer = await self._call_leader(
-                        leadership.leader, ReadIndexRequest(term=leadership.term)
-                    )
-                    assert isinstance(answer, ReadIndexResponse)
-                    return answer.index
-            except (NotLeader, OutcomeUnknown, ConnectionLost, CallRefused):
-                pass
-            await self._pause(started_at)
+        if (leadership := self._consensus.leadership).is_leader:
+            return await self._consensus.read_index()
+        answer = await self.send_to_leader(ReadIndexRequest(term=leadership.term))
+        assert isinstance(answer, ReadIndexResponse)
+        return answer.index
 
 
 def raise_refusal(refusal: Refusal) -> NoReturn:

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from swarmlet.consensus.interface import Consensus, NotLeader
 from swarmlet.control import roles
 from swarmlet.errors import (
-    REFUSALS,
     FailedPrecondition,
     InvalidInput,
     NotAllowed,
@@ -26,7 +25,7 @@ from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
-from swarmlet.rpc.calls import CallRefused, CheckRoleRequest
+from swarmlet.rpc.calls import CheckRoleRequest
 from swarmlet.runtime.clock import WallClock
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, ChangeNodes, NodeChange, PutNode, encode
@@ -69,13 +68,9 @@ class RoleChanger:
     async def check(self, node_id: str, role: Role) -> None:
         """Refuse a role that a node cannot get now. Raises FailedPrecondition, or InvalidInput."""
         if self._replica.view.format >= formats.V0_3:  # older leaders lack this call
-            try:
-                request = CheckRoleRequest(node_id=node_id, role=role)
-                if await self._proposer.ask_leader(request, seconds=2 * ROLE_CHANGE_TIMEOUT):
-                    return
-            except CallRefused as exc:
-                kind = REFUSALS.get(exc.remote_code, Unavailable)
-                raise kind(exc.message, advice=exc.advice) from exc
+            request = CheckRoleRequest(node_id=node_id, role=role)
+            if await self._proposer.ask_leader(request, seconds=2 * ROLE_CHANGE_TIMEOUT):
+                return
         await self.check_here(node_id, role)
 
     async def check_here(self, node_id: str, role: Role) -> None:

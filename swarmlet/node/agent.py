@@ -246,18 +246,15 @@ class Agent:
         self, request: AttachmentRpcRequest | CheckLeaveRequest
     ) -> RpcResponse:
         """Call a manager, the leader first. Raises the manager's refusal, or Unavailable."""
-        leader = self.session.manager
-        others = [addr for addr in self._node_file.manager_addrs() if addr != leader]
+        addrs = dict.fromkeys(
+            filter(None, (self.session.manager, *self._node_file.manager_addrs()))
+        )
         try:
             return await self._transport.call_any(
-                [leader, *others] if leader else others,
-                request,
-                seconds=ATTACH_TIMEOUT,
-                final=REFUSALS,
+                [*addrs], request, seconds=ATTACH_TIMEOUT, final=REFUSALS
             )
         except CallRefused as exc:
-            kind = REFUSALS.get(exc.remote_code, Unavailable)
-            raise kind(exc.message, advice=exc.advice) from exc
+            raise exc.for_user() from exc
 
     # SessionHandler.
 

@@ -323,7 +323,7 @@ class CertificateRenewer:
 
     async def _request_certificate(self, request: RenewRequest) -> RenewResponse:
         last_leader = self._node_file.last_leader
-        answer = await self._call_managers(replace(request, position=last_leader.position))
+        answer = await self._send_renewal(replace(request, position=last_leader.position))
         assert isinstance(answer, RenewResponse)
         last_leader.require_compared(compared=answer.compared)
         if dates.is_step_back(self.own_dates(), CertificateDates.of(answer.cert), self._now()):
@@ -333,7 +333,7 @@ class CertificateRenewer:
             )
         return answer
 
-    async def _call_managers(self, request: RenewRequest) -> RpcResponse:
+    async def _send_renewal(self, request: RenewRequest) -> RpcResponse:
         """Send a renewal request, to the leader if the certificate has expired."""
         addrs = self._node_file.manager_addrs()
         is_expired = ca.validity(self.identity.cert)[1] <= self._now()

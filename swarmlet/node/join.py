@@ -3,6 +3,7 @@
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 import structlog
@@ -24,6 +25,7 @@ from swarmlet.rpc.calls import (
     NodeKnownRequest,
     NodeKnownResponse,
     WithdrawRequest,
+    call_in_turn,
     call_on,
     call_once,
 )
@@ -140,16 +142,18 @@ async def withdraw(admission: JoinResult) -> None:
     """Have a manager remove the node of a join that has failed here, also if it is cancelled."""
     addrs = filter(None, (admission.admitted_at, *(peer.addr for peer in admission.managers)))
     reason = "no manager answered in time"
-    with trio.move_on_after(JOIN_TIMEOUT, shield=True):
-        for addr in dict.fromkeys(addrs):
-            try:
-                context = unsaved_context(admission.identity)
-                stream = await dial(addr, context, name=ca.MANAGER_NAME, accept_expired=True)
-                await call_once(stream, WithdrawRequest(), peer=addr)
-            except (SwarmletError, OSError) as exc:
-                reason = str(exc)
-            else:
-                return
+
+    async def call(addr: str) -> None:
+        context = unsaved_context(admission.identity)
+        stream = await dial(addr, context, name=ca.MANAGER_NAME, accept_expired=True)
+        await call_once(stream, WithdrawRequest(), peer=addr)
+
+    try:
+        with trio.move_on_after(JOIN_TIMEOUT, shield=True):
+            await call_in_turn(dict.fromkeys(addrs), call, seconds=JOIN_TIMEOUT)
+            return
+    except (SwarmletError, OSError) as exc:
+        reason = str(exc)
     log.warning("failed-join-not-removed", reason=reason, advice="run swarmlet node rm")
 
 
@@ -167,30 +171,35 @@ async def join_cluster(
     Raises TokenMalformed, TokenForeign, JoinRefused, FailedPrecondition or JoinUnreachable.
     """
     parsed = tokens.parse(token)
-    failures: list[str] = []
-    advice = (
-        "check the address, and check that port 2377/tcp of the manager is open; or give the "
-        "address of another manager"
-    )
-    for remote in remotes:
-        target = addresses.join_host_port(*addresses.split_host_port(remote))
-        try:
-            with trio.fail_after(JOIN_TIMEOUT):
-                return await _join_via(
-                    target, parsed, addr=addr, availability=availability, now=now, joiner=joiner
-                )
-        except (ConnectionLost, RemoteProtocolError) as exc:
-            failures.append(exc.message)
-            if isinstance(exc, PeerExpired):
-                advice = exc.advice
-        except trio.TooSlowError:
-            failures.append(f"{target} did not answer within {JOIN_TIMEOUT:g} s")
-        except CallRefused as exc:
-            if exc.remote_code in _RETRYABLE:
-                failures.append(f"{target}: {exc.message}")
-                continue
+    failures: dict[str, SwarmletError] = {}
+    try:
+        return await call_in_turn(
+            (addresses.join_host_port(*addresses.split_host_port(remote)) for remote in remotes),
+            partial(
+                _join_via,
+                token=parsed,
+                addr=addr,
+                availability=availability,
+                now=now,
+                joiner=joiner,
+            ),
+            seconds=JOIN_TIMEOUT,
+            is_final=lambda code: code not in _RETRYABLE,
+            failures=failures,
+        )
+    except (Unavailable, CallRefused, RemoteProtocolError) as exc:
+        if isinstance(exc, CallRefused) and exc.remote_code not in _RETRYABLE:
             raise JoinRefused(exc.message, advice=exc.advice) from exc
-    raise JoinUnreachable(f"no manager answers: {'; '.join(failures)}", advice=advice)
+    reasons = (
+        f"{target}: {error.message}" if isinstance(error, CallRefused) else error.message
+        for target, error in failures.items()
+    )
+    advice = next(
+        (error.advice for error in failures.values() if isinstance(error, PeerExpired)),
+        "check the address, and check that port 2377/tcp of the manager is open; or give the "
+        "address of another manager",
+    )
+    raise JoinUnreachable(f"no manager answers: {'; '.join(reasons)}", advice=advice)
 
 
 #: Error codes after which another manager may still accept the join.

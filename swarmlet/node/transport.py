@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
+from swarmlet.errors import InvalidInput, NotAllowed
 from swarmlet.host.core.checks import listen_failure
 from swarmlet.rpc import legacy
-from swarmlet.rpc.calls import CallRefused, RpcRequest, RpcResponse, call_once
+from swarmlet.rpc.calls import RpcRequest, RpcResponse, call_in_turn, call_once
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
-from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import ConnectionHandler, RemoteNode, dial, serve
 from swarmlet.rpc.nodes import NodeCalls, NodeDirectory
@@ -242,21 +241,11 @@ class NodeTransport:
         seconds: float = CALL_TIMEOUT,
         final: Collection[str] = (),
     ) -> RpcResponse:
-        """Call managers in turn until one succeeds, with a timeout of ``seconds`` for each.
+        """Send a request with :func:`call_in_turn`. The error codes in ``final`` end the search."""
 
-        Raises the last error, or the first whose code is in ``final``.
-        """
-        refusal: SwarmletError = Unavailable("no manager is known")
-        for addr in addrs:
-            try:
-                with trio.fail_after(seconds):
-                    dial_addr = self.self_routes.get(addr, addr)
-                    stream = await self._dial(dial_addr, AlpnProtocol.MANAGER, MANAGER_NAME)
-                    return await call_once(stream, request, peer=addr)
-            except (ConnectionLost, CallRefused, RemoteProtocolError) as exc:
-                refusal = exc
-                if isinstance(exc, CallRefused) and exc.remote_code in final:
-                    break
-            except trio.TooSlowError:
-                refusal = ConnectionLost(f"{addr} did not answer")
-        raise refusal
+        async def call(addr: str) -> RpcResponse:
+            dial_addr = self.self_routes.get(addr, addr)
+            stream = await self._dial(dial_addr, AlpnProtocol.MANAGER, MANAGER_NAME)
+            return await call_once(stream, request, peer=addr)
+
+        return await call_in_turn(addrs, call, seconds=seconds, is_final=lambda code: code in final)

@@ -4,13 +4,13 @@
 """
 
 import itertools
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, TypeVar
 
 import msgspec
 import trio
 
-from swarmlet.errors import NotSupported, SwarmletError, first_error
+from swarmlet.errors import REFUSALS, NotSupported, SwarmletError, Unavailable, first_error
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.lineage import LeaderPosition
@@ -22,6 +22,9 @@ from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.formats import FIRST
+
+T = TypeVar("T")
+Address = TypeVar("Address", str, Peer)
 
 #: Concurrent calls per connection; further requests stay unread.
 MAX_OPEN_CALLS: Final = 1024
@@ -452,6 +455,11 @@ def _decode_response(envelope: RpcEnvelope) -> RpcResponse:
         )
 
 
+def refusal(code: str, message: str, advice: str) -> SwarmletError:
+    """The exception for another node's error reply: one of REFUSALS, or Unavailable."""
+    return REFUSALS.get(code, Unavailable)(message, advice=advice)
+
+
 class CallRefused(SwarmletError):
     """The remote node answered a call with an error."""
 
@@ -459,6 +467,10 @@ class CallRefused(SwarmletError):
         super().__init__(error.message, advice=error.advice)
         self.remote_code = error.code
         self.leader = error.leader or None
+
+    def for_user(self) -> SwarmletError:
+        """The same error with the type that decides its HTTP status and its exit status."""
+        return refusal(self.remote_code, self.message, self.advice)
 
 
 class RpcClient:
@@ -526,6 +538,35 @@ async def call_on(stream: trio.abc.Stream, body: RpcRequest, *, peer: str) -> Rp
     if isinstance(answer, ErrorResponse):
         raise CallRefused(answer)
     return answer
+
+
+async def call_in_turn(
+    managers: Iterable[Address],
+    call: Callable[[Address], Awaitable[T]],
+    *,
+    seconds: float,
+    is_final: Callable[[str], bool] = lambda _: False,
+    failures: dict[Address, SwarmletError] | None = None,
+) -> T:
+    """Call managers until one succeeds, with a timeout of ``seconds`` for each.
+
+    A manager that fails may have acted, so the call must be safe to repeat. Raises the last error,
+    or the first CallRefused whose code ``is_final``. ``failures`` collects the others.
+    """
+    error: SwarmletError = Unavailable("no manager is known")
+    for manager in managers:
+        try:
+            with trio.move_on_after(seconds):
+                return await call(manager)
+            addr = manager if isinstance(manager, str) else manager.addr
+            error = ConnectionLost(f"{addr} did not answer within {seconds:g} s")
+        except (Unavailable, CallRefused, RemoteProtocolError) as exc:
+            if isinstance(exc, CallRefused) and is_final(exc.remote_code):
+                raise
+            error = exc
+        if failures is not None:
+            failures[manager] = error
+    raise error
 
 
 async def serve_calls(

@@ -27,7 +27,6 @@ from swarmlet.rpc.nodes import (
     Reply,
     Request,
     closed_on_error,
-    refusal,
 )
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.tls import AlpnProtocol
@@ -57,7 +56,7 @@ class _NumberedCall(NodeMethod[Request, Reply]):
                     "Reply", await calls.call_on(stream, cast("Any", request), peer=node.addr)
                 )
             except calls.CallRefused as exc:
-                raise refusal(exc.remote_code, exc.message, exc.advice) from exc
+                raise exc.for_user() from exc
             except (ConnectionLost, RemoteProtocolError) as exc:
                 raise Unavailable(
                     f"{node.addr} does not answer {self.name}: {exc.message}",

@@ -16,9 +16,9 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet.errors import REFUSALS, NotAllowed, NotSupported, SwarmletError, Unavailable
+from swarmlet.errors import NotAllowed, NotSupported, SwarmletError, Unavailable
 from swarmlet.model.specs import Role
-from swarmlet.rpc.calls import ErrorResponse
+from swarmlet.rpc.calls import ErrorResponse, call_in_turn, refusal
 from swarmlet.rpc.channel import (
     MAX_REASON,
     UNREADABLE,
@@ -139,11 +139,6 @@ class _Tag(msgspec.Struct):
     type: str = ""
 
 
-def refusal(code: str, message: str, advice: str) -> SwarmletError:
-    """The exception for another node's error reply."""
-    return REFUSALS.get(code, Unavailable)(message, advice=advice)
-
-
 @asynccontextmanager
 async def closed_on_error(stream: trio.abc.AsyncResource) -> AsyncIterator[None]:
     """Close the stream if the block raises or is cancelled."""
@@ -213,16 +208,16 @@ class NodeCalls:
 
         Repeats that for ``retry_for`` seconds. Raises a manager's refusal, or Unavailable.
         """
-        deadline, error = trio.current_time() + retry_for, Unavailable("no manager answers")
+        deadline = trio.current_time() + retry_for
         while True:
-            for peer in sorted(self.directory.managers(), key=lambda p: p.id != self.node_id):
-                try:
-                    with trio.move_on_after(MANAGER_TIMEOUT):
-                        return await self.call(peer, method, request)
-                except Unavailable as exc:
-                    error = exc
-            if trio.current_time() >= deadline:
-                raise error
+            managers = sorted(self.directory.managers(), key=lambda p: p.id != self.node_id)
+            try:
+                return await call_in_turn(
+                    managers, lambda peer: self.call(peer, method, request), seconds=MANAGER_TIMEOUT
+                )
+            except Unavailable:
+                if trio.current_time() >= deadline:
+                    raise
             await trio.sleep(MANAGER_RETRY)
 
     async def open(

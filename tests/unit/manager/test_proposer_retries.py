@@ -22,7 +22,6 @@ from swarmlet.manager.proposer import (
     ManagerConnectionPool,
 )
 from swarmlet.rpc.calls import (
-    CallRefused,
     ProposeRequest,
     ProposeResponse,
     ReadIndexRequest,
@@ -153,12 +152,12 @@ async def test_a_leader_that_refuses_for_a_while_is_no_missing_quorum(
     assert len(follower.requests) == 4
 
 
-@pytest.mark.parametrize(("call", "fault"), [(write, InvalidInput), (ask, CallRefused)])
+@pytest.mark.parametrize("call", [write, ask])
 async def test_a_request_that_the_leader_finds_invalid_is_not_repeated(
-    autojump_clock, follower, call, fault
+    autojump_clock, follower, call
 ):
     follower.faults = [InvalidInput("too large", advice="split it")]
-    with pytest.raises(fault, match="too large") as caught:
+    with pytest.raises(InvalidInput, match="too large") as caught:
         await call(follower)
     assert (caught.value.advice, len(follower.requests)) == ("split it", 1)
 

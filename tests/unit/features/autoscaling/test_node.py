@@ -4,12 +4,14 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from swarmlet.errors import NoQuorum, Unavailable
+import trio
+from swarmlet.errors import NoQuorum, OutcomeUnknown, Unavailable
 from swarmlet.features.autoscaling.leader import Autoscaler
 from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.model.scaling_report import ScalingReport
 
 from tests.fakes.nodes import NodeNetwork, feature_context
+from tests.unit.manager.rig import Rig
 
 SERVICE = mock.Mock(id="web")
 
@@ -19,8 +21,9 @@ def reports_on(network, node_id, leader="m2"):
     autoscaler = mock.Mock(Autoscaler)
     autoscaler.report.return_value = ScalingReport(notes=("now: idle",))
     manager = mock.Mock(leader=mock.Mock(tasks=[autoscaler]) if node_id == leader else None)
-    manager.member.leadership.leader = leader
-    manager.proposer.no_quorum_error.return_value = NoQuorum(reachable=1, needed=2)
+    rig = Rig()
+    rig.consensus.lose_leadership(to=leader)
+    manager.proposer, network.raft = rig.proposer, rig.consensus
     nodes = {name: SimpleNamespace(id=name, manager_addr=name) for name in network.members}
     manager.replica.view.node = nodes.get
     return ScalingReports(feature_context(nodes=network.add(node_id), manager=lambda: manager))
@@ -49,6 +52,17 @@ async def test_the_error_is_about_the_leader_and_not_about_a_follower(network):
     del network.nodes["m2"]
     with pytest.raises(Unavailable, match="m2 is off"):
         await reports_on(network, "m1").fetch("web")
+
+
+async def test_a_call_to_a_silent_leader_ends_when_another_manager_leads(network, monkeypatch):
+    async def depose(*_):
+        network.raft.lose_leadership(to="m3")
+        await trio.sleep_forever()
+
+    reports = reports_on(network, "m1")
+    monkeypatch.setattr(network.nodes["m1"], "call", depose)
+    with trio.fail_after(10), pytest.raises(OutcomeUnknown):
+        await reports.fetch("web")
 
 
 async def test_without_a_leader_the_error_is_the_missing_quorum(network):
