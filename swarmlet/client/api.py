@@ -206,7 +206,7 @@ class Client:
             yield from map(json.loads, filter(None, complete))
 
     @contextmanager
-    def upgrade(self, path: str, body: Json) -> "Generator[DuplexStream]":
+    def upgrade(self, path: str, body: Json) -> Generator[DuplexStream]:
         """POST with an HTTP upgrade, and yield the raw stream. Raises as :meth:`post`."""
         headers = {"Content-Type": "application/json", "Connection": "Upgrade", "Upgrade": "tcp"}
         connection, duplex = self._connect_any(dial_duplex)
@@ -220,7 +220,7 @@ class Client:
         finally:
             close_connection(connection)
 
-    def _check_response(self, response: "HTTPResponse") -> "HTTPResponse":
+    def _check_response(self, response: HTTPResponse) -> HTTPResponse:
         if response.status >= 400:
             raise _refusal(response.status, response.read())
         return response
@@ -229,15 +229,6 @@ class Client:
         self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, str, bytes]:
         """Send a request; return the status, the reason why it may be stale, and the body."""
-        status, fields, body = self._request(method, target, data, headers)
-        self._node_id = fields.get(NODE_HEADER.lower(), self._node_id)
-        if self.on_error is not None and ERROR_HEADER.lower() in fields:
-            self.on_error(fields[ERROR_HEADER.lower()])
-        return status, fields.get(STALE_HEADER.lower(), ""), body
-
-    def _request(
-        self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
-    ) -> tuple[int, Mapping[str, str], bytes]:
         connection = self._idle_connection() or self._connect_any(dial)
         keep = isinstance(self.path, SshAddress)  # a new ssh connection takes 0.3 s
         try:
@@ -248,8 +239,7 @@ class Client:
                 sent = {"User-Agent": _PROGRAM, **close_header, **headers}
                 connection.request(method, target, body=data, headers=sent)
                 response = connection.getresponse()
-                fields = {name.lower(): value for name, value in response.getheaders()}
-                summary = response.status, fields, response.read()
+                body = response.read()
         except BaseException:
             close_connection(connection)
             raise
@@ -257,9 +247,12 @@ class Client:
             self._idle.append(connection)
         else:
             close_connection(connection)
-        return summary
+        self._node_id = response.getheader(NODE_HEADER, self._node_id)
+        if self.on_error is not None and (problem := response.getheader(ERROR_HEADER)):
+            self.on_error(problem)
+        return response.status, response.getheader(STALE_HEADER, ""), body
 
-    def _idle_connection(self) -> "HTTPConnection | None":
+    def _idle_connection(self) -> HTTPConnection | None:
         """Take an idle connection that is still open, if there is one."""
         with suppress(IndexError):  # the list is empty; several threads may share it
             while True:

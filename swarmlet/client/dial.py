@@ -29,7 +29,7 @@ class TlsAddress(NamedTuple):
     def __str__(self) -> str:
         return f"tcp://{_bracket_ipv6(self.host)}:{self.port}"
 
-    def context(self) -> "ssl.SSLContext":
+    def context(self) -> ssl.SSLContext:
         """Build the client's context for mutual TLS. Raises CertificatesUnreadable."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3

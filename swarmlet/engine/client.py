@@ -232,15 +232,12 @@ class Engine:
             await self.volume(name)  # else Podman removes a volume with this name prefix
             await self.http.call(EngineRequest("DELETE", f"/volumes/{name}", read_timeout=FOREVER))
 
-    async def stop(self, container: str, *, grace: Seconds | None = None, signal: str = "") -> None:
+    async def stop(self, container: str, *, grace: Seconds | None = None) -> None:
         """Send the stop signal, and SIGKILL after ``grace``; returns when the container ended.
 
         Without ``grace`` the container's own stop timeout applies, and the call has no timeout.
-        ``signal`` replaces the container's own stop signal; engines before API 1.42 ignore it.
         """
         query = {} if grace is None else {"t": str(_ceil_seconds(grace))}
-        if signal:
-            query["signal"] = signal
         timeout = FOREVER if grace is None else Seconds(grace + STOP_MARGIN)
         await self.http.call(
             EngineRequest(

@@ -15,8 +15,7 @@ import msgspec
 import trio
 
 from swarmlet.engine.connection import FOREVER, Connector, EngineConnection, RawHeaders
-from swarmlet.engine.core import dialect
-from swarmlet.engine.core.dialect import EngineDialect, EngineRequest, Json
+from swarmlet.engine.core.dialect import EngineDialect, EngineRequest, Json, detect_dialect
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.engine.core.versions import (
     NEWEST_API,
@@ -114,7 +113,7 @@ class EngineHttpClient:
     @property
     def dialect(self) -> EngineDialect:
         """The dialect of the engine that sent the last response."""
-        return dialect.detect_dialect(dict(self._release).get(b"server", b"").decode("latin-1"))
+        return detect_dialect(dict(self._release).get(b"server", b"").decode("latin-1"))
 
     async def versions(self, within: Seconds = _PING_SECONDS) -> EngineVersions:
         """The API versions that the engine supports, cached until the engine is replaced.

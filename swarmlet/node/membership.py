@@ -168,7 +168,7 @@ class Membership:
     async def run(
         self,
         *,
-        founding: "Sequence[AnyCommand]" = (),
+        founding: Sequence[AnyCommand] = (),
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run the node's listener, agent, manager and features until cancelled.

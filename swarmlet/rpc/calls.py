@@ -24,7 +24,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state.formats import FIRST
 
 T = TypeVar("T")
-Address = TypeVar("Address", str, Peer)
+Address = TypeVar("Address", bound=str | Peer)
 
 #: Concurrent calls per connection; further requests stay unread.
 MAX_OPEN_CALLS: Final = 1024
@@ -558,7 +558,7 @@ async def call_in_turn(
         try:
             with trio.move_on_after(seconds):
                 return await call(manager)
-            addr = manager if isinstance(manager, str) else manager.addr
+            addr = manager.addr if isinstance(manager, Peer) else manager
             error = ConnectionLost(f"{addr} did not answer within {seconds:g} s")
         except (Unavailable, CallRefused, RemoteProtocolError) as exc:
             if isinstance(exc, CallRefused) and is_final(exc.remote_code):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, Protocol
 
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.images import MAX_BLOB_BYTES
@@ -43,6 +43,11 @@ class DigestMismatch(InvalidInput):
     code = "digest-invalid"
 
 
+class Checksum(Protocol):
+    def update(self, data: bytes | memoryview, /) -> None: ...
+    def hexdigest(self) -> str: ...
+
+
 @dataclass
 class _Lease:
     """Blobs that running pushes or copies of a repository need, protected from deletion."""
@@ -64,7 +69,7 @@ class BlobStore:
         self._lock = threading.Condition()
         self._verified: set[str] = set()
         self._writing: set[str] = set()
-        self._hashes: dict[str, tuple[int, hashlib._Hash]] = {}
+        self._hashes: dict[str, tuple[int, Checksum]] = {}
         self._leases: dict[str, _Lease] = {}
         self._used_at: dict[str, float] = {}
         self._started_at = clock()
@@ -267,9 +272,7 @@ class BlobStore:
 class BlobWriter:
     """Appends to a blob's file and hashes it. ``digest`` is set once the blob is verified."""
 
-    def __init__(
-        self, store: BlobStore, file: BinaryIO, checksum: "hashlib._Hash", *, sync: bool
-    ) -> None:
+    def __init__(self, store: BlobStore, file: BinaryIO, checksum: Checksum, *, sync: bool) -> None:
         self.size = self._synced = file.tell()
         self.checksum = checksum
         self.digest = ""

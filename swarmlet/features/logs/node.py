@@ -7,16 +7,15 @@ from typing import Final
 import msgspec
 import trio
 
-from swarmlet.agent.logs import container_log
 from swarmlet.agent.logs.container_log import ContainerLog
 from swarmlet.agent.logs.files import ArchivedLog
 from swarmlet.agent.logs.keeper import LogKeeper, TaskContainer, log_origin
 from swarmlet.engine.client import Engine
 from swarmlet.errors import EngineUnavailable
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.features.logs import reader, task_log
+from swarmlet.features.logs import reader
 from swarmlet.features.logs.messages import FIND_LOGS, KEEPALIVE, READ_LOGS, LogPage, LogRequest
-from swarmlet.features.logs.task_log import RotationCheck, TaskLog
+from swarmlet.features.logs.task_log import LiveContainer, RotationCheck, TaskLog
 from swarmlet.features.logs.task_stubs import TaskStubs
 from swarmlet.model.task_logs import (
     BEGINNING,
@@ -124,7 +123,7 @@ class _NodeCatalog:
         self._seen_ids: set[str] = set()
         self._engine_silent_until = float("-inf")
 
-    async def present(self) -> list["TaskLog"]:
+    async def present(self) -> list[TaskLog]:
         keeper, archive = self._keeper, self._keeper.archive
         await archive.loaded.wait()
         containers, records = dict(keeper.containers), list(archive.logs.values())
@@ -136,14 +135,14 @@ class _NodeCatalog:
         logs = await run_steps(self._archived_log(record, since) for record in selected)
         return logs + await run_steps(map(self._container_log, containers.values()))
 
-    def _selected(self, records: "Iterable[ArchivedLog]") -> "Iterator[ArchivedLog | None]":
+    def _selected(self, records: Iterable[ArchivedLog]) -> Iterator[ArchivedLog | None]:
         selection = self._request.filter
         for record in records if selection.tail != 0 else ():
             spans = [(record.first, record.last), *((g.first, g.last) for g in record.gaps)]
             is_selected = self._request.selector.matches(record.origin)
             yield record if is_selected and any(selection.overlaps(*s) for s in spans) else None
 
-    def _start_of_last_lines(self, records: "list[ArchivedLog]") -> LogTime:
+    def _start_of_last_lines(self, records: list[ArchivedLog]) -> LogTime:
         """A time after which the archives alone have enough lines for ``last``."""
         selection = self._request.filter
         needed = selection.last
@@ -155,13 +154,13 @@ class _NodeCatalog:
                 return first
         return BEGINNING
 
-    def _archived_log(self, record: "ArchivedLog", since: LogTime) -> "TaskLog | None":
+    def _archived_log(self, record: ArchivedLog, since: LogTime) -> TaskLog | None:
         if record.last < since:
             return None
         selection = reader.filter_for_task(self._request, record.origin.task_id)
-        return task_log.TaskLog(record.origin, selection, None, self._keeper.archive)
+        return TaskLog(record.origin, selection, None, self._keeper.archive)
 
-    def _container_log(self, container: TaskContainer, *, is_new: bool = False) -> "TaskLog | None":
+    def _container_log(self, container: TaskContainer, *, is_new: bool = False) -> TaskLog | None:
         origin = log_origin(container.task)
         selection = reader.filter_for_task(self._request, origin.task_id, is_new=is_new)
         is_over = (
@@ -170,24 +169,22 @@ class _NodeCatalog:
         if is_over or not self._request.selector.matches(origin):
             return None
         open_log = partial(self._open, container.id, origin)
-        live = task_log.LiveContainer(open_log, container.started_at, lambda: container.ended_at)
-        return task_log.TaskLog(origin, selection, live, self._keeper.archive)
+        live = LiveContainer(open_log, container.started_at, lambda: container.ended_at)
+        return TaskLog(origin, selection, live, self._keeper.archive)
 
     async def _open(
         self, container_id: str, origin: LogOrigin
-    ) -> "tuple[ContainerLog, RotationCheck]":
+    ) -> tuple[ContainerLog, RotationCheck]:
         if trio.current_time() >= self._engine_silent_until:  # one timeout, not one for each task
             with trio.move_on_after(ENGINE_TIMEOUT):
                 details = await self._engine.inspect_logging(container_id)
                 tty = bool((details.get("Config") or {}).get("Tty"))
-                source = container_log.ContainerLog(
-                    self._engine.http, container_id, origin, tty=tty
-                )
+                source = ContainerLog(self._engine.http, container_id, origin, tty=tty)
                 return source, partial(source.rotation_gap, details)
             self._engine_silent_until = trio.current_time() + ENGINE_TIMEOUT
         raise EngineUnavailable(_NO_ENGINE)
 
-    async def added(self) -> list["TaskLog"]:
+    async def added(self) -> list[TaskLog]:
         keeper = self._keeper
         while keeper.containers.keys() <= self._seen_ids:
             await keeper.container_added.wait()

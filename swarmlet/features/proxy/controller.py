@@ -257,7 +257,7 @@ class ProxyController:
 
     def _policies(
         self, tables: ForwardingTables, routes: tuple[PlannedRoute, ...]
-    ) -> "access.ProxyAccess | None":
+    ) -> access.ProxyAccess | None:
         if not routes or not any(service.policy for service in tables.services.values()):
             return None
         self.access = self.access or access_keeper.AccessKeeper(
