@@ -1,15 +1,13 @@
 """Identifies the user and the process at the other end of the daemon's unix socket."""
 
-import os
 import pwd
 import socket
 import struct
 from contextlib import suppress
-from typing import Final, NamedTuple
+from pathlib import Path
+from typing import Final
 
 import trio
-
-from swarmlet.api.http.unix_stream import UnixStream
 
 #: Process, user and group of a unix socket's peer (struct ucred, unix(7)).
 _CREDENTIALS: Final = struct.Struct("=iII")
@@ -27,39 +25,23 @@ _LOOKUP_LIMITER: Final = trio.CapacityLimiter(1)
 _names: Final[dict[int, str]] = {0: "root"}
 
 
-class _Process(NamedTuple):
-    """The peer process of a socket: its PID, its UID, and its login UID, which sudo keeps."""
-
-    pid: int
-    uid: int
-    login: int
-
-
 async def identify_local_user(stream: trio.abc.Stream) -> tuple[str, str, int]:
     """The user of a unix socket's peer, the user who logged in if that is another, and the PID."""
-    process = _process(stream)
-    if process is None:
+    if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
         return "", "", 0
-    has_other_login = process.login not in {process.uid, _NO_LOGIN}
-    login = await _name(process.login) if has_other_login else ""
-    return await _name(process.uid), login, process.pid
-
-
-def _process(stream: trio.abc.Stream) -> _Process | None:
-    """The process that opened a unix socket; None for any other stream."""
-    if type(stream) is not UnixStream:
-        return None
-    credentials = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     pid, uid, _ = _CREDENTIALS.unpack(credentials)
+    login_uid = _login_uid(pid)
+    login = "" if login_uid in {uid, _NO_LOGIN} else await _name(login_uid)
+    return await _name(uid), login, pid
+
+
+def _login_uid(pid: int) -> int:
+    """The UID of the user who logged in, which sudo keeps."""
     try:
-        fd = os.open(f"/proc/{pid}/loginuid", os.O_RDONLY)  # a file object costs four times as much
-        try:
-            login = int(os.read(fd, 16))
-        finally:
-            os.close(fd)
+        return int(Path(f"/proc/{pid}/loginuid").read_bytes())
     except (OSError, ValueError):  # the process has exited, or the kernel has no login UIDs
-        login = _NO_LOGIN
-    return _Process(pid, uid, login)
+        return _NO_LOGIN
 
 
 async def _name(uid: int) -> str:

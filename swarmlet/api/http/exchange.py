@@ -8,7 +8,6 @@ from typing import Final
 import h11
 import trio
 
-from swarmlet.api.http.unix_stream import UnixStream
 from swarmlet.engine.connection import CHUNK, PushbackStream, RawHeaders
 from swarmlet.errors import InvalidInput
 
@@ -67,7 +66,6 @@ class HttpConnection:
         self.stream = stream
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=header_bytes)
         self.hijacked = False
-        self._local = stream if type(stream) is UnixStream else None
 
     async def receive(self) -> bool:
         """Wait for the client's next bytes, and buffer them. Returns False at EOF."""
@@ -78,23 +76,14 @@ class HttpConnection:
         self.http.receive_data(data)
         return bool(data)
 
-    def receive_nowait(self) -> None:
-        """Buffer the bytes that have already arrived, if the stream allows that."""
-        with client_errors():
-            if self._local and (data := self._local.receive_nowait()):
-                self.http.receive_data(data)
-
     async def next_event(self) -> h11.Event | type[h11.PAUSED]:
         """Wait for the next h11 event of the request. Raises h11.RemoteProtocolError."""
-        while (event := self.ready_event()) is h11.NEED_DATA:
+        while True:
+            if self.http.their_state is h11.IDLE:
+                self._count_lines()
+            if (event := self.http.next_event()) is not h11.NEED_DATA:
+                return event  # type: ignore[return-value]  # the other sentinel was handled
             await self.receive()
-        return event  # type: ignore[return-value]  # the other sentinel was handled
-
-    def ready_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
-        """Like :meth:`next_event`, but return NEED_DATA instead of waiting."""
-        if self.http.their_state is h11.IDLE:
-            self._count_lines()
-        return self.http.next_event()
 
     def begin(self, head: h11.Request) -> "HttpRequest":
         """Build a request from its head, and consume its end if it has no body."""
@@ -108,24 +97,11 @@ class HttpConnection:
         if head.count(b"\n") > _HEAD_LINES:
             raise h11.RemoteProtocolError("too many headers", error_status_hint=431)
 
-    def encode(self, *events: h11.Event) -> bytes:
-        """The bytes of h11 events of the response, which the caller must send."""
-        return b"".join(part for event in events if (part := self.http.send(event)))
-
     async def send(self, *events: h11.Event) -> None:
         """Send h11 events of the response in one write."""
-        if data := self.encode(*events):
-            await self.write(data)
-
-    def write_nowait(self, data: bytes) -> bytes:
-        """Send the raw bytes that the socket takes at once, and return the rest."""
-        with client_errors():
-            return data[self._local.send_nowait(data) :] if self._local else data
-
-    async def write(self, data: bytes) -> None:
-        """Send raw bytes to the client, bypassing h11."""
-        with client_errors():
-            await self.stream.send_all(data)
+        if data := b"".join(part for event in events if (part := self.http.send(event))):
+            with client_errors():
+                await self.stream.send_all(data)
 
     @property
     def buffered(self) -> bytes:
@@ -134,9 +110,6 @@ class HttpConnection:
 
     async def aclose(self, seconds: float) -> None:
         """Close the stream. TLS may wait for the client, for at most ``seconds``."""
-        if self._local:
-            self._local.close()
-            return
         with trio.move_on_after(seconds, shield=True):
             with suppress(*_BROKEN):
                 await self.stream.aclose()
@@ -249,18 +222,14 @@ class Exchange:
     async def respond(self, status: int, headers: RawHeaders, body: bytes = b"") -> None:
         """Send a complete response. A client that does not read it in time is dropped."""
         self.last_chunk = body
-        if unsent := self._connection.write_nowait(self._encode_response(status, headers, body)):
-            with trio.move_on_after(self._send_seconds):
-                await self._connection.write(unsent)
-                return
-            raise ClientGone
-
-    def _encode_response(self, status: int, headers: RawHeaders, body: bytes) -> bytes:
         payload = b"" if self.request.method == "HEAD" else body
         length = [] if status in _BODILESS else [(b"content-length", b"%d" % len(body))]
         events: list[h11.Event] = [self._head(status, [*headers, *length])]
         events += [h11.Data(data=payload)] if payload else []
-        return self._connection.encode(*events, h11.EndOfMessage())
+        with trio.move_on_after(self._send_seconds):
+            await self._connection.send(*events, h11.EndOfMessage())
+            return
+        raise ClientGone
 
     async def send_informational(self, status: int, headers: RawHeaders) -> None:
         """Send an interim response (1xx)."""

@@ -7,7 +7,8 @@ accepts no new connections or requests, and running requests get a deadline.
 
 import errno
 from collections.abc import Awaitable, Callable
-from typing import Final, NoReturn, TypeVar
+from contextlib import suppress
+from typing import Final, NoReturn
 
 import h11
 import msgspec
@@ -26,7 +27,6 @@ from swarmlet.runtime.pacing import RoundGate
 
 _log: Final = structlog.get_logger("swarmlet.api")
 
-_Stream = TypeVar("_Stream", bound=trio.abc.HalfCloseableStream)
 
 HttpHandler = Callable[[Exchange], Awaitable[None]]
 
@@ -79,27 +79,14 @@ class HttpLimits(msgspec.Struct, frozen=True, kw_only=True):
         return cls(connections=min(max(descriptors // 4, 64), 4096))
 
 
-class HttpStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot of an HTTP server's counters of connections, requests and errors."""
+class HttpStatistics(msgspec.Struct):
+    """An HTTP server's counters: ``connections`` are those that are open, ``failures`` its bugs."""
 
-    connections: int
-    idle: int
-    accepted: int
-    refused: int
-    requests: int
-    bad_requests: int
-    broken_handlers: int
-    broken_connections: int
-    clients_gone: int
-
-
-class _Counters:
-    """The mutable counters behind :class:`HttpStatistics`."""
-
-    def __init__(self) -> None:
-        self.accepted = self.refused = self.requests = 0
-        self.bad_requests = self.clients_gone = 0
-        self.broken_handlers = self.broken_connections = 0
+    connections: int = 0
+    refused: int = 0
+    requests: int = 0
+    failures: int = 0
+    clients_gone: int = 0
 
 
 class HttpServer:
@@ -108,22 +95,17 @@ class HttpServer:
     def __init__(self, handler: HttpHandler, *, limits: HttpLimits | None = None) -> None:
         self._handler = handler
         self._limits = limits or HttpLimits()
-        self._count = _Counters()
-        self._open = 0
+        self.statistics = HttpStatistics()
         self._idle: set[trio.CancelScope] = set()
         self._draining = trio.Event()
         self._refusals_logged_at = float("-inf")
         #: Limits how many requests start, or wake together, in one iteration of the event loop.
         self.gate = RoundGate(_REQUESTS_PER_ROUND)
 
-    def statistics(self) -> HttpStatistics:
-        """A snapshot of the counters."""
-        return HttpStatistics(connections=self._open, idle=len(self._idle), **vars(self._count))
-
     async def serve(
         self,
-        listener: trio.abc.Listener[_Stream],
-        connection: Callable[[_Stream], Awaitable[None]] | None = None,
+        listener: trio.abc.Listener[trio.SocketStream],
+        connection: Callable[[trio.SocketStream], Awaitable[None]] | None = None,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
@@ -143,15 +125,11 @@ class HttpServer:
 
     async def _accept(
         self,
-        listener: trio.abc.Listener[_Stream],
-        connection: Callable[[_Stream], Awaitable[None]],
+        listener: trio.abc.Listener[trio.SocketStream],
+        connection: Callable[[trio.SocketStream], Awaitable[None]],
         connections: trio.Nursery,
     ) -> NoReturn:
-        """Accept connections, and start a task for each.
-
-        :func:`trio.serve_listeners` is not used: its extra close of each connection makes a small
-        request 10 % slower.
-        """
+        """Start a task for each connection, and wait out a lack of descriptors or memory."""
         warned = False
         while True:
             try:
@@ -182,36 +160,38 @@ class HttpServer:
 
     async def serve_stream(self, stream: trio.abc.HalfCloseableStream) -> None:
         """Serve one connection to its end, and close it."""
-        self._count.accepted += 1
-        self._open += 1
+        self.statistics.connections += 1
         connection = HttpConnection(stream, header_bytes=self._limits.header_bytes)
         try:
-            if self._open > self._limits.connections:
+            if self.statistics.connections > self._limits.connections:
                 await self._refuse(connection)
             else:
                 await self._requests(connection)
         except ClientGone:
-            self._count.clients_gone += 1
+            self.statistics.clients_gone += 1
         except Exception as exc:  # noqa: BLE001 - raised, it would cancel all connections
             # Outside the handler: the connection's state forbids even a 500, or this is a bug.
-            self._count.broken_connections += 1
+            self.statistics.failures += 1
             _log.error("connection-failed", exc_info=exc)
         finally:
-            self._open -= 1
+            self.statistics.connections -= 1
             # Bounded within: linger_seconds, and cancellation cuts it short.
             await connection.aclose(self._limits.linger_seconds)  # noqa: ASYNC102
 
     async def _refuse(self, connection: HttpConnection) -> None:
         """Respond with 503 to a connection over the limit; queueing would cost a descriptor."""
-        self._count.refused += 1
+        self.statistics.refused += 1
         now = trio.current_time()
         if now - self._refusals_logged_at >= _REFUSAL_LOG_INTERVAL:
             self._refusals_logged_at = now
-            _log.warning("connections-refused", open=self._open, refused=self._count.refused)
+            _log.warning(
+                "connections-refused",
+                open=self.statistics.connections,
+                refused=self.statistics.refused,
+            )
         await self._reject(connection, 503, "too many connections to the swarmlet daemon")
 
     async def _requests(self, connection: HttpConnection) -> None:
-        connection.receive_nowait()  # most clients send a request as they connect
         while True:
             request = await self._next_request(connection)
             if request is None or not await self._handle_request(connection, request):
@@ -226,11 +206,8 @@ class HttpServer:
             return None
         await self.gate.wait()
         try:
-            event = connection.ready_event()  # most heads come in one piece
-            if event is h11.NEED_DATA:
-                with trio.move_on_after(self._limits.header_seconds):
-                    event = await connection.next_event()
-            if event is not h11.NEED_DATA:
+            with trio.move_on_after(self._limits.header_seconds):
+                event = await connection.next_event()
                 return connection.begin(event) if isinstance(event, h11.Request) else None
             await self._reject(connection, 408, "the request's headers did not arrive in time")
         except h11.RemoteProtocolError as exc:
@@ -251,7 +228,6 @@ class HttpServer:
 
     async def _reject(self, connection: HttpConnection, status: int, message: str) -> None:
         """Send an error for a request that cannot reach the handler; the connection then ends."""
-        self._count.bad_requests += 1
         if connection.http.our_state not in {h11.IDLE, h11.SEND_RESPONSE}:
             return
         body = msgspec.json.encode({"message": message})
@@ -265,8 +241,8 @@ class HttpServer:
 
     async def _handle_request(self, connection: HttpConnection, request: HttpRequest) -> bool:
         """Run the handler for a request. Returns whether the connection can be reused."""
-        self._count.requests += 1
-        number = self._count.requests
+        self.statistics.requests += 1
+        number = self.statistics.requests
         exchange = Exchange(
             connection,
             request,
@@ -283,7 +259,6 @@ class HttpServer:
             _log.warning("response-truncated", request=number, reason=str(exc))
             return False
         except h11.RemoteProtocolError as exc:
-            self._count.bad_requests += 1
             await self._end_with(exchange, exc.error_status_hint, f"malformed request: {exc}")
             return False
         except Exception as exc:  # noqa: BLE001 - isolation of handlers
@@ -295,7 +270,7 @@ class HttpServer:
 
     async def _handle_crash(self, exchange: Exchange, number: int, exc: Exception) -> None:
         """Log a handler's crash, and respond with 500 and the request's number in the log."""
-        self._count.broken_handlers += 1
+        self.statistics.failures += 1
         request = exchange.request
         _log.error(
             "handler-failed",
@@ -330,13 +305,7 @@ class HttpServer:
     async def _skip_rest(self, connection: HttpConnection) -> None:
         """Read and discard the rest of a request's body, up to a limit."""
         skipped, limit = 0, self._limits.leftover_bytes
-        with trio.move_on_after(self._limits.linger_seconds):
+        with trio.move_on_after(self._limits.linger_seconds), suppress(h11.RemoteProtocolError):
             while connection.http.their_state is h11.SEND_BODY and skipped < limit:
-                event = await self._body_event(connection)
+                event = await connection.next_event()
                 skipped += len(event.data) if isinstance(event, h11.Data) else 0
-
-    async def _body_event(self, connection: HttpConnection) -> object:
-        try:
-            return await connection.next_event()
-        except h11.RemoteProtocolError:  # the body is discarded anyway
-            return None

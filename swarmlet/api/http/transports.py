@@ -1,7 +1,5 @@
 """The transports of the API: the daemon's unix socket, and TLS streams."""
 
-import contextlib
-import grp
 import os
 import select
 import shutil
@@ -9,13 +7,12 @@ import socket
 import ssl
 import stat
 from collections.abc import Generator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from swarmlet.api.http.unix_stream import UnixStream
 from swarmlet.engine.connection import CHUNK
 from swarmlet.errors import FailedPrecondition
 
@@ -35,7 +32,7 @@ _GROUP: Final = "docker"
 _ACCEPTED_AT_ONCE: Final = 16
 
 
-class UnixListener(trio.abc.Listener[UnixStream]):
+class UnixListener(trio.abc.Listener[trio.SocketStream]):
     """Accepts waiting connections together, so that their writes can share a commit.
 
     ``trio.SocketListener`` accepts one in each turn of the event loop.
@@ -48,7 +45,7 @@ class UnixListener(trio.abc.Listener[UnixStream]):
         self._backlog.register(sock, select.POLLIN)
         self._remaining = 0
 
-    async def accept(self) -> UnixStream:
+    async def accept(self) -> trio.SocketStream:
         """Accept a connection. Yields to the event loop only before the first of a group."""
         while True:
             if not (self._remaining and self._backlog.poll(0)):
@@ -56,7 +53,7 @@ class UnixListener(trio.abc.Listener[UnixStream]):
                 self._remaining = _ACCEPTED_AT_ONCE
             self._remaining -= 1
             try:
-                return UnixStream(self._socket.accept()[0])
+                return trio.SocketStream(trio.socket.from_stdlib_socket(self._socket.accept()[0]))
             except (BlockingIOError, ConnectionAbortedError):
                 continue
 
@@ -93,7 +90,7 @@ def open_unix_listener(path: Path) -> UnixListener:
     return UnixListener(sock)
 
 
-@contextlib.contextmanager
+@contextmanager
 def listening(path: Path) -> Generator[UnixListener]:
     """Listen on ``path`` while the context lasts; raises as :func:`open_unix_listener` does.
 
@@ -110,8 +107,7 @@ def listening(path: Path) -> Generator[UnixListener]:
 def _bind(sock: socket.socket, path: Path) -> None:
     sock.bind(str(path))
     path.chmod(_MODE)
-    with contextlib.suppress(LookupError, PermissionError):
-        grp.getgrnam(_GROUP)
+    with suppress(LookupError, PermissionError):
         shutil.chown(path, group=_GROUP)
     sock.listen(_BACKLOG)
 
@@ -123,7 +119,7 @@ def _check_free(path: Path) -> None:
         return
     if stat.S_ISDIR(kind):
         # An engine creates it at boot for a container that mounts (-v) the missing socket.
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             path.rmdir()
             return
     if not stat.S_ISSOCK(kind):
@@ -146,7 +142,7 @@ def _check_free(path: Path) -> None:
 
 def _remove_socket(path: Path) -> None:
     """Remove the socket file after serving, unless a new daemon already listens on it."""
-    with contextlib.suppress(FileNotFoundError), contextlib.suppress(FailedPrecondition):
+    with suppress(FileNotFoundError, FailedPrecondition):
         _check_free(path)
         path.unlink()
 

@@ -280,7 +280,7 @@ METRICS_TTL: Final = 1.0
 class MetricsExporter:
     """Serves Prometheus metrics: ``/swarmlet/metrics`` in the API, ``/metrics`` on its own port."""
 
-    def __init__(self, backend: Backend, server_stats: Callable[[], HttpStatistics]) -> None:
+    def __init__(self, backend: Backend, server_stats: HttpStatistics) -> None:
         self._backend = backend
         self._server_stats = server_stats
         self._latencies = RequestLatencies(backend.now)
@@ -296,7 +296,7 @@ class MetricsExporter:
                 await load(exposition)
                 readings = [
                     *await self._backend.metric_samples(),
-                    *_server_metrics(self._server_stats()),
+                    *_server_metrics(self._server_stats),
                     *self._latencies.samples(),
                 ]
                 text = b"".join(await run_steps(exposition.render(readings)))
@@ -320,7 +320,7 @@ def _server_metrics(stats: HttpStatistics) -> Iterator[MetricSample]:
     yield MetricSample(metrics.API_CONNECTIONS, stats.connections)
     yield MetricSample(metrics.API_REQUESTS, stats.requests)
     yield MetricSample(metrics.API_REFUSED, stats.refused)
-    yield MetricSample(metrics.API_FAILURES, stats.broken_handlers + stats.broken_connections)
+    yield MetricSample(metrics.API_FAILURES, stats.failures)
 
 
 async def get_host_facts(call: ApiCall) -> ApiResponse:

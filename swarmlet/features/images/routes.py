@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections import Counter
 from contextlib import suppress
@@ -15,7 +16,6 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
-from swarmlet.api.http.unix_stream import UnixStream
 from swarmlet.api.routes import nodes
 from swarmlet.api.routes.service_images import ask_registry
 from swarmlet.control import image_holders
@@ -138,8 +138,8 @@ async def connect(call: ApiCall) -> ApiResponse:
     if check:
         await fresh_view(call)
     client = await call.exchange.hijack(101, [(b"Connection", b"Upgrade"), (b"Upgrade", b"tcp")])
-    if isinstance(plain := call.exchange.connection, UnixStream):
-        await service.serve_client(plain.socket.dup(), check)
+    if isinstance(plain := call.exchange.connection, trio.SocketStream):
+        await service.serve_client(socket.socket(fileno=os.dup(plain.socket.fileno())), check)
         return ApiResponse(status=101)
     near, far = socket.socketpair()
     with trio.socket.from_stdlib_socket(near) as own:

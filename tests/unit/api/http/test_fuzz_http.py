@@ -177,9 +177,9 @@ def talk(pieces: list[bytes], end: str) -> tuple[bytes, list[Visit]]:
             async with trio.open_nursery() as nursery:
                 rig = Rig(nursery)
                 received = await converse(rig, pieces, end)
-        statistics = rig.api.http.statistics()
-        assert (statistics.broken_handlers, statistics.broken_connections) == (0, 0)
-        assert (statistics.connections, statistics.idle) == (0, 0)
+        statistics = rig.api.http.statistics
+        assert statistics.failures == 0
+        assert statistics.connections == 0
         return received, rig.engine.visits
 
     return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

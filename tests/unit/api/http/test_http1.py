@@ -85,8 +85,7 @@ async def test_a_connection_is_kept_between_requests():
     async with connected(server) as client:
         for number in range(3):
             assert (await client.ask("GET", f"/{number}")).body == f"GET /{number} ".encode()
-    assert server.statistics().requests == 3
-    assert server.statistics().accepted == 1
+    assert server.statistics.requests == 3
 
 
 async def test_a_chunked_body_is_decoded():
@@ -193,7 +192,6 @@ async def test_malformed_requests_are_refused(data, status):
     server = HttpServer(echo, limits=HttpLimits(header_bytes=1000))
     answered = await exchange_bytes(server, data[:1500], data[1500:])
     assert replies(answered, [b"POST"])[0][0] == status
-    assert server.statistics().bad_requests == 1
 
 
 async def test_too_many_headers_are_refused_before_they_are_parsed():
@@ -246,8 +244,8 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(autojump_clock)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.serve_stream, far)
         await near.send_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-    assert server.statistics().clients_gone == 1
-    assert server.statistics().connections == 0
+    assert server.statistics.clients_gone == 1
+    assert server.statistics.connections == 0
 
 
 async def test_a_slow_or_long_body_is_refused(autojump_clock):
@@ -289,7 +287,7 @@ async def test_a_broken_body_of_a_head_request_is_refused_without_a_body():
         data = await exchange_bytes(server, head + end)
         assert data.startswith(b"HTTP/1.1 400")
         assert data.endswith(b"\r\n\r\n")
-    assert server.statistics().broken_connections == 0
+    assert server.statistics.failures == 0
 
 
 async def test_connections_over_the_limit_get_503():
@@ -300,7 +298,7 @@ async def test_connections_over_the_limit_get_503():
             second.http.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
             assert (await second.reply()).status == 503
         assert (await first.ask("GET", "/")).status == 200
-    assert server.statistics().refused == 1
+    assert server.statistics.refused == 1
 
 
 async def test_accept_is_retried_when_file_descriptors_run_out(autojump_clock):
@@ -385,7 +383,7 @@ async def test_a_crashed_handler_gives_500_with_the_request_number_from_the_log(
     assert logs[0]["request"] == 1
     async with connected(server) as client:  # the next connection is served
         assert (await client.ask("GET", "/")).status == 500
-    assert server.statistics().broken_handlers == 2
+    assert server.statistics.failures == 2
 
 
 async def test_a_handler_that_crashes_midway_truncates_its_response():
@@ -422,8 +420,8 @@ async def test_a_connection_with_a_broken_http_state_does_not_affect_others():
             assert (await other.ask("GET", "/")).status == 200
             scope.cancel()
     assert [entry["event"] for entry in logs] == ["handler-failed", "connection-failed"]
-    assert server.statistics().broken_connections == 1
-    assert server.statistics().connections == 0
+    assert server.statistics.failures == 1
+    assert server.statistics.connections == 0
 
 
 async def test_drain_lets_a_request_finish_and_closes_idle_connections(autojump_clock):
@@ -468,7 +466,7 @@ async def test_drain_cuts_an_endless_response_at_its_deadline(autojump_clock):
         await client.event()
         scope.cancel()
     assert trio.current_time() == pytest.approx(HttpLimits().drain_seconds)
-    assert server.statistics().connections == 0
+    assert server.statistics.connections == 0
 
 
 async def _serve(

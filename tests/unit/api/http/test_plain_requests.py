@@ -1,4 +1,4 @@
-"""Plain requests on real sockets, which the server reads and writes without trio's streams."""
+"""Requests on real unix sockets."""
 
 from contextlib import asynccontextmanager
 
@@ -105,4 +105,4 @@ async def test_a_client_that_leaves_before_the_response_counts_as_gone(tmp_path)
         await client.send_all(GET)
         await client.aclose()
         has_left.set()
-        await eventually(lambda: server.statistics().clients_gone == 1)
+        await eventually(lambda: server.statistics.clients_gone == 1)

@@ -226,7 +226,7 @@ async def test_a_client_that_leaves_ends_the_engines_stream(api, engine):
         await client.event()
         await client.stream.aclose()
         await ended.wait()
-    assert api.http.statistics().clients_gone == 1
+    assert api.http.statistics.clients_gone == 1
 
 
 async def test_a_clients_half_close_after_a_post_is_passed_to_the_engine(api, engine):
@@ -254,7 +254,7 @@ async def test_an_answer_that_the_engine_cuts_is_cut_for_the_client(api, engine)
     async with connected(api.http) as client:
         with pytest.raises(h11.RemoteProtocolError):
             await client.ask("GET", "/images/json")
-    assert api.http.statistics().broken_handlers == 0
+    assert api.http.statistics.failures == 0
 
 
 async def test_a_missing_engine_gives_503_with_advice_until_it_is_back(tmp_path):

@@ -392,6 +392,6 @@ def test_no_fuzzed_request_crashes_a_route(inline_threads, calls):
                     shown = await ask(rig.api, "GET", f"/{path}")
                     assert shown.status in {200, 503}, shown.body
                     msgspec.json.decode(shown.body)
-        assert rig.api.http.statistics().broken_handlers == 0
+        assert rig.api.http.statistics.failures == 0
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -214,8 +214,8 @@ async def test_a_client_disconnect_in_mid_stream_is_not_counted_as_a_failure(api
         await begin(client, "/v1.43/services/web/logs?stdout=1&follow=1")
         await next_lines(client)
         await client.stream.aclose()
-    statistics = api.http.statistics()
-    assert (statistics.broken_handlers, statistics.clients_gone) == (0, 1)
+    statistics = api.http.statistics
+    assert (statistics.failures, statistics.clients_gone) == (0, 1)
 
 
 async def begin(client: Client, target: str) -> None:
