@@ -2,7 +2,6 @@
 
 import os
 import re
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from itertools import islice
@@ -17,7 +16,7 @@ from swarmlet.api.core.versions import split_version
 from swarmlet.api.handler import parse_query
 from swarmlet.api.http.exchange import ClientGone, Exchange
 from swarmlet.api.local_user import identify_local_user
-from swarmlet.api.routes.remote_containers import exec_id, find_container_task
+from swarmlet.api.routes.remote_containers import RecentExecs, find_container_task
 from swarmlet.api.routing import Router, is_swarm_path, split_path
 from swarmlet.engine.remote_proxy import OF_NODES
 from swarmlet.errors import (
@@ -47,8 +46,6 @@ RequestHandler = Callable[[Exchange, Caller], Awaitable[None]]
 # The largest body that is parsed a second time, for the name of an object that was not created.
 _BODY_BYTES: Final = 64 * 1024
 
-# The most execs whose container is cached. Clients start an exec within moments.
-_MAX_EXECS: Final = 1000
 
 _FIELD_NAME: Final = re.compile(r"[A-Za-z]{1,40}")
 
@@ -136,7 +133,7 @@ class Auditor:
         self._pid = os.getpid()
         self._running: dict[Exchange, AuditedRequest] = {}
         #: The container and the stack of the latest execs, by their IDs.
-        self._execs: OrderedDict[str, tuple[str, str]] = OrderedDict()
+        self._execs = RecentExecs[tuple[str, str]]()
 
     def backend_for(self, exchange: Exchange) -> Backend:
         """The backend through which a request's handler must act."""
@@ -187,14 +184,9 @@ class Auditor:
             _add_from_body(entry, exchange.buffered_body)
             _mark_dry_run(entry, exchange.buffered_body)
             self._log.end(entry, _series(entry, caller, error))
-            self._remember_exec(entry, exchange)
+            if entry.action == "container.exec":
+                self._execs.record(exchange.last_chunk, (entry.object, entry.stack))
             error = None  # its traceback refers to this frame
-
-    def _remember_exec(self, entry: AuditEntry, exchange: Exchange) -> None:
-        if entry.action == "container.exec" and (ident := exec_id(exchange.last_chunk)):
-            self._execs[ident] = entry.object, entry.stack
-            if len(self._execs) > _MAX_EXECS:
-                self._execs.popitem(last=False)
 
     def _failure_error(self) -> Unavailable:
         return _LogNotWritable(

@@ -150,8 +150,6 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
 
 def parse_query(raw: bytes) -> dict[str, str]:
     """Parse a query string; the first value of a repeated name wins, as in Go."""
-    if not raw:
-        return {}
     try:
         pairs = parse_qsl(
             raw.decode("ascii"), keep_blank_values=True, errors="strict", max_num_fields=100
@@ -211,22 +209,20 @@ async def fresh_view(call: ApiCall) -> StoreView:
     if call.exchange.request.method not in {"GET", "HEAD"}:
         await backend.barrier()
     elif not backend.has_lease() and not backend.stale_reason():
-        call.stale_reasons.extend(await _stale_reasons(backend))
+        call.stale_reasons.extend(filter(None, [await check_staleness(backend)]))
     await call.gate.wait()  # all that waited for one barrier wake together
     return backend.view()
 
 
 async def check_staleness(backend: Backend) -> str:
     """Why this manager's state may be stale, after a short wait to catch up; "" if current."""
-    return stale_reason(backend) or next(iter(await _stale_reasons(backend)), "")
-
-
-async def _stale_reasons(backend: Backend) -> list[str]:
+    if reason := stale_reason(backend):
+        return reason
     try:
         await backend.barrier(within=READ_BARRIER_TIMEOUT)
     except UNCONFIRMED as exc:
-        return [exc.message]
-    return []
+        return exc.message
+    return ""
 
 
 def require_unedited(view: StoreView, stored: Node | Cluster, version: int) -> None:

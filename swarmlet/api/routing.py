@@ -133,8 +133,6 @@ def is_swarm_path(segments: tuple[str, ...]) -> bool:
 def split_path(path: bytes) -> tuple[str, ...]:
     """A path's segments, decoded after they were split: a name may hold a slash."""
     try:
-        if b"%" not in path:
-            return tuple(path.decode().split("/")[1:])
         return tuple(unquote_to_bytes(part).decode() for part in path.split(b"/")[1:])
     except UnicodeDecodeError as exc:
         raise InvalidInput("the path is not valid UTF-8") from exc

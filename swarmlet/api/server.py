@@ -4,7 +4,6 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -35,9 +34,9 @@ from swarmlet.api.handler import (
     parse_query,
     stale_reason,
 )
+from swarmlet.api.http import proxy
 from swarmlet.api.http.exchange import ClientGone, Exchange, ResponseTruncated
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
-from swarmlet.api.http.proxy import EngineProxy
 from swarmlet.api.routes import container_gate, containers
 from swarmlet.api.routes.remote_containers import (
     COMMAND_SECONDS,
@@ -77,22 +76,17 @@ class Api:
         self._router = Router((*routes, *ROUTES))
         self.auditor = Auditor(audit_log, backend, self._router) if audit_log else None
         system = os.uname().sysname.lower().encode()
-        api_version = format_version(NEWEST).encode()
-        self._proxy = EngineProxy(patches={b"api-version": api_version})
         # The default headers of every response that is not the engine's.
         self._default_headers: RawHeaders = [
-            (b"Api-Version", api_version),
+            (b"Api-Version", format_version(NEWEST).encode()),
             (b"Docker-Experimental", b"false"),
             (b"Ostype", system),
             (b"Server", b"swarmlet/%s (%s)" % (__version__.encode(), system)),
         ]
         self._remote_containers = ContainerRouter(backend)
+        self._container_gate = container_gate.ContainerGate()
         self.http = HttpServer(self, limits=limits)
         self.metrics = MetricsExporter(backend, self.http.statistics)
-
-    @cached_property
-    def _container_gate(self) -> "container_gate.ContainerGate":
-        return container_gate.ContainerGate()
 
     async def __call__(self, exchange: Exchange) -> None:
         """Handle one HTTP request on the daemon's own socket."""
@@ -111,11 +105,8 @@ class Api:
             await self._respond(exchange, error_response(exc))
 
     async def _dispatch_unwrapped(self, exchange: Exchange, caller: Caller) -> None:
-        try:
+        with unwrap_errors():
             await self._dispatch(exchange, caller)
-        except BaseExceptionGroup:
-            with unwrap_errors():
-                raise
 
     async def _dispatch(self, exchange: Exchange, caller: Caller) -> None:
         path, _, query = exchange.request.target.partition(b"?")
@@ -184,7 +175,7 @@ class Api:
         backend = self.auditor.backend_for(exchange) if self.auditor else self._backend
         return ApiCall(
             caller=caller,
-            backend=backend if caller.is_admin else scoped.backend_for(backend, caller),
+            backend=scoped.backend_for(backend, caller),
             unfiltered=backend,
             engine=self._engine,
             exchange=exchange,
@@ -209,9 +200,7 @@ class Api:
         await require_supported(self._engine, version, features)
         engine_version = clamp(version, await self._engine.versions())
         query = versions.translate_query(engine_version, path, query)
-        await self._proxy.forward(
-            exchange, self._engine, _target(engine_version, path, query), body
-        )
+        await proxy.forward(exchange, self._engine, _target(engine_version, path, query), body)
 
     async def _inspect(
         self, call: ApiCall, reference: str, location: ProxyTarget, query: bytes
@@ -250,11 +239,11 @@ class Api:
         engine = await self._backend.engine_of(location.node_id)
         target = _target(version, location.path.encode(), query)
         if not (exchange.request.method == "POST" and location.creates_exec):
-            await self._proxy.forward(exchange, engine, target)
+            await proxy.forward(exchange, engine, target)
             return
         body = await exchange.read_body(limit=BODY_BYTES, seconds=BODY_SECONDS)
         response = await engine.request("POST", target.decode(), seconds=COMMAND_SECONDS, body=body)
-        self._remote_containers.record_exec(response.body, location.node_id)
+        self._remote_containers.exec_nodes.record(response.body, location.node_id)
         await self._respond(exchange, ApiResponse(response.body, response.status))
 
     def _with_status_headers(
@@ -278,9 +267,8 @@ class Api:
     async def _respond(self, exchange: Exchange, response: ApiResponse) -> None:
         await self.http.gate.wait()
         body = response.encode_body()
-        default_headers = self._default_headers.copy()
-        if header_names := {name.lower() for name, _ in response.headers}:
-            default_headers = [h for h in default_headers if h[0].lower() not in header_names]
+        header_names = {name.lower() for name, _ in response.headers}
+        default_headers = [h for h in self._default_headers if h[0].lower() not in header_names]
         if node_id := self._backend.own_id():
             default_headers.append((b"Swarmlet-Node", node_id.encode()))
         if body and b"content-type" not in header_names:

@@ -94,7 +94,7 @@ def may_be_recorded(method: str, target: bytes) -> bool:
     if method != "GET":
         return method != "HEAD"
     path = target.partition(b"?")[0]
-    return _RECORDED_GET.search(unquote_to_bytes(path) if b"%" in path else path) is not None
+    return _RECORDED_GET.search(unquote_to_bytes(path)) is not None
 
 
 def route_action(method: str, pattern: tuple[str, ...], params: Mapping[str, str]) -> RequestAction:

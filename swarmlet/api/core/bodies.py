@@ -70,12 +70,10 @@ def _ignored_fields(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
         for index, item in enumerate(raw):
             yield from _ignored_fields(item, items, f"{path}[{index}]")
     elif isinstance(raw, dict) and (struct := _struct(kind)):
-        fields, folded_names = _fields(struct)
+        fields, folded_names = _fields_of(struct.cls)
         for key, value in raw.items():
-            name, key_path = (
-                folded_names.get(key.casefold()),
-                f"{path}.{key[:80]}".removeprefix("."),
-            )
+            name = folded_names.get(key.casefold())
+            key_path = f"{path}.{key[:80]}".removeprefix(".")
             if not value:
                 continue
             if name is None:
@@ -122,7 +120,7 @@ def _normalize_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> d
             _text(key): _normalize(empty if value is None else value, values, depth + 1)
             for key, value in raw.items()
         }
-    fields, folded_names = _fields(struct)
+    fields, folded_names = _fields_of(struct.cls)
     normalized: dict[str, Json] = {}
     for key in sorted(raw, key=fields.__contains__):  # the exact spelling comes last and wins
         name = key if key in fields else folded_names.get(key.casefold())
@@ -140,14 +138,10 @@ def _normalize_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> d
 
 @functools.cache
 def _fields_of(cls: type) -> tuple[Mapping[str, inspect.Type], Mapping[str, str]]:
-    struct = inspect.type_info(cls)
+    struct = _type_of(cls)
     assert isinstance(struct, inspect.StructType)
     fields = {field.encode_name: field.type for field in struct.fields}
     return fields, {name.casefold(): name for name in fields}
-
-
-def _fields(struct: inspect.StructType) -> tuple[Mapping[str, inspect.Type], Mapping[str, str]]:
-    return _fields_of(struct.cls)
 
 
 def _alternatives(kind: inspect.Type) -> tuple[inspect.Type, ...]:
@@ -155,8 +149,6 @@ def _alternatives(kind: inspect.Type) -> tuple[inspect.Type, ...]:
 
 
 def _struct(kind: inspect.Type) -> inspect.StructType | None:
-    if isinstance(kind, inspect.StructType):
-        return kind
     return next((t for t in _alternatives(kind) if isinstance(t, inspect.StructType)), None)
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from swarmlet.api.core.json_stream import sort_incrementally
-from swarmlet.control import lost_nodes, task_template
+from swarmlet.control import lost_nodes
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
@@ -119,8 +119,6 @@ def mode_of(service: Service) -> str:
 
 def filter_services(view: StoreView, criteria: Filters) -> list[Service]:
     """The services that match the filters of a list request."""
-    if not criteria:  # as in most lists
-        return list(view.services())
     modes = _enum_values(criteria, "mode", _MODES)
     runtimes = criteria.get("runtime", ())
     if runtimes and "container" not in runtimes:
@@ -173,7 +171,7 @@ def _candidates(view: StoreView, criteria: Filters) -> Iterable[Task]:
 def template_of(view: StoreView, service_id: str) -> TaskTemplate | None:
     """A service's current task template, for finding outdated tasks; None if it was removed."""
     service = view.service(service_id)
-    return task_template.TaskTemplate(view, service) if service else None
+    return TaskTemplate(view, service) if service else None
 
 
 def _fits_service(
@@ -194,18 +192,14 @@ def _fits_service(
     template = templates(task.service_id)
     # The stock client ends its wait when enough current tasks run, even if steps are left.
     is_final = service is not None and service.release is None
-    is_current = "true" if is_final and template and template.is_up_to_date(task) else "false"
-    return not current or is_current in {_normalize_bool(value) for value in current}
+    is_current = is_final and template is not None and template.is_up_to_date(task)
+    return not current or is_current in {value.lower() in {"1", "true"} for value in current}
 
 
 def _last_labels(view: StoreView, task: Task) -> Mapping[str, str]:
     """The labels of a task's removed service if they were saved, else the container's labels."""
     saved_labels = view.removed_labels(task.service_id)
     return task.spec.container.labels if saved_labels is None else saved_labels
-
-
-def _normalize_bool(flag: str) -> str:
-    return "true" if flag.lower() in {"1", "true"} else "false"
 
 
 # --- secrets and configs ------------------------------------------------------------------------

@@ -13,8 +13,6 @@ from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
-#: The label of the bridge network that represents an overlay network in a node's engine.
-COPY_LABEL: Final = NETWORK_LABEL
 
 _OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
 
@@ -71,12 +69,12 @@ def is_local_overlay(shape: Json) -> bool:
 
 def cluster_network_id(shape: Json) -> str:
     """The ID of the overlay network that an engine's bridge represents, or ""."""
-    return str((shape.get("Labels") or {}).get(COPY_LABEL, ""))
+    return str((shape.get("Labels") or {}).get(NETWORK_LABEL, ""))
 
 
 def local_overlay_to_json(shape: Json) -> Json:
     """Present an engine's bridge network as the overlay network it implements, for workers."""
-    labels = {k: v for k, v in (shape.get("Labels") or {}).items() if k != COPY_LABEL}
+    labels = {k: v for k, v in (shape.get("Labels") or {}).items() if k != NETWORK_LABEL}
     return {**shape, "Id": cluster_network_id(shape), **_OVERLAY, "Options": {}, "Labels": labels}
 
 

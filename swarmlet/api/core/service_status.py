@@ -7,9 +7,9 @@ from typing import Any
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import connectivity, health
-from swarmlet.control import service_notes as control_service_notes
 from swarmlet.control.health import SlotProblem, unmet_requirements
 from swarmlet.control.release import STARTING, awaits_promotion, evidence_warning
+from swarmlet.control.service_notes import service_notes
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport
 from swarmlet.state.store import StoreView
@@ -64,7 +64,7 @@ def health_to_json(
         fields["Release"] = ReleaseReport(
             release.step + 1, release.share, is_blocked, awaits_promotion(service)
         )
-    if detailed and (notes := control_service_notes.service_notes(view, service) + live_notes):
+    if detailed and (notes := service_notes(view, service) + live_notes):
         topics = [topic for topic, _ in notes]
         grouped = sorted(notes, key=lambda note: topics.index(note[0]))
         fields["Notes"] = [Note(topic, line) for topic, line in grouped]

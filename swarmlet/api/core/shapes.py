@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from swarmlet.api.backend import LocalState, ManagerHealth
 from swarmlet.control import lost_nodes, scaling_edits
-from swarmlet.errors import Unavailable
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import Attachment, RouteRecord
 from swarmlet.model.naming import STACK_LABEL
@@ -110,7 +109,7 @@ def _tls_info(trusted: str, issuer: str) -> Json:
     document = {"TrustRoot": trusted} if trusted else {}
     try:
         subject, key = issuer_info(issuer)
-    except (ValueError, Unavailable):  # the latter after an upgrade, until the restart
+    except ValueError:
         return document
     return {
         **document,

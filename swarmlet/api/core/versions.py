@@ -29,8 +29,6 @@ from swarmlet.model.specs import (
 Json = Any
 
 
-# --- versions -----------------------------------------------------------------------------------
-
 #: The implemented range of API versions, whatever the engine supports. Today's clients refuse
 #: servers below 1.40 or 1.44, and Debian's engine supports up to 1.41. Old tools use a fixed
 #: version: Traefik up to 3.5 uses 1.24, which Docker 28 still accepts too. They get the cluster's
@@ -123,10 +121,8 @@ def with_newer_fields(requested: _S, stored: _S, body: Json, version: ApiVersion
         return requested
     since, changed = _SINCE.get(type(requested), {}), dict[str, Any]()
     for field in _fields(type(requested)):
-        raw_value, new, old = (
-            body.get(field.encode_name),
-            *_field_values(field.name, requested, stored),
-        )
+        raw_value = body.get(field.encode_name)
+        new, old = getattr(requested, field.name), getattr(stored, field.name)
         if since.get(field.name, version) > version:
             changed[field.name] = old if raw_value is None else new
         elif field.name == "mounts" and isinstance(raw_value, list):
@@ -134,10 +130,6 @@ def with_newer_fields(requested: _S, stored: _S, body: Json, version: ApiVersion
         elif isinstance(new, Spec) and isinstance(old, Spec):
             changed[field.name] = with_newer_fields(new, old, raw_value, version)
     return replace(requested, **changed)
-
-
-def _field_values(field: str, *specs: Spec) -> list[Any]:
-    return [getattr(spec, field) for spec in specs]
 
 
 def _mounts(

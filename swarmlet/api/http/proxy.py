@@ -10,8 +10,10 @@ from typing import Final
 import h11
 import trio
 
+from swarmlet.api.core.versions import NEWEST
 from swarmlet.api.http.exchange import ClientGone, Exchange, RequestTooSlow, ResponseTruncated
 from swarmlet.engine.connection import EngineConnection, RawHeaders, splice
+from swarmlet.engine.core.versions import format_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import EngineUnavailable
 
@@ -31,22 +33,16 @@ _HOP_BY_HOP: Final = frozenset(
 )
 
 
-class EngineProxy:
-    """Forwards HTTP requests to an engine. ``patches`` replace headers of its responses."""
-
-    def __init__(self, *, patches: dict[bytes, bytes]) -> None:
-        self._patches = patches
-
-    async def forward(
-        self, exchange: Exchange, engine: EngineHttpClient, target: bytes, body: bytes | None = None
-    ) -> None:
-        """Forward one request and its response. ``body`` is the body if it was read already."""
-        connection = await engine.open()
-        try:
-            await connection.send(_request_head(exchange, target))
-            await _Relay(exchange, connection, self._patches, body).run()
-        finally:
-            await connection.aclose()
+async def forward(
+    exchange: Exchange, engine: EngineHttpClient, target: bytes, body: bytes | None = None
+) -> None:
+    """Forward one request and its response. ``body`` is the body if it was read already."""
+    connection = await engine.open()
+    try:
+        await connection.send(_request_head(exchange, target))
+        await _Relay(exchange, connection, body).run()
+    finally:
+        await connection.aclose()
 
 
 def _request_head(exchange: Exchange, target: bytes) -> h11.Request:
@@ -66,15 +62,10 @@ class _Relay:
     """Relays one request to the engine, and its response to the client."""
 
     def __init__(
-        self,
-        exchange: Exchange,
-        connection: EngineConnection,
-        patches: dict[bytes, bytes],
-        body: bytes | None,
+        self, exchange: Exchange, connection: EngineConnection, body: bytes | None
     ) -> None:
         self._exchange = exchange
         self._connection = connection
-        self._patches = patches
         self._body = body
         self._error: Exception | None = None
         self._uploader = trio.CancelScope()
@@ -152,22 +143,16 @@ class _Relay:
         try:
             while True:
                 event = await self._connection.next_event()
-                if isinstance(event, h11.Data):
-                    await self._send(bytes(event.data))
+                if isinstance(event, h11.Data) and self._exchange.request.method != "HEAD":
+                    await self._exchange.send(bytes(event.data))
                 elif isinstance(event, h11.EndOfMessage):
                     return await self._exchange.end(event.headers)
         except EngineUnavailable as exc:
             raise ResponseTruncated(str(exc)) from exc
 
-    async def _send(self, data: bytes) -> None:
-        if self._exchange.request.method != "HEAD":
-            await self._exchange.send(data)
-
     def _response_headers(self, event: h11.Response | h11.InformationalResponse) -> RawHeaders:
-        forwarded = [
-            pair for pair in _end_to_end(list(event.headers)) if pair[0] not in self._patches
-        ]
-        return [*forwarded, *self._patches.items()]
+        forwarded = [pair for pair in _end_to_end(list(event.headers)) if pair[0] != b"api-version"]
+        return [*forwarded, (b"api-version", format_version(NEWEST).encode())]
 
     def _upgrade_headers(self, event: h11.InformationalResponse) -> RawHeaders:
         protocol = next((v for k, v in event.headers if k == b"upgrade"), b"tcp")

@@ -16,8 +16,6 @@ import trio
 from swarmlet.engine.connection import CHUNK
 from swarmlet.errors import FailedPrecondition
 
-# --- unix socket --------------------------------------------------------------------------------
-
 #: The listen backlog (Linux's own limit). Beyond it, a non-blocking connect(2) fails with EAGAIN.
 _BACKLOG: Final = 4096
 

@@ -11,6 +11,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require
 from swarmlet.control import client_rights
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, Unavailable
 from swarmlet.model.access import ClientRole
+from swarmlet.model.defaults import CERT_EXPIRY
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import ApiClient, Cluster
 from swarmlet.model.sizes import quote_input
@@ -18,9 +19,6 @@ from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import api_certificates
 from swarmlet.state.commands import PutCluster
-
-# The default lifetime of a client certificate, the same as a node's.
-DEFAULT_LIFE: Final = Nanos(90 * 24 * 3600 * SECOND)
 
 # The longest lifetime: half of the root certificate's.
 _MAX_LIFE: Final = Nanos(10 * 365 * 24 * 3600 * SECOND)
@@ -101,7 +99,7 @@ async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
             f"there are {_MAX_CLIENTS} clients already",
             advice="revoke one first: swarmlet client rm NAME",
         )
-    lifetime = Nanos(body.life or DEFAULT_LIFE)
+    lifetime = Nanos(body.life or CERT_EXPIRY)
     request = body.signing_request.encode()
     cert = api_certificates.issue_client(cluster, request, body.name, now=now, lifetime=lifetime)
     client = ApiClient(

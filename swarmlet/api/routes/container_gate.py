@@ -4,7 +4,6 @@ Only the containers of visible tasks are reached. The request that an engine get
 checked parts: the container's full ID, listed parameters and headers, and a parsed body.
 """
 
-from collections import OrderedDict
 from contextlib import suppress
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
@@ -17,9 +16,8 @@ from swarmlet.api.access.permissions import require_permission
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, manager_view, parse_query
 from swarmlet.api.routes.remote_containers import (
     COMMAND_SECONDS,
-    MAX_EXECS,
     ProxyTarget,
-    exec_id,
+    RecentExecs,
     find_container_task,
 )
 from swarmlet.engine.core.versions import format_version
@@ -92,7 +90,7 @@ class ContainerGate:
 
     def __init__(self) -> None:
         #: The name of the client and the ID of the task, by the ID of the exec.
-        self._execs: OrderedDict[str, tuple[str, str]] = OrderedDict()
+        self._execs = RecentExecs[tuple[str, str]]()
 
     async def permit(
         self, call: ApiCall, segments: tuple[str, ...], query: bytes
@@ -142,10 +140,8 @@ class ContainerGate:
             engine, path = call.engine, await call.engine_path(path)
         encoded = msgspec.json.encode(body)
         response = await engine.request("POST", path, seconds=COMMAND_SECONDS, body=encoded)
-        if permitted.task and (ident := exec_id(response.body)):
-            self._execs[ident] = (call.caller.name, permitted.task.id)
-        while len(self._execs) > MAX_EXECS:
-            self._execs.popitem(last=False)
+        if permitted.task:
+            self._execs.record(response.body, (call.caller.name, permitted.task.id))
         return ApiResponse(response.body, response.status)
 
 

@@ -13,7 +13,7 @@ import msgspec
 from swarmlet.api.access.containers import shows_container
 from swarmlet.api.core import filters, messages, network_shapes
 from swarmlet.api.core.versions import require_supported
-from swarmlet.api.handler import ApiCall, ApiResponse
+from swarmlet.api.handler import ApiCall, ApiResponse, manager_view
 from swarmlet.api.routes import networks, pruning
 from swarmlet.api.routes.network_lookup import EngineNetworks
 from swarmlet.control import forwarding
@@ -25,11 +25,9 @@ from swarmlet.errors import (
     EngineUnavailable,
     InvalidInput,
     NotAllowed,
-    NotASwarmManager,
     NotFound,
     PortTaken,
     SwarmletError,
-    Unavailable,
 )
 from swarmlet.model import label_places
 from swarmlet.model.forwarding import Attachment, NetworkRecord
@@ -297,10 +295,8 @@ async def disconnect_container(call: ApiCall) -> ApiResponse | None:
 
 def _is_leaving(call: ApiCall, labels: Mapping[str, str]) -> bool:
     """Whether the service of the task container with these labels was removed."""
-    try:
-        return call.backend.view().service(labels.get(SERVICE_LABEL, "")) is None
-    except (NotASwarmManager, Unavailable):
-        return False
+    view = manager_view(call)
+    return view is not None and view.service(labels.get(SERVICE_LABEL, "")) is None
 
 
 def _task_container_error(name: str, flag: str, network: str) -> NotAllowed:

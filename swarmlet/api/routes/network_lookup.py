@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.core import messages, network_shapes
 from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotAllowed, NotFound
 from swarmlet.model.grant_kinds import NETWORK
 from swarmlet.model.networks import NODE_LOCAL
@@ -96,10 +97,7 @@ async def _id_of(call: ApiCall, reference: str) -> str:
         return network.id
     if not call.caller.is_admin:
         raise unknown_network(call, reference)
-    try:
-        engine_network = await EngineNetworks(call).find(reference)
-    except EngineUnavailable:
-        engine_network = None
+    engine_network = await find_in_engine(call, reference)
     if engine_network is not None and engine_network["Name"] in NODE_LOCAL:
         return str(engine_network["Name"])  # some clients send its ID in this engine
     if engine_network is not None and not network_shapes.is_local_overlay(engine_network):
@@ -111,6 +109,14 @@ async def _id_of(call: ApiCall, reference: str) -> str:
     )
 
 
+async def find_in_engine(call: ApiCall, reference: str) -> Json | None:
+    """A network of the engine; None also while it is down, which a request to it then reports."""
+    try:
+        return await EngineNetworks(call).find(reference)
+    except EngineUnavailable:
+        return None
+
+
 def unknown_network(call: ApiCall, reference: str) -> NotFound:
     """The error for a network that a limited client does not see, whether or not it exists."""
     stack = call.caller.stacks[0] if len(call.caller.stacks) == 1 else "STACK"
@@ -120,7 +126,7 @@ def unknown_network(call: ApiCall, reference: str) -> NotFound:
     )
 
 
-_COPIES: Final = {"label": [network_shapes.COPY_LABEL]}
+_COPIES: Final = {"label": [NETWORK_LABEL]}
 
 
 def _is_of_docker_swarm(network: Json) -> bool:

@@ -19,7 +19,7 @@ from swarmlet.api.core import network_shapes as shapes
 from swarmlet.api.core.versions import require_supported
 from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import pruning
-from swarmlet.api.routes.network_lookup import EngineNetworks, unknown_network
+from swarmlet.api.routes.network_lookup import EngineNetworks, find_in_engine, unknown_network
 from swarmlet.control import subnets
 from swarmlet.control.stack_policy import denials
 from swarmlet.engine.core.versions import ApiFeature
@@ -181,10 +181,7 @@ def _containers(call: ApiCall, copy: Json) -> Json:
 
 async def _local_network(call: ApiCall, network: Network) -> Json:
     """The engine's local copy of a cluster network, which lists its containers; {} if none."""
-    try:
-        copy = await EngineNetworks(call).find(network.spec.name)
-    except EngineUnavailable:
-        return {}
+    copy = await find_in_engine(call, network.spec.name)
     return copy if copy and shapes.cluster_network_id(copy) == network.id else {}
 
 
@@ -229,7 +226,7 @@ async def resolve_network(
     exact = lookup.network_by_name(view, reference)
     if exact is not None:
         return exact
-    engine_network = None if scope else await _find_in_engine(call, reference)
+    engine_network = None if scope else await find_in_engine(call, reference)
     view = call.backend.view()
     if engine_network is not None:
         return view.network(shapes.cluster_network_id(engine_network))
@@ -237,13 +234,6 @@ async def resolve_network(
     if network is None and scope:
         raise NotFound(f"network {reference} not found")
     return network
-
-
-async def _find_in_engine(call: ApiCall, reference: str) -> Json | None:
-    try:
-        return await EngineNetworks(call).find(reference)
-    except EngineUnavailable:
-        return None  # reported later, if the request is passed on to the engine
 
 
 async def create_network(call: ApiCall) -> ApiResponse | None:
@@ -297,7 +287,7 @@ def _extra_problems(extras: NetworkExtras) -> list[FieldProblem]:
 
 async def _require_unused_name(call: ApiCall, name: str) -> None:
     """Refuse the name of a local network: containers on this node could not tell the two apart."""
-    local = await _find_in_engine(call, name)
+    local = await find_in_engine(call, name)
     if local is not None and local["Name"] == name and not shapes.is_local_overlay(local):
         raise AlreadyExists(
             f"network with name {name} already exists",

@@ -3,6 +3,7 @@
 import msgspec
 
 from swarmlet.api import streaming
+from swarmlet.api.backend import ManagerHealth
 from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.control.connectivity import Gaps, find_gaps
@@ -25,19 +26,16 @@ class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
     availability: str = ""
 
 
-def _to_json(call: ApiCall, node: Node) -> dict[str, object]:
-    view = call.backend.view()
-    shape = shapes.node_to_json(node, view.cluster, call.backend.manager_health())
-    return shape | _connectivity(view, node, find_gaps(view))
-
-
-def _connectivity(view: StoreView, node: Node, gaps: Gaps) -> dict[str, object]:
-    """The ``Connectivity`` key of a node that is behind NAT or cannot reach other nodes."""
+def _to_json(
+    view: StoreView, node: Node, health: dict[str, ManagerHealth], gaps: Gaps
+) -> dict[str, object]:
+    """A node, with the key ``Connectivity`` if it is behind NAT or cannot reach other nodes."""
+    shape = shapes.node_to_json(node, view.cluster, health)
     others = filter(None, map(view.node, gaps.get(node.id, ())))
     unreached = [{"Hostname": o.hostname, "Reason": gaps[node.id][o.id]} for o in others]
-    if not (unreached or node.behind_nat):
-        return {}
-    return {"Connectivity": {"BehindNAT": node.behind_nat, "Unreached": unreached}}
+    if unreached or node.behind_nat:
+        shape["Connectivity"] = {"BehindNAT": node.behind_nat, "Unreached": unreached}
+    return shape
 
 
 async def list_nodes(call: ApiCall) -> ApiResponse:
@@ -48,16 +46,14 @@ async def list_nodes(call: ApiCall) -> ApiResponse:
         await run_step(lambda: filters.filter_nodes(view, criteria))
     )
     gaps = find_gaps(view)
-    entries = (
-        node and shapes.node_to_json(node, view.cluster, health) | _connectivity(view, node, gaps)
-        for node in nodes
-    )
+    entries = (node and _to_json(view, node, health, gaps) for node in nodes)
     return await streaming.respond_json(call, json_stream.json_array(entries))
 
 
 async def inspect_node(call: ApiCall) -> ApiResponse:
     """``GET /nodes/{id}``."""
-    return ApiResponse(_to_json(call, find_node(await fresh_view(call), call.params["id"])))
+    node = find_node(view := await fresh_view(call), call.params["id"])
+    return ApiResponse(_to_json(view, node, call.backend.manager_health(), find_gaps(view)))
 
 
 async def update_node(call: ApiCall) -> ApiResponse:

@@ -5,22 +5,25 @@ On a manager, a task's ID, its full name and its container's ID all name the con
 """
 
 from collections import OrderedDict
-from typing import Final, NamedTuple
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
 from swarmlet.api.backend import Backend
 from swarmlet.engine.remote_proxy import MAY_ASK, OF_NODES
-from swarmlet.errors import NotASwarmManager, Unavailable
+from swarmlet.errors import Unavailable
 from swarmlet.model.ids import ENGINE_ID, SHORT_ID
 from swarmlet.model.objects import Task
 from swarmlet.state import lookup
 from swarmlet.state.store import StoreView
 
+T = TypeVar("T")
+
 # Timeout in seconds for an engine to inspect a container or create an exec; both take its lock.
 COMMAND_SECONDS: Final = 30.0
 
-# The most exec IDs whose node is cached. Clients use an ID within moments.
+# The most execs that are remembered. Clients use an ID within moments.
 MAX_EXECS: Final = 10_000
 
 
@@ -36,12 +39,28 @@ class ProxyTarget(NamedTuple):
         return self.path.startswith("/containers/") and self.path.endswith("/exec")
 
 
+class _Created(msgspec.Struct):
+    Id: str
+
+
+class RecentExecs(OrderedDict[str, T]):
+    """A value for each of the latest execs, by their IDs."""
+
+    def record(self, response: bytes, value: T) -> None:
+        """Add the exec in an engine's response to its creation, if that has a valid ID."""
+        with suppress(msgspec.MsgspecError):
+            if ENGINE_ID.fullmatch(ident := msgspec.json.decode(response, type=_Created).Id):
+                self[ident] = value
+        while len(self) > MAX_EXECS:
+            self.popitem(last=False)
+
+
 class ContainerRouter:
     """Finds the node whose engine must handle a request."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._exec_nodes: OrderedDict[str, str] = OrderedDict()
+        self.exec_nodes = RecentExecs[str]()
 
     def resolve(self, segments: tuple[str, ...]) -> ProxyTarget | None:
         """The target of a request about a task's container or exec; None for other requests."""
@@ -51,7 +70,7 @@ class ContainerRouter:
         if action not in MAY_ASK.get(kind, ()):
             return None
         if kind == "exec":
-            exec_target = self._exec_nodes.get(ref)
+            exec_target = self.exec_nodes.get(ref)
             return ProxyTarget(exec_target, f"/exec/{ref}/{action}") if exec_target else None
         task = self.find_task(ref)
         if task is None or not ENGINE_ID.fullmatch(task.container_id):
@@ -77,29 +96,8 @@ class ContainerRouter:
         """The task that a container reference names; None on a node that is no manager."""
         try:
             return find_container_task(self._backend.view(), ref)
-        except (NotASwarmManager, Unavailable):
+        except Unavailable:
             return None
-
-    def record_exec(self, body: bytes, node_id: str) -> None:
-        """Cache the node of a new exec instance, given the engine's response to its creation."""
-        if not (ident := exec_id(body)):
-            return
-        self._exec_nodes[ident] = node_id
-        while len(self._exec_nodes) > MAX_EXECS:
-            self._exec_nodes.popitem(last=False)
-
-
-class _Created(msgspec.Struct):
-    Id: str
-
-
-def exec_id(body: bytes) -> str:
-    """The ID in an engine's response to the creation of an exec; "" if it has no valid one."""
-    try:
-        ident = msgspec.json.decode(body, type=_Created).Id
-    except msgspec.MsgspecError:
-        return ""
-    return ident if ENGINE_ID.fullmatch(ident) else ""
 
 
 def is_inspection(segments: tuple[str, ...]) -> bool:

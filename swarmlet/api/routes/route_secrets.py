@@ -49,7 +49,7 @@ async def check_route_secrets(
             raise InvalidInput(f"{place}: secret {name} cannot be used: {error}") from None
 
 
-def _require_valid(bundle: "pem_bundles.PemBundle", hosts: Collection[str], now: Instant) -> None:
+def _require_valid(bundle: pem_bundles.PemBundle, hosts: Collection[str], now: Instant) -> None:
     for host in hosts:
         bundle.require_covers(host)
     bundle.require_chain()

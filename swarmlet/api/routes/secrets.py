@@ -9,6 +9,7 @@ import binascii
 import re
 import secrets
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -16,7 +17,8 @@ from msgspec.structs import replace
 
 from swarmlet.api import streaming
 from swarmlet.api.access import policy
-from swarmlet.api.core import bodies, filters, json_stream, messages, shapes
+from swarmlet.api.core import filters, json_stream, messages, shapes
+from swarmlet.api.core.bodies import convert
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.routes.route_secrets import require_no_binding
 from swarmlet.control.volumes import protection
@@ -46,30 +48,21 @@ class _Data(msgspec.Struct, frozen=True, rename="pascal"):
     data: str = ""
 
 
+@dataclass(frozen=True, kw_only=True)
 class FileObjectRoutes(Generic[_F]):
     """The routes for secrets, or for configs."""
 
-    def __init__(
-        self,
-        *,
-        find: Callable[[StoreView, str], _F],
-        table: Callable[[StoreView], NamedTable[_F]],
-        decode: Callable[[Json, str], _F],
-        problems: Callable[[_F], list[FieldProblem]],
-        put: Callable[[_F, int], AnyCommand],
-        delete: Callable[[str], AnyCommand],
-    ) -> None:
-        self._find: Callable[[StoreView, str], _F] = find
-        self._table: Callable[[StoreView], NamedTable[_F]] = table
-        self._decode: Callable[[Json, str], _F] = decode
-        self._problems: Callable[[_F], list[FieldProblem]] = problems
-        self._put: Callable[[_F, int], AnyCommand] = put
-        self._delete = delete
+    find: Callable[[StoreView, str], _F]
+    table: Callable[[StoreView], NamedTable[_F]]
+    decode: Callable[[Json, str], _F]
+    problems: Callable[[_F], list[FieldProblem]]
+    put: Callable[[_F, int], AnyCommand]
+    delete: Callable[[str], AnyCommand]
 
     async def list_all(self, call: ApiCall) -> ApiResponse:
         """List the secrets or configs that match the filters."""
         criteria = filters.parse_filters(call.query.get("filters", ""), filters.OBJECT_FILTERS)
-        objects = self._table(await fresh_view(call)).all()
+        objects = self.table(await fresh_view(call)).all()
         entries = (
             shapes.file_to_json(file) if file and filters.matches_file(file, criteria) else None
             for file in json_stream.sort_incrementally(objects)
@@ -79,15 +72,15 @@ class FileObjectRoutes(Generic[_F]):
     async def create(self, call: ApiCall) -> ApiResponse:
         """Create a secret or config."""
         call.backend.view()  # fail first if this node is no manager
-        new = await call.step(self._decode, await call.parsed_body(), call.backend.new_id())
-        _refuse(await call.step(self._problems, new))
+        new = await call.step(self.decode, await call.parsed_body(), call.backend.new_id())
+        _refuse(await call.step(self.problems, new))
         await policy.admit_object(call, new.spec)
-        await call.backend.propose(self._put(new, 0))
+        await call.backend.propose(self.put(new, 0))
         return ApiResponse({"ID": new.id}, 201)
 
     async def inspect(self, call: ApiCall) -> ApiResponse:
         """Return one secret (without its data) or config."""
-        stored = self._find(await fresh_view(call), call.params["id"])
+        stored = self.find(await fresh_view(call), call.params["id"])
         return ApiResponse(shapes.file_to_json(stored))
 
     async def update(self, call: ApiCall) -> ApiResponse:
@@ -95,8 +88,8 @@ class FileObjectRoutes(Generic[_F]):
         call.backend.view()  # fail first if this node is no manager
         version = call.object_version()
         await call.raw_body()
-        old = self._find(await fresh_view(call), call.params["id"])
-        new = await call.step(self._decode, await call.parsed_body(), old.id)
+        old = self.find(await fresh_view(call), call.params["id"])
+        new = await call.step(self.decode, await call.parsed_body(), old.id)
         same_data = not new.data or secrets.compare_digest(new.data, old.data)
         if new.spec.name != old.spec.name or not same_data:
             raise InvalidInput(
@@ -106,21 +99,21 @@ class FileObjectRoutes(Generic[_F]):
         if old.version != version:
             raise OutOfSequence(old.spec.name)
         changed = replace(old, spec=replace(old.spec, labels=new.spec.labels))
-        _refuse(self._problems(changed))
+        _refuse(self.problems(changed))
         if new.spec.labels != old.spec.labels:
             await policy.admit_object(call, changed.spec)
-            await call.backend.propose(self._put(changed, version))
+            await call.backend.propose(self.put(changed, version))
         return ApiResponse()
 
     async def remove(self, call: ApiCall) -> ApiResponse:
         """Remove a secret or config, unless it is in use. Backups that need it cause a warning."""
-        stored = self._find(view := await fresh_view(call), call.params["id"])
+        stored = self.find(view := await fresh_view(call), call.params["id"])
         warning = b""
         if isinstance(stored, Secret):
             warning = protection.secret_removal_warning(view, stored).encode()
             require_no_binding(view, stored)
         _require_no_kept_task(view, stored)
-        await call.backend.propose(self._delete(stored.id))
+        await call.backend.propose(self.delete(stored.id))
         # Docker's API has no body here. swarmlet's clients print the first header.
         headers = [(b"Swarmlet-Error", warning), (b"Warning", b'299 swarmlet "%s"' % warning)]
         return ApiResponse(status=204, headers=headers if warning else [])
@@ -156,7 +149,7 @@ def _refuse(problems: list[FieldProblem]) -> None:
 
 def _data(raw: Json) -> bytes:
     """Decode a request's data from standard or URL-safe base64, with or without padding."""
-    encoded = bodies.convert(raw, _Data).data.encode()
+    encoded = convert(raw, _Data).data.encode()
     text = encoded.translate(_URL_SAFE, b"\r\n").rstrip(b"=")
     try:
         return base64.b64decode(text + b"=" * (-len(text) % 4), validate=True)
@@ -169,18 +162,10 @@ def _data(raw: Json) -> bytes:
         ) from exc
 
 
-def _secret(raw: Json, ident: str) -> Secret:
-    return Secret(id=ident, spec=bodies.convert(raw, SecretSpec), data=_data(raw))
-
-
-def _config(raw: Json, ident: str) -> Config:
-    return Config(id=ident, spec=bodies.convert(raw, ConfigSpec), data=_data(raw))
-
-
 SECRETS: Final = FileObjectRoutes(
     find=find_secret,
     table=lambda view: view.secrets,
-    decode=_secret,
+    decode=lambda raw, ident: Secret(id=ident, spec=convert(raw, SecretSpec), data=_data(raw)),
     problems=lambda secret: secret_problems(secret.spec, secret.data),
     put=lambda secret, expect: PutSecret(secret=secret, expect=expect),
     delete=lambda ident: DeleteSecret(id=ident),
@@ -189,7 +174,7 @@ SECRETS: Final = FileObjectRoutes(
 CONFIGS: Final = FileObjectRoutes(
     find=find_config,
     table=lambda view: view.configs,
-    decode=_config,
+    decode=lambda raw, ident: Config(id=ident, spec=convert(raw, ConfigSpec), data=_data(raw)),
     problems=lambda config: config_problems(config.spec, config.data),
     put=lambda config, expect: PutConfig(config=config, expect=expect),
     delete=lambda ident: DeleteConfig(id=ident),

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.access import view as scoped
 from swarmlet.api.access.backend import backend_for
-from swarmlet.api.core.network_shapes import COPY_LABEL
+from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import NotAllowed, NotFound
 from swarmlet.model.access import LOCAL_ADMIN
 from swarmlet.model.certificates import HostCertificate, IssuedCertificate
@@ -135,7 +135,7 @@ async def test_networks_show_neither_foreign_containers_nor_an_engines_own(api, 
     members = {"Containers": {ident: {"Name": name} for name, ident in CONTAINERS.items()}}
     own = members | {"Name": "bridge", "Id": "b1"}
     pool = {"Config": [{"Subnet": "10.0.1.0/24", "Gateway": "10.0.1.1"}]}
-    copy = members | {"Name": "shop_net", "Labels": {COPY_LABEL: ids["shop_net"]}, "IPAM": pool}
+    copy = members | {"Name": "shop_net", "Labels": {NETWORK_LABEL: ids["shop_net"]}, "IPAM": pool}
     for path, body in (("", [own]), ("/bridge", own), ("/shop_net", copy)):
         script(engine, f"/networks{path}", body)
     overlay = (await ask_as(api, VIEWER, "GET", "/networks/shop_net")).json

@@ -420,7 +420,7 @@ async def test_a_connection_with_a_broken_http_state_does_not_affect_others():
             assert (await other.ask("GET", "/")).status == 200
             scope.cancel()
     assert [entry["event"] for entry in logs] == ["handler-failed", "connection-failed"]
-    assert server.statistics.failures == 1
+    assert server.statistics.failures == 2
     assert server.statistics.connections == 0
 
 

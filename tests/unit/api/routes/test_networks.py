@@ -10,9 +10,9 @@ import trio
 from msgspec.structs import replace
 from swarmlet.api.backend import LocalState
 from swarmlet.api.core import messages
-from swarmlet.api.core.network_shapes import COPY_LABEL
 from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.model.objects import Network, NodeState, TaskState
 from swarmlet.model.specs import Role
@@ -52,7 +52,7 @@ def copy_of(network: Network) -> Json:
     name = network.spec.name
     return engine_network(
         name,
-        Labels={COPY_LABEL: network.id},
+        Labels={NETWORK_LABEL: network.id},
         IPAM={"Config": [{"Subnet": network.subnet, "Gateway": network.gateway}]},
         Containers={"c1": {"Name": "web"}},
     )

@@ -75,7 +75,10 @@ async def test_a_rollback_to_an_unknown_version_is_refused(api):
     assert (refused.status, refused.message) == (400, "unrecognized rollback option -1")
 
 
-async def test_the_author_of_a_change_is_the_user_of_the_unix_socket(backend, api, tmp_path):
+async def test_the_author_of_a_change_is_the_user_of_the_unix_socket(
+    backend, api, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(local_user, "_login_uid", lambda _: 4_000_000)  # as behind sudo
     path = tmp_path / "api.sock"
     with listening(path) as listener:
         async with trio.open_nursery() as nursery:
@@ -83,7 +86,7 @@ async def test_the_author_of_a_change_is_the_user_of_the_unix_socket(backend, ap
             await trio.to_thread.run_sync(Client(path).post, "/services/create", SPEC)
             nursery.cancel_scope.cancel()
     [change] = backend.store.history(service(backend).id)
-    assert change.author.user == getpass.getuser()
+    assert (change.author.user, change.author.login) == (getpass.getuser(), "uid 4000000")
     assert change.author.program == f"swarmlet/{__version__}"
     assert change.author.node_id == backend.local_state().node_id
 
@@ -92,10 +95,3 @@ async def test_the_user_agent_in_the_history_is_truncated(api):
     await create(api, User_Agent="x" * 100_000)
     [change] = await history(api)
     assert len(change["Author"]["Program"]) == 120
-
-
-async def test_the_history_records_the_login_behind_sudo(api, monkeypatch):
-    monkeypatch.setattr(local_user, "_process", lambda _: local_user._Process(7, 0, 4_000_000))
-    await create(api)
-    [change] = await history(api)
-    assert (change["Author"]["User"], change["Author"]["Login"]) == ("root", "uid 4000000")
