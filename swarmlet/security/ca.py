@@ -6,12 +6,8 @@ node are also its DNS names, so that TLS itself verifies the peer's role or iden
 replaced another, its cross certificate follows the node's (:mod:`.ca_rotation`).
 """
 
-import base64
 import datetime as dt
 import functools
-import hashlib
-import re
-import ssl
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -19,6 +15,8 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, NoEncryption
 from cryptography.x509 import oid, verification
 
 from swarmlet.errors import Damaged, InvalidInput
@@ -37,7 +35,6 @@ BACKDATE: Final = dt.timedelta(hours=1)
 _PROVISIONAL: Final = "provisional"
 
 _BEGIN: Final = "-----BEGIN CERTIFICATE-----"
-_PEM: Final = re.compile(rf"{_BEGIN}([^-]*)-----END CERTIFICATE-----")
 
 MANAGER_NAME: Final = "swarm-manager"
 WORKER_NAME: Final = "swarm-worker"
@@ -68,8 +65,14 @@ def _name(organization: str, unit: str, common: str, qualifier: str = "") -> x50
 
 def new_key() -> bytes:
     """Generate an ECDSA P-256 private key, as PEM."""
-    return ec.generate_private_key(ec.SECP256R1()).private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    return key_as_pem(ec.generate_private_key(ec.SECP256R1()))
+
+
+def key_as_pem(key: PrivateKeyTypes, password: str = "") -> bytes:
+    """Encode a private key as OpenSSL reads it (PKCS #8); encrypted if there is a password."""
+    encryption = BestAvailableEncryption(password.encode()) if password else NoEncryption()
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption
     )
 
 
@@ -117,8 +120,8 @@ def create_root(
 
 def cross_certify(old: RootCa, new: RootCa, now: Instant) -> str:
     """The new root's key signed by the old root, as PEM; valid as long as the new root."""
-    issuer = x509.load_pem_x509_certificate(old.cert.encode())
-    successor = x509.load_pem_x509_certificate(new.cert.encode())
+    issuer = _load_certificate(old.cert)
+    successor = _load_certificate(new.cert)
     cert = (
         x509.CertificateBuilder()
         .subject_name(successor.subject)
@@ -164,19 +167,13 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _first_der(pem: str) -> bytes:
-    """The bytes of the first certificate of a PEM text, unparsed. Raises ValueError."""
-    if (match := _PEM.search(pem)) is None:
-        raise ValueError("it has no certificate in PEM form")
-    return base64.b64decode("".join(match[1].split()), validate=True)
-
-
 @functools.lru_cache(maxsize=32)  # a node checks the dates of its certificate every few seconds
 def _load_certificate(pem: str) -> x509.Certificate:
     """The first certificate of a PEM text, unverified. Raises ValueError."""
-    der = _first_der(pem)
+    if _BEGIN not in pem:
+        raise ValueError("it has no certificate in PEM form")
     try:
-        return x509.load_der_x509_certificate(der)
+        return x509.load_pem_x509_certificate(pem.encode())
     except (ValueError, x509.InvalidVersion) as exc:
         raise ValueError("its certificate is damaged") from exc
 
@@ -190,15 +187,14 @@ def _subject_part(cert_pem: str, kind: x509.ObjectIdentifier) -> str:
 def digest(ca_pem: str) -> str:
     """The digest of a CA certificate as join tokens carry it."""
     try:
-        der = _first_der(ca_pem)
+        return digest_of(_load_certificate(ca_pem).fingerprint(hashes.SHA256()))
     except ValueError as exc:
         raise InvalidInput("the certificate authority cannot be read") from exc
-    return digest_of(hashlib.sha256(der).digest())
 
 
 def first_certificate(pem: str) -> str:
     """The first certificate of a PEM text, without any surrounding text."""
-    return ssl.DER_cert_to_PEM_cert(_first_der(pem))
+    return as_pem(_load_certificate(pem))
 
 
 def credentials(trusted: str, chain: str) -> Credentials:
@@ -263,7 +259,7 @@ def issue(
 def _load_issuer(
     root: RootCa,
 ) -> tuple[x509.Name, x509.AuthorityKeyIdentifier, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey]:
-    cert = x509.load_pem_x509_certificate(root.cert.encode())
+    cert = _load_certificate(root.cert)
     return cert.subject, _issued_by(cert), load_key(root.key.encode())
 
 
@@ -333,7 +329,7 @@ def certifies_manager(ca_pem: str, cert_pem: str, now: Instant) -> bool:
 
 def issuer_info(ca_pem: str) -> tuple[bytes, bytes]:
     """(subject, public key) of a CA as DER: ``TLSInfo`` of the Engine API."""
-    cert = x509.load_pem_x509_certificate(ca_pem.encode())
+    cert = _load_certificate(ca_pem)
     key = cert.public_key().public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )

@@ -8,6 +8,7 @@ everywhere. When all nodes have a new one, they trust the new root. See docs/des
 import ssl
 import tempfile
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -22,8 +23,6 @@ from swarmlet.runtime.clock import Instant, Nanos, Rng
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, client_context, server_context
-
-# --- rotation -----------------------------------------------------------------------------------
 
 _CA_HINT = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 7300 "
@@ -97,8 +96,7 @@ def advance(cluster: Cluster, nodes: Iterable[Node], now: Instant, rng: Rng) -> 
     if not successor.cross:
         if any(credentials is None or credentials.root != target.root for credentials in issued):
             return None
-        cross = ca.cross_certify(cluster.root_ca, successor, now)
-        return replace(cluster, next_ca=replace(successor, cross=cross))
+        return replace(cluster, next_ca=_cross_sign(cluster.root_ca, successor, now))
     if any(credentials is None or credentials.cross != target.cross for credentials in issued):
         return None
     pair = tokens.new_pair(ca.digest(successor.cert), rng)
@@ -165,6 +163,7 @@ def handshake_problem(root: RootCa, current: RootCa | None, now: Instant) -> str
 
     ``current`` is the CA that it is to replace, if any.
     """
+    dialling = partial(client_context, protocol=AlpnProtocol.PROBE)
     with tempfile.TemporaryDirectory() as directory:
         for step, (trusted, issuer) in enumerate(_steps(root, current, now)):
             manager, worker = (
@@ -172,8 +171,8 @@ def handshake_problem(root: RootCa, current: RootCa | None, now: Instant) -> str
                 for role in (Role.MANAGER, Role.WORKER)
             )
             try:
-                _try_handshake(worker, manager, ca.MANAGER_NAME)
-                _try_handshake(manager, worker, ca.WORKER_NAME)
+                handshake_in_memory(dialling(worker), server_context(manager), ca.MANAGER_NAME)
+                handshake_in_memory(dialling(manager), server_context(worker), ca.WORKER_NAME)
             except ssl.SSLCertVerificationError as exc:
                 return exc.verify_message
             except ssl.SSLError as exc:
@@ -209,10 +208,6 @@ def _write_identity(
     files.node.write_text(key.decode() + cert)
     files.ca.write_text(trusted.cert)
     return files
-
-
-def _try_handshake(caller: IdentityFiles, server: IdentityFiles, name: str) -> None:
-    handshake_in_memory(client_context(caller, AlpnProtocol.PROBE), server_context(server), name)
 
 
 def handshake_in_memory(caller: ssl.SSLContext, server: ssl.SSLContext, name: str) -> None:

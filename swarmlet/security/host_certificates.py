@@ -10,7 +10,7 @@ import json
 from typing import Final
 
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509 import oid
 
@@ -95,7 +95,7 @@ def describe(source: str, key: str, chain: str) -> IssuedCertificate:
         key=key,
         chain=chain,
         issuer=_issuer_name(leaf),
-        fingerprint=hashlib.sha256(leaf.public_bytes(serialization.Encoding.DER)).hexdigest(),
+        fingerprint=leaf.fingerprint(hashes.SHA256()).hex(),
         not_before=_instant(leaf.not_valid_before_utc),
         not_after=_instant(leaf.not_valid_after_utc),
     )

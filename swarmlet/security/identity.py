@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.specs import Role
@@ -91,13 +91,8 @@ class IdentityFiles:
         durable.save_file(self.ca, identity.ca.encode())
         key = identity.key
         if self.password and identity.role is Role.MANAGER:
-            key = _encrypt_key(key, self.password)
+            key = ca.key_as_pem(load_pem_private_key(key.encode(), None), self.password).decode()
         durable.save_file(self.node, (key + identity.cert).encode())
-
-
-def _encrypt_key(pem: str, password: str) -> str:
-    """Encrypt a private key in a form that OpenSSL reads (PKCS #8)."""
-    return _reencode_key(pem, None, serialization.BestAvailableEncryption(password.encode()))
 
 
 def _decrypt_key(pem: str, passwords: Sequence[str]) -> str:
@@ -106,17 +101,8 @@ def _decrypt_key(pem: str, passwords: Sequence[str]) -> str:
         return pem
     for password in filter(None, passwords):
         with suppress(ValueError):
-            return _reencode_key(pem, password.encode(), serialization.NoEncryption())
+            return ca.key_as_pem(load_pem_private_key(pem.encode(), password.encode())).decode()
     raise ValueError("its key is encrypted, and this manager's keyring does not open it")
-
-
-def _reencode_key(
-    pem: str, password: bytes | None, encryption: serialization.KeySerializationEncryption
-) -> str:
-    key = serialization.load_pem_private_key(pem.encode(), password)
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption
-    ).decode()
 
 
 #: The advice for the errors of :func:`identity_errors`.

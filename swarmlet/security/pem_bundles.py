@@ -92,10 +92,7 @@ def read_bundle(data: bytes) -> PemBundle:
         names, missing = _server_names(chain[0]), _missing_issuer(chain[0], certificates)
     except (*_UNREADABLE, *_BAD_EXTENSIONS):
         raise BundleError("one of its certificates is damaged") from None
-    key_pem = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    bundle = PemBundle(key_pem.decode(), "".join(map(ca.as_pem, chain)), names, missing)
+    bundle = PemBundle(ca.key_as_pem(key).decode(), "".join(map(ca.as_pem, chain)), names, missing)
     if len(bundle.key) + len(bundle.chain) > MAX_BUNDLE:
         raise BundleError(f"its key and chain have more than {MAX_BUNDLE // 1024} KiB")
     return bundle
