@@ -1,15 +1,14 @@
 """Lists the ports on which this host's programs listen, to find conflicts with services."""
 
-# For each process and descriptor of a host, a Path would cost more than the system call.
-# ruff: noqa: PTH115, PTH208
-
 import ipaddress
-import os
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from msgspec.structs import astuple
 
 from swarmlet.model.listeners import Listener
 
@@ -46,31 +45,23 @@ class ListeningSocket(NamedTuple):
 
 def list_listeners() -> tuple[Listener, ...]:
     """List this host's listening ports, except those of containers. Takes some milliseconds."""
-    sockets = set[ListeningSocket]()
-    for protocol in _OPEN:
-        for family in ("", "6"):
-            with suppress(OSError):
-                table = Path(f"/proc/net/{protocol}{family}").read_text("ascii")
-                sockets.update(parse_sockets(table, protocol))
-    programs = _programs({sock.inode for sock in sockets})
+    sockets = [sock for protocol in _OPEN for sock in listening_sockets(protocol)]
+    programs = socket_owners({sock.inode for sock in sockets}, _program_name)
     unique = {
         Listener(
             sock.protocol, sock.port, programs.get(sock.inode, _KERNEL), sock.address, sock.ipv6
         )
         for sock in sockets
     }
-    return tuple(
-        sorted(
-            (listener for listener in unique if not _is_for_containers(listener)),
-            key=lambda listener: (
-                listener.protocol,
-                listener.port,
-                listener.program,
-                listener.address,
-                listener.ipv6,
-            ),
-        )
-    )
+    return tuple(sorted(filterfalse(_is_for_containers, unique), key=astuple))
+
+
+def listening_sockets(protocol: str, *, or_connected: bool = False) -> Iterator[ListeningSocket]:
+    """The sockets of a protocol that listen on this host, first IPv4 and then IPv6."""
+    for family in ("", "6"):
+        with suppress(OSError):
+            table = Path(f"/proc/net/{protocol}{family}").read_text("ascii")
+            yield from parse_sockets(table, protocol, or_connected=or_connected)
 
 
 def _is_for_containers(listener: Listener) -> bool:
@@ -79,12 +70,14 @@ def _is_for_containers(listener: Listener) -> bool:
     )
 
 
-def parse_sockets(table: str, protocol: str) -> Iterator[ListeningSocket]:
+def parse_sockets(
+    table: str, protocol: str, *, or_connected: bool = False
+) -> Iterator[ListeningSocket]:
     """Parse the listening sockets from ``/proc/net/tcp``, ``udp`` or their IPv6 versions."""
     for line in table.splitlines()[1:]:
         fields = line.split()
         address, _, port = fields[1].partition(":")
-        if fields[3] == _OPEN[protocol]:
+        if or_connected or fields[3] == _OPEN[protocol]:
             host = _address(address)
             is_ipv6 = len(address) > 8 and "." not in host
             yield ListeningSocket(protocol, host, int(port, 16), fields[9], is_ipv6)
@@ -102,30 +95,30 @@ def _address(text: str) -> str:
     return str(address.ipv4_mapped or address)
 
 
-def _programs(inodes: Collection[str]) -> dict[str, str]:
-    """The name of the program that owns each of these sockets, by inode."""
+def socket_owners(inodes: Collection[str], name_of: Callable[[Path], str]) -> dict[str, str]:
+    """The name of each socket's process, by inode. ``name_of`` gets its folder in /proc."""
     inode_by_link = {f"socket:[{inode}]": inode for inode in inodes}
     programs: dict[str, str] = {}
-    own_namespace = os.readlink("/proc/self/ns/net")
-    for pid in filter(str.isdigit, os.listdir("/proc")):
+    own_namespace = Path("/proc/self/ns/net").readlink()
+    for process in Path("/proc").glob("[0-9]*"):
         if len(programs) == len(inode_by_link):
             break
         with suppress(OSError):  # it has ended
-            if os.readlink(f"/proc/{pid}/ns/net") != own_namespace:
+            if (process / "ns/net").readlink() != own_namespace:
                 continue  # a container's
-            if links := _open_files(pid) & inode_by_link.keys():
-                name = _program_name(Path("/proc", pid))
+            if links := _open_files(process) & inode_by_link.keys():
+                name = name_of(process)
                 # If several processes share a socket, as a server's workers do, the first wins.
                 programs = {inode_by_link[link]: name for link in links} | programs
     return programs
 
 
-def _open_files(pid: str) -> set[str]:
+def _open_files(process: Path) -> set[str]:
     """The link targets of a process's file descriptors; skips those closed meanwhile."""
     targets = set[str]()
-    for descriptor in os.listdir(f"/proc/{pid}/fd"):
+    for descriptor in (process / "fd").iterdir():
         with suppress(OSError):
-            targets.add(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
+            targets.add(str(descriptor.readlink()))
     return targets
 
 
@@ -134,7 +127,7 @@ def _program_name(process: Path) -> str:
     words = (process / "cmdline").read_bytes().split(b"\0")[:4]
     if _RELAY.encode() in words:
         return _RELAY
-    if os.readlink(process / "root").endswith(_HTTP_PROXY_ROOT):
+    if str((process / "root").readlink()).endswith(_HTTP_PROXY_ROOT):
         return _HTTP_PROXY
     if any(word.rpartition(b"/")[2].startswith(b"swarmlet") for word in words):
         return _OWN_PROGRAM

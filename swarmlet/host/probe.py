@@ -23,6 +23,7 @@ from swarmlet.engine.core import dialect
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
 from swarmlet.host.core.checks import PROGRAMS, VOLUME_PROGRAMS, WIREGUARD
 from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
+from swarmlet.host.listeners import listening_sockets, socket_owners
 from swarmlet.model.cluster_problems import DiskSpace
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables
@@ -62,8 +63,6 @@ _KERNEL_TEST_TIMEOUT: Final = 20.0
 #: The result of adjtimex(2) for an unsynchronised clock, and a buffer larger than its struct.
 _UNSYNCHRONIZED: Final = 5
 _TIMEX_BYTES: Final = 512
-
-_LISTENING: Final = "0A"
 
 
 async def gather_essential_facts(
@@ -240,31 +239,16 @@ async def _firewalls(
 
 def _owner(protocol: str, number: int) -> str:
     """The program that uses a port, or "". VXLAN devices share their ports, and do not count."""
-    tables = (_read(f"/proc/net/{protocol}{family}") for family in ("", "6"))
-    inode = next(filter(None, (find_socket_inode(table, protocol, number) for table in tables)), "")
+    sockets = listening_sockets(protocol, or_connected=protocol == "udp")
+    inode = next((sock.inode for sock in sockets if sock.port == number), "")
     if not inode:
         return ""
-    return _program(inode) or ("" if protocol == "udp" else "another program")
+    unknown = "" if protocol == "udp" else "another program"
+    return socket_owners([inode], _process_name).get(inode, unknown)
 
 
-def find_socket_inode(table: str, protocol: str, number: int) -> str:
-    """The inode of the socket on a port, from a table like ``/proc/net/tcp``; "" if none."""
-    for line in table.splitlines()[1:]:
-        fields = line.split()
-        has_port = int(fields[1].rpartition(":")[2], 16) == number
-        if has_port and (protocol == "udp" or fields[3] == _LISTENING):
-            return fields[9]
-    return ""
-
-
-def _program(inode: str) -> str:
-    link = f"socket:[{inode}]"
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended, or access is denied
-            if any(str(descriptor.readlink()) == link for descriptor in (process / "fd").iterdir()):
-                name = (process / "comm").read_text().strip()
-                return f"{name} (process {process.name})"
-    return ""
+def _process_name(process: Path) -> str:
+    return f"{(process / 'comm').read_text().strip()} (process {process.name})"
 
 
 def _disks(paths: Iterable[str]) -> Iterator[DiskFacts]:

@@ -6,6 +6,7 @@ Each check has a stable name, which ``doctor --only``, ``--fix`` and scripts use
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from swarmlet.engine.core.versions import OLDEST_API
 from swarmlet.errors import LET_THROUGH
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.model.allowed_clients import ALLOW
@@ -51,8 +52,6 @@ _KERNEL_PARTS: Final = (
     "sudo dnf install kernel-modules",
 )
 
-#: The first engine that is tested: 20.10.
-OLDEST_API: Final = (1, 41)
 
 _MIB: Final = 1024 * 1024
 

@@ -9,13 +9,9 @@ import pytest
 from swarmlet.engine.client import Engine
 from swarmlet.host import probe
 from swarmlet.host.core.facts import HostFacts
-from swarmlet.host.probe import find_socket_inode, parse_probe_output
+from swarmlet.host.probe import parse_probe_output
 
 from tests.fakes.engine import Visit, fake_engine
-
-_HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt uid timeout"
-LISTENING = f"{_HEAD}\n   0: 00000000:0949 00000000:0000 0A 0:0 00:0 0 0 0 812 1 0\n"
-CONNECTED = f"{_HEAD}\n   0: 0100007F:0949 0100007F:D2F0 01 0:0 00:0 0 0 0 813 1 0\n"
 
 
 async def engine_info(visit: Visit) -> None:
@@ -61,10 +57,17 @@ def test_the_process_that_uses_a_port_is_named():
 
 
 def test_only_a_listening_socket_occupies_a_tcp_port():
-    assert find_socket_inode(LISTENING, "tcp", 2377) == "812"
-    assert find_socket_inode(CONNECTED, "tcp", 2377) == ""
-    assert find_socket_inode(CONNECTED, "udp", 2377) == "813"
-    assert find_socket_inode(LISTENING, "tcp", 80) == find_socket_inode("", "tcp", 2377) == ""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert probe._owner("tcp", server.getsockname()[1])
+        with socket.create_connection(server.getsockname()) as client:
+            assert probe._owner("tcp", client.getsockname()[1]) == ""
+
+
+def test_a_connected_socket_occupies_a_udp_port():
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
+        taken.bind(("127.0.0.1", 0))
+        taken.connect(taken.getsockname())
+        assert probe._owner("udp", taken.getsockname()[1])
 
 
 def test_an_incomplete_kernel_test_gives_no_result():
