@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeVar, TypeVarTuple
 
-import msgspec
 import structlog
 import trio
 from msgspec.structs import replace
@@ -88,17 +87,6 @@ FIRST_RETRY: Final = 0.2
 LAST_RETRY: Final = 10.0
 
 
-class ForwarderStatistics(msgspec.Struct, frozen=True):
-    """The forwarder's counters. ``failure`` is why the kernel is out of date, or ""."""
-
-    generation: int
-    applied: int
-    resyncs: int
-    repairs: int
-    failures: int
-    failure: str
-
-
 class Forwarder:
     """Keeps the kernel in line with the plan. ``directory`` stores the host's original sysctls."""
 
@@ -134,7 +122,7 @@ class Forwarder:
         self._pinned_ports: frozenset[int] = frozenset()
         #: Notified when the ports or their owners change.
         self._ports_changed = Wakeup()
-        self._logger = ForwardingLogger()
+        self.logger = ForwardingLogger()
         #: The refusals that network policies counted before the tables were last replaced.
         self._refusals: refusals.RefusalTotals = Counter()
         #: Called after each change with the services in the kernel, and the number of nodes.
@@ -157,7 +145,7 @@ class Forwarder:
     @property
     def failure(self) -> str:
         """Why the latest records are not applied, or ""."""
-        return self._logger.failure
+        return self.logger.failure
 
     @property
     def engine_has_rules(self) -> bool:
@@ -167,18 +155,7 @@ class Forwarder:
     @property
     def engine_rules_gone(self) -> bool:
         """Whether the engine's own firewall rules have disappeared."""
-        return self._logger.engine_rules_gone
-
-    def statistics(self) -> ForwarderStatistics:
-        """The counters of updates, comparisons, repairs and failures."""
-        return ForwarderStatistics(
-            self._generation,
-            self._applied,
-            self._resync.resyncs,
-            self._logger.repairs,
-            self._logger.failures,
-            self._logger.failure,
-        )
+        return self.logger.engine_rules_gone
 
     def set_tables(self, tables: ForwardingTables) -> None:
         """Set the cluster's nodes, networks, services and tasks that the kernel should route to."""
@@ -486,11 +463,11 @@ class Forwarder:
                 try:
                     await self._step(tables)
                 except ForwardingFailed as exc:
-                    self._logger.log_failure(exc)
+                    self.logger.log_failure(exc)
                     if self._can_log is None and any(s.on_demand for s in tables.services.values()):
                         await self._probe_log()
                 else:
-                    self._logger.failure = ""
+                    self.logger.failure = ""
                     backoff.reset()
                     self._mark_applied(number)
                     continue
@@ -565,7 +542,7 @@ class Forwarder:
         old = self._plan
         desired = await self._compute(build_plan, tables, self._facts, old)
         observed = await self._kernel.read_state(tables, desired.links.sysctls)
-        self._logger.log_engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
+        self.logger.log_engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
         self._owners.retain(observed.facts.ports)
         self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
@@ -600,7 +577,7 @@ class Forwarder:
         await self._repair_neighbours()
         await self._kernel.finish(changes)
         self._plan, self._in_sync = new, True
-        self._logger.log_skipped(new.problems)
+        self.logger.log_skipped(new.problems)
 
     async def _replace_rules(self, new: ForwardingPlan) -> None:
         totals = self._refusals
@@ -647,7 +624,7 @@ class Forwarder:
         rules = await self._compute(_expected_rules, old) if listings is None else listings
         baseline = without_pending(old, self._bridges, self._ports & observed.facts.ports.keys())
         host = ObservedHost(observed.links, rules, observed.bridges)
-        self._logger.log_repairs(await self._compute(find_drift, baseline, host))
+        self.logger.log_repairs(await self._compute(find_drift, baseline, host))
 
     def _mark_applied(self, number: int) -> None:
         self._applied = number

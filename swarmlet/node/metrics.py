@@ -44,7 +44,7 @@ async def node_metrics(membership: Membership | None) -> list[MetricSample]:
 
 
 async def _agent_metrics(agent: Agent) -> list[MetricSample]:
-    network = agent.forwarder.statistics()
+    network = agent.forwarder.logger
     samples = [
         MetricSample(metrics.NETWORK_REPAIRS, network.repairs),
         MetricSample(metrics.NETWORK_FAILURES, network.failures),

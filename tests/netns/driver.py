@@ -104,7 +104,7 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
         case {"held": _}:
             return await next_held(forwarder)
         case {"statistics": _}:
-            return forwarder.statistics()
+            return {"failures": forwarder.logger.failures}
         case {"pause": _}:
             await forwarder._lock.acquire()
         case {"resume": _}:

@@ -1,5 +1,6 @@
 """Start-up code of the resolver and the relay: logging, limits, pid file and ready signal."""
 
+import argparse
 import logging
 import os
 import resource
@@ -9,11 +10,22 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from swarmlet import __version__
 from swarmlet.net.detached import files
 from swarmlet.runtime import fallback
 
 #: The message that is written to the ready descriptor.
 READY: Final = b"ready\n"
+
+
+def argument_parser(name: str) -> argparse.ArgumentParser:
+    """A parser for the options with which the supervisor starts a process."""
+    parser = argparse.ArgumentParser(prog=f"python -m swarmlet.net.{name}")
+    parser.add_argument("--table", type=Path, required=True, help="what to serve, and where")
+    parser.add_argument("--record", type=Path, help="the file that names the running process")
+    parser.add_argument("--ready-fd", type=int, action="append", default=[], help="told when ready")
+    parser.add_argument("--version", default=__version__, help="of whoever starts it, for --record")
+    return parser
 
 
 def set_up(name: str) -> None:

@@ -120,10 +120,6 @@ class ProcessSupervisor(abc.ABC):
                     continue
             await backoff.wait()
 
-    async def wait_running(self) -> None:
-        """Wait until a process of this version listens."""
-        await self._running.wait()
-
     async def problem(self) -> str:
         """Why no process of this version works; "" if one does, or if none is needed."""
         if (problem := await self._table_problem()) or not self._requested.is_set():
@@ -226,12 +222,19 @@ class ProcessSupervisor(abc.ABC):
     @contextmanager
     def _open_process(self) -> "Iterator[_Process | None]":
         """The running process, held by a pidfd so that a reused id cannot be mistaken for it."""
-        process = _Process.find(self.record)
+        record = files.read_record(self.record)
+        pidfd = None
+        if record is not None:
+            with suppress(OSError):
+                pidfd = os.pidfd_open(record.pid)
+        if record is None or pidfd is None:
+            yield None
+            return
         try:
-            yield process
+            # It may have exited before the pidfd was opened.
+            yield _Process(record, pidfd) if files.read_record(self.record) == record else None
         finally:
-            if process is not None:
-                process.close()
+            os.close(pidfd)
 
 
 class _Process:
@@ -241,21 +244,6 @@ class _Process:
         self.pid = record.pid
         self.version = record.version
         self._pidfd = pidfd
-
-    @classmethod
-    def find(cls, path: Path) -> "_Process | None":
-        """Open the process in a record file; None if it is not running."""
-        record = files.read_record(path)
-        if record is None:
-            return None
-        try:
-            pidfd = os.pidfd_open(record.pid)
-        except OSError:
-            return None
-        if files.read_record(path) != record:  # it exited before the pidfd was opened
-            os.close(pidfd)
-            return None
-        return cls(record, pidfd)
 
     async def wait_ended(self) -> None:
         """Wait until the process has exited."""
@@ -273,10 +261,6 @@ class _Process:
             with trio.move_on_after(EXIT_TIMEOUT):
                 await self.wait_ended()
                 return
-
-    def close(self) -> None:
-        """Close the pidfd."""
-        os.close(self._pidfd)
 
 
 def _environ() -> dict[str, str]:

@@ -13,8 +13,7 @@ import fcntl
 import logging
 import os
 import signal
-import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -45,41 +44,17 @@ TABLE_TIMEOUT: Final = 10.0
 log = logging.getLogger(__name__)
 
 
-class ResolverOptions(argparse.Namespace):
-    """The resolver's command-line options."""
-
-    table: Path
-    record: Path | None
-    ready_fd: list[int]
-    version: str
-    resolv_conf: Path
-    upstream_port: int
-
-
-def parse_args(argv: Sequence[str]) -> ResolverOptions:
-    """Parse the resolver's command line."""
-    parser = argparse.ArgumentParser(prog="python -m swarmlet.net.resolver")
-    parser.add_argument("--table", type=Path, required=True, help="what to answer, and where")
-    parser.add_argument("--record", type=Path, help="file that says which process is the resolver")
-    parser.add_argument(
-        "--ready-fd", type=int, action="append", default=[], help="told once it listens"
-    )
-    parser.add_argument("--version", default=__version__, help="of whoever starts it, for --record")
-    parser.add_argument("--resolv-conf", type=Path, default=RESOLV_CONF, help="of the host")
-    parser.add_argument(
-        "--upstream-port", type=int, default=files.PORT, help="of all other resolvers"
-    )
-    return parser.parse_args(argv, namespace=ResolverOptions())
-
-
-def main(argv: Sequence[str] | None = None) -> int:
+def main() -> int:
     """Run the resolver until it is stopped or replaced; return the exit status."""
-    options = parse_args(sys.argv[1:] if argv is None else argv)
+    parser = process.argument_parser("resolver")
+    parser.add_argument("--resolv-conf", type=Path, default=RESOLV_CONF, help="of the host")
+    parser.add_argument("--upstream-port", type=int, default=files.PORT, help="of other resolvers")
+    options = parser.parse_args()
     process.set_up("resolver")
     return trio.run(_run, options)
 
 
-async def _run(options: ResolverOptions) -> int:
+async def _run(options: argparse.Namespace) -> int:
     rng = system_rng()
     upstreams = Upstreams(rng, port=options.upstream_port, resolv_conf=options.resolv_conf)
     server = DnsServer(upstreams, rng)

@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from swarmlet.model.validate.container import is_name_server
 from swarmlet.net.detached.files import WatchedFile
 from swarmlet.net.dns import messages
 from swarmlet.net.dns.files import PORT
@@ -48,7 +49,7 @@ def parse_nameservers(text: str) -> tuple[str, ...]:
     servers = []
     for line in text.splitlines():
         match line.split():
-            case ["nameserver", address, *_] if _is_address(address):
+            case ["nameserver", address, *_] if is_name_server(address):
                 servers.append(address)
             case _:
                 pass
@@ -74,7 +75,7 @@ class Upstreams:
         """
         excluded = set(own_addresses)
         usable = [
-            a for a in configured if _is_address(a) and a not in excluded and not _is_loopback(a)
+            a for a in configured if is_name_server(a) and a not in excluded and not _is_loopback(a)
         ]
         if not usable:
             usable = [address for address in self._host_nameservers() if address not in excluded]
@@ -188,14 +189,6 @@ async def _receive_exactly(stream: trio.abc.ReceiveStream, count: int) -> bytes:
         parts.append(part)
         count -= len(part)
     return b"".join(parts)
-
-
-def _is_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 def _is_loopback(address: str) -> bool:

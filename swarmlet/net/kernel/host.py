@@ -106,7 +106,7 @@ class Kernel:
         self._may_block_path = directory / _MAY_BLOCK_TRANSIT
 
     async def read_state(
-        self, tables: ForwardingTables, sysctls: "dict[str, str] | None" = None
+        self, tables: ForwardingTables, sysctls: dict[str, str] | None = None
     ) -> KernelState:
         """Read the host's facts and links, and the sysctls that are named in ``sysctls``."""
         output = await self._commands.check_output(
@@ -495,10 +495,5 @@ def _settings(keys: Iterable[str]) -> dict[str, str]:
     values: dict[str, str] = {}
     for key in keys:
         with contextlib.suppress(OSError):
-            # This is polled, and paths and file objects cost more than the system calls.
-            descriptor = os.open(f"{_SYSCTLS}/{key}", os.O_RDONLY)
-            try:
-                values[key] = os.read(descriptor, 256).decode().strip()
-            finally:
-                os.close(descriptor)
+            values[key] = (_SYSCTLS / key).read_bytes().decode().strip()
     return values

@@ -42,11 +42,8 @@ from swarmlet.net.plan.netlink import (
     parse_messages,
 )
 
-# --- monitor ------------------------------------------------------------------------------------
-
 # linux/netlink.h, linux/rtnetlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h
 _SO_ATTACH_FILTER: Final = 26
-_NETLINK_ROUTE: Final = 0
 _GROUP_NFTABLES: Final = 7
 #: RTNLGRP_LINK, NEIGH, IPV4_IFADDR, IPV4_ROUTE, IPV4_RULE, IPV4_NETCONF.
 _ROUTE_GROUPS: Final = (1, 3, 5, 7, 8, 24)
@@ -126,7 +123,7 @@ async def watch_links(
     without the process. Changes by our netlink ``port`` are filtered out in the kernel.
     """
     decoder = LinkChangeDecoder(is_own_pid, indexes)
-    with _subscribe(_NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
+    with _subscribe(socket.NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
         _ignore(sock, port)
         while True:
             for datagram in await read_datagrams(sock):
@@ -137,7 +134,7 @@ async def watch_ipv6_addresses(
     notify: Callable[[], None], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Call ``notify`` whenever this machine gains or loses an IPv6 address."""
-    with _subscribe(_NETLINK_ROUTE, _GROUP_IPV6_ADDRESSES) as sock:
+    with _subscribe(socket.NETLINK_ROUTE, _GROUP_IPV6_ADDRESSES) as sock:
         task_status.started()
         while True:
             await read_datagrams(sock)
@@ -300,7 +297,6 @@ class ResyncSchedule:
         self._check_at = -math.inf
         self._last_resync_at = -math.inf
         self._reconcile_at = -math.inf
-        self.resyncs = 0
 
     @property
     def next_resync(self) -> float:
@@ -333,4 +329,3 @@ class ResyncSchedule:
             self._reconcile_at = now + FULL_RESYNC_INTERVAL
         self._pending = KernelChange.NONE
         self._last_resync_at, self._check_at = now, math.inf
-        self.resyncs += 1

@@ -55,8 +55,6 @@ from swarmlet.net.plan.ruleset import ElementCommand
 from swarmlet.runtime.checkpoints import paced
 from swarmlet.runtime.pacing import compute
 
-# --- stale flows --------------------------------------------------------------------------------
-
 _DNS_PORT = 53
 
 

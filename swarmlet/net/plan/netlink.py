@@ -18,8 +18,6 @@ from swarmlet.net.plan.links import (
 )
 from swarmlet.runtime.checkpoints import paced
 
-# --- netlink ------------------------------------------------------------------------------------
-
 # linux/netlink.h
 NETFILTER: Final = 12
 ERROR: Final = 2

@@ -76,7 +76,7 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
     base: BasePlan = BasePlan()
     parts: ServicePlans = ServicePlans()
     #: None unless a service has a network policy.
-    policies: "network_policy.PolicyPlan | None" = None
+    policies: network_policy.PolicyPlan | None = None
 
     @property
     def host(self) -> HostNetworkFacts:

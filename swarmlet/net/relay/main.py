@@ -6,7 +6,6 @@ It takes over from a relay that runs, and ends when its table is removed. It has
 instead of trio's, because it wakes for every packet and should cost little for each.
 """
 
-import argparse
 import logging
 import os
 import select
@@ -129,19 +128,14 @@ def _kill(pid: int) -> None:
 
 def main() -> int:
     """Run the relay until its table is removed or it is replaced; return the exit status."""
-    parser = argparse.ArgumentParser(prog="python -m swarmlet.net.relay")
-    parser.add_argument("--table", type=Path, required=True, help="where to listen")
-    parser.add_argument("--record", type=Path, required=True, help="names the running relay")
-    parser.add_argument("--ready-fd", type=int, action="append", help="told once it listens")
-    parser.add_argument("--version", default=__version__, help="of whoever starts it")
-    options = parser.parse_args()
+    options = process.argument_parser("relay").parse_args()
     process.set_up("relay")
     os.umask(0o077)  # for the control socket
     relay = RelayProcess(options.table)
     relay.start(options.record)
     # The record is never deleted: a successor may be writing its own at that moment.
     process.PidFile(options.record, options.version)
-    process.notify_ready(options.ready_fd or ())
+    process.notify_ready(options.ready_fd)
     log.info("relay-ready version=%s", __version__)
     relay.run()
     log.info("relay-ends")

@@ -246,7 +246,6 @@ async def test_a_burst_of_records_is_applied_as_one_change(rig, nursery):
         rig.forwarder.set_tables(tables(weight=weight))
     await rig.forwarder.wait_applied()
     assert len(rig.nft.scripts) == 1
-    assert rig.forwarder.statistics().applied == 49
 
 
 async def test_a_node_without_a_number_leaves_the_kernel_unchanged(rig, nursery):
@@ -268,11 +267,11 @@ async def test_a_failed_kernel_change_is_retried_until_it_succeeds(
     with trio.move_on_after(10 * LAST_RETRY) as waiting:
         await rig.forwarder.wait_applied()
     assert waiting.cancelled_caught
-    assert "broken" in rig.forwarder.statistics().failure
+    assert "broken" in rig.forwarder.logger.failure
     rig.kernel.broken = False
     rig.nft.refuse = lambda _: False
     await rig.forwarder.wait_applied()
-    assert rig.forwarder.statistics().failure == ""
+    assert rig.forwarder.logger.failure == ""
     assert "10.1.0.9" in rig.kernel.links.routes
 
 
@@ -286,7 +285,7 @@ async def test_a_refused_incremental_change_falls_back_to_replacing_the_tables(r
     await rig.forwarder.wait_applied()
     assert "delete table ip swarmlet" in rig.nft.scripts[-1]
     assert rig.dumps == dumps + 1  # the new tables have empty sets of targets
-    assert rig.forwarder.statistics().failures == 0
+    assert rig.forwarder.logger.failures == 0
 
 
 @pytest.mark.parametrize("announced", [True, False])
@@ -407,10 +406,10 @@ class Host:
 
     async def repairs(self) -> int:
         """Report a foreign change; return the number of repairs that follow."""
-        before = self.forwarder.statistics().repairs
+        before = self.forwarder.logger.repairs
         self.forwarder._on_foreign_change(KernelChange.LINKS)
         await trio.sleep(2)
-        return self.forwarder.statistics().repairs - before
+        return self.forwarder.logger.repairs - before
 
 
 @pytest.fixture

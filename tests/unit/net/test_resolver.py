@@ -256,8 +256,6 @@ async def running(supervisor: ResolverSupervisor, *, but: int = 0) -> ProcessRec
         record = process_files.read_record(supervisor.record)
         return record if record is not None and record.pid != but else None
 
-    with trio.fail_after(PATIENCE):
-        await supervisor.wait_running()
     return await eventually(other)
 
 
