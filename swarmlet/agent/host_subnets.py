@@ -7,7 +7,6 @@ line for each node and task that this node forwards to; those lines are skipped 
 import fcntl
 import functools
 import ipaddress
-import os
 import re
 import socket
 import struct
@@ -54,9 +53,8 @@ _EXCLUDED: Final = (ipaddress.IPv4Network("127.0.0.0/8"), _NODES)
 def own_subnets() -> tuple[str, ...]:
     """The IPv4 subnets that this machine uses; empty if /proc cannot be read."""
     before = _own_bridges()
-    try:
-        routes, trie = _ROUTES.read_text("ascii"), _ADDRESSES.read_text("ascii")
-    except (OSError, UnicodeDecodeError):
+    routes, trie = _read(_ROUTES), _read(_ADDRESSES)
+    if not (routes and trie):
         return ()
     # A bridge that is being added or removed briefly has an address but no route.
     return parse_subnets(routes, trie, bridge_addresses=before | _own_bridges())
@@ -66,53 +64,42 @@ def _own_bridges() -> set[ipaddress.IPv4Address]:
     """The addresses of the bridges of overlay networks."""
     bridge_addresses = set[ipaddress.IPv4Address]()
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for name in os.listdir(_NODE_DEVICE.parent):  # noqa: PTH208 - paths cost more than the call
-            if name.startswith(BRIDGE_PREFIX):
-                with suppress(OSError):
-                    answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("16s24x", name.encode()))
-                    bridge_addresses.add(ipaddress.IPv4Address(answer[20:24]))
+        for name in (path.name for path in _NODE_DEVICE.parent.glob(f"{BRIDGE_PREFIX}*")):
+            with suppress(OSError):
+                answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("16s24x", name.encode()))
+                bridge_addresses.add(ipaddress.IPv4Address(answer[20:24]))
     return bridge_addresses
 
 
 def own_addresses() -> frozenset[str]:
     """The IPv4 addresses of this machine; empty if /proc cannot be read."""
-    try:
-        return frozenset(map(str, parse_local_addresses(_ADDRESSES.read_text("ascii"))))
-    except (OSError, UnicodeDecodeError):
-        return frozenset()
+    return frozenset(_local_addresses(_read(_ADDRESSES)))
 
 
 def outer_interface() -> str:
     """The interface of this machine's widest route, usually the default route; "" for none."""
-    try:
-        lines = _SUBNET_ROUTE.findall(_ROUTES.read_text("ascii"))
-    except (OSError, UnicodeDecodeError):
-        return ""
+    lines = _SUBNET_ROUTE.findall(_read(_ROUTES))
     routes = [line.split() for line in lines if not line.startswith((*_OWN_PREFIXES, "docker"))]
     return str(min(routes, key=lambda fields: int(fields[7], 16).bit_count(), default=[""])[0])
 
 
 def addresses_in_vtep_range() -> tuple[str, ...]:
     """Host addresses in 100.64.0.0/18, which the overlay needs; empty once the overlay is up."""
-    if _NODE_DEVICE.exists():
-        return ()
+    return () if _NODE_DEVICE.exists() else parse_vtep_addresses(_read(_ADDRESSES))
+
+
+def _read(path: Path) -> str:
     try:
-        return parse_vtep_addresses(_ADDRESSES.read_text("ascii"))
+        return path.read_text("ascii")
     except (OSError, UnicodeDecodeError):
-        return ()
-
-
-def parse_local_addresses(trie: str) -> set[ipaddress.IPv4Address]:
-    """Parse this machine's own addresses from ``/proc/net/fib_trie``."""
-    return set(map(ipaddress.IPv4Address, _local_addresses(trie)))
+        return ""
 
 
 def parse_vtep_addresses(trie: str) -> tuple[str, ...]:
     """Parse ``/proc/net/fib_trie`` for local addresses in 100.64.0.0/18, the overlay's range."""
     nodes = ipaddress.IPv4Network(NODE_ADDRESSES)
-    return tuple(
-        str(address) for address in sorted(parse_local_addresses(trie)) if address in nodes
-    )
+    addresses = set(map(ipaddress.IPv4Address, _local_addresses(trie)))
+    return tuple(str(address) for address in sorted(addresses) if address in nodes)
 
 
 def parse_subnets(

@@ -500,7 +500,7 @@ class AgentSession:
                 return True
             case Redirect():
                 self._cluster_size = answer.cluster_size
-                self._managers = list(answer.managers) or self._managers
+                self.set_managers(answer.managers)
                 self._hint = answer.leader.addr if answer.leader else None
                 self.awaits_leader = self._hint is not None
                 return False
@@ -563,7 +563,7 @@ class AgentSession:
                 raise RemoteProtocolError("the manager sent a second welcome")
 
     def _apply_settings(self, settings: SessionSettings) -> None:
-        self._managers = list(settings.managers) or self._managers
+        self.set_managers(settings.managers)
         if settings.heartbeat < self._period:
             # The leader applies the new period at once. All agents get it together, so add jitter.
             soon = trio.current_time() + _seconds(settings.heartbeat) * self._rng.random()

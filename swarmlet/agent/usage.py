@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import msgspec
 import structlog
@@ -20,6 +20,7 @@ import trio
 
 from swarmlet.agent.core import counters
 from swarmlet.agent.core.counters import CgroupFiles, UsageCounters
+from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.board import (
@@ -47,9 +48,6 @@ _TICK: Final = SECOND // os.sysconf("SC_CLK_TCK")
 
 #: Name prefixes of network cards, for hosts where sysfs shows no physical device.
 _CARDS: Final = ("en", "eth", "wl", "ib")
-
-#: Bytes per read: the kernel returns a page of most of its files.
-_PIECE: Final = 16_384
 
 
 class ContainerProcess(NamedTuple):
@@ -85,6 +83,12 @@ class KernelCounters:
         return self._host(), {
             name: sample for name, sample in samples.items() if sample is not None
         }
+
+    async def read_in_thread(
+        self, processes: Mapping[str, ContainerProcess]
+    ) -> tuple[UsageCounters, dict[str, UsageCounters]]:
+        """Like :meth:`read`, without blocking the event loop."""
+        return await trio.to_thread.run_sync(self.read, processes)
 
     def _container(self, process: ContainerProcess, host_namespace: int) -> UsageCounters | None:
         """A container's counters; None if it has exited or its cgroup is not visible."""
@@ -159,7 +163,7 @@ class KernelCounters:
         return counters.sum_io(devices[name] for name in cards)
 
     def _namespace(self, pid: int | str) -> int:
-        return os.stat(f"{self._proc}/{pid}/ns/net").st_ino  # noqa: PTH116 - as in _read_text
+        return Path(f"{self._proc}/{pid}/ns/net").stat().st_ino
 
     def _read_proc(self, pid: int | str, name: str) -> str:
         return _read_text(f"{self._proc}/{pid}/{name}")
@@ -175,15 +179,7 @@ def _is_physical(device: str) -> bool:
 
 
 def _read_text(path: str) -> str:
-    """Read a kernel file, four times as fast as Path.read_text. Raises OSError."""
-    file = os.open(path, os.O_RDONLY)
-    try:
-        data = b""
-        while piece := os.read(file, _PIECE):
-            data += piece
-        return data.decode("ascii", "replace")
-    finally:
-        os.close(file)
+    return Path(path).read_bytes().decode("ascii", "replace")
 
 
 # --- sampling -----------------------------------------------------------------------------------
@@ -202,14 +198,6 @@ MAX_AGE: Final = 30.0
 
 #: A task that runs, and its container.
 RunningTask = tuple[Assignment, Container]
-
-
-class StatsSource(Protocol):
-    """The engine's stats call, the fallback for containers whose cgroup is not visible."""
-
-    async def stats(self, container: str) -> counters.Json:
-        """A container's resource usage counters. Raises NotFound."""
-        ...
 
 
 #: Reads the counters of the host, and of containers by task ID. Containers may be missing.
@@ -232,7 +220,7 @@ class UsageCollector:
         self,
         node_id: str,
         running: Callable[[], Iterable[RunningTask]],
-        engine: StatsSource,
+        engine: Engine,
         *,
         clock: WallClock,
         reader: CounterReader | None = None,
@@ -241,7 +229,7 @@ class UsageCollector:
         self._running = running
         self._engine = engine
         self._clock = clock
-        self._read = reader or _threaded_reader(KernelCounters())
+        self._read = reader or KernelCounters().read_in_thread
         self._last: CounterSnapshot | None = None
         self._baseline: CounterSnapshot | None = None  # the start of the next history sample
         self._latest: UsageSample | None = None
@@ -398,15 +386,6 @@ class UsageCollector:
             self._watchers -= 1
             if not self._watchers:
                 self._requested.clear()
-
-
-def _threaded_reader(kernel: KernelCounters) -> CounterReader:
-    async def read(
-        processes: Mapping[str, ContainerProcess],
-    ) -> tuple[UsageCounters, dict[str, UsageCounters]]:
-        return await trio.to_thread.run_sync(kernel.read, processes)
-
-    return read
 
 
 def delay_until_next_step(now: Instant, step: Nanos, minimum: Nanos) -> Seconds:

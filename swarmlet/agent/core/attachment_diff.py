@@ -40,7 +40,7 @@ class AttachmentDiff(msgspec.Struct, frozen=True, kw_only=True):
 
 def diff_attachments(
     attached: Mapping[str, TaskRecord],
-    containers: "Iterable[PlainContainer]",
+    containers: Iterable[PlainContainer],
     networks: Mapping[str, str],
     *,
     busy: Container[str],

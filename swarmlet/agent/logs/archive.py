@@ -109,7 +109,7 @@ class LogArchive:
             else:
                 await self._changed.wait()
 
-    def _scan(self) -> "tuple[list[tuple[ArchivedLog, int]], list[LogGap]]":
+    def _scan(self) -> tuple[list[tuple[ArchivedLog, int]], list[LogGap]]:
         """Read all records. Deletes files that are unfinished or damaged."""
         logs, gaps, paths = [], [], []
         with suppress(OSError):
@@ -129,13 +129,13 @@ class LogArchive:
                     _unlink([path])
         return logs, gaps
 
-    def _index(self, record: "ArchivedLog", size: int) -> None:
+    def _index(self, record: ArchivedLog, size: int) -> None:
         self.logs[record.origin.task_id] = record
         self._sizes[record.origin.task_id] = -(-size // _DISK_BLOCK) * _DISK_BLOCK
         age = max(self._clock() - record.ended_at, 0) / SECOND
         self._ended_at[record.origin.task_id] = trio.current_time() - age
 
-    async def add(self, record: "ArchivedLog", size: int) -> None:
+    async def add(self, record: ArchivedLog, size: int) -> None:
         """Enter a committed file, and delete logs until the limits hold, possibly this one."""
         if not self.logs:
             self._changed.set()
@@ -251,7 +251,7 @@ class LogArchive:
             await self._save_gaps()  # a full disk may have room now
 
 
-def _spans(record: "ArchivedLog") -> list[tuple[bytes, bytes]]:
+def _spans(record: ArchivedLog) -> list[tuple[bytes, bytes]]:
     """The times in which a task wrote lines, those that its archived log lacks included."""
     spans = [(gap.first, gap.last) for gap in record.gaps]
     return [*spans, (record.first, record.last)] if record.lines else spans

@@ -15,7 +15,6 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.lifecycle import ObservedTask
-from swarmlet.agent.logs import container_log
 from swarmlet.agent.logs import files as log_files
 from swarmlet.agent.logs.archive import LogArchive
 from swarmlet.agent.logs.container_log import ContainerLog
@@ -212,7 +211,7 @@ class LogKeeper:
             if origin.service_name.startswith(f"{stack}_"):
                 origin = replace(origin, stack=stack)
         tty = bool(config.get("Tty"))
-        source = container_log.ContainerLog(self._engine.http, container.id, origin, tty=tty)
+        source = ContainerLog(self._engine.http, container.id, origin, tty=tty)
         limit, trimmed = min(settings.task_size, settings.node_size // 2), GapReason.TRIMMED
         # A copy takes up to twice its limit for a while, and must leave room for other logs.
         space = self.archive.size - await trio.to_thread.run_sync(self.archive.lacking_space)
@@ -226,7 +225,7 @@ class LogKeeper:
                 await trio.to_thread.run_sync(writer.append, entries)
 
             gaps: list[LogGap] = []
-            cursor = log_stream.LogCursor()
+            cursor = LogCursor()
             try:
                 first_time = await _copy_lines(source, cursor, limit, append)
                 if cut := (writer.dropped[1] if writer.dropped else first_time):
@@ -256,8 +255,8 @@ class LogKeeper:
 
 
 async def _copy_lines(
-    source: "ContainerLog",
-    cursor: "LogCursor",
+    source: ContainerLog,
+    cursor: LogCursor,
     limit: int,
     append: Callable[[list[LogEntry]], Awaitable[None]],
 ) -> bytes:

@@ -330,7 +330,7 @@ class AttachmentManager:
         if local_diff.intruders:
             await self._disconnect(diff(await self._fetch_records()).intruders)
 
-    async def _list_containers(self) -> "list[PlainContainer]":
+    async def _list_containers(self) -> list[PlainContainer]:
         """List the engine's plain containers, and inspect those with recent events.
 
         The engine sends an exit event before its list shows the exit; an inspection waits for it.
@@ -347,7 +347,7 @@ class AttachmentManager:
             for container in containers
         ]
 
-    async def _inspect(self, container: "PlainContainer") -> "PlainContainer":
+    async def _inspect(self, container: PlainContainer) -> PlainContainer:
         try:
             return attachments.with_inspection(
                 container, await self._engine.inspect(container.container_id)

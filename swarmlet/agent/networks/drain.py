@@ -37,7 +37,7 @@ async def drain_connections(
     addresses = [attachment.address for attachment in task.attachments if attachment.address]
     sleeps, began = falls_asleep(tables(), task), trio.current_time()
     is_routed = routed.includes(task.service_id, began)
-    with trio.move_on_after(drain_timeout(task)):
+    with trio.move_on_after(defaults.drain_period(task.spec.container) / SECOND):
         while addresses:
             has_others = has_other_backends(tables(), task)
             is_early = trio.current_time() < began + LAST_TASK_WAIT
@@ -53,7 +53,8 @@ async def drain_connections(
             has_clients = any(c.open if sleeps else c.busy and has_others for c in counts.values())
             if not has_clients and not (awaits_proxies and has_requests(tables(), counts.values())):
                 return
-            await trio.sleep(poll_delay(Seconds(trio.current_time() - started_at)))
+            elapsed = trio.current_time() - started_at
+            await trio.sleep(max(POLL_INTERVAL, POLL_COST_FACTOR * elapsed))
 
 
 # --- the decision -------------------------------------------------------------------------------
@@ -74,16 +75,6 @@ LAST_TASK_WAIT: Final = Seconds(5.0)
 
 #: Seconds after its last route was moved or removed, in which a service counts as routed.
 FORMER_ROUTE_TIME: Final = Seconds(60.0)
-
-
-def drain_timeout(task: Assignment) -> Seconds:
-    """The longest time to wait for a task's clients before it is stopped."""
-    return Seconds(defaults.drain_period(task.spec.container) / SECOND)
-
-
-def poll_delay(elapsed: Seconds) -> Seconds:
-    """The pause before the next count of connections, if the last count took ``elapsed``."""
-    return Seconds(max(POLL_INTERVAL, POLL_COST_FACTOR * elapsed))
 
 
 def falls_asleep(tables: ForwardingTables, task: Assignment) -> bool:

@@ -20,8 +20,6 @@ from swarmlet.runtime.pacing import compute
 log = structlog.get_logger(__name__)
 
 
-# --- records ------------------------------------------------------------------------------------
-
 R = TypeVar("R", bound=ForwardingRecord)
 
 

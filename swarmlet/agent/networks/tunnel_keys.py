@@ -27,8 +27,6 @@ from swarmlet.runtime.clock import Seconds, WallClock
 log = structlog.get_logger(__name__)
 
 
-# --- tunnel keys --------------------------------------------------------------------------------
-
 FILE: Final = "tunnel-keys.json"
 
 #: Seconds between checks: of the handshakes during a rotation; otherwise of the key's age, or of

@@ -13,6 +13,7 @@ from swarmlet.agent.core import sidecars
 from swarmlet.agent.core.lifecycle import ActionFailure, TaskAction
 from swarmlet.agent.description import describe_node
 from swarmlet.agent.logs.keeper import LogKeeper
+from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
@@ -23,7 +24,6 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core import volumes as core_volumes
 from swarmlet.engine.core.convert import Container
-from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.errors import (
     EngineError,
@@ -45,36 +45,6 @@ log = structlog.get_logger(__name__)
 Json = Any
 
 
-# --- network endpoints --------------------------------------------------------------------------
-
-
-class TaskNetworks(Protocol):
-    """The network operations that the worker needs to start and stop tasks."""
-
-    async def prepare(self, task: Assignment) -> list[Endpoint]:
-        """Set up a task's networks on this node, and return its endpoints in the task's order.
-
-        Raises EngineError for a permanent failure, EngineUnavailable for a temporary one.
-        """
-        ...
-
-    def set_halted(self, task_ids: frozenset[str]) -> None:
-        """Set the tasks that have no process, so that connections to them are refused."""
-        ...
-
-    def set_incomplete(self, task_ids: frozenset[str]) -> None:
-        """Set the main tasks that lack a sidecar, so that this node balances over the others."""
-        ...
-
-    async def wait_ready(self) -> None:
-        """Wait until the kernel has all forwarding updates so far. Raises EngineUnavailable."""
-        ...
-
-    async def drain_connections(self, task: Assignment) -> None:
-        """Wait until the clients of a stopping task have moved to other tasks, if they can."""
-        ...
-
-
 class TaskImages(Protocol):
     """This node's part of the cluster's image store."""
 
@@ -89,9 +59,6 @@ class TaskImages(Protocol):
 OpenImages = Callable[[], Awaitable[TaskImages]]
 
 
-# --- executor -----------------------------------------------------------------------------------
-
-
 class TaskExecutor:
     """Pulls, creates, starts, stops or removes a task's container, and records the result."""
 
@@ -99,7 +66,7 @@ class TaskExecutor:
         self,
         engine: Engine,
         watcher: EngineWatcher,
-        networks: TaskNetworks,
+        networks: NetworkManager,
         payloads: PayloadStore,
         persister: TaskPersister,
         *,
@@ -217,8 +184,7 @@ class TaskExecutor:
             await require_confined_volumes(self._engine, task)
             task = await self._viewer_sockets.provide(task)
             endpoints = await self._networks.prepare(task)
-            mounted = await self._payloads.prepare(handle.task, self._templates.for_task)
-            files = [(mount.source, mount.target) for mount in mounted]
+            files = await self._payloads.prepare(handle.task, self._templates.for_task)
             body = convert.create_body(task, endpoints, files, api=str(self._engine.api or ""))
             if task.main_task:
                 main = self._handles.main_of(handle)
@@ -364,11 +330,11 @@ class TemplateContextProvider:
         self._engine = engine
         self._node: NodeDescription | None = None
 
-    async def for_task(self, task: Assignment) -> "TemplateContext":
+    async def for_task(self, task: Assignment) -> TemplateContext:
         """The values for a task's templates. Raises EngineUnavailable or EngineError."""
         if self._node is None:
             self._node = await describe_node(self._engine)
-        return template_expansion.TemplateContext(
+        return TemplateContext(
             service_id=task.service_id,
             service_name=task.service_name,
             labels=task.service_labels,

@@ -19,9 +19,8 @@ import subprocess
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-import msgspec
 import structlog
 import trio
 
@@ -36,12 +35,10 @@ from swarmlet.rpc.core.messages import Assignment, Payloads
 log = structlog.get_logger(__name__)
 
 
-# --- secrets and configs ------------------------------------------------------------------------
-
 _SHARED: Final = "shared"
 
 
-class FileMount(msgspec.Struct, frozen=True):
+class FileMount(NamedTuple):
     """A bind mount of a secret or config: its path on the host and in the container."""
 
     source: str
@@ -99,7 +96,7 @@ class PayloadStore:
     # --- files ----------------------------------------------------------------------------------
 
     async def prepare(
-        self, task: Assignment, context_of: "Callable[[Assignment], Awaitable[TemplateContext]]"
+        self, task: Assignment, context_of: Callable[[Assignment], Awaitable[TemplateContext]]
     ) -> list[FileMount]:
         """Write a task's missing secret and config files, and return the mounts of all.
 
@@ -163,7 +160,7 @@ class PayloadStore:
         return self._directory / task.task_id / file.key
 
     def _place(
-        self, task: Assignment, file: ContainerFile, context: "TemplateContext | None"
+        self, task: Assignment, file: ContainerFile, context: TemplateContext | None
     ) -> None:
         link = self._link(task, file)
         if link.exists():
@@ -176,7 +173,7 @@ class PayloadStore:
             self._write(shared, file, self._data[file.ident])
         link.hardlink_to(shared)
 
-    def _render(self, task: Assignment, file: ContainerFile, context: "TemplateContext") -> bytes:
+    def _render(self, task: Assignment, file: ContainerFile, context: TemplateContext) -> bytes:
         """Render a templated secret or config. Raises PreparationFailed."""
         try:
             template = templates.Template(_text(self._data[file.ident]), templates.LOOKUPS)
@@ -188,7 +185,7 @@ class PayloadStore:
             raise PreparationFailed(f"{file.kind} {file.name}: {exc}") from exc
         return rendered.encode(errors="surrogateescape")
 
-    def _lookups(self, container: ContainerSpec) -> "dict[str, TemplateLookup]":
+    def _lookups(self, container: ContainerSpec) -> dict[str, TemplateLookup]:
         """The template functions ``env``, ``secret`` and ``config``, which give raw values."""
         split = (entry.partition("=") for entry in reversed(container.env))
         variables = {name: value for name, _, value in split}

@@ -17,7 +17,8 @@ import trio
 from swarmlet.agent.core import lifecycle, sidecars
 from swarmlet.agent.core.lifecycle import LifecycleStep, ObservedTask, TaskAction
 from swarmlet.agent.logs.keeper import LogKeeper
-from swarmlet.agent.tasks.executor import OpenImages, TaskExecutor, TaskNetworks
+from swarmlet.agent.networks.controller import NetworkManager
+from swarmlet.agent.tasks.executor import OpenImages, TaskExecutor
 from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import (
@@ -39,8 +40,6 @@ from swarmlet.runtime.clock import Rng, Seconds, WallClock
 
 log = structlog.get_logger(__name__)
 
-
-# --- worker -------------------------------------------------------------------------------------
 
 #: Seconds that a starting node waits for a manager before it runs its tasks from disk, and the
 #: extra wait for a reachable leader, which may find that this machine is a clone of another node.
@@ -73,7 +72,7 @@ class Worker:
         engine: Engine,
         storage: TaskStorage,
         report: StatusCallback,
-        networks: TaskNetworks,
+        networks: NetworkManager,
         payload_store: PayloadStore,
         *,
         clock: WallClock,
