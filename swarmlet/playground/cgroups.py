@@ -8,7 +8,7 @@ removal covers all of them.
 import os
 import signal
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -134,7 +134,7 @@ def _thaw(cgroup: str) -> None:
 
 def remove(cgroup: str) -> list[Path]:
     """Remove a cgroup and all below it from every hierarchy; returns what could not be removed."""
-    folders = [f for root, _ in hierarchies() for f in reversed(list(_tree(root / cgroup)))]
+    folders = [f for root, _ in hierarchies() for f in reversed(_tree(root / cgroup))]
     return [folder for folder in folders if not _remove_folder(folder)]
 
 
@@ -159,7 +159,6 @@ def _remove_folder(folder: Path) -> bool:
     return False
 
 
-def _tree(folder: Path) -> Iterator[Path]:
-    """Yield a folder and those below it, parents first."""
-    for path, _, _ in os.walk(folder):
-        yield Path(path)
+def _tree(folder: Path) -> list[Path]:
+    """A folder and those below it, parents first."""
+    return [Path(path) for path, _, _ in os.walk(folder)]

@@ -5,7 +5,7 @@ import os
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -104,41 +104,23 @@ def playground() -> None:
 @click.option("--retain", is_flag=True, help="Keep the hosts if the command fails.")
 @click.option("--daemon/--no-daemon", default=True, hidden=True)
 @NAME
-def up(  # noqa: PLR0913 - one parameter an option
+def up(
     *,
     managers: int,
     workers: int,
-    init: bool,
-    engine: str,
-    engines: dict[str, str],
-    engine_args: tuple[str, ...],
-    subnets: tuple[tuple[str, ...], ...],
-    nat: tuple[tuple[str, ...], ...],
-    ipv6: bool,
-    ssh: bool,
     hosts: int,
-    retain: bool,
     daemon: bool,
     name: str,
+    **given: Any,  # noqa: ANN401
 ) -> None:
     """Create a playground with a cluster, or with empty hosts.
 
     With --ssh, stdout has a line for eval, after which the shell's ssh logs in to the hosts.
     """
-    _refuse_unused_options(ssh=ssh)
-    if ssh:
+    options = PlaygroundOptions(**given)
+    _refuse_unused_options(ssh=options.ssh)
+    if options.ssh:
         managers, workers = hosts, 0
-    options = PlaygroundOptions(
-        init=init,
-        engine=engine,
-        engines=engines,
-        engine_args=engine_args,
-        retain=retain,
-        subnets=subnets,
-        nat=nat,
-        ipv6=ipv6,
-        ssh=ssh,
-    )
     if not daemon:
         options = msgspec.structs.replace(options, daemon=None)
     cluster = Playground.create(
@@ -147,12 +129,12 @@ def up(  # noqa: PLR0913 - one parameter an option
     first = cluster.status()[0]
     option = "" if name == DEFAULT_NAME else f" --name {name}"
     console.echo(f"\nplayground {name} is up, {first.name} is {first.address}.  Next:\n", err=True)
-    if ssh:
+    if options.ssh:
         console.echo(f'export PATH={shlex.quote(str(cluster.layout.ssh_dir / "bin"))}:"$PATH"')
         machines = " ".join(f"root@{host.name}" for host in cluster.record.hosts[:3])
         console.echo(f"    swarmlet setup {machines}", err=True)
     elif daemon:
-        command = "docker node ls" if init else "swarmlet init"
+        command = "docker node ls" if options.init else "swarmlet init"
         console.echo(f"    swarmlet playground exec{option} {first.name} -- {command}", err=True)
     console.echo(f"    swarmlet playground status{option}", err=True)
     console.echo(f"    swarmlet playground down{option}", err=True)

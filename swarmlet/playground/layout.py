@@ -6,7 +6,7 @@ of a playground again, which is why one whose state file is lost can still be ta
 
 import hashlib
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from string import ascii_lowercase
@@ -15,8 +15,6 @@ from typing import Final, Literal
 import msgspec
 
 from swarmlet.errors import FailedPrecondition, InvalidInput
-
-# --- layout -------------------------------------------------------------------------------------
 
 HostRole = Literal["manager", "worker", "none"]
 
@@ -228,12 +226,6 @@ POOLS: Final = (IPv4Network("10.99.0.0/16"), IPv4Network("10.199.0.0/16"))
 GATEWAY_OCTET: Final = 254
 
 
-def candidate_subnets() -> Iterator[IPv4Network]:
-    """Yield the networks a playground may take, best first."""
-    for pool in POOLS:
-        yield from pool.subnets(new_prefix=24)
-
-
 def choose_subnet(used_subnets: Iterable[IPv4Network]) -> IPv4Network:
     """Return the first candidate subnet that overlaps none of the used ones.
 
@@ -241,7 +233,7 @@ def choose_subnet(used_subnets: Iterable[IPv4Network]) -> IPv4Network:
     route is more specific and wins.
     """
     narrow = [net for net in used_subnets if net.prefixlen > 8]
-    for net in candidate_subnets():
+    for net in (net for pool in POOLS for net in pool.subnets(new_prefix=24)):
         if not any(net.overlaps(other) for other in narrow):
             return net
     raise FailedPrecondition(

@@ -5,7 +5,7 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -14,8 +14,6 @@ from typing import Final
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
 from swarmlet.runtime import packages
-
-# --- machine ------------------------------------------------------------------------------------
 
 #: Timeout in seconds for the commands that set up a playground.
 COMMAND_TIMEOUT: Final = 30.0
@@ -192,14 +190,8 @@ class CannotRunHere(FailedPrecondition):
     code = "playground-unsupported"
 
 
-def missing_programs(which: Callable[[str], str | None] = shutil.which) -> list[str]:
-    """Return the programs that are not installed."""
-    return [name for name in PROGRAMS if which(name) is None]
-
-
-def preflight_error(uid: int, programs: Iterable[str], *, namespaces: bool) -> CannotRunHere | None:
+def preflight_error(uid: int, programs: list[str], *, namespaces: bool) -> CannotRunHere | None:
     """Return one error that names all unmet requirements of a playground, or None."""
-    programs = list(programs)
     unmet: list[str] = []
     fixes: list[str] = []
     if uid != 0:
@@ -221,8 +213,8 @@ def preflight_error(uid: int, programs: Iterable[str], *, namespaces: bool) -> C
 
 def check_requirements(more: Iterable[str] = ()) -> None:
     """Raise CannotRunHere unless a playground can run on this machine, with ``more`` programs."""
-    uid, programs = os.geteuid(), missing_programs()
-    programs += [name for name in more if shutil.which(name) is None]
+    uid = os.geteuid()
+    programs = [name for name in (*PROGRAMS, *more) if shutil.which(name) is None]
     namespaces = uid != 0 or run_quietly(["unshare", "--net", "--mount", "--uts", "true"])
     error = preflight_error(uid, programs, namespaces=namespaces)
     if error is not None:

@@ -46,7 +46,7 @@ from swarmlet.playground.layout import (
     host_names,
     replacement_address,
 )
-from swarmlet.playground.progress import NullStepReporter, StepReporter, pluralize
+from swarmlet.playground.progress import StepReporter, pluralize
 from swarmlet.playground.state import HostRecord, HostStatus, PlaygroundRecord, read_host_status
 from swarmlet.runtime import systemd
 
@@ -114,7 +114,7 @@ class Playground:
     ) -> None:
         self.layout = site
         self.record = record
-        self.progress: StepReporter = progress or NullStepReporter()
+        self.progress = progress or StepReporter()
 
     @classmethod
     def open(

@@ -3,22 +3,12 @@
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Protocol
 
 from swarmlet.runtime import console
 
 
-class StepReporter(Protocol):
-    """Reports the progress of a long operation, step by step."""
-
-    @contextmanager
-    def step(self, text: str) -> Iterator[None]:
-        """Report the step that runs inside the context, and its outcome."""
-        yield
-
-
-class NullStepReporter:
-    """A step reporter that prints nothing, for programs that use playgrounds."""
+class StepReporter:
+    """Is told the steps of a long operation. This one prints nothing, as programs prefer."""
 
     @contextmanager
     def step(self, text: str) -> Iterator[None]:
@@ -26,7 +16,7 @@ class NullStepReporter:
         yield
 
 
-class ConsoleStepReporter:
+class ConsoleStepReporter(StepReporter):
     """Prints one line per step: on a terminal when the step starts, on a pipe when it ends."""
 
     @contextmanager

@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,8 +15,6 @@ from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.playground import api_calls, cgroups, commands, machine, state, wiring
 from swarmlet.playground.layout import CGROUP_ROOT, HostLayout, PlaygroundLayout
 from swarmlet.playground.state import HostRecord, PlaygroundRecord
-
-# --- boot ---------------------------------------------------------------------------------------
 
 #: Timeout in seconds for an engine's start. It takes under a second on an idle machine, but far
 #: longer when five start at once on two busy cores.
@@ -243,7 +242,7 @@ def remove(layout: PlaygroundLayout) -> None:
         lambda: cgroups.kill(layout.cgroup),
         lambda: _remove_network(layout),
         lambda: _remove_cgroups(layout),
-        *[_folder_remover(directory) for directory in sorted(directories)],
+        *[partial(_remove_folder, directory) for directory in sorted(directories)],
     ]
     failed: list[str] = []
     for step in steps:
@@ -306,11 +305,8 @@ def _remove_cgroups(layout: PlaygroundLayout) -> None:
         raise FailedPrecondition(f"these cgroups still exist: {', '.join(map(str, remaining))}")
 
 
-def _folder_remover(folder: Path) -> Callable[[], None]:
-    def remove() -> None:
-        for mount in machine.mounts_below(folder):
-            machine.run(["umount", "-l", str(mount)])
-        if folder.exists():
-            shutil.rmtree(folder)
-
-    return remove
+def _remove_folder(folder: Path) -> None:
+    for mount in machine.mounts_below(folder):
+        machine.run(["umount", "-l", str(mount)])
+    if folder.exists():
+        shutil.rmtree(folder)

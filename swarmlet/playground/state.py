@@ -12,8 +12,6 @@ from swarmlet.playground.layout import DEFAULT_NAME, HostLayout, HostRole, Playg
 from swarmlet.playground.topology import Subnet
 from swarmlet.runtime import durable
 
-# --- state file ---------------------------------------------------------------------------------
-
 FORMAT: Final = 1
 
 

@@ -1,5 +1,6 @@
 """Where a playground cannot run, one error names all that is missing, and the fix."""
 
+import pytest
 from swarmlet.playground import machine
 
 
@@ -24,7 +25,8 @@ def test_root_without_namespaces_is_advised_to_use_a_privileged_container():
     assert "privileged container" in error.advice
 
 
-def test_missing_programs_are_those_that_the_path_lacks():
-    assert machine.missing_programs(lambda name: None if name == "nft" else f"/bin/{name}") == [
-        "nft"
-    ]
+def test_missing_programs_are_those_that_the_path_lacks(monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda name: None if name == "nft" else f"/bin/{name}")
+    monkeypatch.setattr(machine, "run_quietly", lambda _argv: True)
+    with pytest.raises(machine.CannotRunHere, match=r"the programs nft$"):
+        machine.check_requirements()

@@ -37,7 +37,7 @@ def test_shared_folders_are_removed_only_with_the_last_playground(layout, tmp_pa
     """They look empty while hosts have mounts on them."""
     (shared := tmp_path / "containerd").mkdir()
     monkeypatch.setattr(provision, "_CONTAINERD", shared)
-    for part in ("cgroups", "_remove_network", "_remove_cgroups", "_folder_remover"):
+    for part in ("cgroups", "_remove_network", "_remove_cgroups", "_remove_folder"):
         monkeypatch.setattr(provision, part, Mock())
     other = PlaygroundLayout("other", layout.roots)
     state.save_record(other, RECORD)
