@@ -13,7 +13,7 @@ import fcntl
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -44,12 +44,16 @@ TABLE_TIMEOUT: Final = 10.0
 log = logging.getLogger(__name__)
 
 
-def main() -> int:
-    """Run the resolver until it is stopped or replaced; return the exit status."""
+def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     parser = process.argument_parser("resolver")
     parser.add_argument("--resolv-conf", type=Path, default=RESOLV_CONF, help="of the host")
     parser.add_argument("--upstream-port", type=int, default=files.PORT, help="of other resolvers")
-    options = parser.parse_args()
+    return parser.parse_args(argv)
+
+
+def main() -> int:
+    """Run the resolver until it is stopped or replaced; return the exit status."""
+    options = parse_args()
     process.set_up("resolver")
     return trio.run(_run, options)
 
