@@ -100,3 +100,23 @@ def test_a_connection_that_is_redirected_to_the_node_survives_a_restart_of_the_d
             host.give(lan.tables)
             accepted.sendall(b"news")
             assert client.recv(99) == b"news"
+
+
+def test_a_tightened_policy_resets_a_client_whose_server_is_reset_already(lan):
+    """The new rules reset the server first if it sends before the client is probed."""
+    host, db = lan.hosts[1], lan.tables.services["db"]
+    lan.tables.services["db"] = replace(db, ports=(PublishedPort("tcp", 8081, 81),))
+    lan.give()
+    chain = "chain c { type filter hook forward priority 0; tcp sport 81 reject with tcp reset; }"
+    with lan.containers["db1"].space.socket(socket.SOCK_STREAM) as server:
+        server.bind(("", 81))
+        server.listen()
+        with connect(lan.client, ("10.88.0.1", 8081)) as client, server.accept()[0] as peer:
+            host.space.run("nft", f"table ip early {{ {chain}; }}")
+            peer.sendall(b"news")
+            with pytest.raises(ConnectionResetError):
+                peer.recv(99)
+            host.space.run("nft", "delete table ip early")
+            host.give(with_policy(lan.tables, "api"))
+            with pytest.raises(ConnectionResetError):
+                client.recv(99)

@@ -253,6 +253,7 @@ _CLOSED_FIRST: Final = 0x04
 _ESTABLISHED: Final = 3
 _CLOSE_WAIT: Final = 5
 _TIME_WAIT: Final = 7
+_CLOSE: Final = 8
 
 #: A connection is in CLOSE_WAIT from the acknowledgement of either side's FIN until the other FIN.
 _OPEN_STATES: Final = (_ESTABLISHED, _CLOSE_WAIT)
@@ -320,6 +321,11 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
 def is_open(entry: dict[int, bytes]) -> bool:
     """Whether a flow is a TCP connection that is open in at least one direction."""
     return _tcp_state(entry) in _OPEN_STATES
+
+
+def is_open_or_reset(entry: dict[int, bytes]) -> bool:
+    """Like :func:`is_open`, and true for some seconds after a reset, which tells only one end."""
+    return _tcp_state(entry) in {*_OPEN_STATES, _CLOSE}
 
 
 def _awaits_answer(entry: dict[int, bytes]) -> bool:

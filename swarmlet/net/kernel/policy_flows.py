@@ -14,7 +14,7 @@ from swarmlet.net.kernel.conntrack import (
     conntrack_socket,
     delete_flows,
     dump_flows,
-    is_open,
+    is_open_or_reset,
     original_tuple,
     reply_tuple,
 )
@@ -66,7 +66,7 @@ def _open_ends(addresses: set[str], ports: set[int], local: set[str]) -> list[Co
     """The clients and local servers of the TCP connections of these addresses and ports."""
     ends: list[ConnectionTuple] = []
     with conntrack_socket() as sock:
-        for entry in filter(is_open, dump_flows(sock)):
+        for entry in filter(is_open_or_reset, dump_flows(sock)):
             request, reply = (ConnectionTuple(*f(entry)) for f in (original_tuple, reply_tuple))
             client, server = socket.inet_ntoa(request.client), socket.inet_ntoa(reply.client)
             if client in addresses or server in addresses or request.server_port in ports:
