@@ -183,6 +183,8 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     volumes: tuple[NodeVolume, ...] = ()
     names: tuple[str, ...] = ()
     data_at: Instant = Instant(0)
+    #: That backup's date in its repository, if it is not ``data_at``.
+    postdated_to: Instant = Instant(0)
     #: In a transfer between nodes: identifies the state of the receiver's files.
     token: str = ""
     #: The volumes' current stamp. ``outdated`` comes with an error if it is too low.

@@ -192,7 +192,7 @@ def _use_backup(
         # Restoring a backup of an earlier volume adopts all of that volume's backups for this
         # group.
         known = group.backup_record(op.backup.repository) or reply.record
-        is_earlier = reply.data_at < known.since
+        is_earlier = (reply.postdated_to or reply.data_at) < known.since
         group = with_record(group, replace(known, since=Instant(0)) if is_earlier else known)
     install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=reply.warnings)
     return write(enter(without_operation(group, op), install))

@@ -133,7 +133,7 @@ class VolumeBackups:
             last = None
         since, warnings = last.since if last else Instant(0), list[str]()
         if earlier and not (last or request.inherits):
-            since = Instant(earlier[-1].data_at + 1)
+            since = Instant(earlier[-1].rank + 1)
             warnings.append(
                 f"the repository has {len(earlier)} earlier backups of another volume with this "
                 "name; they are kept, and swarmlet volume backups lists them"
@@ -160,7 +160,7 @@ class VolumeBackups:
         self, request: BackUpVolumes, repository: Repository, earlier: Sequence[Backup]
     ) -> _Saved:
         names, seconds = request.names, request.max_pause
-        after = earlier[-1].data_at if earlier else Instant(0)
+        after = earlier[-1].rank if earlier else Instant(0)
         if request.backup.pause and await self._quiescer.can_clone(names):
             async with self._quiescer.quiesce(
                 names, seconds, purpose="backup", clone=True
@@ -256,7 +256,7 @@ def expired(
 
     Each volume's newest backup stays, even if that volume has left the group.
     """
-    own = [b for b in backups if b.data_at >= since and not set(names).isdisjoint(b.names)]
+    own = [b for b in backups if b.rank >= since and not set(names).isdisjoint(b.names)]
     kept = set({name: backup.id for backup in backups for name in backup.names}.values())
     for name in names:
         series = [backup for backup in own if name in backup.names]

@@ -84,6 +84,13 @@ class Backup(NamedTuple):
     data_at: Instant
     names: tuple[str, ...]
     read: tuple[int, int] | None
+    #: The later date that restic has for it, because the backup before it is dated in the future.
+    postdated_to: Instant = Instant(0)
+
+    @property
+    def rank(self) -> Instant:
+        """Its date in the repository, which gives the order in which backups were made."""
+        return self.postdated_to or self.data_at
 
 
 def time_options(latest: Instant, now: Instant) -> tuple[str, ...]:
@@ -109,6 +116,8 @@ class Repository:
         settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
         self._env = {**os.environ, **credentials, **settings}
         self._snapshots: list[_Snapshot] = []
+        #: The tag with the true time of the snapshot that was saved last, if that is postdated.
+        self._time_tags: list[str] = []
 
     async def _run(self, *argv: str, silence: float = IDLE_TIMEOUT, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
         if options.get("process_group") is None:  # else paused tasks would wait for its end
@@ -138,11 +147,11 @@ class Repository:
         self._snapshots = msgspec.json.decode(output, type=list[_Snapshot] | None) or []
         confirmed = {ident for s in self._snapshots for ident in s.values("confirms")}
         complete = [
-            Backup(snapshot.id, parse_instant(snapshot.time), tuple(names), _read_times(snapshot))
+            _to_backup(snapshot, tuple(names))
             for snapshot in self._snapshots
             if (names := snapshot.values("unchecked" if snapshot.id in confirmed else "volume"))
         ]
-        return sorted(complete, key=lambda backup: backup.data_at)
+        return sorted(complete, key=lambda backup: backup.rank)
 
     # --- writing --------------------------------------------------------------------------------
 
@@ -159,10 +168,13 @@ class Repository:
 
         Files count as unchanged if their size, inode and ctime are those in ``parent``.
         """
+        postdating = time_options(after, now := clock.wall_clock())
+        self._time_tags = [f"made:{now}"] if postdating else []
         output = await self._run(
             *("backup", "--json", "--quiet"),
             f"--parent={parent}" if parent else "--force",
-            *time_options(after, clock.wall_clock()),
+            *postdating,
+            *(f"--tag={tag}" for tag in self._time_tags),
             *(f"--tag={kind}:{folder.parent.name}" for folder in folders),
             *files.relative_folders(folders),
             cwd=next(iter(folders)).parents[1],
@@ -175,7 +187,7 @@ class Repository:
         self, ident: str, names: Iterable[str], read: tuple[int, int] | None
     ) -> list[Backup]:
         """Mark a snapshot as a complete backup. Returns all backups, this one last."""
-        tags = [f"volume:{name}" for name in names]
+        tags = [f"volume:{name}" for name in names] + self._time_tags
         tags += [f"read:{read[0]}-{read[1]}"] if read else []
         with suppress(FailedPrecondition):
             await self._run("tag", f"--set={','.join(tags)}", ident)
@@ -267,6 +279,13 @@ async def _interrupt(process: trio.Process) -> None:
 
 def _is_unconfirmed(snapshot: _Snapshot, names: Collection[str]) -> bool:
     return not {*snapshot.values("warm-up"), *snapshot.values("unchecked")}.isdisjoint(names)
+
+
+def _to_backup(snapshot: _Snapshot, names: tuple[str, ...]) -> Backup:
+    date, read = parse_instant(snapshot.time), _read_times(snapshot)
+    if made := re.fullmatch(r"\d{1,19}", "".join(snapshot.values("made"))):
+        return Backup(snapshot.id, Instant(int(made[0])), names, read, postdated_to=date)
+    return Backup(snapshot.id, date, names, read)
 
 
 def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:

@@ -26,6 +26,7 @@ class _Unpacked(NamedTuple):
 
     backup: ListedBackup
     warnings: list[str]
+    postdated_to: Instant = Instant(0)
 
 
 class VolumeRestores:
@@ -53,7 +54,7 @@ class VolumeRestores:
         replaced = request.names if request.installs else ()
         await self._storage.require_only_tasks(replaced, running=True)
         async with self._storage.work_folder() as work:
-            backup, warnings = await self._unpack(request, work)
+            backup, warnings, postdated_to = await self._unpack(request, work)
             folders = await _folders(request, work)
             # Check this now, before tasks are stopped in vain.
             await self._storage.require_only_tasks(replaced, running=True)
@@ -69,6 +70,7 @@ class VolumeRestores:
         return VolumeReply(
             names=tuple(folders),
             data_at=backup.data_at,
+            postdated_to=postdated_to,
             warnings=tuple(warnings),
             record=BackupRecord(repository=request.backup.repository, backup_id=backup.id),
         )
@@ -102,7 +104,8 @@ class VolumeRestores:
                 f"there is no such backup of volume {sources[0]}; the latest are: {known or 'none'}"
             )
         warnings = await repository.restore(chosen, sources, work)
-        return _Unpacked(ListedBackup(chosen.id, chosen.data_at, chosen.names), warnings)
+        listed = ListedBackup(chosen.id, chosen.data_at, chosen.names)
+        return _Unpacked(listed, warnings, chosen.postdated_to)
 
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
         """Copy local volumes into the work folder, as if they were an unpacked backup."""

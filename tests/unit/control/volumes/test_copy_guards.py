@@ -82,6 +82,15 @@ def test_max_age_counts_until_the_stored_loss_though_the_primary_went_down_again
     assert protection.needs_decision(world.store, group, COPY, world.now) == ""
 
 
+def test_the_restore_of_a_postdated_backup_does_not_let_those_of_an_earlier_volume_expire():
+    op = replace(operation(Kind.RESTORE, "n1"), backup=BackupSpec(repository="/b"))
+    record = BackupRecord(repository="/b", backup_id="own", since=START + 5)
+    group = replace(GROUP, operation=op, backups=(record,))
+    reply = VolumeReply(names=NAMES, data_at=START, postdated_to=START + 6, record=record)
+    [fetched] = operations.conclude(VolumeWorld().store, group, op, reply, START).groups
+    assert (fetched.operation.phase, fetched.backups) == (Phase.INSTALL, (record,))
+
+
 def test_a_failed_verification_refutes_a_backup_only_if_it_is_the_latest_and_was_restored():
     def refuted_id(backup_id, phase):
         backup = BackupSpec(repository="/b", backup_id=backup_id)

@@ -17,6 +17,7 @@ from swarmlet.features.volumes.node import backups, files, quiesce, restic, stor
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.retention import Retention
 from swarmlet.model.volumes import BackupSpec
+from swarmlet.runtime.clock import SECOND
 
 from tests.unit.features.volumes.test_server import FolderEngine, put, server_of
 
@@ -156,6 +157,14 @@ async def test_retention_spares_the_verified_backup_and_those_of_an_earlier_volu
     verified = reply.record.backup_id
     latest = (await node.back_up(pause=False, keep=1, verified_id=verified)).record.backup_id
     assert await node.listed() == [earlier, verified, latest]
+
+
+def test_backups_after_one_that_is_dated_in_the_future_are_kept_by_their_true_days():
+    day = 86_400 * SECOND
+    earlier_volume = restic.Backup("0", 365 * day, ("a",), None)
+    since = earlier_volume.rank + 1
+    own = [restic.Backup(str(n), n * day, ("a",), None, since + n) for n in range(1, 5)]
+    assert backups.expired([earlier_volume, *own], ["a"], Retention(days=3), since) == {"1"}
 
 
 def test_a_backup_that_is_the_last_one_of_another_volume_does_not_expire():

@@ -239,9 +239,11 @@ async def test_the_last_backup_is_restored_though_an_earlier_one_is_dated_in_the
     with mock.patch.object(restic, "time_options", return_value=["--time=2099-01-01 00:00:00"]):
         await pair.sender.handle(rpc.BackUpVolumes(attempt=1, container="", max_pause=9, **common))
     put(pair.data / "file", "two")
+    began_at = wall_clock()
     await pair.sender.handle(rpc.BackUpVolumes(attempt=2, container="", max_pause=9, **common))
-    await pair.sender.handle(rpc.FetchVolumes(attempt=3, **common))
+    reply = await pair.sender.handle(rpc.FetchVolumes(attempt=3, **common))
     assert (pair.source.root / rpc.SNAPSHOTS / "data/3/data/file").read_text() == "two"
+    assert began_at <= reply.data_at <= wall_clock() < reply.postdated_to
 
 
 async def test_a_program_is_ended_before_it_fills_the_disk(tmp_path, monkeypatch):
