@@ -1,11 +1,11 @@
 """Forms volumes into groups, and keeps each group's record in step with its services and nodes."""
 
 from collections.abc import Collection, Iterator, Mapping
-from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import operations, settings
+from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost, is_placed
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.defaults import failure_timeouts
@@ -13,14 +13,11 @@ from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.volume_requests import NodeVolume
 from swarmlet.model.volumes import BackupRecord, StaleData, VolumeGroup, slot_volumes, task_volumes
 from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import ChangeSet, StoreView
-
-#: A schedule that counts from further in the future than this was recorded by a wrong clock.
-_MAX_AHEAD: Final = 900 * SECOND
 
 
 def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
@@ -71,7 +68,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
     scheduled_at = group.scheduled_at
     if labels.SCHEDULE.read(group_labels) is None:
         scheduled_at = Instant(0)
-    elif not 0 < scheduled_at <= now + _MAX_AHEAD:
+    elif scheduled_at <= 0 or is_misdated(scheduled_at, now):
         scheduled_at = now
     updated = replace(group, owners=settings.current_owners(view, group), scheduled_at=scheduled_at)
     if updated.owners and not group.owners:

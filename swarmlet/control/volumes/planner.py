@@ -174,10 +174,14 @@ class _Planner:
         view, group = self._view, self._group
         return grouping.split(view, group) or grouping.merge(view, group) or self._prune()
 
+    def _has_backup_after(self, result: OperationResult) -> bool:
+        at = self._group.backed_up_at
+        return at > result.at and not protection.is_misdated(at, self._now)
+
     def _is_old_failure(self, result: OperationResult) -> bool:
         """Whether a failure's record has expired. A failed backup verification is usually kept."""
         is_lasting = result.kind is Kind.VERIFY and (
-            bool(labels.VERIFY.read(self._labels)) or self._group.backed_up_at <= result.at
+            bool(labels.VERIFY.read(self._labels)) or not self._has_backup_after(result)
         )
         return (
             bool(result.failures) and not is_lasting and self._has_passed(result.at, KEEP_FAILURE)
@@ -525,7 +529,7 @@ class _Planner:
         last = group.result(Kind.VERIFY)
         if last and last.failures:
             # A failure that a user's own command found cannot be disproved by another check.
-            is_due = group.backed_up_at > last.at or (
+            is_due = self._has_backup_after(last) or (
                 not last.request_id
                 and (
                     last.failures < operations.VERIFY_TRIES

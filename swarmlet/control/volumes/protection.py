@@ -24,6 +24,9 @@ else:
 #: A scheduled backup is overdue after this time, or when the next one is due too.
 BACKUP_GRACE: Final = 3600 * SECOND
 
+#: The largest difference between the clocks of two leaders that does not count as a wrong clock.
+_MAX_AHEAD: Final = 900 * SECOND
+
 #: The limit of groups that one message names.
 _MAX_NAMED: Final = 5
 
@@ -36,6 +39,11 @@ class Problem(NamedTuple):
 
     def __str__(self) -> str:
         return "; ".join(filter(None, self))
+
+
+def is_misdated(at: Instant, now: Instant) -> bool:
+    """Whether a past event is dated so far in the future that a clock was wrong."""
+    return at > now + _MAX_AHEAD
 
 
 def complete_copies(group: VolumeGroup) -> list[VolumeCopy]:
@@ -124,8 +132,13 @@ def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
         copy = f"newest copy {format_age(now - newest.data_at)} old"
     if not group.backed_up_at:
         return f"{copy}, no backup"
+    backup = f"{format_age(now - group.backed_up_at)} old"
     verified = f"{format_age(now - group.verified_at)} ago" if group.verified_at else "never"
-    return f"{copy}, newest backup {format_age(now - group.backed_up_at)} old, verified {verified}"
+    if is_misdated(group.backed_up_at, now):
+        backup = "dated in the future"
+    if is_misdated(group.verified_at, now):
+        verified = "at a date in the future"
+    return f"{copy}, newest backup {backup}, verified {verified}"
 
 
 # --- problems -------------------------------------------------------------------------------------

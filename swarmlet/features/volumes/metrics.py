@@ -66,5 +66,5 @@ def _group_metrics(view: StoreView, group: VolumeGroup, now: Instant) -> Iterato
             "backup": now - group.backed_up_at if group.backed_up_at else math.inf,
         }
         for kind, age in ages.items():
-            yield MetricSample(VOLUME_AT_RISK, max(age, 0) / SECOND, (kind,))
+            yield MetricSample(VOLUME_AT_RISK, abs(age) / SECOND, (kind,))
     yield MetricSample(VOLUME_PROBLEMS, len(protection.all_problems(view, group, now)))

@@ -7,7 +7,7 @@ from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.control.volumes import operations, protection, user_requests
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.features.volumes.metrics import volume_metrics
+from swarmlet.features.volumes.metrics import VOLUME_AT_RISK, volume_metrics
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, RestartPolicy, UpdateConfig
 from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTORED_LABEL, NodeVolume
@@ -454,6 +454,36 @@ def test_a_failed_verification_under_a_clock_far_ahead_ends_with_the_next_backup
     wait(world, 3600)
     wait(world, 1800)
     assert problems(world) == ""
+
+
+def backed_up_a_year_ahead(**settings):
+    year = 365 * 86_400
+    world = backed_up(**settings)
+    world.jump(year)
+    world.rest()
+    world.failing = {Kind.BACKUP}
+    world.jump(-year)
+    wait(world, 10)
+    return world
+
+
+def test_a_backup_that_is_dated_in_the_future_does_not_count_as_fresh():
+    world = backed_up_a_year_ahead(backup_verify="true")
+    line = protection.writes_at_risk(world.group(), world.now)
+    assert line == "no copy, newest backup dated in the future, verified at a date in the future"
+    samples = volume_metrics(world.store, world.now)
+    ages = {sample.labels: sample.value for sample in samples if sample.metric is VOLUME_AT_RISK}
+    assert ages["data", "backup"] > 86_400
+
+
+@pytest.mark.parametrize("verify", ["true", "false"])
+def test_a_backup_that_is_dated_in_the_future_clears_no_later_failed_verification(verify):
+    world = backed_up_a_year_ahead(backup_verify=verify)
+    world.failing = {Kind.BACKUP, Phase.TRIAL}
+    ask_verify(world, backup_id="1")
+    world.failing = {Kind.BACKUP}
+    wait(world, 3600)
+    assert world.group().result(Kind.VERIFY).failures
 
 
 def test_a_scheduled_verification_runs_beside_a_manual_one_of_another_group():
