@@ -162,6 +162,7 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stamp: int = 0
     #: The plain containers that can write to it, and whether each runs.
     writers: dict[str, bool] = {}
+    #: None if it was not measured. A volume without any entry has 0 in either case.
     size: int | None = None
     modified_at: Instant = Instant(0)
 

@@ -51,12 +51,18 @@ def locate(
         return VolumeGroup(names=(name,), shared=True)
     in_use = {task.node_id for task in tasks if task.is_active}
     unreachable = {t.node_id for t in tasks if t.running_at or is_placed(t)} - listings.keys()
-    holders = sorted(
-        in_use or unreachable.union(n for n, v in by_node.items() if not v.is_snapshot)
-    )
+    found = (n for n, v in by_node.items() if not (v.is_snapshot or _is_made_by_reader(view, n, v)))
+    holders = sorted(in_use or unreachable.union(found))
     if len(holders) > 1:
         return VolumeGroup(names=(name,), candidates=tuple(holders))
     return VolumeGroup(names=(name,), primary=holders[0] if holders else "", empty=not holders)
+
+
+def _is_made_by_reader(view: StoreView, node_id: str, volume: NodeVolume) -> bool:
+    """Whether a volume is empty, and exists only because a task such as an exporter reads it."""
+    mounts = [mount for _, mount in settings.other_users(view, [volume.name], node_id)]
+    is_only_read = bool(mounts) and all(mount.read_only for mount in mounts)
+    return is_only_read and volume.size == 0 and not volume.stamp
 
 
 # --- a group's record -----------------------------------------------------------------------------

@@ -7,6 +7,7 @@ completes it, and another makes ``data`` the volume. Each method can be repeated
 import datetime as dt
 import json
 import math
+import os
 from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -182,6 +183,8 @@ class VolumeStorage:
                 listed = await _measure(volume, folder) if is_measured else volume
                 if not (volume.is_snapshot or volume.storage):
                     stamp = await read_stamp(folder)
+                    if await trio.to_thread.run_sync(_is_empty, folder):
+                        listed = replace(listed, size=0)
                     listed = replace(listed, stamp=stamp, writers=_writers(plain, volume.name))
                 volumes.append(listed)
         return volumes
@@ -355,6 +358,12 @@ async def _entries(folder: Path) -> list[Path]:
         return await trio.to_thread.run_sync(lambda: list(folder.iterdir()))
     except (FileNotFoundError, NotADirectoryError):
         return []
+
+
+def _is_empty(folder: Path) -> bool:
+    with suppress(OSError), os.scandir(folder) as entries:
+        return not any(entries)
+    return False
 
 
 async def _completion_times(snapshots: list[Path]) -> dict[int, Instant]:

@@ -2,14 +2,14 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.volumes import notes, operations, planner
+from swarmlet.control.volumes import grouping, notes, operations, planner
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.specs import Global, ServiceMode
-from swarmlet.model.volume_requests import VolumeReply
+from swarmlet.model.volume_requests import NodeVolume, VolumeReply
 from swarmlet.model.volumes import OperationKind, OperationPhase
 from swarmlet.state import formats
 
-from tests.fakes.volumes import with_volumes
+from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.unit.control.test_volume_protection import ask_restore, backed_up, problems
 from tests.unit.control.test_volumes import move
 from tests.unit.control.volumes.cluster import deployed, operation
@@ -43,6 +43,25 @@ def test_both_services_are_warned_of_a_writer_and_it_is_a_problem(kind, read_onl
         BLOCKS in text for text in (at_creation, warnings(world, world.found()), problems(world))
     ]
     assert said == [not read_only] * 3
+
+
+@pytest.mark.parametrize(
+    ("read_only", "on_n2", "primary", "candidates"),
+    [
+        (True, {"size": 0}, "", ()),
+        (True, {}, "n2", ()),
+        (True, {"size": 0, "stamp": 1}, "n2", ()),
+        (False, {"size": 0}, "", ("n1", "n2")),
+    ],
+    ids=["all-empty", "one-has-files", "one-was-a-primary", "writer"],
+)
+def test_an_empty_volume_that_a_reader_has_made_is_no_data(read_only, on_n2, primary, candidates):
+    world = VolumeWorld()
+    world.service(on_each_node("global", read_only=read_only))
+    world.run()
+    listings = {"n1": [NodeVolume(name="data", size=0)], "n2": [NodeVolume(name="data", **on_n2)]}
+    group = grouping.locate(world.store, "data", listings)
+    assert (group.primary, group.candidates) == (primary, candidates)
 
 
 def test_a_writer_of_one_slots_volume_is_warned():

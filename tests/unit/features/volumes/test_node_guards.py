@@ -251,6 +251,12 @@ async def test_a_daemon_start_removes_only_verification_volumes(node):
     assert list(node.engine.labels) == ["data"]
 
 
+async def test_a_listing_without_sizes_tells_which_volumes_are_empty(node):
+    await node.engine.create_volume("new", {})
+    listed = (await node.server.handle(rpc.ListVolumes())).volumes
+    assert {volume.name: volume.size for volume in listed} == {"data": None, "new": 0}
+
+
 async def test_a_snapshot_that_is_still_being_written_is_not_listed_as_complete(node):
     node.add_snapshots(5, "incoming")
     listed = (await node.server.handle(rpc.ListVolumes("data"))).volumes
