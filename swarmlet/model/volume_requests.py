@@ -162,6 +162,7 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stamp: int = 0
     #: The plain containers that can write to it, and whether each runs.
     writers: dict[str, bool] = {}
+    #: None if it was not measured. A volume without any entry has 0 in either case.
     size: int | None = None
     modified_at: Instant = Instant(0)
 
@@ -183,6 +184,8 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     volumes: tuple[NodeVolume, ...] = ()
     names: tuple[str, ...] = ()
     data_at: Instant = Instant(0)
+    #: That backup's date in its repository, if it is not ``data_at``.
+    postdated_to: Instant = Instant(0)
     #: In a transfer between nodes: identifies the state of the receiver's files.
     token: str = ""
     #: The volumes' current stamp. ``outdated`` comes with an error if it is too low.

@@ -1,11 +1,11 @@
 """Forms volumes into groups, and keeps each group's record in step with its services and nodes."""
 
 from collections.abc import Collection, Iterator, Mapping
-from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import operations, settings
+from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost, is_placed
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.defaults import failure_timeouts
@@ -13,14 +13,11 @@ from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.volume_requests import NodeVolume
 from swarmlet.model.volumes import BackupRecord, StaleData, VolumeGroup, slot_volumes, task_volumes
 from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import ChangeSet, StoreView
-
-#: A schedule that counts from further in the future than this was recorded by a wrong clock.
-_MAX_AHEAD: Final = 900 * SECOND
 
 
 def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
@@ -54,12 +51,18 @@ def locate(
         return VolumeGroup(names=(name,), shared=True)
     in_use = {task.node_id for task in tasks if task.is_active}
     unreachable = {t.node_id for t in tasks if t.running_at or is_placed(t)} - listings.keys()
-    holders = sorted(
-        in_use or unreachable.union(n for n, v in by_node.items() if not v.is_snapshot)
-    )
+    found = (n for n, v in by_node.items() if not (v.is_snapshot or _is_made_by_reader(view, n, v)))
+    holders = sorted(in_use or unreachable.union(found))
     if len(holders) > 1:
         return VolumeGroup(names=(name,), candidates=tuple(holders))
     return VolumeGroup(names=(name,), primary=holders[0] if holders else "", empty=not holders)
+
+
+def _is_made_by_reader(view: StoreView, node_id: str, volume: NodeVolume) -> bool:
+    """Whether a volume is empty, and exists only because a task such as an exporter reads it."""
+    mounts = [mount for _, mount in settings.other_users(view, [volume.name], node_id)]
+    is_only_read = bool(mounts) and all(mount.read_only for mount in mounts)
+    return is_only_read and volume.size == 0 and not volume.stamp
 
 
 # --- a group's record -----------------------------------------------------------------------------
@@ -71,7 +74,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
     scheduled_at = group.scheduled_at
     if labels.SCHEDULE.read(group_labels) is None:
         scheduled_at = Instant(0)
-    elif not 0 < scheduled_at <= now + _MAX_AHEAD:
+    elif scheduled_at <= 0 or is_misdated(scheduled_at, now):
         scheduled_at = now
     updated = replace(group, owners=settings.current_owners(view, group), scheduled_at=scheduled_at)
     if updated.owners and not group.owners:
