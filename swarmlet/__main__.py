@@ -19,7 +19,6 @@ GC_THRESHOLD = 300_000
 
 
 def main() -> None:
-    """Console entry point. Ends the process with the exit status of the command."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # nohup, or a shell's &
         _load_and_run()
         return

@@ -237,7 +237,6 @@ async def serve_clients(
 
 
 async def serve_web(api: Api, node: LocalNode, listeners: list[trio.SocketListener]) -> None:
-    """Serve the web page, until cancelled."""
     await lazy.load(web_server)
     await web_server.serve(api.handle, node, node.ports.api_hosts, listeners)
 
@@ -255,7 +254,6 @@ async def serve_viewer(
 
 
 async def serve_metrics(api: Api, listeners: list[trio.SocketListener]) -> None:
-    """Serve metrics over plain HTTP, until cancelled."""
     collectors = HttpServer(api.metrics, limits=HttpLimits(connections=COLLECTORS))
     async with trio.open_nursery() as nursery:
         for listener in listeners:
@@ -346,6 +344,5 @@ def exhausted_resource(group: BaseExceptionGroup[BaseException]) -> SwarmletErro
 
 
 def _report_fatal(failure: SwarmletError) -> None:
-    """Log a fatal error and exit with its status."""
     log.error("fatal", reason=failure.message, advice=failure.advice, code=failure.code)
     sys.exit(failure.exit_status)

@@ -63,14 +63,10 @@ class InvalidInput(SwarmletError):
 
 
 class NotFound(SwarmletError):
-    """The named object does not exist."""
-
     code, http_status, exit_status = "not-found", 404, 3
 
 
 class AlreadyExists(SwarmletError):
-    """An object of that name exists already."""
-
     code, http_status, exit_status = "exists", 409, 4
 
 
@@ -225,8 +221,6 @@ class ReplicaBehind(Unavailable):
 
 
 class EngineUnavailable(Unavailable):
-    """The local Docker Engine does not answer."""
-
     code = "engine-unavailable"
 
 
@@ -304,12 +298,10 @@ REFUSALS: Final[dict[str, type[SwarmletError]]] = {
 
 
 def first_error(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
-    """The first SwarmletError in an exception group, such as a nursery's, or None."""
     return first_of(group, SwarmletError)
 
 
 def first_of(group: BaseExceptionGroup[BaseException], kind: type[_E]) -> _E | None:
-    """The first error of a kind in a group, or None."""
     for exc in group.exceptions:
         match = first_of(exc, kind) if isinstance(exc, BaseExceptionGroup) else exc
         if isinstance(match, kind):

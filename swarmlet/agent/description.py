@@ -28,7 +28,6 @@ async def describe_node(engine: Engine) -> NodeDescription:
 def parse_node_description(
     info: dict[str, Any], hostname: str, subnets: tuple[str, ...] = ()
 ) -> NodeDescription:
-    """Build a node description from the engine's response to ``GET /info``."""
     architecture = str(info.get("Architecture", ""))
     return NodeDescription(
         hostname=hostname,

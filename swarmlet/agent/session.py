@@ -118,7 +118,6 @@ class StatusReporter:
         self._has_capacity = Wakeup()
 
     def put(self, task_id: str, status: TaskStatus) -> None:
-        """Queue a status."""
         self._pending[task_id] = status
         self._wake.set()
         if status.state not in _TRANSIENT:
@@ -139,7 +138,6 @@ class StatusReporter:
         self._has_capacity.notify()
 
     async def next(self) -> StatusReport:
-        """Wait for the next report to send."""
         while len(self._sent) >= REPORT_WINDOW:
             await self._has_capacity.wait()
         await self._wake.wait()
@@ -161,9 +159,7 @@ class SessionHandler(Protocol):
     """The interface through which an agent's session queries and controls its node."""
 
     @property
-    def listen_port(self) -> int:
-        """The TCP port on which this node's daemon listens."""
-        ...
+    def listen_port(self) -> int: ...
 
     def advertised_ip(self) -> str:
         """This node's advertised IP address; "" if the leader should use the source address."""
@@ -198,25 +194,17 @@ class SessionHandler(Protocol):
         """The IDs of the tasks that have a process; empty until the engine has listed them."""
         ...
 
-    def usage(self, request: UsageRequest) -> UsageResponse:
-        """Answer the leader's request for the resource usage of tasks."""
-        ...
+    def usage(self, request: UsageRequest) -> UsageResponse: ...
 
-    def on_assignments(self, work: Payloads | Assignments) -> None:
-        """Handle the leader's task assignments, or the secrets and configs that precede them."""
-        ...
+    def on_assignments(self, work: Payloads | Assignments) -> None: ...
 
-    def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
-        """Handle forwarding records from the leader."""
-        ...
+    def on_forwarding(self, forwarding: ForwardingUpdate) -> None: ...
 
     async def wait_forwarding_applied(self) -> None:
         """Wait until the kernel has applied all forwarding records received so far."""
         ...
 
-    def on_settings(self, settings: SessionSettings) -> None:
-        """Handle the leader's settings: heartbeat, managers, role and certificate."""
-        ...
+    def on_settings(self, settings: SessionSettings) -> None: ...
 
 
 class AgentSession:

@@ -51,8 +51,6 @@ _CARDS: Final = ("en", "eth", "wl", "ib")
 
 
 class ContainerProcess(NamedTuple):
-    """A container's ID and the PID of its first process."""
-
     container_id: str
     pid: int
 
@@ -246,7 +244,6 @@ class UsageCollector:
         self._requested = Wakeup()
 
     async def run(self) -> None:
-        """Take samples periodically, until cancelled."""
         warned = False
         while True:
             started_at = trio.current_time()
@@ -264,7 +261,6 @@ class UsageCollector:
                 await self._requested.wait()
 
     async def collect(self) -> None:
-        """Take one sample of the resource usage."""
         running, snapshot = await self._count()
         self._record(snapshot, {ident: task.service_id for ident, (task, _) in running.items()})
 
@@ -331,7 +327,6 @@ class UsageCollector:
         self._hour.append((sample.at, msgspec.msgpack.encode(sums)))
 
     def answer(self, request: UsageRequest) -> UsageResponse:
-        """Answer the leader's usage request from the stored samples."""
         tasks: dict[str, TaskUsage] = {}
         if trio.current_time() < self._last_step_expires:
             for service_id in request.services:

@@ -124,8 +124,6 @@ class AuditedRequest:
 
 
 class Auditor:
-    """Builds the entries of the API's requests, and writes them."""
-
     def __init__(self, audit_log: AuditLog, backend: Backend, router: Router) -> None:
         self._log = audit_log
         self._backend = backend

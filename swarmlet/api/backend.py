@@ -114,17 +114,11 @@ class Lifecycle(Protocol):
         """Form a new cluster of this node; returns its node identifier."""
         ...
 
-    async def restore(self, request: RestoreRequest) -> RestoreResult:
-        """Form a cluster of this node from a backup."""
-        ...
+    async def restore(self, request: RestoreRequest) -> RestoreResult: ...
 
-    async def join(self, request: JoinRequest) -> None:
-        """Join a cluster."""
-        ...
+    async def join(self, request: JoinRequest) -> None: ...
 
-    async def leave(self, *, force: bool) -> None:
-        """Leave the cluster."""
-        ...
+    async def leave(self, *, force: bool) -> None: ...
 
     async def unlock(self, unlock_key: str) -> None:
         """Unlock a locked manager. A wrong key is refused after a delay."""
@@ -135,9 +129,7 @@ class Backend(Protocol):
     """The daemon, as its API sees it. Every method may raise SwarmletError."""
 
     @property
-    def lifecycle(self) -> Lifecycle:
-        """The operations init, restore, join, leave and unlock."""
-        ...
+    def lifecycle(self) -> Lifecycle: ...
 
     def part(self, kind: type[Part]) -> Part:
         """Return the running feature object of this class. Raises Unavailable outside a cluster."""
@@ -159,9 +151,7 @@ class Backend(Protocol):
         """Wall-clock time."""
         ...
 
-    def new_id(self) -> str:
-        """A fresh object identifier."""
-        ...
+    def new_id(self) -> str: ...
 
     def view(self) -> StoreView:
         """This manager's replica of the state, which may be stale. Raises NotASwarmManager."""
@@ -239,9 +229,7 @@ class Backend(Protocol):
         """The Raft status of each manager, by node ID."""
         ...
 
-    async def rotate_tokens(self, *, worker: bool, manager: bool) -> None:
-        """Replace join tokens."""
-        ...
+    async def rotate_tokens(self, *, worker: bool, manager: bool) -> None: ...
 
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
         """Replace a node's spec atomically, role included.

@@ -128,7 +128,6 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
         return int(text)
 
     async def body(self, kind: type[T]) -> T:
-        """The request's JSON body."""
         return await self.step(bodies.convert, await self.parsed_body(), kind)
 
     async def parsed_body(self) -> Json:
@@ -160,7 +159,6 @@ def parse_query(raw: bytes) -> dict[str, str]:
 
 
 def error_response(exc: SwarmletError) -> ApiResponse:
-    """The JSON response for an error: its message, code and advice."""
     body = {"message": exc.message, "code": exc.code}
     if exc.advice:
         body["advice"] = exc.advice

@@ -66,8 +66,6 @@ class LazyHandlers:
 
 
 class Route(msgspec.Struct, frozen=True):
-    """A method, the segments of a path, the permission that they require, and their handler."""
-
     method: str
     pattern: tuple[str, ...]
     permission: Permission
@@ -94,8 +92,6 @@ def routes(*rows: tuple[str, str, Permission, RouteHandler]) -> tuple[Route, ...
 
 
 class Router:
-    """Looks routes up. Of several that match, the first one wins."""
-
     def __init__(self, table: Iterable[Route]) -> None:
         self._by_first_segment = defaultdict[tuple[str, ...], list[Route]](list)
         for route in table:

@@ -38,8 +38,6 @@ _ANSWER_WITHIN: Final = 10.0
 
 
 class _ServerCertificate(msgspec.Struct, frozen=True):
-    """The current server certificate's TLS context, its CA, and when it was issued."""
-
     context: ssl.SSLContext
     authority: str
     issued_at: Instant

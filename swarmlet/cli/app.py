@@ -62,7 +62,6 @@ class App:
     def configure(
         self, *, flags: contexts.ConnectionFlags, color: str, style: str, quiet: bool
     ) -> None:
-        """Store the global options."""
         self.connection_flags = flags
         self.color, self.style, self.quiet = color, style, quiet
 
@@ -80,7 +79,6 @@ class App:
 
     @property
     def client(self) -> Client:
-        """The client of the daemon's API."""
         if self._client is None:
             self._client = self.client_with_timeout(timeout=self.timeout)
         return self._client
@@ -102,7 +100,6 @@ class App:
         self.client.post("/swarm/update", swarm["Spec"], {"version": version, **query})
 
     def close(self) -> None:
-        """Close the client's idle connections."""
         if self._client is not None:
             self._client.close()
 
@@ -180,7 +177,6 @@ class App:
         return wants_color(self.color, terminal=self.is_terminal(err=err))
 
     def is_terminal(self, *, err: bool = False) -> bool:
-        """Whether stdout (or stderr) is a terminal."""
         return console.is_terminal(err=err)
 
     def width(self) -> int | None:

@@ -48,7 +48,6 @@ class Context(NamedTuple):
 
     @property
     def addresses(self) -> tuple[DaemonAddress, ...]:
-        """The parsed addresses of the context's hosts."""
         return tuple(parse_host(host, self.folder) for host in self.hosts)
 
 
@@ -180,7 +179,6 @@ class ContextStore:
             )
 
     def update(self, context: Context) -> None:
-        """Replace the hosts, description and machines of a saved context."""
         document = {
             "Hosts": list(context.hosts),
             "Description": context.description,
@@ -225,12 +223,10 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def config_folder(env: Mapping[str, str]) -> Path:
-    """Return the current user's configuration folder for swarmlet."""
     return Path(env.get("XDG_CONFIG_HOME") or "~/.config").expanduser() / "swarmlet"
 
 
 def open_context_store(env: Mapping[str, str]) -> ContextStore:
-    """Return the context store in the current user's configuration folder."""
     return ContextStore(config_folder(env))
 
 

@@ -33,8 +33,6 @@ class UsageError(CliError):
 
 
 class BadValue(CliError):
-    """The value of an option is invalid."""
-
     code, exit_status = "usage", 2
 
 
@@ -45,8 +43,6 @@ class UnsupportedCommand(CliError):
 
 
 class NoSuchObject(CliError):
-    """No object has the given name."""
-
     code, exit_status = "not-found", 3
 
 
@@ -102,12 +98,10 @@ def parse_option(flag: str, parse: Callable[[str], T], text: str) -> T:
 
 
 def exit_status_of(error: SwarmletError) -> int:
-    """The process's exit status for an error."""
     return error.remote_exit_status if isinstance(error, RemoteError) else error.exit_status
 
 
 def code_of(error: SwarmletError) -> str:
-    """The stable code of an error."""
     return error.remote_code if isinstance(error, RemoteError) else error.code
 
 

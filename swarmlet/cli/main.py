@@ -146,7 +146,6 @@ class LazyGroup(click.Group):
 
 
 def build_group(name: str, entry: GroupEntry) -> LazyGroup:
-    """Build the click group for a noun such as ``service``."""
     return LazyGroup(
         name=name,
         tree=entry.verbs,
@@ -228,8 +227,6 @@ def _root(
 
 
 class _Root(LazyGroup):
-    """The root group ``swarmlet``."""
-
     def invoke(self, ctx: click.Context) -> object:
         """Run the command. A closed pipe (``| head``) gives exit status 0, not click's 1."""
         try:
@@ -295,7 +292,6 @@ cli: Final = _Root(
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Console entry point. Ends the process with the exit status of the command."""
     if COMPLETING in os.environ:
         shells.print_completions(cli, os.environ[COMPLETING])
         sys.exit(0)

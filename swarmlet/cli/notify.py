@@ -36,8 +36,6 @@ _COLUMNS: Final = (
 
 
 class ReceiverFailed(Unavailable):
-    """A receiver has not accepted a test message."""
-
     code = "receiver-failed"
 
 
@@ -145,7 +143,6 @@ def receiver_fault(status: Json, receiver: Json) -> str:
 
 
 def describe_silence(entry: Json) -> str:
-    """A line with the object and the end of a silence."""
     subject = f"{entry['Scope']} {entry['Name']}" if entry["Name"] else "the whole cluster"
     return f"{subject} is silenced until {entry['Until'][:19].replace('T', ' ')} UTC"
 

@@ -43,7 +43,6 @@ READ_LIMIT: Final = 2 * 1024 * 1024
 
 
 def create_body(name: str, data: bytes, labels: Mapping[str, str], driver: str) -> Json:
-    """Build the request body that creates a secret or a config."""
     body = {"Name": name, "Labels": dict(labels), "Data": base64.b64encode(data).decode()}
     return body | ({"Templating": {"Name": driver}} if driver else {})
 

@@ -58,8 +58,6 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 
 
 class ZshCompletion(ZshComplete):
-    """Completion for zsh, with descriptions."""
-
     source_template: ClassVar[str] = """\
 #compdef %(prog_name)s
 
@@ -124,7 +122,6 @@ SHELLS: Final[dict[str, type[ShellComplete]]] = {
 
 
 def completion_script(cli: click.Command, shell: str) -> str:
-    """Return the completion script that a shell sources at its start."""
     return SHELLS[shell](cli, {}, "swarmlet", COMPLETING).source().rstrip()
 
 

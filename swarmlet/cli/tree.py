@@ -21,8 +21,6 @@ CommandTree = dict[str, "CommandEntry | GroupEntry"]
 
 
 class GroupEntry(NamedTuple):
-    """A command group such as ``service``, with its subcommands."""
-
     help: str
     verbs: CommandTree
     hidden: bool = False

@@ -103,7 +103,6 @@ class Client:
         self._idle: list[HTTPConnection] = []
 
     def close(self) -> None:
-        """Close the idle connections."""
         while self._idle:
             close_connection(self._idle.pop())
 
@@ -294,7 +293,6 @@ class Client:
 
 
 def quote_segment(name: str) -> str:
-    """Quote a name for use as one path segment."""
     return quote(name, safe="")
 
 

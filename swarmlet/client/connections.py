@@ -32,8 +32,6 @@ _MAX_LOGIN_OUTPUT: Final = 65_536
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    """``HTTPConnection`` whose transport is a unix socket."""
-
     def __init__(self, path: Path, timeout: float) -> None:
         super().__init__("swarmlet", timeout=timeout)
         self._path = path
@@ -202,7 +200,6 @@ def _enable_keepalive(sock: socket.socket) -> None:
 
 
 def close_connection(connection: http.client.HTTPConnection) -> None:
-    """Close a connection, and end its ssh process if it has one."""
     connection.close()
     if isinstance(connection, _SshConnection):
         connection.end()

@@ -81,8 +81,6 @@ DaemonAddress = Path | TlsAddress | SshAddress
 
 
 class CertificatesUnreadable(NotAllowed):
-    """The client's certificate, its key or the CA certificate cannot be loaded."""
-
     code = "no-certificate"
 
     def __init__(self, certs: Path, why: str) -> None:
@@ -106,8 +104,6 @@ class DaemonUnreachable(Unavailable):
 
 
 class DaemonTimeout(DaemonUnreachable):
-    """The daemon did not answer within the timeout."""
-
     def __init__(self, address: DaemonAddress, why: str) -> None:
         super().__init__(address, why)
         if isinstance(address, Path):
@@ -137,8 +133,6 @@ class ManagerGone(DaemonUnreachable):
 
 
 class NoneReachable(DaemonUnreachable):
-    """None of several managers answers."""
-
     def __init__(self, failed: dict[DaemonAddress, DaemonUnreachable]) -> None:
         addresses, errors = list(failed), list(failed.values())
         super().__init__(addresses[0], "; ".join(f"{p}: {e.why}" for p, e in failed.items()))
@@ -197,7 +191,6 @@ _REASONS: Final = {
 
 
 def failure_reason(exc: Exception) -> str:
-    """Describe an error of a socket, of TLS or of HTTP in plain words."""
     if isinstance(exc, ssl.SSLCertVerificationError):
         return f"it has no valid certificate of a manager of this cluster: {exc.verify_message}"
     if isinstance(exc, ssl.SSLEOFError):

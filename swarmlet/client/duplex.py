@@ -85,7 +85,6 @@ class DuplexStream:
 
     @property
     def unsent(self) -> bool:
-        """Whether written data is still waiting to be sent."""
         return bool(self._unsent)
 
     def write(self, data: bytes) -> None:
@@ -121,13 +120,11 @@ class DuplexStream:
     # -- socket methods for http.client ----------------------------------------------------------
 
     def sendall(self, data: bytes) -> None:
-        """Send data, and block until all of it is sent."""
         self.write(data)
         self._socket.sendall(self._unsent)
         self._unsent.clear()
 
     def makefile(self, mode: str) -> io.RawIOBase:
-        """Return a file object that reads from the stream."""
         del mode
         return _Reader(self)
 
@@ -136,11 +133,9 @@ class DuplexStream:
         self._socket.settimeout(seconds)
 
     def fileno(self) -> int:
-        """Return the socket's file descriptor, for ``select``."""
         return self._socket.fileno()
 
     def close(self) -> None:
-        """Close the socket."""
         self._socket.close()
 
     def read_into(self, view: memoryview) -> int:

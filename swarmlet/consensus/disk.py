@@ -61,8 +61,6 @@ class _OpenLog:
 
 
 class FileDisk:
-    """Real files in one directory."""
-
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._logs: dict[str, _OpenLog] = {}
@@ -78,7 +76,6 @@ class FileDisk:
             return sorted(path.name for path in self.directory.iterdir() if path.is_file())
 
     def read(self, name: str) -> bytes:
-        """Return a whole file."""
         with self._disk_errors(f"read {name}"):
             return (self.directory / name).read_bytes()
 
@@ -110,13 +107,11 @@ class FileDisk:
             durable.replace_file(self.directory / name, data)
 
     def remove(self, name: str) -> None:
-        """Unlink a file."""
         with self._disk_errors(f"remove {name}"):
             self._close(name)
             (self.directory / name).unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Close all open files."""
         for name in list(self._logs):
             self._close(name)
 

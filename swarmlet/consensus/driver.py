@@ -93,9 +93,7 @@ log = structlog.get_logger(__name__)
 class RunBlocking(Protocol):
     """Runs a blocking call in a thread. Tests with a mock clock run it inline."""
 
-    async def __call__(self, call: Callable[[], T], /) -> T:
-        """Run ``call`` and return its result."""
-        ...
+    async def __call__(self, call: Callable[[], T], /) -> T: ...
 
 
 class SyncObjConsensus:
@@ -173,7 +171,6 @@ class SyncObjConsensus:
 
     @property
     def applied(self) -> int:
-        """Index of the last entry applied here."""
         return self._core.applied_index
 
     def watch_leadership(self) -> AsyncGenerator[Leadership, None]:
@@ -181,7 +178,6 @@ class SyncObjConsensus:
         return self._leadership.watch()
 
     async def wait_leadership_change(self, deadline: float) -> None:
-        """Wait until the leadership changes, or until the deadline."""
         await self._leadership.wait_change(deadline)
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
@@ -226,7 +222,6 @@ class SyncObjConsensus:
         return self._core.regressed_ids()
 
     def statistics(self) -> RaftStatistics:
-        """Return the counters of this member and the sizes of its log."""
         core = self._core
         return RaftStatistics(
             rounds=self._round_count,
@@ -293,7 +288,6 @@ class SyncObjConsensus:
         return index
 
     async def wait_applied(self, index: int) -> None:
-        """Wait until this replica has applied ``index``."""
         while self._core.applied_index < index:
             await self._rounds.wait_round()
 

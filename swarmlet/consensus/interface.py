@@ -129,31 +129,23 @@ class StateMachine(Protocol):
         """Make a cheap copy of the state, and return a function that encodes it in a thread."""
         ...
 
-    def load(self, state: bytes) -> None:
-        """Replace the whole state with the contents of a snapshot."""
-        ...
+    def load(self, state: bytes) -> None: ...
 
 
 class Consensus(Protocol):
-    """A running Raft member."""
-
     @property
     def leadership(self) -> Leadership:
         """The leadership as this member knows it, without asking its peers."""
         ...
 
     @property
-    def applied(self) -> int:
-        """Index of the last entry applied here."""
-        ...
+    def applied(self) -> int: ...
 
     def watch_leadership(self) -> AsyncGenerator[Leadership, None]:
         """Yield the current leadership, then each change; intermediate ones may be skipped."""
         ...
 
-    async def wait_leadership_change(self, deadline: float) -> None:
-        """Wait until the leadership changes, or until the deadline."""
-        ...
+    async def wait_leadership_change(self, deadline: float) -> None: ...
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
         """A context that is cancelled, without an error, once ``leader`` no longer leads."""
@@ -173,9 +165,7 @@ class Consensus(Protocol):
         """
         ...
 
-    async def wait_applied(self, index: int) -> None:
-        """Wait until this replica has applied ``index``."""
-        ...
+    async def wait_applied(self, index: int) -> None: ...
 
     def members(self) -> list[MemberStatus]:
         """Return the members of the current configuration, learners included."""
@@ -193,9 +183,7 @@ class Consensus(Protocol):
         """Whether a majority answers this leader now, and can dial it."""
         ...
 
-    def statistics(self) -> RaftStatistics:
-        """Return the counters of this member and the sizes of its log."""
-        ...
+    def statistics(self) -> RaftStatistics: ...
 
     def regressed_members(self) -> list[str]:
         """Return the members that lost acknowledged entries; only a leader knows them.
@@ -244,7 +232,6 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     max_batch: int = 200
 
     def problems(self) -> list[str]:
-        """Return what is wrong with these settings."""
         messages = []
         if not 0 < self.election_min < self.election_max:
             messages.append("election_min must be above 0 and below election_max")

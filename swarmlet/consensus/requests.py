@@ -43,7 +43,6 @@ class Waiter:
         self._failure: SwarmletError | None = None
 
     def resolve(self, index: int, answer: ProposalResult) -> None:
-        """Wake the caller with the state machine's answer."""
         if answer.ok:
             self._result = ApplyResult(index, answer.value)
         else:
@@ -52,12 +51,10 @@ class Waiter:
         self._done.set()
 
     def fail(self, failure: SwarmletError) -> None:
-        """Wake the caller with an error."""
         self._failure = failure
         self._done.set()
 
     async def wait(self) -> ApplyResult:
-        """Wait for the result of the proposal, or raise its error."""
         await self._done.wait()
         if self._result is None:
             raise self._failure or OutcomeUnknown("no answer")
@@ -65,8 +62,6 @@ class Waiter:
 
 
 class PendingProposals:
-    """The proposals of one member whose callers wait for a result."""
-
     def __init__(self) -> None:
         self._queue: deque[tuple[Waiter, Proposal]] = deque()
         self._tickets: dict[int, list[Waiter]] = {}
@@ -84,7 +79,6 @@ class PendingProposals:
         return len(self._queue) + sum(map(len, self._awaiting_commit.values()))
 
     def queue(self, proposal: Proposal) -> Waiter:
-        """Queue a proposal for the next batch."""
         waiter = Waiter(proposal)
         self._queue.append((waiter, proposal))
         return waiter
@@ -115,7 +109,6 @@ class PendingProposals:
             self._term = term
 
     def resolve(self, results: Iterable[AppliedEntry]) -> None:
-        """Wake the waiters of applied entries with their answers."""
         for result in results:
             waiters = self._awaiting_commit.pop(result.index, [])
             for waiter, answer in zip(waiters, result.answers or [_DONE], strict=False):
@@ -132,7 +125,6 @@ class PendingProposals:
         self._awaiting_commit.clear()
 
     def fail_all(self, failure: SwarmletError) -> None:
-        """Fail all waiters."""
         self.fail_committing(failure)
         for waiters in self._tickets.values():
             _fail(waiters, failure)
@@ -200,7 +192,6 @@ class RoundNotifier:
             self._timer.deadline = deadline + _PAST
 
     def notify_round(self) -> None:
-        """Wake all tasks that wait for the end of a round."""
         if self._round_done:
             self._round_done.unpark_all()
 
@@ -218,7 +209,6 @@ class RoundNotifier:
         return self._waiter_count > 0
 
     def wake(self) -> None:
-        """Wake the loop, because there is work."""
         self._work.set()
 
     async def wait_round(self) -> None:
@@ -373,7 +363,6 @@ class LeadershipNotifier:
                 del self._leader_scopes[scope]
 
     async def wait_change(self, deadline: float) -> None:
-        """Wait until the leadership changes, or until the deadline."""
         await self._changed.wait_until(deadline)
 
     async def watch(self) -> AsyncGenerator[Leadership, None]:

@@ -59,8 +59,6 @@ _BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, P
 
 
 class _PeerConnection:
-    """An open stream to a peer, with its send queue and its frame reader."""
-
     def __init__(self, peer: str, stream: Stream) -> None:
         self.peer = peer
         self._stream = stream
@@ -156,8 +154,6 @@ class _PeerConnection:
 
 
 class RaftTransport:
-    """The streams between one Raft member and its peers."""
-
     def __init__(
         self,
         *,
@@ -219,11 +215,9 @@ class RaftTransport:
         return messages + self.poll(now)
 
     def has_outbound(self, peer: str) -> bool:
-        """Whether the stream that this member dialled to ``peer`` is open."""
         return peer in self._outbound
 
     def has_inbound(self, peer: str) -> bool:
-        """Whether the stream that ``peer`` dialled to this member is open."""
         return peer in self._inbound
 
     def is_reachable(self, peer: str) -> bool:

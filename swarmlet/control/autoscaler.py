@@ -357,7 +357,6 @@ def wake_command(
 
 
 def _scale_command(service: Service, result: Recommendation, timestamp: Instant) -> ScaleService:
-    """The command that scales a service to the recommended replicas, and records the reason."""
     message = f"{service.spec.replicas} -> {result.replicas}: {result.reason}"
     status = replace(service.scaling or ScalingStatus(), at=timestamp, message=message)
     return ScaleService(

@@ -69,7 +69,6 @@ class BaseReconciler:
         return list(islice(self.index.slots(condition), self.limit))
 
     def stop(self, task: Task) -> None:
-        """Set a task's desired state to SHUTDOWN."""
         self._changes.append(shut_down(task.id))
 
     def remove_task(self, task: Task) -> None:

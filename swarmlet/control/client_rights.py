@@ -79,7 +79,6 @@ def require_distinct(deployer: ApiClient, stack: str) -> None:
 
 
 def has_deployer(view: StoreView, stack: str) -> bool:
-    """Whether any client is a deployer of a stack."""
     return any(stack in deployer.stacks for deployer in _deployers(view))
 
 

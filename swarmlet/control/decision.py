@@ -66,7 +66,6 @@ class WakeupTimers:
 
     @property
     def wake_at(self) -> Instant | None:
-        """The earliest deadline, or None."""
         return self._queue[0][0] if self._queue else None
 
 
@@ -106,5 +105,4 @@ def short_reason(task: Task) -> str:
 
 
 def shut_down(task_id: str) -> TaskChange:
-    """The change that sets a task's desired state to SHUTDOWN."""
     return TaskChange(id=task_id, desired=TaskState.SHUTDOWN)

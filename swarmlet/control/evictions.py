@@ -21,7 +21,6 @@ def advance(task: Task, state: EvictionState, message: str = "") -> TaskAnnotati
 
 
 def eviction_of(task: Task) -> Eviction:
-    """The eviction record of a task that is known to have one."""
     assert task.eviction is not None
     return task.eviction
 
@@ -41,7 +40,6 @@ def is_movable(task: Task) -> bool:
 
 
 def is_drained(view: StoreView, task: Task) -> bool:
-    """Whether the node of a task is being drained."""
     node = view.node(task.node_id)
     return node is not None and node.is_drained
 

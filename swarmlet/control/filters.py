@@ -61,8 +61,6 @@ _WORDS: Final = {
 
 
 class TaskRequirements(msgspec.Struct, frozen=True):
-    """What a task requires of its node; the same for all tasks of one service and version."""
-
     service_id: str
     reservations: Resources
     plugins: tuple[tuple[str, str], ...]

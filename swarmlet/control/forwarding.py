@@ -88,7 +88,6 @@ def _with_proxy_settings(view: StoreView, node: Node, record: PeerRecord) -> Pee
 
 
 def network_record(network: Network) -> NetworkRecord:
-    """The forwarding record of a network."""
     return NetworkRecord(
         id=network.id,
         name=network.spec.name,

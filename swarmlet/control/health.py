@@ -56,7 +56,6 @@ class SlotProblem(msgspec.Struct, frozen=True):
 
     @property
     def message(self) -> str:
-        """The reason for a user, in one line."""
         if self.cause is SlotProblemCause.RESTARTING:
             return "ended with exit code 0, and is started again"
         if self.cause is SlotProblemCause.CHECK_FAILS:
@@ -108,7 +107,6 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
-    """Count the running and the desired tasks of a service."""
     if is_scheduled_job(view, service):
         return _schedule_health(view, service).counts
     if service.job_status is not None:
@@ -144,7 +142,6 @@ def _main_tasks(view: StoreView, sidecar: Service) -> dict[SlotKey, Task]:
 
 
 def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
-    """Compute the state of a service, and the reasons for its missing tasks."""
     if is_scheduled_job(view, service):
         return _schedule_health(view, service)
     if service.job_status is not None:
@@ -428,7 +425,6 @@ def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Sl
 
 
 def total_completions(service: Service, counts: TaskCounts) -> int:
-    """How many tasks of a job must complete."""
     job = service.spec.mode.replicated_job
     return counts.wanted + counts.completed if job is None else job.total_completions or 0
 
@@ -549,7 +545,6 @@ def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterat
 
 
 def _free(load: NodeInfo) -> dict[str, float]:
-    """The unreserved resources of a node."""
     owned = _amounts(load.node.description.resources) if load.node.description else {}
     reserved = {_MEMORY: load.memory, _PROCESSORS: load.cpus / 1e9, **load.generic}
     return {kind: max(0, quantity - reserved.get(kind, 0)) for kind, quantity in owned.items()}

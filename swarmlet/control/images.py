@@ -14,7 +14,6 @@ from swarmlet.state.store import StoreView
 
 
 def settings(view: StoreView) -> ImageSettings:
-    """The cluster's settings for images."""
     return read_settings(view.cluster_labels)
 
 
@@ -34,17 +33,14 @@ def image_source(view: StoreView, image: str) -> ImageSource | None:
 
 
 def live_holders(view: StoreView, image: StoredImage) -> list[str]:
-    """The nodes that hold an image and are not down."""
     return [node for node in image.holders if view.node(node) and node not in view.down_nodes()]
 
 
 def wanted_copies(view: StoreView) -> int:
-    """How many nodes should hold each image."""
     return max(1, min(settings(view).copies, len(view.nodes()) - len(view.down_nodes())))
 
 
 def count_short_of_copies(view: StoreView) -> int:
-    """How many images have fewer live copies than the cluster's setting asks for."""
     wanted = wanted_copies(view)
     return sum(len(live_holders(view, image)) < wanted for image in view.images.ordered())
 

@@ -188,7 +188,6 @@ class RunReconciler:
 
 
 def max_runs(policy: SchedulePolicy) -> int:
-    """How many runs of a scheduled job may overlap."""
     return 2 if policy.overlap == "allow" else 1
 
 

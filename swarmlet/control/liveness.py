@@ -69,7 +69,6 @@ class LivenessTimeouts(msgspec.Struct, frozen=True):
 
     @classmethod
     def for_cluster(cls, spec: ClusterSpec, nodes: int = 0) -> "LivenessTimeouts":
-        """The timeouts for a cluster with this spec and number of nodes."""
         suspect, down = failure_timeouts(spec, nodes)
         return cls(
             suspect / SECOND, down / SECOND, heartbeat_period(ClusterSpec(), nodes) / HEARTBEAT
@@ -77,8 +76,6 @@ class LivenessTimeouts(msgspec.Struct, frozen=True):
 
 
 class SessionState(enum.Enum):
-    """The state of a node's session with this leader."""
-
     NONE = "none"  # not seen since this leadership began
     CONNECTED = "connected"
     LOST = "lost"
@@ -107,8 +104,6 @@ class LivenessResult(msgspec.Struct, frozen=True):
 
 
 class _NodeLiveness:
-    """The failure detector's record of one node."""
-
     __slots__ = ("heard_at", "probed_at", "reachable_until", "session", "silent")
 
     def __init__(self, heard_at: float) -> None:

@@ -48,7 +48,6 @@ def login_for(service: Service, spec: ServiceSpec, old: str) -> str:
 
 
 def is_same_registry(spec: ServiceSpec, other: ServiceSpec) -> bool:
-    """Whether the images of two specs are in the same registry, so that they may share a login."""
     return _image(spec).registry == _image(other).registry
 
 

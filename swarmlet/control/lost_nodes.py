@@ -38,7 +38,6 @@ MAY_RUN: Final = "its node is down; the task may still run there"
 
 
 def is_down(node: Node | None) -> bool:
-    """Whether a node exists and is marked as down."""
     return node is not None and node.status.state is NodeState.DOWN
 
 
@@ -97,7 +96,6 @@ def survivor_rank(task: Task) -> tuple[bool, int, str]:
 
 
 def age_rank(task: Task) -> tuple[Instant, str]:
-    """The sort key that orders tasks from oldest to newest."""
     return (max(task.created_at, task.not_before), task.id)
 
 

@@ -110,7 +110,6 @@ class Migrator:
         )
 
     def cancel(self, task: Task, reason: str) -> None:
-        """Cancel a task's move, and record the reason."""
         target = node_name(self._view, eviction_of(task).target)
         message = f"{slot_name(task)} did not move to {target}: {reason}"
         self._annotations.append(evictions.advance(task, EvictionState.CANCELLED, message))
@@ -248,7 +247,6 @@ class Migrator:
         return ""
 
     def _version_after(self, task: Task) -> int:
-        """The spec version of a task's successor."""
         old = self._fallback
         keeps_version = old is not None and task.spec_version <= old.spec_version
         return (old if old and keeps_version else self._service.stable).spec_version

@@ -68,7 +68,6 @@ class NodeInfo:
 
     @property
     def capacity(self) -> Resources:
-        """The node's total resources."""
         return self.node.description.resources if self.node.description else _NO_RESOURCES
 
     def utilization(self, task: Task) -> float:
@@ -147,7 +146,6 @@ class NodeSet:
 
     @classmethod
     def from_view(cls, view: StoreView) -> "NodeSet":
-        """Build the loads of all nodes from the state."""
         nodes = cls()
         nodes.reset(view)
         return nodes
@@ -220,7 +218,6 @@ def load_of(view: StoreView, node: Node, *, without: str = "") -> NodeInfo:
 
 
 def host_ports(ports: tuple[PortConfig, ...]) -> tuple[HostPort, ...]:
-    """The ports that a task binds on its node itself."""
     return tuple(port.key for port in ports if port.publish_mode == "host" and port.published_port)
 
 

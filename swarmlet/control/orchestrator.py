@@ -143,7 +143,6 @@ class Orchestrator:
 
 
 def _reconciler_for(spec: ServiceSpec) -> type[BaseReconciler]:
-    """The reconciler class for a service's mode."""
     if spec.is_job:
         return GlobalJobReconciler if spec.is_global else ReplicatedJobReconciler
     return _GlobalReconciler if spec.is_global else _ReplicatedReconciler
@@ -255,8 +254,6 @@ def _pick_from_busiest_nodes(running: Mapping[str, list[SlotPosition]]) -> Itera
 
 
 class _JobReconciler(BaseReconciler):
-    """The base class of the reconcilers for jobs."""
-
     def slots(self) -> Iterable[SlotKey]:
         """The job's slots that may get a task now, in the order in which to start them."""
         raise NotImplementedError
@@ -276,8 +273,6 @@ class _JobReconciler(BaseReconciler):
 
 
 class ReplicatedJobReconciler(_JobReconciler):
-    """Reconciles a replicated job: a total of completions, with limited concurrency."""
-
     def slots(self) -> Iterable[SlotKey]:
         """The free slots up to the job's total completions, in ascending order."""
         job = self.service.spec.mode.replicated_job

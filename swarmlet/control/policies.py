@@ -58,7 +58,6 @@ class PolicyIndex:
         self._mentioned_by: dict[str, set[str]] = {}
 
     def update(self, view: StoreView, service_ids: Iterable[str], *, cluster: bool) -> None:
-        """Update the index after a change of these services, and of the cluster if ``cluster``."""
         before = self.version
         if cluster and view.cluster is not None:
             labels = placement.placement_labels(view.cluster.spec.labels)
@@ -133,7 +132,6 @@ class PolicyIndex:
 
 
 def find_partner(view: StoreView, service: Service, name: str) -> Service | None:
-    """Resolve a name in one of a service's affinity labels to the service that it refers to."""
     partners = map(view.service_by_name, placement.full_names(service.spec, name))
     partner = next(filter(None, partners), None)
     return partner and (main_of(view, partner) or partner)  # a group counts as its main task

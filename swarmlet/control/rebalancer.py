@@ -39,8 +39,6 @@ _Zone = tuple[str, ...]
 
 
 class PlannedMove(NamedTuple):
-    """A task, and the node for its successor."""
-
     task: Task
     target: str
 
@@ -105,7 +103,6 @@ class RebalancePlan:
         return cluster.running[service.id]
 
     def commands(self) -> tuple[AnyCommand, ...]:
-        """The commands that queue the planned moves."""
         reason = EvictionReason.REBALANCE
         return evictions.annotation_commands(
             [
@@ -174,12 +171,10 @@ class _ClusterModel:
         self.measured[load.node.id] += sign * policy.measured
 
     def move(self, task: Task, source: str, target: str) -> None:
-        """Move a task between two nodes of the model."""
         self.add(self.loads[source], task, -1)
         self.add(self.loads[target], task, 1)
 
     def undo(self, steps: list[PlannedMove]) -> None:
-        """Revert these moves in the model."""
         for task, last in {step.task.id: step for step in steps}.values():
             self.move(task, last, task.node_id)
 
@@ -211,8 +206,6 @@ class _Position(NamedTuple):
 
 
 class _ServiceSearch:
-    """Finds the moves of one service."""
-
     def __init__(
         self, view: StoreView, cluster: _ClusterModel, service: Service, tasks: list[Task]
     ) -> None:

@@ -30,7 +30,6 @@ IN_PROGRESS: Final = "update in progress"
 
 
 def steps_of(spec: ServiceSpec) -> tuple[ReleaseStep, ...]:
-    """The steps of a canary release that a spec's labels define."""
     return STEPS.get(spec.labels, ())
 
 

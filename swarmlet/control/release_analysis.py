@@ -87,8 +87,6 @@ def _total(parts: Iterable[_Connections]) -> _Connections:
 
 
 class _ConnectionWindow:
-    """The latest connections of one version."""
-
     def __init__(self) -> None:
         self.samples: deque[_Connections] = deque(maxlen=WINDOW)
         #: When it last had a new or an open connection.

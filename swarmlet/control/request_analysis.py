@@ -88,8 +88,6 @@ def _is_beyond_chance(count: int, size: int, share: float, reference_size: float
 
 
 class RequestAnalysis:
-    """Measures the requests of both versions in one release."""
-
     def __init__(self, requests: Callable[[Task], RequestCounts]) -> None:
         self._requests = requests
         self.old = _RequestWindow(counts_from_zero=False)

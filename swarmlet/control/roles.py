@@ -28,7 +28,6 @@ _PRECONDITION: Final = "rpc error: code = FailedPrecondition desc = "
 
 
 def quorum(managers: int) -> int:
-    """The majority of this many managers."""
     return managers // 2 + 1
 
 
@@ -45,7 +44,6 @@ def is_to_manage(view: StoreView, node_id: str) -> bool:
 
 
 def has_quorum(voters: Collection[str], answering: AbstractSet[str]) -> bool:
-    """Whether a majority of these voters is among the answering nodes."""
     return len(answering & set(voters)) >= quorum(len(voters))
 
 
@@ -87,7 +85,6 @@ def to_demote(view: StoreView, changed: Iterable[str], voters: Iterable[str]) ->
 
 
 def check_promotion(node: Node) -> None:
-    """Raise FailedPrecondition if a node cannot become a manager now."""
     if node.behind_nat:
         raise FailedPrecondition(
             f"{_PRECONDITION}node {node.display_name} is behind NAT and cannot become a "

@@ -129,7 +129,6 @@ def may_preempt(view: StoreView, policies: PolicyIndex, service_id: str) -> bool
 
 
 def assigned_status(now: Instant) -> TaskStatus:
-    """The status of a task that gets its node."""
     return TaskStatus(state=TaskState.ASSIGNED, at=now, message=ASSIGNED_MESSAGE)
 
 

@@ -43,7 +43,6 @@ def inactive_reason(view: StoreView, policy: SchedulePolicy) -> str:
 
 
 def active_policy(view: StoreView, service: Service) -> SchedulePolicy | None:
-    """The schedule that the cluster follows for a service, if any."""
     policy = schedule_policy(service.spec)
     return None if policy is None or inactive_reason(view, policy) else policy
 
@@ -122,7 +121,6 @@ class SchedulePlan:
         return self._start(Instant(0))
 
     def stop(self, reason: str) -> None:
-        """Stop all runs."""
         for run in self._running():
             self._runs[run.number] = replace(run, state=RunState.STOPPING, message=reason)
         if not self._policy.restarts:

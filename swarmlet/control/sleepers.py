@@ -12,7 +12,6 @@ from swarmlet.state.store import StoreView
 
 
 def may_sleep(spec: ServiceSpec) -> bool:
-    """Whether a service is scaled to zero while it is idle."""
     policy = scaling_policy(spec)
     return policy is not None and policy.sleeps
 

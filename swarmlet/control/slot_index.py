@@ -89,7 +89,6 @@ class SlotIndex:
         return len(keys)
 
     def at(self, position: SlotPosition) -> SlotStatus:
-        """The status of the slot with this sort key."""
         return self._slots[self._service.id, position[1], position[2]]
 
     def positions(self, condition: SlotCondition) -> list[SlotPosition]:

@@ -127,8 +127,6 @@ class SlotStatus(msgspec.Struct, gc=False):
 
 
 class SlotEvaluator:
-    """Computes the status of one service's slots at one time."""
-
     def __init__(
         self, view: StoreView, service: Service, now: Instant, steady_since: Instant = ALWAYS_STEADY
     ) -> None:
@@ -540,7 +538,6 @@ class SlotEvaluator:
 
 
 def is_running(task: Task) -> bool:
-    """Whether a task's observed state is RUNNING."""
     return task.status.state is TaskState.RUNNING
 
 

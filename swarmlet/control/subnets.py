@@ -20,8 +20,6 @@ _LINK: Final = 16
 
 
 class _HostSubnet(NamedTuple):
-    """A subnet of a node's host."""
-
     subnet: str
     hostname: str
 

@@ -44,7 +44,6 @@ class _Group:
         return all(is_explanation(error) for error in self.by_error if error)
 
     def add(self, task: Task, priority: scheduler.Priority) -> None:
-        """Add a task."""
         insort(self.order, priority)
         self.by_error.setdefault(task.status.err, {})[task.id] = None
         self.examined_nodes.discard(task.node_id)
@@ -90,7 +89,6 @@ class TaskQueue:
         self._retry = True
 
     def update(self, view: StoreView, change: ChangeSet) -> None:
-        """Update the queue with the changes of a log entry."""
         version = self.nodes.policies.version
         self.nodes.update(view, change)
         self._retry |= bool(change.volumes) or version != self.nodes.policies.version

@@ -169,7 +169,6 @@ def _without_waiting(status: UpdateStatus) -> str:
 
 
 def active_policy(service: Service) -> UpdatePolicy:
-    """The update policy that applies to the service's current update or rollback."""
     status = service.update_status
     if status is not None and status.state in _ROLLBACK_STATES:
         return update_policy(rollback_config(service.spec))
@@ -222,7 +221,6 @@ def decided_at(task: Task, now: Instant) -> Instant | None:
 
 
 def late_reason(task: Task) -> str:
-    """The failure message for a task that missed its start deadline."""
     if task.group and task.group.is_held:
         return f"its sidecar {', '.join(m.name for m in task.missing_members)} did not come up"
     return ": ".join(filter(None, ("it did not start in time", task.status.failed_check)))
@@ -242,8 +240,6 @@ def has_failed(service: Service, task: Task, now: Instant) -> bool:
 
 
 class UpdateStep:
-    """Computes the next status of an update that is in progress."""
-
     def __init__(self, service: Service, now: Instant, *, view: StoreView) -> None:
         self.service = service
         self.policy = active_policy(service)

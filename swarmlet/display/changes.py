@@ -33,7 +33,6 @@ _FORCED: Final = "TaskTemplate.ForceUpdate"
 
 
 def parse_fields(differences: Iterable[Json]) -> list[FieldDiff]:
-    """Decode the changed fields of an API response."""
     return [FieldDiff(field["Path"], field["Before"], field["After"]) for field in differences]
 
 
@@ -79,7 +78,6 @@ def author_cells(author: Json) -> dict[str, str]:
 
 
 def summarize_revision(change: Json) -> str:
-    """Summarize an entry of a service's history."""
     if change["Action"] == "create":
         return "created"
     summary = (
@@ -111,7 +109,6 @@ def rollback_note(entry: Json) -> str:
 
 
 def summarize_service_change(change: Json) -> str:
-    """Summarize what a deployment did to one service."""
     if change["Action"] != "update":
         return f"{change['Action']}d"
     return summarize_fields(parse_fields(change["Differences"])) or "same spec"

@@ -158,7 +158,6 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def used(self) -> ResourceUsage:
-        """The current resource usage of all nodes together."""
         return reduce(add, self.sample.nodes.values(), NOTHING)
 
 
@@ -217,7 +216,6 @@ def _merge_rows(
 def _evaluate_services(
     tasks: Mapping[str, TaskRow], services: Collection[str], nodes: Mapping[str, NodeRow]
 ) -> dict[str, TaskSummary]:
-    """The task summaries of the given services."""
     by_service: dict[str, list[TaskRow]] = defaultdict(list)
     for task in tasks.values():
         if task.service in services:

@@ -87,8 +87,6 @@ def age_column(title: str, since: Callable[[Any], Instant], rank: int) -> Column
 
 
 class TableSpec(NamedTuple):
-    """The definition of a dashboard table: its columns, and how to get and judge its rows."""
-
     name: str
     columns: tuple[ColumnSpec, ...]
     #: Rows in their natural order.

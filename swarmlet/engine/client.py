@@ -35,8 +35,6 @@ STOP_MARGIN: Final = Seconds(60.0)
 
 
 class ContainerEvent(NamedTuple):
-    """An engine's event about a container, such as its start or exit."""
-
     action: str
     container_id: str
     attributes: Mapping[str, str]
@@ -73,7 +71,6 @@ class Engine:
         await self.http.probe(EngineRequest("GET", "/_ping", version=None))
 
     async def version(self) -> Json:
-        """Return the engine's response to ``GET /version``."""
         return await self.http.call(EngineRequest("GET", "/version", version=None))
 
     async def dialect(self) -> EngineDialect:
@@ -171,7 +168,6 @@ class Engine:
         )
 
     async def inspect(self, container: str) -> Json:
-        """Inspect a container."""
         details = await self.http.call(EngineRequest("GET", f"/containers/{container}/json"))
         return self.http.dialect.normalize_container(details)
 
@@ -180,7 +176,6 @@ class Engine:
         return await self.http.call((await self.dialect()).inspect_logging(container))
 
     async def default_log_driver(self) -> str:
-        """The log driver of containers that name none."""
         dialect = await self.dialect()
         return dialect.default_log_driver(await self.http.call(dialect.logging_info()))
 
@@ -211,7 +206,6 @@ class Engine:
         return await self.http.call(EngineRequest("GET", f"/volumes/{name}"))
 
     async def volumes(self) -> Json:
-        """List all volumes."""
         return (await self.http.call(EngineRequest("GET", "/volumes")))["Volumes"] or []
 
     async def volume_users(self, names: Collection[str]) -> Json:
@@ -220,7 +214,6 @@ class Engine:
         return await self.http.call(EngineRequest("GET", "/containers/json", query=query))
 
     async def create_volume(self, name: str, labels: Mapping[str, str]) -> None:
-        """Create a local volume."""
         body = {"Name": name, "Labels": dict(labels)}
         await self.http.call(
             EngineRequest("POST", "/volumes/create", body=body, read_timeout=CHANGE_TIMEOUT)
@@ -326,11 +319,9 @@ class Engine:
         return network_id
 
     async def is_in_swarm(self) -> bool:
-        """Whether the engine is a node of a Docker Swarm."""
         return bool(((await self.info()).get("Swarm") or {}).get("NodeID"))
 
     async def has_swarm_network(self, name: str) -> bool:
-        """Whether the engine is in a Docker Swarm that has a network with this name."""
         with contextlib.suppress(NotFound, EngineError):
             network = await self.http.call(EngineRequest("GET", f"/networks/{name}"))
             return bool(network.get("Scope") == "swarm" and network["Name"] == name)

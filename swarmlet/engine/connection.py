@@ -53,19 +53,15 @@ class PushbackStream(trio.abc.HalfCloseableStream):
         return data
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Send all of ``data`` on the wrapped stream."""
         await self._stream.send_all(data)
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Wait until sending might not block."""
         await self._stream.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:
-        """Close the sending direction of the wrapped stream."""
         await self._stream.send_eof()
 
     async def aclose(self) -> None:
-        """Close the wrapped stream."""
         await self._stream.aclose()
 
 
@@ -84,7 +80,6 @@ class EngineConnection:
         self._call = ""
 
     async def send(self, event: h11.Event) -> None:
-        """Send one h11 event of the request to the engine."""
         if isinstance(event, h11.Request):
             path = event.target.partition(b"?")[0]
             self._call = f"{event.method.decode()} {path.decode('latin-1')}"
@@ -174,8 +169,6 @@ Connector = Callable[[], Awaitable[trio.abc.HalfCloseableStream]]
 
 
 def unix_connector(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream]]:
-    """Return a function that connects to the engine at a unix socket."""
-
     async def connect() -> trio.SocketStream:
         try:
             return await trio.open_unix_socket(str(path))
@@ -201,8 +194,6 @@ _HALF_OPEN_SECONDS: Final = 10.0
 
 
 class _CopyResult(enum.Enum):
-    """Why copying ended in one direction."""
-
     ENDED = enum.auto()
     SOURCE_BROKE = enum.auto()
     TARGET_BROKE = enum.auto()

@@ -58,8 +58,6 @@ _MISSING_CHAIN: Final = re.compile(
 
 
 class EngineResponse(msgspec.Struct, frozen=True):
-    """A complete response of the engine: status, headers and body."""
-
     status: int
     headers: RawHeaders
     body: bytes
@@ -294,7 +292,6 @@ class _Error(msgspec.Struct):
 
 
 async def _read_body(connection: EngineConnection, read_timeout: Seconds) -> bytes:
-    """Read the body of a response into memory."""
     body = bytearray()
     async with aclosing(connection.iter_body(read_timeout)) as chunks:
         async for chunk in chunks:

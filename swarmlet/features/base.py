@@ -42,7 +42,6 @@ class NodePart:
         """Work until cancelled. An exception ends the daemon."""
 
     async def metrics(self) -> Iterable[MetricSample]:
-        """This feature's metrics on this node."""
         return ()
 
     async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:
@@ -54,8 +53,6 @@ class NodePart:
 
 
 class AgentParts(Protocol):
-    """The parts of this node's agent that features use."""
-
     session: AgentSession
     networking: NetworkManager
     usage_collector: UsageCollector
@@ -68,9 +65,7 @@ class AgentParts(Protocol):
     open_images: OpenImages
 
     @property
-    def listen_port(self) -> int:
-        """The port at which this daemon listens for other nodes."""
-        ...
+    def listen_port(self) -> int: ...
 
     async def probe(self, node_id: str, addr: str) -> bool:
         """Whether the daemon of a node answers at an address."""
@@ -82,8 +77,6 @@ class AgentParts(Protocol):
 
 
 class FeatureContext(NamedTuple):
-    """The parts of a node that a feature can use."""
-
     nodes: NodeCalls
     engine: Engine
     #: An HTTP client for the engine of a node, by its ID. Raises Unavailable.
@@ -102,7 +95,6 @@ class FeatureContext(NamedTuple):
     acme_directory: str = ""
 
     def part(self, kind: type[T]) -> T:
-        """This node's part of a feature, by its class."""
         return next(part for part in self.parts if isinstance(part, kind))
 
     def leading(self) -> tuple[Manager, Leader]:

@@ -28,8 +28,6 @@ ListenersByNode = dict[str, Collection[Listener]]
 
 
 class ListenerSurvey:
-    """Collects the listeners of all nodes, and reports this node's to managers."""
-
     def __init__(self, nodes: NodeCalls) -> None:
         self._nodes = nodes
         #: In a large cluster: the latest answers, and when each node was last asked.

@@ -25,8 +25,6 @@ _STARTED_WITHIN: Final = 60.0
 
 
 class FixFailed(SwarmletError):
-    """A repair by ``doctor --fix`` failed."""
-
     code = "not-mended"
 
 

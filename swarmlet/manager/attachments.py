@@ -28,8 +28,6 @@ log = structlog.get_logger()
 
 
 class AttachmentHandler:
-    """Handles :data:`swarmlet.rpc.calls.AttachmentRpcRequest` calls, on any manager."""
-
     def __init__(self, replica: Replica, proposer: Proposer) -> None:
         self._replica = replica
         self._proposer = proposer

@@ -74,7 +74,6 @@ class ConsistencyChecker:
         self._resynced_members: set[str] = set()
 
     async def run(self) -> None:
-        """Compare the managers' states periodically, until cancelled."""
         while True:
             await trio.sleep_until(coarse_deadline(INTERVAL + REST_FACTOR * self._digest_time))
             try:
@@ -128,7 +127,6 @@ class ConsistencyChecker:
                 self._resynced_members.add(member)  # only once: the fault may recur
 
     async def _record_divergence(self, member: str, *, differs: bool) -> None:
-        """Set or clear the warning in a node's status that its state differs."""
         node = self._replica.view.node(member)
         if node is None or node.status.state is not NodeState.READY:
             return

@@ -90,8 +90,6 @@ NAT_PROBES: Final = 2
 
 
 class LivenessListener(Protocol):
-    """Receives signs of life from nodes, for the failure detector."""
-
     def on_heartbeat(self, node_id: str) -> None:
         """Called for every message from a node."""
         ...
@@ -100,14 +98,10 @@ class LivenessListener(Protocol):
         """Called when a node's session ends; ``goodbye`` is None if the connection was lost."""
         ...
 
-    def on_probe_result(self, number: int, *, reachable: bool) -> None:
-        """Called when an agent reports the result of probing another node."""
-        ...
+    def on_probe_result(self, number: int, *, reachable: bool) -> None: ...
 
 
 class Dispatcher:
-    """Serves the sessions of all agents, for one leadership."""
-
     def __init__(  # noqa: PLR0913 - the leader wires it once, by keyword
         self,
         replica: Replica,
@@ -533,7 +527,6 @@ class Dispatcher:
                 nursery.start_soon(poll, session, position / len(sessions))
 
     async def request_probe(self, via: str, seq: int, node_id: str) -> None:
-        """Send the agent ``via`` a request to probe another node."""
         session = self.sessions.get(via)
         if session is None or not session.welcomed:
             return
@@ -549,7 +542,6 @@ class Dispatcher:
         return {node_id: session.hello.reads for node_id, session in self.sessions.items()}
 
     def probe_addr(self, node_id: str) -> str:
-        """The address at which a node's daemon accepts probes."""
         node = self._replica.view.node(node_id)
         host = daemon_host(node) if node else ""
         return f"{host}:{self.ports.get(node_id, DEFAULT_CONTROL_PORT)}"

@@ -102,7 +102,6 @@ class Fanout:
         self._next_announcement = float("-inf")
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Process changes of the state until cancelled."""
         with self._replica.watch() as self._watch:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_withdrawals)

@@ -211,11 +211,9 @@ class Leader:
         return LivenessTimeouts.for_cluster(spec, len(view.nodes()))
 
     def on_heartbeat(self, node_id: str) -> None:
-        """Pass a node's sign of life to the failure detector."""
         self._detector.on_heartbeat(node_id, trio.current_time())
 
     def on_session_end(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
-        """Pass the end of a node's session to the failure detector."""
         now = trio.current_time()
         if goodbye is None:
             self._detector.on_disconnect(node_id, now)
@@ -225,7 +223,6 @@ class Leader:
             self._liveness_due.set()
 
     def on_probe_result(self, number: int, *, reachable: bool) -> None:
-        """Pass the result of an indirect probe to the failure detector."""
         node_id = self._probes.pop(number, None)
         if node_id is not None:
             self._detector.on_probe_result(node_id, trio.current_time(), reachable=reachable)

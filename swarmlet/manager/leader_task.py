@@ -17,8 +17,6 @@ if TYPE_CHECKING:  # workers import this module
 
 
 class LeaderContext(NamedTuple):
-    """The dependencies that the leader passes to its tasks."""
-
     replica: Replica
     # Commits commands and raises refusals. ``committer`` batches small writes and ignores refusals.
     proposer: Proposer

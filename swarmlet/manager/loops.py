@@ -84,7 +84,6 @@ class ChangeReader:
 
     @property
     def has_more(self) -> bool:
-        """Whether :meth:`next_part` has further batches of changes to return."""
         return bool(self._backlog or self._unseen)
 
     def next_part(self, view: StoreView) -> ChangeSet:
@@ -103,8 +102,6 @@ class ChangeReader:
 
 
 async def feed_changes(replica: Replica, tasks: Sequence[LeaderTask]) -> None:
-    """Pass each change of the state to the leader's tasks, until cancelled."""
-
     def step() -> None:
         change = changes.next_part(replica.view)
         for task in tasks:
@@ -133,7 +130,6 @@ class ReconcileLoop(LeaderTask):
         self._now = now
 
     async def run(self) -> None:
-        """Reconcile until cancelled."""
         dirty: set[DirtyKey] = set()
         timers = WakeupTimers()
         backoff = Backoff(CONFLICT_PAUSE, MAX_CONFLICT_PAUSE)
@@ -162,7 +158,6 @@ class ReconcileLoop(LeaderTask):
                     watch.wake()
 
     def metrics(self) -> Iterator[MetricSample]:
-        """The loop's counters."""
         yield MetricSample(metrics.LOOP_DECISIONS, self.decisions, (self.name,))
         yield MetricSample(metrics.LOOP_REFUSALS, self.refusals, (self.name,))
         yield MetricSample(metrics.LOOP_SECONDS, self.seconds, (self.name,))

@@ -164,11 +164,9 @@ class Manager:
 
     @property
     def leader(self) -> Leader | None:
-        """The leader's components; None unless this manager leads."""
         return self._leader
 
     def is_voter(self) -> bool:
-        """Whether this member takes part in Raft's decisions."""
         return any(m.voter and m.id == self.node_id for m in self.member.members())
 
     def has_committed_vote(self) -> bool:
@@ -176,7 +174,6 @@ class Manager:
         return any(m.voter and m.committed and m.id == self.node_id for m in self.member.members())
 
     def is_sole_voter(self) -> bool:
-        """Whether there is no other voter."""
         return not any(m.voter and m.id != self.node_id for m in self.member.members())
 
     def is_ready(self) -> bool:
@@ -386,7 +383,6 @@ class Manager:
         return Redirect(leader=None if is_self else leader, managers=peers, cluster_size=size)
 
     async def serve_manager(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        """Answer a node's calls."""
         if not caller.node_id:
             raise NotAllowed("these calls need a certificate")
         manager = caller.role is Role.MANAGER  # workers make only small calls
@@ -463,7 +459,6 @@ class Manager:
             )
 
     async def serve_raft(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        """Receive Raft messages from another manager."""
         if caller.role is not Role.MANAGER:
             raise NotAllowed(f"node {caller.node_id or caller.host} is not a manager")
         if not self.takes_part:

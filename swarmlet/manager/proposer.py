@@ -71,7 +71,6 @@ class ManagerConnectionPool:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Own the connections until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -320,7 +319,6 @@ class Proposer:
 
 
 def raise_refusal(refusal: Refusal) -> NoReturn:
-    """Raise the error that a refused command stands for."""
     if refusal.code == OutOfSequence.code:
         raise OutOfSequence
     raise REFUSALS.get(refusal.code, FailedPrecondition)(refusal.message)

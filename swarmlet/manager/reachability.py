@@ -101,11 +101,9 @@ class ReachabilityMonitor:
         return now >= max(self._unreached_since + TRANSFER_AFTER, self._step_down_at)
 
     def reset(self) -> None:
-        """Clear the record that agents cannot reach this manager, when it stops leading."""
         self._unreached_since = None
 
     async def step_down(self) -> None:
-        """Let another manager lead, if there is one that can."""
         self._step_down_at = trio.current_time() + STEP_DOWN_INTERVAL
         try:
             await self._member.transfer_leadership()

@@ -24,7 +24,6 @@ class Watch:
         self._reset = True
 
     def notify(self, change: ChangeSet, *, reset: bool = False) -> None:
-        """Add a change and wake the watcher."""
         self._change.merge(change)
         self._reset |= reset
         self._wakeup.set()
@@ -90,7 +89,6 @@ class Replica:
         return checkpoint
 
     def load(self, state: bytes) -> None:
-        """Replace the state."""
         old, self._store = self._store, snapshot.restore_store(state)
         self._store.take_written()  # a snapshot's objects are not new writes
         for event in events.events_between(old, self._store) if old.index else ():
@@ -129,7 +127,6 @@ class EventPage(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The position at which the next page begins."""
         return self.first + len(self.events)
 
 

@@ -62,7 +62,6 @@ class RoleChanger:
         self._catching_up: dict[str, trio.CancelScope] = {}
 
     def voters(self) -> list[str]:
-        """Managers that take part in Raft's decisions."""
         return [member.id for member in self._consensus.members() if member.voter]
 
     async def check(self, node_id: str, role: Role) -> None:
@@ -130,7 +129,6 @@ class RoleChanger:
     # The rest runs on the leader.
 
     def require_leader(self) -> None:
-        """Raise NotLeader unless this manager leads."""
         leadership = self._consensus.leadership
         if not leadership.is_leader:
             raise NotLeader(leadership.leader)

@@ -53,8 +53,6 @@ _PING_SEQ: Final = 0
 
 
 class DispatcherSession:
-    """The leader's state for one connected agent."""
-
     def __init__(
         self,
         node_id: str,
@@ -126,7 +124,6 @@ class DispatcherSession:
         return self._sent.get(task.id) is task.desired and not task.status.state.ended
 
     def mark_task_dirty(self, task_id: str) -> None:
-        """Queue a changed or deleted task for the next message to the node."""
         self._dirty[task_id] = None
         self._wake()
 

@@ -47,8 +47,6 @@ class SplitClusterSource(Protocol):
 
 
 class SplitClusterDetector:
-    """Reports a split cluster, and refuses the managers of the other side."""
-
     def __init__(self, replica: Replica, member: SplitClusterSource) -> None:
         self._replica = replica
         self._member = member

@@ -10,16 +10,12 @@ from swarmlet.model.naming import STACK_LABEL
 
 
 class ClientRole(enum.StrEnum):
-    """The role of an API client (docs/access.md)."""
-
     VIEWER = "viewer"
     DEPLOYER = "deployer"
     ADMIN = "admin"
 
 
 class Permission(enum.Enum):
-    """What a route requires of its caller."""
-
     #: Any role. The response has only objects of the caller's stacks.
     VIEW = enum.auto()
     #: An admin, or a viewer of all stacks. The response is about the whole cluster.
@@ -44,7 +40,6 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_admin(self) -> bool:
-        """Whether the caller may do everything."""
         return self.role is ClientRole.ADMIN
 
     @property
@@ -57,7 +52,6 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.sees_all_stacks or stack in self.stacks
 
     def sees(self, labels: Mapping[str, str]) -> bool:
-        """Whether the caller sees an object with these labels."""
         return self.sees_stack(labels.get(STACK_LABEL, ""))
 
     def sees_name(self, name: str) -> bool:
@@ -69,7 +63,6 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return f"stack{'s' * (len(self.stacks) > 1)} {', '.join(self.stacks)}"
 
     def has(self, permission: Permission) -> bool:
-        """Whether the caller may use a route that requires this permission."""
         if self.is_admin or permission is Permission.VIEW:
             return True
         if permission is Permission.VIEW_ALL:

@@ -35,8 +35,6 @@ def task_label(name: str, task_id: str) -> str:
 
 
 class BoardRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Base of the dashboard's rows; ``id`` is the ID of the object."""
-
     id: str
 
 
@@ -166,8 +164,6 @@ class RouteRow(BoardRow, frozen=True):
 
 
 class BoardRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The dashboard's rows for nodes, services, tasks, networks and routes."""
-
     nodes: tuple[NodeRow, ...] = ()
     services: tuple[ServiceRow, ...] = ()
     tasks: tuple[TaskRow, ...] = ()
@@ -176,8 +172,6 @@ class BoardRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RemovedRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The IDs of removed rows, by table."""
-
     nodes: tuple[str, ...] = ()
     services: tuple[str, ...] = ()
     tasks: tuple[str, ...] = ()
@@ -196,11 +190,9 @@ class ResourceUsage(msgspec.Struct, frozen=True, array_like=True):
     written: int = 0
 
     def __add__(self, other: "ResourceUsage") -> "ResourceUsage":
-        """The sum of each field."""
         return ResourceUsage(*map(operator.add, astuple(self), astuple(other)))
 
     def __sub__(self, other: "ResourceUsage") -> "ResourceUsage":
-        """The difference of each field."""
         return ResourceUsage(*map(operator.sub, astuple(self), astuple(other)))
 
 
@@ -305,5 +297,4 @@ class TaskUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tasks: int = 0
 
     def __add__(self, other: "TaskUsage") -> "TaskUsage":
-        """The sum of each field."""
         return TaskUsage(self.cpu + other.cpu, self.memory + other.memory, self.tasks + other.tasks)

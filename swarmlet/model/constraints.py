@@ -35,7 +35,6 @@ class Constraint(msgspec.Struct, frozen=True):
     value: str
 
     def matches(self, node: Node) -> bool:
-        """Whether ``node`` satisfies the constraint."""
         if self.key == "node.ip":
             return _ip_matches(self.value, node.status.addr) == self.equal
         value = self.value.casefold()
@@ -70,7 +69,6 @@ def parse_constraint(expression: str) -> Constraint | str:
 
 
 def constraint_problems(expressions: Iterable[str]) -> list[str]:
-    """The error message of each invalid constraint expression."""
     return [text for text in map(parse_constraint, expressions) if isinstance(text, str)]
 
 

@@ -50,7 +50,6 @@ class CronSchedule(NamedTuple):
     interval: int = 0
 
     def next_after(self, instant: int) -> int:
-        """The first due time after ``instant``."""
         after = instant // NANOS
         if self.interval:
             return (after // self.interval + 1) * self.interval * NANOS
@@ -76,7 +75,6 @@ class CronSchedule(NamedTuple):
 
 
 def parse_zone(text: str) -> dt.tzinfo:
-    """A time zone by its IANA name."""
     problem = ValueError(f"a time zone such as Europe/Berlin is wanted, not {quote_input(text)}")
     if text == "localtime" or len(text) > 64:  # the former differs between managers
         raise problem

@@ -139,5 +139,4 @@ def address_when_on(port: DaemonPort, labels: Mapping[str, str]) -> str:
 
 
 def select_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Only the labels that concern the daemons' ports."""
     return {label.name: labels[label.name] for label in GROUP.labels if label.name in labels}

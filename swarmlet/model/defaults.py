@@ -125,7 +125,6 @@ def progress_timeout(template: TaskSpec) -> Nanos:
 
 
 def stop_grace(container: ContainerSpec) -> Nanos:
-    """How long a container may take from its stop signal to its end."""
     grace_period = container.stop_grace_period
     return STOP_GRACE if grace_period is None else Nanos(grace_period)
 
@@ -164,7 +163,6 @@ def heartbeat_period(cluster: ClusterSpec, nodes: int = 0) -> Nanos:
 
 
 def cert_expiry(cluster: ClusterSpec) -> Nanos:
-    """The validity period of a node certificate."""
     expiry = cluster.ca_config and cluster.ca_config.node_cert_expiry
     return Nanos(expiry) if expiry else CERT_EXPIRY
 

@@ -17,8 +17,6 @@ _decoder: Final = msgspec.msgpack.Decoder(ServiceSpec)
 
 
 class DeploymentState(enum.StrEnum):
-    """The progress of a deployment."""
-
     #: More services will be written.
     APPLYING = "applying"
     #: All services are written, and some have not converged yet.
@@ -34,7 +32,6 @@ class DeploymentState(enum.StrEnum):
 
     @property
     def is_open(self) -> bool:
-        """Whether the deployment is still in progress."""
         return self in _OPEN
 
 
@@ -94,7 +91,6 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 
     @property
     def has_changes(self) -> bool:
-        """Whether the deployment changed the spec of any service."""
         return any(change.before != change.after for change in self.changes.values())
 
     @property

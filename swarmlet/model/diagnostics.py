@@ -9,8 +9,6 @@ from swarmlet.runtime.clock import Instant, Nanos
 
 
 class Connectivity(enum.StrEnum):
-    """The result of one kind of probe from a node to a peer."""
-
     UNTRIED = "untried"
     WELL = "well"  # packets of all sizes pass
     SMALL = "small"  # small packets pass, full ones do not
@@ -38,8 +36,6 @@ class PeerCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class TrafficKind(enum.StrEnum):
-    """A kind of traffic that a node's firewall must let through."""
-
     VXLAN = "vxlan"
     CONTROL = "control"
     TASKS = "tasks"  # between tasks of different nodes

@@ -37,5 +37,4 @@ GROUP: Final = LabelGroup((LABEL,))
 
 
 def encryption_of(labels: Mapping[str, str]) -> Encryption:
-    """The encryption stage of a cluster with these labels."""
     return LABEL.get(labels, Encryption.OFF)

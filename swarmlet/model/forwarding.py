@@ -18,8 +18,6 @@ from swarmlet.model.tunnels import TunnelKeys
 class ForwardingRecord(
     msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, cache_hash=True
 ):
-    """Base of the forwarding records; ``id`` is the ID of the object."""
-
     id: str
 
 
@@ -239,5 +237,4 @@ class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def own_peer(self) -> PeerRecord | None:
-        """The record of this node."""
         return next((peer for peer in self.peers.values() if peer.number == self.me), None)

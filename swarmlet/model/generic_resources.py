@@ -32,8 +32,6 @@ def count_by_kind(resources: tuple[GenericResource, ...]) -> Mapping[str, int]:
 
 
 class ResourceInventory:
-    """The generic resources of a node that no task holds."""
-
     def __init__(self, owned: Iterable[GenericResource]) -> None:
         self._names: dict[str, dict[str, None]] = {}
         self._counts: Counter[str] = Counter()

@@ -20,7 +20,6 @@ class StackGrants(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
     confined: tuple[str, ...] = ()
 
     def of(self, kind: GrantKind) -> tuple[str, ...]:
-        """The granted values of one kind."""
         return self.values.get(kind.name, ())
 
     def allows(self, kind: GrantKind, text: str) -> bool:

@@ -57,7 +57,6 @@ class ValueHider:
         return replace(spec, container_spec=container, log_driver=log_driver)
 
     def service_spec(self, spec: ServiceSpec) -> ServiceSpec:
-        """A service's spec without values."""
         return replace(spec, task_template=self.task_spec(spec.name, spec.task_template))
 
     def service(self, service: Service) -> Service:
@@ -80,7 +79,6 @@ class ValueHider:
         return msgspec.msgpack.encode(self.service_spec(spec)) if spec else encoded
 
     def revision(self, revision: Revision) -> Revision:
-        """An entry of a service's history without values."""
         return replace(revision, before=revision.before and self._encoded_spec(revision.before))
 
     def deployment(self, deployment: Deployment) -> Deployment:

@@ -23,8 +23,6 @@ _HARMLESS: Final = frozenset({"no-new-privileges:true"})
 
 
 class Device(NamedTuple):
-    """A host device, with its path and permissions in the container."""
-
     source: str
     target: str
     permissions: str
@@ -135,12 +133,10 @@ _NAMES: Final = tuple(label.name for label in GROUP.on(Place.CONTAINER))
 
 
 def is_allowed(labels: Mapping[str, str]) -> bool:
-    """Whether a cluster with these labels allows privileged access to hosts."""
     return ALLOWED.get(labels, default=False)
 
 
 def select_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Only the labels that concern host access."""
     return {name: labels[name] for name in _NAMES if name in labels}
 
 

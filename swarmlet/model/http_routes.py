@@ -204,7 +204,6 @@ def conflict(route: _Route, other: _Route) -> Conflict | None:
 
 
 def label_name(label: Label[Any], number: int) -> str:
-    """The name of a label for the route with this number."""
     return f"{PREFIX}{number}.{label.name.removeprefix(PREFIX)}" if number else label.name
 
 
@@ -241,7 +240,6 @@ def declared_routes(spec: "ServiceSpec") -> tuple[HttpRoute, ...]:
 
 
 def has_routes(spec: "ServiceSpec") -> bool:
-    """Whether a service has a label of a route."""
     return any(name.startswith(PREFIX) and _ROUTE_LABEL.fullmatch(name) for name in spec.labels)
 
 

@@ -28,7 +28,6 @@ _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9_-]{0,61}[a-zA-Z0-9])?
 
 
 def base36(number: int, length: int) -> str:
-    """``number`` in base 36, padded with zeros to ``length`` digits."""
     digits = []
     while number:
         number, rest = divmod(number, 36)

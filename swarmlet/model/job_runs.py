@@ -14,8 +14,6 @@ LOG_BYTES: Final = 2_048
 
 
 class RunState(enum.StrEnum):
-    """The state of one run of a scheduled job."""
-
     RUNNING = "running"
     STOPPING = "stopping"
     COMPLETE = "complete"
@@ -52,7 +50,6 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
 
     @property
     def is_open(self) -> bool:
-        """Whether the run has not ended."""
         return self.state in {RunState.RUNNING, RunState.STOPPING}
 
     @property
@@ -83,7 +80,6 @@ class ScheduleStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     totals: dict[RunState, int] = {}
 
     def run(self, number: int | None) -> JobRun | None:
-        """The run with that number, if it is kept."""
         return next((run for run in reversed(self.runs) if run.number == number), None)
 
     def last(self, *states: RunState) -> JobRun | None:

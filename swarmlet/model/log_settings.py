@@ -54,5 +54,4 @@ def read_log_settings(labels: Mapping[str, str]) -> LogSettings:
 
 
 def select_log_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Only the labels that concern logs."""
     return {label.name: labels[label.name] for label in GROUP.labels if label.name in labels}

@@ -15,14 +15,10 @@ MANIFEST_TYPES: Final = (OCI_MANIFEST, "application/vnd.docker.distribution.mani
 
 
 class ManifestInvalid(InvalidInput):
-    """A manifest is malformed, or beyond the limits."""
-
     code = "manifest-invalid"
 
 
 class ImagePlatform(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The platform of an entry of an index, or of an image's configuration."""
-
     architecture: str = ""
     os: str = ""
     variant: str = ""
@@ -79,7 +75,6 @@ _DECODER: Final = msgspec.json.Decoder(Manifest)
 
 
 def digest_of(data: bytes) -> str:
-    """The digest of a blob."""
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 

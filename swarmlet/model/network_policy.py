@@ -64,7 +64,6 @@ class PolicyRule(NamedTuple):
         return str(first) if first == last else f"{first}-{last}"
 
     def has_port(self, protocol: str, port: int) -> bool:
-        """Whether the rule applies to a port."""
         is_listed = self.protocol == protocol and self.first_port <= port <= self.last_port
         return is_listed or not self.protocol
 
@@ -166,7 +165,6 @@ def closes_host(labels: Mapping[str, str]) -> bool:
 
 
 def has_policy(labels: Mapping[str, str]) -> bool:
-    """Whether a service's labels restrict any connection."""
     return FROM.name in labels or TO.name in labels or closes_host(labels)
 
 

@@ -70,8 +70,6 @@ class Ipam(Spec, frozen=True):
 
 
 class NetworkSpec(Spec, frozen=True):
-    """The spec of a network, as a user submits it."""
-
     name: str = ""
     labels: Labels = msgspec.field(default_factory=dict[str, str])
     driver: str = ""
@@ -86,12 +84,10 @@ class NetworkSpec(Spec, frozen=True):
 
     @property
     def addresses(self) -> IpamConfig:
-        """The requested address range, or an empty one."""
         return self.ipam.config[0] if self.ipam and self.ipam.config else IpamConfig()
 
     @property
     def encrypted(self) -> bool:
-        """Whether packets between nodes must be encrypted."""
         return ENCRYPTED in self.options
 
     @property

@@ -19,8 +19,6 @@ OUTBOX_ENTRIES: Final = 2_000
 
 
 class ReceiverForm(enum.StrEnum):
-    """The form of the requests that a receiver gets."""
-
     JSON = "json"
     SLACK = "slack"
     NTFY = "ntfy"
@@ -51,8 +49,6 @@ class NotificationReceiver(msgspec.Struct, frozen=True, kw_only=True, gc=False, 
 
 
 class SilenceScope(enum.StrEnum):
-    """The kind of object that a silence covers."""
-
     CLUSTER = "cluster"
     NODE = "node"
     STACK = "stack"
@@ -68,11 +64,9 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
 
     @property
     def key(self) -> str:
-        """The key in the table of silences."""
         return f"{self.scope}/{self.target}"
 
     def covers(self, problem: ClusterProblem) -> bool:
-        """Whether a problem is in the scope of the silence."""
         match self.scope:
             case SilenceScope.CLUSTER:
                 return True
@@ -121,7 +115,6 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     only_for: str = ""
 
     def is_due_for(self, receiver: NotificationReceiver) -> bool:
-        """Whether a receiver has yet to get the message."""
         return (
             receiver.form is not ReceiverForm.HEARTBEAT
             and receiver.delivered < self.number

@@ -71,7 +71,6 @@ class TaskState(enum.IntEnum):
 
     @property
     def api_name(self) -> str:
-        """The state's name in the API."""
         return self.name.lower()
 
 
@@ -88,8 +87,6 @@ def slot_number(slot: int, *, job: bool) -> int:
 
 
 class ContainerStatus(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The container of a task, as its engine reports it."""
-
     container_id: str = ""
     pid: int = 0
     exit_code: int | None = None
@@ -119,16 +116,12 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 
 
 class EvictionReason(enum.StrEnum):
-    """Why a task that runs has to leave its node."""
-
     REBALANCE = "rebalance"
     DRAIN = "drain"
     PREEMPTION = "preemption"
 
 
 class EvictionState(enum.StrEnum):
-    """The progress of an eviction."""
-
     QUEUED = "queued"
     STARTED = "started"
     DONE = "done"
@@ -299,8 +292,6 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
 
 
 class UpdateState(enum.StrEnum):
-    """The state of a service's update."""
-
     UPDATING = "updating"
     PAUSED = "paused"
     COMPLETED = "completed"
@@ -347,8 +338,6 @@ class Fallback(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """The latest update of a service."""
-
     state: UpdateState
     started_at: Instant
     completed_at: Instant = Instant(0)
@@ -423,7 +412,6 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
 
     @property
     def release(self) -> Release | None:
-        """The canary release in progress, if any."""
         return self.update_status.release if self.update_status else None
 
     @property
@@ -496,8 +484,6 @@ class NodeState(enum.StrEnum):
 
 
 class Plugin(msgspec.Struct, frozen=True, gc=False):
-    """A plugin of an engine."""
-
     type: str
     name: str
 
@@ -589,7 +575,6 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def schedulable(self) -> bool:
-        """Whether the node accepts new tasks."""
         return (
             self.status.state is NodeState.READY and self.spec.availability is Availability.ACTIVE
         )
@@ -646,8 +631,6 @@ class Config(StoreObject, frozen=True, kw_only=True, gc=False):
 
 
 class ContainerReport(msgspec.Struct, frozen=True, gc=False):
-    """The state of an attached container in its node's engine."""
-
     id: str
     container_id: str
     name: str
@@ -702,7 +685,6 @@ class StoredImage(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def repository(self) -> str:
-        """The image's name without a tag."""
         return self.id.partition("@")[0]
 
     @property

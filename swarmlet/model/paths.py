@@ -41,8 +41,6 @@ _PRIVATE: Final = tuple(
 
 
 class PeerPath(enum.Enum):
-    """How overlay packets travel between two nodes."""
-
     PLAIN = "plain"
     TUNNEL = "tunnel"
     NONE = "none"

@@ -136,7 +136,6 @@ DEFAULT_POLICY: Final = PlacementPolicy()
 
 
 def placement_policy(labels: Mapping[str, str], cluster: Mapping[str, str]) -> PlacementPolicy:
-    """The placement policy of a service, from its labels and the cluster's defaults."""
     return PlacementPolicy(
         pack=(STRATEGY.read(labels) or STRATEGY.read(cluster)) == "pack",
         prefer=PREFER.get(labels, PREFER.get(cluster, ())),
@@ -150,7 +149,6 @@ def placement_policy(labels: Mapping[str, str], cluster: Mapping[str, str]) -> P
 
 
 def placement_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Only the labels that concern placement."""
     return {name: value for name, value in labels.items() if name.startswith(PREFIX)}
 
 

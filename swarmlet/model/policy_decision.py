@@ -28,8 +28,6 @@ _NOT_INTERNET: Final = tuple(
 
 
 class PartyKind(enum.Enum):
-    """The kinds of ends of a connection."""
-
     CONTAINER = enum.auto()
     NODE = enum.auto()
     ADDRESS = enum.auto()
@@ -44,7 +42,6 @@ class Party(NamedTuple):
 
     @classmethod
     def of(cls, service: ServiceRecord) -> "Party":
-        """A task of a service."""
         return cls(PartyKind.CONTAINER, service.name, service.policy)
 
 
@@ -69,7 +66,6 @@ class PolicyCheck(NamedTuple):
     is_enforced: bool
 
     def allowing(self, protocol: str, port: int) -> PolicyRule | None:
-        """The first rule that allows a port, if any."""
         return next((rule for rule in self.rules if rule.has_port(protocol, port)), None)
 
 
@@ -83,12 +79,10 @@ class PolicyVerdict(NamedTuple):
         return [check for check in self.checks if not check.allowing(protocol, port)]
 
     def allows(self, protocol: str, port: int) -> bool:
-        """Whether a connection to a port passes."""
         return not any(check.is_enforced for check in self.failed(protocol, port))
 
 
 def decide(source: Party, target: Party) -> PolicyVerdict:
-    """The verdict on connections from ``source`` to ``target``."""
     checks: list[PolicyCheck] = []
     if policy := source.policy:
         if policy.closes_host and (target.kind is PartyKind.NODE or _is_in(target, _METADATA)):

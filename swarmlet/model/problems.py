@@ -24,7 +24,6 @@ class FieldProblem(msgspec.Struct, frozen=True):
 
 
 def raise_problems(problems: Sequence[FieldProblem]) -> None:
-    """Raise InvalidInput with all problems in one message, if there are any."""
     if problems:
         raise InvalidInput("; ".join(str(problem) for problem in problems))
 
@@ -33,13 +32,11 @@ FieldProblems = Iterator[FieldProblem]
 
 
 def problem_if(condition: bool, path: str, message: str) -> FieldProblems:  # noqa: FBT001 - reads as a sentence
-    """Yield one problem if ``condition`` is true."""
     if condition:
         yield FieldProblem(path, message)
 
 
 def name_problems(name: str) -> FieldProblems:
-    """Problems of the name of a service or a network."""
     if not name:
         yield FieldProblem(
             "Name", "name must be provided (name must be valid as a DNS name component)"
@@ -51,7 +48,6 @@ def name_problems(name: str) -> FieldProblems:
 
 
 def label_problems(path: str, labels: Labels) -> FieldProblems:
-    """Problems of a set of labels."""
     yield from problem_if(any(not key.strip() for key in labels), path, "a label needs a name")
 
 

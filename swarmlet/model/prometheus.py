@@ -15,8 +15,6 @@ _PORTS: Final = {"http": 80, "https": 443}
 
 
 class QueryFailed(Unavailable):
-    """A query has no usable result."""
-
     code = "query-failed"
 
 

@@ -16,8 +16,6 @@ _DISCORD_PATH: Final = re.compile(r"/api(/v\d+)?/webhooks/\d+/[\w-]+/?")
 
 
 class ReceiverUrl(NamedTuple):
-    """A valid HTTP or HTTPS URL."""
-
     parts: SplitResult
     host: str
 

@@ -35,8 +35,6 @@ def route_name(route: RouteRecord) -> str:
 
 
 class RequestCounts(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """The requests of a route or a task within some time."""
-
     #: Requests that were passed on, including those that still wait for an answer.
     started: _Count = 0
     #: Requests that were answered or have failed.
@@ -47,11 +45,9 @@ class RequestCounts(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     latency: dict[_Count, _Count] = {}
 
     def __bool__(self) -> bool:
-        """Whether anything was counted."""
         return bool(self.started or self.finished or self.errors or self.latency)
 
     def __add__(self, other: "RequestCounts") -> "RequestCounts":
-        """The sum of each count."""
         return sum_counts((self, other))
 
     def __sub__(self, other: "RequestCounts") -> "RequestCounts":
@@ -102,7 +98,6 @@ NO_REQUESTS: Final = RequestCounts()
 
 
 def sum_counts(parts: Iterable[RequestCounts]) -> RequestCounts:
-    """The sum of any number of request counts."""
     started = finished = errors = 0
     latency: dict[int, int] = {}
     for part in parts:
@@ -131,5 +126,4 @@ class RouteLoads(msgspec.Struct, frozen=True, omit_defaults=True):
     problem: str = ""
 
     def of(self, service_id: str, name: str) -> RouteLoad:
-        """The load of one route."""
         return self.services.get(service_id, {}).get(name, RouteLoad())

@@ -10,8 +10,6 @@ from swarmlet.model.paths import name_some
 
 
 class ProxyState(enum.StrEnum):
-    """The state of a node's proxy."""
-
     RUNNING = "running"
     STARTING = "starting"
     #: It does not run, or no client reaches it.

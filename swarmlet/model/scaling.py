@@ -74,12 +74,10 @@ class ScalingPolicy(NamedTuple):
 
     @property
     def needs_usage(self) -> bool:
-        """Whether the policy has a target for CPU or memory."""
         return any(target.metric in {"cpu", "memory"} for target in self.targets)
 
     @property
     def needs_requests(self) -> bool:
-        """Whether the policy has a target for HTTP requests."""
         return any(target.metric == "requests" for target in self.targets)
 
     def clamp(self, replicas: int) -> int:

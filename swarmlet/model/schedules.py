@@ -124,7 +124,6 @@ def has_schedule(labels: dict[str, str]) -> bool:
 
 
 def is_cronjob_tool(spec: "ServiceSpec") -> bool:
-    """Whether a service runs swarm-cronjob itself."""
     name = spec.task_template.container.image.partition("@")[0].rpartition("/")[2]
     return name.partition(":")[0] == "swarm-cronjob" and (spec.is_global or spec.replicas > 0)
 

@@ -34,7 +34,6 @@ class ContainerFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def files_of(container: ContainerSpec) -> list[ContainerFile]:
-    """The secret and config files of a valid container spec."""
     return [
         _file(kind, ident, name, reference.file, path_of(reference))
         for kind, ident, name, reference in _references(container)
@@ -43,7 +42,6 @@ def files_of(container: ContainerSpec) -> list[ContainerFile]:
 
 
 def payloads_of(container: ContainerSpec) -> frozenset[str]:
-    """Identifiers of the secrets and configs that a container needs."""
     return frozenset(
         ident for _, ident, _, reference in _references(container) if reference.file is not None
     )

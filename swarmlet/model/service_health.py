@@ -24,8 +24,6 @@ class ServiceState(enum.StrEnum):
 
 
 class SlotProblemCause(enum.StrEnum):
-    """Why the task of a slot, or its replacement, does not run."""
-
     #: No node has room for the task.
     NO_PLACE = "no-place"
     #: The task is starting, and its status has an error.

@@ -46,8 +46,6 @@ class HealthConfig(Spec, frozen=True):
 
 
 class BindOptions(Spec, frozen=True):
-    """Options of a bind mount."""
-
     propagation: Literal["", "private", "rprivate", "shared", "rshared", "slave", "rslave"] = ""
     non_recursive: bool = False
     create_mountpoint: bool = False
@@ -56,15 +54,11 @@ class BindOptions(Spec, frozen=True):
 
 
 class Driver(Spec, frozen=True):
-    """A named driver and its options (volumes, logging)."""
-
     name: str = ""
     options: dict[str, str] = msgspec.field(default_factory=dict)
 
 
 class VolumeOptions(Spec, frozen=True):
-    """Options of a volume mount."""
-
     no_copy: bool = False
     labels: Labels = msgspec.field(default_factory=dict)
     driver_config: Driver | None = None
@@ -80,8 +74,6 @@ class TmpfsOptions(Spec, frozen=True):
 
 
 class Mount(Spec, frozen=True):
-    """One mount of a container."""
-
     type: Literal["", "bind", "volume", "tmpfs", "npipe", "cluster", "image"] = ""
     source: str = ""
     target: str = ""
@@ -101,8 +93,6 @@ class Ulimit(Spec, frozen=True):
 
 
 class DnsConfig(Spec, frozen=True):
-    """Resolver settings of a container."""
-
     nameservers: tuple[str, ...] = ()
     search: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
@@ -118,16 +108,12 @@ class FileTarget(Spec, frozen=True):
 
 
 class SecretReference(Spec, frozen=True):
-    """A container's reference to a secret."""
-
     file: FileTarget | None = None
     secret_id: str = ""
     secret_name: str = ""
 
 
 class ConfigReference(Spec, frozen=True):
-    """A container's reference to a config."""
-
     file: FileTarget | None = None
     runtime: dict[str, str] | None = None
     config_id: str = ""
@@ -160,8 +146,6 @@ class CredentialSpec(Spec, frozen=True):
 
 
 class SelinuxContext(Spec, frozen=True):
-    """SELinux labels of a container."""
-
     disable: bool = False
     user: str = ""
     role: str = ""
@@ -177,14 +161,10 @@ class Seccomp(Spec, frozen=True):
 
 
 class AppArmor(Spec, frozen=True):
-    """AppArmor mode of a container."""
-
     mode: str = ""
 
 
 class Privileges(Spec, frozen=True):
-    """Security options of a container."""
-
     credential_spec: CredentialSpec | None = None
     selinux_context: SelinuxContext | None = msgspec.field(default=None, name="SELinuxContext")
     seccomp: Seccomp | None = None
@@ -236,15 +216,11 @@ class NamedResource(Spec, frozen=True):
 
 
 class DiscreteResource(Spec, frozen=True):
-    """A countable generic resource."""
-
     kind: str = ""
     value: int = 0
 
 
 class GenericResource(Spec, frozen=True):
-    """A generic resource: named or counted."""
-
     named_resource_spec: NamedResource | None = None
     discrete_resource_spec: DiscreteResource | None = None
 
@@ -259,7 +235,6 @@ class Resources(Spec, frozen=True):
 
 
 def total_resources(amounts: Sequence[Resources]) -> Resources:
-    """The sum of several reservations."""
     return Resources(
         nano_cpus=sum(amount.nano_cpus for amount in amounts),
         memory_bytes=sum(amount.memory_bytes for amount in amounts),
@@ -296,8 +271,6 @@ class SpreadOver(Spec, frozen=True):
 
 
 class PlacementPreference(Spec, frozen=True):
-    """A placement preference: one label over whose values tasks are spread."""
-
     spread: SpreadOver | None = None
 
 
@@ -309,8 +282,6 @@ class Platform(Spec, frozen=True):
 
 
 class Placement(Spec, frozen=True):
-    """The constraints and preferences for the nodes of a service's tasks."""
-
     constraints: tuple[str, ...] = ()
     preferences: tuple[PlacementPreference, ...] = ()
     max_replicas: int = 0
@@ -318,8 +289,6 @@ class Placement(Spec, frozen=True):
 
 
 class NetworkAttachment(Spec, frozen=True):
-    """A network that the tasks join."""
-
     target: str = ""
     aliases: tuple[str, ...] = ()
     driver_opts: dict[str, str] = msgspec.field(default_factory=dict)
@@ -341,22 +310,18 @@ class TaskSpec(Spec, frozen=True):
 
     @property
     def container(self) -> ContainerSpec:
-        """The container spec, or an empty one."""
         return self.container_spec or ContainerSpec()
 
     @property
     def reservations(self) -> Resources:
-        """The resources that one task reserves on its node."""
         return (self.resources and self.resources.reservations) or Resources()
 
     @property
     def limits(self) -> Resources:
-        """The resource limits of one task."""
         return (self.resources and self.resources.limits) or Resources()
 
     @property
     def effective_placement(self) -> Placement:
-        """The placement, or an empty one."""
         return self.placement or Placement()
 
 
@@ -394,8 +359,6 @@ class ServiceMode(Spec, frozen=True):
 
 
 class UpdateConfig(Spec, frozen=True):
-    """How tasks are replaced when the template changes."""
-
     parallelism: int = 0
     delay: int = 0
     failure_action: Literal["", "continue", "pause", "rollback"] = ""
@@ -430,15 +393,11 @@ class PortConfig(Spec, frozen=True):
 
 
 class EndpointSpec(Spec, frozen=True):
-    """How clients reach a service."""
-
     mode: Literal["", "vip", "dnsrr"] = ""
     ports: tuple[PortConfig, ...] = ()
 
 
 class ServiceSpec(Spec, frozen=True):
-    """The spec of a service, as a user submits it."""
-
     name: str = ""
     labels: Labels = msgspec.field(default_factory=_visible_labels)
     task_template: TaskSpec = msgspec.field(default_factory=TaskSpec)
@@ -467,12 +426,10 @@ class ServiceSpec(Spec, frozen=True):
 
     @property
     def is_global(self) -> bool:
-        """Whether the service runs one task on each node."""
         return self.mode.global_ is not None or self.mode.global_job is not None
 
     @property
     def is_job(self) -> bool:
-        """Whether the service's tasks run to completion."""
         return self.mode.replicated_job is not None or self.mode.global_job is not None
 
     @property
@@ -485,13 +442,11 @@ class ServiceSpec(Spec, frozen=True):
         return 1 if count is None else count
 
     def with_replicas(self, replicas: int) -> "ServiceSpec":
-        """The spec of a replicated service with another number of tasks."""
         mode = ServiceMode(replicated=Replicated(replicas=replicas))
         return msgspec.structs.replace(self, mode=mode)
 
     @property
     def ports(self) -> tuple[PortConfig, ...]:
-        """The service's published ports."""
         return self.endpoint_spec.ports if self.endpoint_spec else ()
 
     @property
@@ -511,8 +466,6 @@ class ServiceSpec(Spec, frozen=True):
 
 
 class Role(enum.StrEnum):
-    """The role of a node in the cluster."""
-
     WORKER = "worker"
     MANAGER = "manager"
 
@@ -557,8 +510,6 @@ class DispatcherConfig(Spec, frozen=True):
 
 
 class CaConfig(Spec, frozen=True):
-    """Settings of the certificate authority, such as the validity of node certificates."""
-
     node_cert_expiry: int = 0
     external_cas: tuple[dict[str, object], ...] = msgspec.field(default=(), name="ExternalCAs")
     signing_ca_cert: str = msgspec.field(default="", name="SigningCACert")
@@ -573,8 +524,6 @@ class EncryptionConfig(Spec, frozen=True):
 
 
 class TaskDefaults(Spec, frozen=True):
-    """The cluster's defaults for tasks, which a service can override."""
-
     log_driver: Driver | None = None
 
 

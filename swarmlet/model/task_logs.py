@@ -106,7 +106,6 @@ class LogSelector(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     task_services: dict[str, str] = {}
 
     def matches(self, origin: LogOrigin) -> bool:
-        """Whether a task's log is selected."""
         if origin.service_id in self.service_ids:
             return True
         if self.visible_stacks is not None and origin.stack not in self.visible_stacks:
@@ -151,7 +150,6 @@ class LogFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.until == END and not self.text and len(self.streams) > 1
 
     def overlaps(self, first: LogTime, last: LogTime) -> bool:
-        """Whether a span of time has a moment in common with the selected time."""
         return first <= self.until and last >= self.since
 
     def apply(self, entries: list[LogEntry]) -> list[LogEntry]:

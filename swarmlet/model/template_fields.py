@@ -6,12 +6,10 @@ from swarmlet.model.specs import ContainerSpec
 
 
 def is_template(text: str) -> bool:
-    """Whether a text contains a template action."""
     return "{{" in text
 
 
 def has_templates(container: ContainerSpec) -> bool:
-    """Whether any field of a container spec contains a template."""
     return any(is_template(text) for _, text in template_texts(container))
 
 

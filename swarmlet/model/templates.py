@@ -365,13 +365,10 @@ def _verbatim(text: str) -> _Piece:
 
 
 class Constant:
-    """A compiled literal: a string, a number or a boolean."""
-
     def __init__(self, value: str | int | bool) -> None:  # noqa: FBT001
         self.value = value
 
     def __call__(self, _scope: object) -> str | int | bool:
-        """Return the value."""
         return self.value
 
 

@@ -27,15 +27,11 @@ VolumeName = Annotated[str, msgspec.Meta(pattern=rf"\A{VOLUME_NAME}\Z")]
 
 
 class ListVolumes(msgspec.Struct, frozen=True, tag=True):
-    """List all volumes, or one."""
-
     name: str = ""
     sizes: bool = False
 
 
 class ListBackups(msgspec.Struct, frozen=True, tag=True):
-    """List the complete backups of a volume."""
-
     name: VolumeName
     backup: BackupSpec
     secret: bytes

@@ -14,8 +14,6 @@ from swarmlet.runtime.clock import Instant
 
 
 class OperationKind(enum.StrEnum):
-    """The kind of an operation on a group of volumes."""
-
     MOVE = "move"
     COPY = "copy"
     FAILOVER = "failover"
@@ -30,8 +28,6 @@ class OperationKind(enum.StrEnum):
 
 
 class OperationPhase(enum.StrEnum):
-    """The phase of a volume operation."""
-
     #: The bulk of the work, while tasks keep running.
     PREPARE = "prepare"
     #: Tasks are paused or stopped, and the last changes complete a snapshot on the target.
@@ -210,16 +206,13 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     @property
     def title(self) -> str:
-        """The group's name in messages."""
         return f"volume {' + '.join(self.names)}"
 
     @property
     def operations(self) -> list[VolumeOperation]:
-        """The operations in progress."""
         return [op for op in (self.operation, self.background) if op]
 
     def backup_record(self, repository: str) -> BackupRecord | None:
-        """The latest backup in a repository."""
         key = repository_key(repository)
         return next((r for r in self.backups if repository_key(r.repository) == key), None)
 
@@ -228,7 +221,6 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         return bool(backup_id) and any(record.backup_id == backup_id for record in self.backups)
 
     def result(self, kind: OperationKind) -> OperationResult | None:
-        """How the last operation of a kind ended."""
         return next((result for result in self.results if result.kind is kind), None)
 
 

@@ -37,7 +37,6 @@ class WebSession(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     address: str = ""
 
     def caller(self, address: str) -> Caller:
-        """The caller of this session's requests from an address."""
         return Caller(name=self.name, role=self.role, stacks=self.stacks, address=address)
 
     def has_unchanged_client(self, cluster: Cluster) -> bool:

@@ -46,11 +46,9 @@ class OverlayEncryption:
         return replace(facts, tunnel=self._tunnel, no_tunnel=self._unavailable_reason)
 
     def unsupported_reason(self) -> str:
-        """Why this node has no tunnel keys, or ""."""
         return "" if self._tunnel else self._unavailable_reason
 
     def problem(self) -> str:
-        """Why this node's tunnels do not work at the moment, or ""."""
         facts = self.extend_facts(HostNetworkFacts())
         return "" if facts.tunnel else facts.no_tunnel
 

@@ -144,17 +144,14 @@ class Forwarder:
 
     @property
     def failure(self) -> str:
-        """Why the latest records are not applied, or ""."""
         return self.logger.failure
 
     @property
     def engine_has_rules(self) -> bool:
-        """Whether the engine's own firewall rules exist."""
         return self._facts.accept_chain == ENGINE_CHAIN
 
     @property
     def engine_rules_gone(self) -> bool:
-        """Whether the engine's own firewall rules have disappeared."""
         return self.logger.engine_rules_gone
 
     def set_tables(self, tables: ForwardingTables) -> None:
@@ -185,11 +182,9 @@ class Forwarder:
         return await encryption.handshakes(self._kernel, self._tables.peers.values(), devices)
 
     def tunnel_unsupported_reason(self) -> str:
-        """Why this node has no tunnel keys, or ""."""
         return self._encryption.unsupported_reason()
 
     def tunnel_problem(self) -> str:
-        """Why this node's tunnels do not work at the moment, or ""."""
         return self._encryption.problem()
 
     def _merge_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
@@ -199,7 +194,6 @@ class Forwarder:
 
     @property
     def ports(self) -> Mapping[str, BridgePort]:
-        """The last known ports of our bridges, by name."""
         return self._facts.ports
 
     async def wait_ports_changed(self) -> None:
@@ -638,7 +632,6 @@ class Forwarder:
 
 
 def _own_identity(tables: ForwardingTables) -> tuple[int, str]:
-    """This node's number and address."""
     return tables.me, next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
 
 

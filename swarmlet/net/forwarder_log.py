@@ -25,7 +25,6 @@ class ForwardingLogger:
         self._problems: frozenset[str] = frozenset()
 
     def log_repairs(self, differences: Sequence[str]) -> None:
-        """Log the changes by other programs that were repaired."""
         self.repairs += len(differences)
         for difference in differences[:MAX_LOGGED]:
             log.warning("forwarding-repaired", difference=difference)

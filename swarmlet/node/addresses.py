@@ -204,7 +204,6 @@ def api_hosts(text: str) -> list[str]:
 
 
 def has_default_route() -> bool:
-    """Whether this machine has a default route for IPv4."""
     with suppress(InvalidInput):
         return bool(_default_source())
     return False
@@ -248,7 +247,6 @@ async def list_interfaces(commands: CommandRunner, *, version: int) -> list[Inte
 
 
 def parse_interfaces(listing: bytes, *, version: int) -> list[Interface]:
-    """Parse the output of ``ip -json address``."""
     family = "inet6" if version == 6 else "inet"
     parsed = [
         Interface(
@@ -291,5 +289,4 @@ def source_address(host: str) -> str:
 
 
 def has_address(host: str) -> bool:
-    """Whether an IP address belongs to an interface of this machine."""
     return source_address(host) == host

@@ -260,7 +260,6 @@ class Agent:
 
     @property
     def listen_port(self) -> int:
-        """The TCP port on which this node's daemon listens."""
         return addresses.split_host_port(self._node_file.file.listen_addr)[1]
 
     def advertised_ip(self) -> str:
@@ -324,7 +323,6 @@ class Agent:
             await trio.sleep(max(remaining, ENGINE_CHECK))
 
     def statuses(self) -> dict[str, TaskStatus]:
-        """The latest status of each task on this node."""
         return self._worker.statuses()
 
     async def running(self) -> tuple[str, ...]:
@@ -338,24 +336,20 @@ class Agent:
         return self.usage_collector.answer(request)
 
     def on_assignments(self, work: Payloads | Assignments) -> None:
-        """Pass the leader's task assignments, or their secrets and configs, to the worker."""
         if isinstance(work, Payloads):
             self._worker.update_payloads(work)
         else:
             self._worker.assign(work)
 
     def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
-        """Apply forwarding records from the leader."""
         self.networking.apply_forwarding(forwarding)
         if forwarding.last:
             self.attachments.on_tables()
 
     async def wait_forwarding_applied(self) -> None:
-        """Wait until the kernel has applied all forwarding records received so far."""
         await self.networking.wait_applied()
 
     def on_settings(self, settings: SessionSettings) -> None:
-        """Apply the leader's settings: managers, role and certificate."""
         self.welcomed.set()
         self._apply_settings(settings)
 

@@ -44,7 +44,6 @@ class AutolockManager:
         self._renew = renew
 
     async def run(self) -> None:
-        """Apply changes of the unlock key until cancelled."""
         with self._manager.replica.watch() as watch:
             while True:
                 await watch.wait()

@@ -140,7 +140,6 @@ class CertificateRenewer:
         self._warned: set[str] = set()
 
     async def run(self) -> None:
-        """Renew the certificate in time, until cancelled."""
         await renew_when_due(lambda: self.identity.cert, self._renew_due, now=self._now)
 
     async def _renew_due(self) -> None:
@@ -153,7 +152,6 @@ class CertificateRenewer:
         await self.renew()
 
     def own_dates(self) -> CertificateDates:
-        """The dates of this node's certificate."""
         return CertificateDates.of(self.identity.cert)
 
     def credentials(self) -> Credentials:
@@ -161,7 +159,6 @@ class CertificateRenewer:
         return ca.credentials(self.identity.ca, self.identity.cert)
 
     def set_desired(self, role: Role, credentials: Credentials | None, cluster_size: int) -> None:
-        """Store the role and credentials that the leader requires of this node."""
         self.desired_role, self._desired_credentials = role, credentials
         self._cluster_size = cluster_size
         if role is not self.identity.role:

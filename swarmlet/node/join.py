@@ -50,14 +50,10 @@ MANAGER_ANSWERS_WITHIN = 4.0
 
 
 class JoinUnreachable(Unavailable):
-    """No manager answered a join request."""
-
     code = "join-unreachable"
 
 
 class JoinRefused(NotAllowed):
-    """A manager refused a join request."""
-
     code, http_status = "join-refused", 400
 
 

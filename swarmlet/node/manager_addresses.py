@@ -82,7 +82,6 @@ class ManagerAddresses:
         return [addr for addr in dict.fromkeys(addrs) if addr] or [""]
 
     def of_others(self) -> list[str]:
-        """All known addresses of the other managers."""
         addrs = dict.fromkeys((*self._node_file.manager_addrs(), *self._discovered_addrs.values()))
         return [addr for addr in addrs if addr != self._own_addr]
 
@@ -116,7 +115,6 @@ class ManagerAddresses:
                 await trio.sleep(ANNOUNCE_RETRY)
 
     def _recorded_addr(self, manager: Manager) -> str:
-        """This manager's address in the cluster's state, or ""."""
         node = manager.replica.view.node(self._node_file.node_id)
         return node.manager_addr if node is not None else ""
 

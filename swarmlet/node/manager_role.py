@@ -77,8 +77,6 @@ async def load_manager() -> None:
 
 
 class RoleManager:
-    """Starts and stops the local manager as the node's role changes."""
-
     def __init__(  # noqa: PLR0913 - constructed in one place
         self,
         state: StateDir,
@@ -489,7 +487,6 @@ class RoleManager:
 
 
 def manager_health(manager: Manager) -> dict[str, ManagerHealth]:
-    """The health of each Raft voter by node ID, as this manager sees it."""
     leader, ready = manager.member.leadership.leader, manager.members.reachable()
     voters = [status for status in manager.member.members() if status.voter]
     # A halted manager still has an agent, but no Raft stream. Without a leader, the stored state of

@@ -157,7 +157,6 @@ class Membership:
 
     @property
     def identity(self) -> Identity:
-        """This node's ID, role and current certificate."""
         return self._renewer.identity
 
     @property
@@ -201,7 +200,6 @@ class Membership:
             task_status.started()
 
     def describe_problem(self) -> str:
-        """Describe a membership problem that needs an operator, or return ""."""
         if halted := self.role_manager.halted:
             return f"this manager has stopped: {halted}; {AFTER_ROLLBACK}"
         if older := self.agent.session.older_leader:
@@ -223,7 +221,6 @@ class Membership:
         return sorted(self.file.managers, key=lambda peer: peer.addr != self.agent.session.manager)
 
     def is_member(self, node_id: str) -> bool:
-        """Whether a node belongs to the cluster now."""
         if manager := self.role_manager.manager:
             return manager.replica.view.node(node_id) is not None
         return node_id in self.agent.networking.tables.peers

@@ -102,7 +102,6 @@ class MembershipState:
         return membership
 
     def build_membership(self, identity: Identity) -> Membership:
-        """Create a membership from the state directory, without starting it."""
         return Membership(
             self._config,
             self._state,

@@ -99,7 +99,6 @@ class LocalNode:
         return state.membership.identity.node_id if state.membership else ""
 
     def local_state(self) -> LocalState:
-        """This node's membership state, role and known managers."""
         if self._membership_state.locked is not None:
             return LocalState(state="locked", node_id=self.own_id(), error=messages.LOCKED)
         membership = self._membership_state.membership
@@ -119,11 +118,9 @@ class LocalNode:
         )
 
     def now(self) -> Instant:
-        """Wall-clock time."""
         return self._clock()
 
     def new_id(self) -> str:
-        """A fresh object identifier."""
         return ids.new_id(self._rng)
 
     @contextmanager
@@ -151,14 +148,12 @@ class LocalNode:
         return self._membership_state.manager().replica.snapshot()
 
     def stale_reason(self) -> str:
-        """Why this manager's replica may be stale, or ""."""
         manager = self._membership_state.manager()
         if manager.member.leadership.leader is None:
             return manager.proposer.no_quorum_error().message
         return manager.proposer.lag_reason()
 
     def manager_health(self) -> dict[str, ManagerHealth]:
-        """The health of each manager, by node ID."""
         return manager_health(self._membership_state.manager())
 
     def has_lease(self) -> bool:
@@ -201,21 +196,17 @@ class LocalNode:
         return raft_status(self._membership_state.manager())
 
     async def metric_samples(self) -> Sequence[MetricSample]:
-        """The current values of this node's metrics."""
         return await metrics.node_metrics(self._membership_state.membership)
 
     async def host_facts(self) -> HostFacts:
-        """The facts about this machine and its membership that ``doctor`` checks."""
         return await facts.gather_node_facts(
             self._config, self._membership_state, self.local_state(), self._engine
         )
 
     def own_events(self) -> OwnEventFilter:
-        """The filter for engine events that swarmlet itself caused."""
         return self._engine.own_events
 
     def live_tasks(self) -> Collection[str]:
-        """Identifiers of this node's tasks that have not ended."""
         membership = self._membership_state.membership
         statuses = membership.agent.statuses() if membership else {}
         return {ident for ident, status in statuses.items() if not status.state.ended}
@@ -239,12 +230,10 @@ class LocalNode:
         await self._membership_state.member().role_manager.wait_role(node_id, role)
 
     async def transfer_leadership(self, node_id: str) -> None:
-        """Make the given manager the Raft leader."""
         with self._use_manager() as manager:
             await manager.transfer_leadership(node_id)
 
     async def remove_node(self, node_id: str, *, force: bool) -> None:
-        """Remove a node from the cluster."""
         with self._use_manager() as manager:
             await manager.members.remove_node(node_id, force=force)
 

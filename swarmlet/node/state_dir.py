@@ -72,8 +72,6 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StateDir:
-    """Paths and small files of the state directory."""
-
     def __init__(self, root: Path) -> None:
         self.root = root
         self.keyring = Keyring(root / "raft.key")
@@ -299,7 +297,6 @@ class NodeFileStore:
         self.file = changed
 
     def other_managers(self) -> list[Peer]:
-        """The managers that were last known, without this node."""
         return [peer for peer in self.file.managers if peer.id != self.node_id]
 
     def manager_addrs(self) -> list[str]:

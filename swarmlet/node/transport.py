@@ -96,7 +96,6 @@ class NodeTransport:
     # Inbound.
 
     async def serve(self, listener: trio.SocketListener) -> None:
-        """Serve connections until cancelled."""
         handlers: dict[AlpnProtocol, ConnectionHandler] = {
             AlpnProtocol.JOIN: self._on_join,
             AlpnProtocol.AGENT: self._on_agent,
@@ -207,7 +206,6 @@ class NodeTransport:
         return await self._dial(addr, protocol, node.id)
 
     async def probe(self, node_id: str, addr: str) -> bool:
-        """Whether the daemon of a node answers at an address."""
         return bool(await self._send_probe(node_id, addr))
 
     async def probe_readiness(self, node_id: str, addr: str) -> bool | None:

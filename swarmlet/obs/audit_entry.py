@@ -12,8 +12,6 @@ MAX_FIELDS: Final = 32
 
 
 class AuditResult(enum.StrEnum):
-    """How a request ended."""
-
     OK = "ok"
     FAILED = "failed"
     REFUSED = "refused"
@@ -47,7 +45,6 @@ class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True, rename="pasca
 
     @property
     def service(self) -> str:
-        """The service of the task that the entry is about, or ""."""
         is_task = (
             self.action.startswith(("container.", "exec.", "task.")) and self.object.count(".") > 1
         )

@@ -67,7 +67,6 @@ class AuditSeries(enum.Enum):
 
 
 def to_datetime(instant: Instant) -> dt.datetime:
-    """An instant as the time of an entry."""
     return dt.datetime.fromtimestamp(instant / SECOND, dt.UTC)
 
 

@@ -33,7 +33,6 @@ class _SampleCollector(Collector):
                 self._family.add_metric(labels, value)
 
     def collect(self) -> Iterator[_Family]:
-        """Yield the metric with its samples, when prometheus_client collects it."""
         yield self._family
 
 

@@ -153,7 +153,6 @@ class RequestLatencies:
         self._sums[resource] += seconds
 
     def samples(self) -> Iterator[MetricSample]:
-        """The histogram of each resource that was requested, and the time when it began."""
         for resource, counts in self._counts.items():
             yield MetricSample(
                 _LATENCY, self._sums[resource], (resource,), tuple(accumulate(counts))

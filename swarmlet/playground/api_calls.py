@@ -23,7 +23,6 @@ LOAD_TIMEOUT: Final = 600.0
 
 
 def _connect(path: Path, timeout: float) -> http.client.HTTPConnection:
-    """Open an HTTP connection over a unix socket."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     sock.settimeout(timeout)
     try:

@@ -74,7 +74,6 @@ def delegate(cgroup: str) -> list[Path]:
 
 
 def list_pids(cgroup: str) -> set[int]:
-    """Return the processes in a cgroup and below it."""
     pids: set[int] = set()
     for folder in _tree(process_hierarchy() / cgroup):
         with suppress(OSError):

@@ -31,16 +31,12 @@ CGROUP_ROOT: Final = "swarmlet-playground"
 
 
 class PlaygroundRoots(msgspec.Struct, frozen=True):
-    """The folders under which all playgrounds of a machine live."""
-
     run: Path = Path("/run/swarmlet-playground")  # sockets and pid files: short paths, gone at boot
     state: Path = Path("/var/lib/swarmlet-playground")  # state files: they survive a reboot
     data: Path = Path("/var/lib/swarmlet-playground")  # engines' and daemons' data: large
 
 
 class HostLayout(msgspec.Struct, frozen=True):
-    """The names and paths of one host."""
-
     name: str
     netns: str
     cable: str
@@ -50,17 +46,14 @@ class HostLayout(msgspec.Struct, frozen=True):
 
     @property
     def socket(self) -> Path:
-        """The socket of the host's swarmlet API."""
         return self.run_dir / "swarmlet.sock"
 
     @property
     def engine_socket(self) -> Path:
-        """The socket of the host's Docker Engine."""
         return self.run_dir / "docker.sock"
 
     @property
     def state_dir(self) -> Path:
-        """The state directory of the host's swarmletd."""
         return self.data_dir / "swarmlet"
 
     @property
@@ -75,12 +68,10 @@ class HostLayout(msgspec.Struct, frozen=True):
 
     @property
     def daemon_pidfile(self) -> Path:
-        """Holds the process id of swarmletd."""
         return self.run_dir / "swarmletd.pid"
 
     @property
     def engine_pidfile(self) -> Path:
-        """Holds the process id of dockerd."""
         return self.run_dir / "dockerd.pid"
 
     @property
@@ -90,13 +81,10 @@ class HostLayout(msgspec.Struct, frozen=True):
 
     @property
     def containers_cgroup(self) -> str:
-        """Parent of the containers' cgroups."""
         return f"{self.cgroup}/containers"
 
 
 class PlaygroundLayout(msgspec.Struct, frozen=True):
-    """The names and paths of one playground."""
-
     name: str
     roots: PlaygroundRoots = PlaygroundRoots()
 
@@ -107,7 +95,6 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
 
     @property
     def bridge(self) -> str:
-        """The name of the bridge that connects the hosts."""
         return f"sl{self.tag}-br"
 
     @property
@@ -156,7 +143,6 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
         return self.data_dir / "ssh"
 
     def bridge_of(self, subnet: int) -> str:
-        """Return the bridge of the subnet with this number."""
         return f"{self.bridge}{subnet or ''}"
 
     def router_netns(self, number: int) -> str:
@@ -164,7 +150,6 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
         return f"sl-{self.name}-r{number}"
 
     def host(self, host: str) -> HostLayout:
-        """Return the names and paths of a host."""
         return HostLayout(
             name=host,
             netns=f"sl-{self.name}-{host}",

@@ -20,8 +20,6 @@ COMMAND_TIMEOUT: Final = 30.0
 
 
 class CommandFailed(SwarmletError):
-    """A command that sets up or changes a playground failed."""
-
     code = "playground-command"
 
     def __init__(self, argv: Sequence[str], output: str) -> None:
@@ -91,7 +89,6 @@ def link_is_up(link: str) -> bool:
 
 
 def namespaces(layout: PlaygroundLayout) -> list[str]:
-    """Return the names of this playground's network namespaces."""
     folder = Path("/run/netns")
     names = sorted(p.name for p in folder.iterdir()) if folder.is_dir() else []
     return [name for name in names if layout.netns_pattern.fullmatch(name)]
@@ -185,8 +182,6 @@ PROGRAMS: Final = (
 
 
 class CannotRunHere(FailedPrecondition):
-    """This machine or this user cannot run a playground."""
-
     code = "playground-unsupported"
 
 

@@ -60,8 +60,6 @@ T = TypeVar("T")
 
 
 class HostIsOff(FailedPrecondition):
-    """The operation needs a running host, but the host is powered off."""
-
     code = "playground-host-off"
 
     def __init__(self, name: str) -> None:
@@ -71,8 +69,6 @@ class HostIsOff(FailedPrecondition):
 
 
 class PlaygroundOptions(msgspec.Struct, frozen=True):
-    """The options of a new playground, apart from its numbers of hosts."""
-
     #: Form a cluster out of the hosts.
     init: bool = True
     #: The program that is the daemon, None for engines only. Tests put a fake here.
@@ -226,7 +222,6 @@ class Playground:
     # -- status ----------------------------------------------------------------------------------
 
     def status(self) -> list[HostStatus]:
-        """Return the current status of every host."""
         return [self.host(host.name) for host in self.record.hosts]
 
     def host(self, name: str) -> HostStatus:
@@ -235,7 +230,6 @@ class Playground:
         return read_host_status(self.record, record, paths)
 
     def client(self, host: str) -> Client:
-        """Return a client of a host's API."""
         return Client(self._find(host)[1].socket)
 
     def _start_engine(self, name: str) -> None:
@@ -327,7 +321,6 @@ class Playground:
             )
 
     def start_daemon(self, *names: str) -> None:
-        """Start swarmletd on hosts whose engines are running."""
         hosts = [self.host(name) for name in names]
         if self.record.ssh:
             self._run_on_hosts(names, lambda name: self._systemctl(name, "start", "swarmletd"))
@@ -368,7 +361,6 @@ class Playground:
     # -- network ---------------------------------------------------------------------------------
 
     def cut(self, name: str) -> None:
-        """Disconnect a host from the network."""
         _, paths = self._find(name)
         machine.run(["ip", "link", "set", paths.cable, "down"])
 

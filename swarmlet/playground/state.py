@@ -16,8 +16,6 @@ FORMAT: Final = 1
 
 
 class HostRecord(msgspec.Struct, frozen=True):
-    """A host in a playground's state file: name, role and address."""
-
     name: str
     role: HostRole
     address: str
@@ -57,17 +55,14 @@ class PlaygroundRecord(msgspec.Struct, frozen=True):
 
     @property
     def router_addresses(self) -> list[str]:
-        """The addresses of the playground's routers."""
         inner = [topology.router_address(network) for network in self.networks if self.routed]
         return [*inner, *[subnet.nat_address for subnet in self.subnets if subnet.nat_address]]
 
     def subnet_of(self, host: str) -> Subnet:
-        """The subnet of a host."""
         first = Subnet(0, self.network, (host,))
         return next((subnet for subnet in self.subnets if host in subnet.hosts), first)
 
     def gateway_of(self, host: str) -> str:
-        """The address of a host's default gateway."""
         network = self.subnet_of(host).network
         return topology.router_address(network) if self.routed else self.gateway
 
@@ -151,7 +146,6 @@ class HostStatus(msgspec.Struct, frozen=True):
 def read_host_status(
     playground: PlaygroundRecord, record: HostRecord, paths: HostLayout
 ) -> HostStatus:
-    """Read a host's current status from its processes and its link."""
     alive = cgroups.list_pids(paths.processes_cgroup)
     engine = machine.pid_in(paths.engine_pidfile, alive)
     daemon = machine.pid_in(paths.daemon_pidfile, alive)
@@ -189,7 +183,6 @@ def find_process(paths: HostLayout, ending: str) -> int | None:
 
 
 def state_of(engine: int | None, daemon: int | None, *, expects_daemon: bool) -> HostState:
-    """Return a host's state, given the PIDs of its engine and its daemon."""
     if engine is None and daemon is None:
         return "off"
     if engine is None:

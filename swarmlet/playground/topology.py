@@ -73,7 +73,6 @@ def plan_subnets(
 
 
 def router_address(network: str) -> str:
-    """Return the address of a subnet's router."""
     return str(IPv4Network(network)[ROUTER_OCTET])
 
 

@@ -25,7 +25,6 @@ _MASQUERADE: Final = (
 
 
 def bridge_commands(layout: PlaygroundLayout, record: PlaygroundRecord) -> Commands:
-    """Return the commands that make the bridge of each subnet."""
     commands: Commands = []
     for number, network in enumerate(record.networks):
         bridge = layout.bridge_of(number)

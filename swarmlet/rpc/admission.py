@@ -59,8 +59,6 @@ async def _peek(sock: trio.socket.SocketType, size: int) -> bytes:
 
 
 class _Holder:
-    """A task that holds a slot of an :class:`EvictingLimiter`."""
-
     def __init__(self, scope: trio.CancelScope) -> None:
         self.scope = scope
         self.since = trio.current_time()

@@ -77,8 +77,6 @@ async def relay(stream: TlsStream, local: socket.socket) -> None:
 
 
 class _Direction:
-    """One direction of a relay between non-blocking sockets."""
-
     def __init__(self, source: socket.socket, sink: socket.socket) -> None:
         self.source, self.sink = source, sink
         self.unsent = memoryview(b"")

@@ -248,8 +248,6 @@ class ScalingRequest(RpcBody, frozen=True, kw_only=True, tag="AskScaling"):
 
 
 class ScalingResponse(RpcBody, frozen=True, kw_only=True, tag="ScalingIs"):
-    """The autoscaler's report."""
-
     report: ScalingReport
 
 
@@ -313,8 +311,6 @@ class CheckRequest(RpcBody, frozen=True, kw_only=True, tag="AskCheck"):
 
 
 class CheckResponse(RpcBody, frozen=True, kw_only=True, tag="Checked"):
-    """The result of a node's network check."""
-
     check: NodeCheck = NodeCheck()
 
 
@@ -341,8 +337,6 @@ class AnnounceAddressResponse(RpcBody, frozen=True, kw_only=True, tag="ManagersA
 
 
 class ConnectionsResponse(RpcBody, frozen=True, kw_only=True, tag="ConnectionsAre"):
-    """The number of TCP connections, by task."""
-
     tasks: dict[str, int]
 
 
@@ -461,8 +455,6 @@ def refusal(code: str, message: str, advice: str) -> SwarmletError:
 
 
 class CallRefused(SwarmletError):
-    """The remote node answered a call with an error."""
-
     def __init__(self, error: ErrorResponse) -> None:
         super().__init__(error.message, advice=error.advice)
         self.remote_code = error.code

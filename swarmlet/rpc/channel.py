@@ -26,8 +26,6 @@ _READ_SIZE: Final = 1 << 16
 
 
 class ConnectionLost(Unavailable):
-    """The stream to another node ended or broke."""
-
     code = "connection-lost"
 
 
@@ -85,7 +83,6 @@ class SkippedMessages:
         self._counts = Counter[str]()
 
     def add(self, kind: str, reason: str) -> None:
-        """Count a message that was skipped."""
         kind = kind[:MAX_REASON]
         if kind not in self._counts and len(self._counts) >= _KINDS:
             kind = "others"

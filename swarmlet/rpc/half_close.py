@@ -51,19 +51,15 @@ class FramedDuplexStream(trio.abc.HalfCloseableStream):
                 self._received += payload
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """See trio.abc.SendStream."""
         buffer = memoryview(data)
         for start in range(0, len(buffer), CHUNK):
             await self._stream.send_all(encode_frame(bytes(buffer[start : start + CHUNK])))
 
     async def wait_send_all_might_not_block(self) -> None:
-        """See trio.abc.SendStream."""
         await self._stream.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:
-        """See trio.abc.HalfCloseableStream."""
         await self._stream.send_all(encode_frame(b""))
 
     async def aclose(self) -> None:
-        """See trio.abc.AsyncResource."""
         await self._stream.aclose()

@@ -150,15 +150,11 @@ async def closed_on_error(stream: trio.abc.AsyncResource) -> AsyncIterator[None]
 
 
 class NodeDirectory(Protocol):
-    """This node's view of the other nodes of its cluster."""
-
     def managers(self) -> Sequence[Peer]:
         """The current managers, the leader first."""
         ...
 
-    def is_member(self, node_id: str) -> bool:
-        """Whether a node belongs to the cluster now."""
-        ...
+    def is_member(self, node_id: str) -> bool: ...
 
     async def live_nodes(self) -> Sequence[Peer]:
         """The nodes that are not down, this one included. Empty on a worker."""
@@ -172,8 +168,6 @@ class _Handler(NamedTuple):
 
 
 class NodeCalls:
-    """Sends this node's calls, and serves those of other nodes."""
-
     def __init__(self, node_id: str, directory: NodeDirectory, dial: Dialer) -> None:
         self.node_id = node_id
         self.directory = directory
@@ -282,7 +276,6 @@ class NodeCalls:
             raise NotAllowed(f"node {caller.node_id or caller.host} is not {method.callers.value}")
 
     def disconnect_former_managers(self) -> None:
-        """End the calls and streams of nodes that are no longer managers."""
         self._manager_connections.retain(self._is_manager)
 
     async def dispatch(

@@ -106,12 +106,10 @@ class TlsStream(trio.abc.Stream):
             return 0
 
     async def wait_send_all_might_not_block(self) -> None:
-        """See trio.abc.SendStream."""
         self._check_open()
         await trio.lowlevel.wait_writable(self._socket)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """See trio.abc.ReceiveStream."""
         self._check_open()
         # OpenSSL reads one record at a time: all bytes that are not pending are in the kernel.
         if self._socket.pending():
@@ -134,7 +132,6 @@ class TlsStream(trio.abc.Stream):
         return self._socket.fileno()
 
     async def aclose(self) -> None:
-        """See trio.abc.AsyncResource."""
         self._close()
         await trio.lowlevel.checkpoint()
 

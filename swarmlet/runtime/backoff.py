@@ -30,7 +30,6 @@ class Backoff:
         self._rng = rng
 
     def reset(self) -> None:
-        """Make the next pause the shortest."""
         self._next = self._first
 
     def delay(self) -> Seconds:
@@ -39,7 +38,6 @@ class Backoff:
         return Seconds(delay * (0.75 + self._rng.random() / 2) if self._rng else delay)
 
     async def wait(self) -> None:
-        """Sleep for the next pause."""
         await trio.sleep(self.delay())
 
 

@@ -24,23 +24,15 @@ _MICROSECOND = dt.timedelta(microseconds=1)
 
 
 class WallClock(Protocol):
-    """A function that returns the current wall-clock time."""
-
     def __call__(self) -> Instant:
         """Nanoseconds since the epoch."""
         ...
 
 
 class Rng(Protocol):
-    """A random number generator: the methods of :class:`random.Random` that swarmlet uses."""
+    def random(self) -> float: ...
 
-    def random(self) -> float:
-        """Return a float in [0, 1)."""
-        ...
-
-    def getrandbits(self, k: int, /) -> int:
-        """Return an integer of ``k`` random bits."""
-        ...
+    def getrandbits(self, k: int, /) -> int: ...
 
 
 def wall_clock() -> Instant:

@@ -36,7 +36,6 @@ def style(text: str, colour: str, *, bold: bool | None = None) -> TrustedText:
 
 
 def is_terminal(*, err: bool = False) -> bool:
-    """Whether stdout (or stderr) is a terminal."""
     return (sys.stderr if err else sys.stdout).isatty()
 
 

@@ -97,7 +97,6 @@ _FAILING: Final = frozenset({errno.EIO, getattr(errno, "EUCLEAN", errno.EIO)}) |
 
 
 def disk_advice(exc: OSError) -> str:
-    """What to do about a disk that failed."""
     if exc.errno in {errno.ENOSPC, errno.EDQUOT}:
         return (
             "free some space on that disk, then repeat the command; a daemon that stopped "

@@ -133,7 +133,6 @@ def _sources_not_imported(package: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def _read(path: Path | str) -> bytes | None:
-    """The content of a file; None if it is missing."""
     with suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:  # noqa: PTH123 - as above
         return file.read()
     return None

@@ -164,7 +164,6 @@ class StepAlarm(trio.abc.Instrument):
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Enable the alarm inside the block."""
         trio.lowlevel.add_instrument(self)
         try:
             yield
@@ -173,7 +172,6 @@ class StepAlarm(trio.abc.Instrument):
                 trio.lowlevel.remove_instrument(self)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Fire the alarm if its deadline has passed."""
         if (now := self._now()) >= self.deadline:
             self.deadline = self._fire(now)
 

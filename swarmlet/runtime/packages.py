@@ -30,12 +30,10 @@ _PACKAGES: Final = {
 
 
 def detect_package_manager() -> str:
-    """The package manager of this machine."""
     return DNF if shutil.which(DNF) and not shutil.which(APT) else APT
 
 
 def install_command(programs: Iterable[str], package_manager: str) -> str:
-    """The command that installs these programs with a package manager."""
     names = dict.fromkeys(_PACKAGES[program][package_manager == DNF] for program in programs)
     needs_epel = package_manager == DNF and "restic" in names
     first = "sudo dnf install epel-release && " if needs_epel else ""

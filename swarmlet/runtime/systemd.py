@@ -12,7 +12,6 @@ FILE: Final = Path("/etc/systemd/system/swarmletd.service")
 
 
 def is_installed() -> bool:
-    """Whether swarmletd's systemd unit is installed on this machine."""
     return FILE.exists()
 
 
@@ -29,7 +28,6 @@ def start_command() -> str:
 
 
 def restart_command(*, installed: bool) -> str:
-    """Advice on how to restart the daemon, with or without a systemd unit."""
     return "run sudo systemctl restart swarmletd" if installed else "restart swarmletd"
 
 

@@ -19,16 +19,13 @@ class Wakeup:
         self._waiters: list[Task] = []
 
     def is_set(self) -> bool:
-        """Whether the flag is raised."""
         return self._is_set
 
     def set(self) -> None:
-        """Raise the flag and wake all waiters."""
         self._is_set = True
         self.notify()
 
     def clear(self) -> None:
-        """Lower the flag."""
         self._is_set = False
 
     def notify(self) -> None:

@@ -42,8 +42,6 @@ _OU: Final = {Role.MANAGER: MANAGER_NAME, Role.WORKER: WORKER_NAME}
 
 
 class CertificateSubject(msgspec.Struct, frozen=True):
-    """The node, role and cluster that a certificate names."""
-
     node_id: str
     role: Role
     cluster_id: str
@@ -149,7 +147,6 @@ def _issued_by(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
 
 
 def as_pem(cert: x509.Certificate) -> str:
-    """Encode a certificate as PEM."""
     return cert.public_bytes(serialization.Encoding.PEM).decode()
 
 

@@ -29,13 +29,11 @@ class CertificateDates(NamedTuple):
 
     @classmethod
     def of(cls, cert_pem: str) -> "CertificateDates":
-        """Read the dates of a PEM certificate."""
         start, end = ca.validity(cert_pem)
         return cls(Instant(start + TOLERANCE), end, ca.is_provisional(cert_pem))
 
     @classmethod
     def beginning(cls, now: Instant, lifetime: Nanos) -> "CertificateDates":
-        """The dates of a certificate that is issued now."""
         return cls(now, Instant(now + lifetime))
 
     @property

@@ -78,7 +78,6 @@ def sign_host(
 
 
 def acme_request(key_pem: str, host: str) -> x509.CertificateSigningRequest:
-    """The signing request of an ACME order."""
     return (
         x509.CertificateSigningRequestBuilder()
         .subject_name(x509.Name([]))

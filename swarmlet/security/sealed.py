@@ -26,7 +26,6 @@ CANNOT_OPEN: Final = "the key is not the one it was sealed with, or the data was
 
 
 def new_salt() -> bytes:
-    """Return a random salt, from which a file derives its own key."""
     return os.urandom(SALT_BYTES)
 
 
@@ -42,7 +41,6 @@ class RecordSealer:
         self._context = context
 
     def seal(self, ordinal: int, plain: bytes) -> bytes:
-        """Return ``plain`` encrypted as record number ``ordinal``."""
         return self._aead.encrypt(ordinal.to_bytes(12, "big"), plain, self._context)
 
     def seal_chunks(self, ordinal: int, plain: bytes) -> Iterator[bytes]:

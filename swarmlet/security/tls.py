@@ -44,7 +44,6 @@ class NodeContext(ssl.SSLContext):
 
 
 def server_context(files: IdentityFiles) -> ssl.SSLContext:
-    """The TLS context of a node's listener."""
     context = NodeContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_identity(files)

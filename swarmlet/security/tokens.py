@@ -30,8 +30,6 @@ FOREIGN: Final = (
 
 
 class TokenMalformed(InvalidInput):
-    """The text is not a join token at all."""
-
     code = "token-malformed"
 
 
@@ -48,8 +46,6 @@ class TokenWrong(NotAllowed):
 
 
 class JoinToken(msgspec.Struct, frozen=True):
-    """A parsed join token."""
-
     digest: str
     secret: str
 
@@ -75,12 +71,10 @@ def parse(text: str) -> JoinToken:
 
 
 def new_token(digest: str, rng: Rng) -> str:
-    """A token with a fresh secret."""
     return str(JoinToken(digest, new_id(rng)))
 
 
 def new_pair(digest: str, rng: Rng) -> JoinTokens:
-    """A cluster's worker and manager join tokens, with fresh secrets."""
     return JoinTokens(worker=new_token(digest, rng), manager=new_token(digest, rng))
 
 

@@ -17,7 +17,6 @@ def new_secret(session_id: str) -> str:
 
 
 def session_id_of(secret: str) -> str:
-    """The ID of the session that a secret claims to belong to."""
     return secret.partition(".")[0]
 
 
@@ -27,7 +26,6 @@ def digest(secret: str) -> str:
 
 
 def matches(secret: str, stored_digest: str) -> bool:
-    """Whether a secret has this digest."""
     return hmac.compare_digest(digest(secret), stored_digest)
 
 

@@ -24,8 +24,6 @@ def with_stack_secrets(labels: Mapping[str, str], secrets: FileObjectConverter) 
 
 
 class StackRoutes:
-    """Collects the routes of a stack's services, and finds the conflicts between them."""
-
     def __init__(self) -> None:
         self._hosts: dict[str, dict[str, tuple[str, HttpRoute]]] = {}
         self._publisher: tuple[str, int] | None = None

@@ -91,12 +91,10 @@ class YamlNode:
 
     @property
     def items(self) -> "list[YamlNode]":
-        """The items of a list; empty for any other node."""
         return self.value if isinstance(self.value, list) else []
 
     @property
     def fields(self) -> "dict[str, YamlNode]":
-        """The fields of a mapping; empty for any other node."""
         return self.value if isinstance(self.value, dict) else {}
 
     @property
@@ -110,7 +108,6 @@ class YamlNode:
         return self.value is None or self.value == ""
 
     def with_value(self, value: "list[YamlNode] | dict[str, YamlNode]") -> "YamlNode":
-        """A copy of this list or mapping node with other contents."""
         return YamlNode(self.mark, value, keys=self.keys, tag=self.tag, bad=self.bad)
 
     def to_builtins(self) -> Any:  # noqa: ANN401 - what json.loads would give

@@ -50,7 +50,6 @@ def merge_documents(documents: Sequence[YamlNode]) -> YamlNode:
 
 
 def _without_resets(node: YamlNode) -> YamlNode:
-    """Remove all keys tagged ``!reset`` from a YAML tree."""
     if not isinstance(node.value, dict):
         return node
     fields = {

@@ -45,24 +45,19 @@ class SourceLocation:
 
     @property
     def sort_key(self) -> tuple[str, int, int]:
-        """The key by which locations are compared and sorted."""
         return self.source.name, self.line, self.col
 
 
 def lines_of(text: str) -> list[str]:
-    """The lines of a file."""
     return _BREAK.split(text)
 
 
 class LineIndex:
-    """Finds the lines and columns of a file's characters."""
-
     def __init__(self, source: SourceFile, text: str) -> None:
         self._source = source
         self._starts = [0, *(match.end() for match in _BREAK.finditer(text))]
 
     def at(self, offset: int) -> SourceLocation:
-        """The location of the character at ``offset``."""
         line = bisect_right(self._starts, offset) - 1
         return SourceLocation(self._source, line, offset - self._starts[line])
 
@@ -123,7 +118,6 @@ class Diagnostics:
         return did_you_mean(word, words) if self.can_compare(len(words)) else ""
 
     def report(self, mark: SourceLocation, path: str, message: str) -> None:
-        """Record an error."""
         self.problems.append(Diagnostic(mark, path, message))
 
     def warn(self, mark: SourceLocation, path: str, message: str) -> None:
@@ -151,8 +145,6 @@ class Diagnostics:
 
 
 class StackError(SwarmletError):
-    """A stack file cannot be used; ``problems`` lists all its errors."""
-
     code, http_status, exit_status = "stack-invalid", 400, 8
 
     def __init__(self, problems: Iterable[Diagnostic]) -> None:

@@ -146,8 +146,6 @@ def string_list(node: YamlNode | None) -> list[str]:
 
 
 class _ProjectLoader:
-    """Loads stack files together with their includes and extended services."""
-
     def __init__(self, findings: Diagnostics, *, is_name_implied: bool) -> None:
         self._findings = findings
         self._is_name_implied = is_name_implied
@@ -218,7 +216,6 @@ class _ProjectLoader:
         )
 
     def _load_includes(self, root: YamlNode, environ: Environment) -> list[YamlNode]:
-        """The trees of the files that a file includes."""
         includes = root.fields.get("include")
         trees = []
         for i, entry in enumerate(includes.items if includes else ()):

@@ -15,7 +15,6 @@ NAMESPACE_LABEL: Final = STACK_LABEL
 
 
 def valid_fields(fields: dict[str, YamlNode]) -> dict[str, YamlNode]:
-    """The fields for which no error has been reported."""
     return {key: node for key, node in fields.items() if not node.bad}
 
 
@@ -46,7 +45,6 @@ class FieldReader:
         return key in self.fields
 
     def path_of(self, key: str) -> str:
-        """The path of a field."""
         return f"{self.path}.{key}" if self.path else key
 
     def child(self, key: str) -> "FieldReader":
@@ -89,7 +87,6 @@ class FieldReader:
         return None if node is None or node.empty else node.text
 
     def flag(self, key: str) -> bool | None:
-        """The value of a boolean field; None if it is absent or null."""
         node = self.fields.get(key)
         return None if node is None or node.empty else bool(node.value)
 

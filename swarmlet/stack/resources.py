@@ -21,15 +21,12 @@ Json = Any
 
 
 class MountConverter:
-    """Converts the mounts of a stack's services, with the volumes that the stack declares."""
-
     def __init__(self, top: FieldReader, namespace: str) -> None:
         self._volumes = top.child("volumes")
         self._declared = top.declared("volumes")
         self._namespace = namespace
 
     def convert(self, service: FieldReader) -> list[Json]:
-        """The mounts of one service."""
         for node, path in service.items("volumes"):
             for option, reason in unknown_mount_options(node.text).items():
                 service.findings.warn(node.mark, path, f"{option} has no effect: {reason}")

@@ -225,7 +225,6 @@ def _find(root: YamlNode, path: Sequence[str | int]) -> YamlNode:
 
 
 def _key_mark(root: YamlNode, path: Sequence[str | int]) -> SourceLocation:
-    """The position in the file of the key or list item at ``path``."""
     if path:
         parent = _find(root, path[:-1])
         if str(path[-1]) in parent.keys:

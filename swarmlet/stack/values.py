@@ -95,7 +95,6 @@ def parse_extra_host(text: str) -> str:
 
 
 def generic_resource(kind: str, number: str) -> Json:
-    """A reservation of a number of generic resources of one kind."""
     return {"DiscreteResourceSpec": {"Kind": kind, "Value": parse_count(number)}}
 
 

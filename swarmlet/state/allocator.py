@@ -218,7 +218,6 @@ def _addresses(service: Service | None) -> dict[str, str]:
 
 
 def no_address_message(network: Network) -> str:
-    """The message that a network has no free address."""
     return f"network {network.spec.name} has no free address in {network.pool}"
 
 

@@ -97,7 +97,6 @@ def _address_refusal(store: Store, network: Network, address: str) -> Refusal | 
 
 
 def _describe_owner(store: Store, ident: str) -> str:
-    """Name the owner of an address for an error message."""
     service, task, container = store.service(ident), store.task(ident), store.container(ident)
     if service is not None:
         return f"service {service.spec.name}"

@@ -56,8 +56,6 @@ class Command(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
 
 
 class PutCluster(Command, frozen=True, kw_only=True):
-    """Create or replace the cluster object."""
-
     cluster: Cluster
     expect: int
 
@@ -316,8 +314,6 @@ class AnnotateTasks(Command, frozen=True, kw_only=True):
 
 
 class TaskReport(msgspec.Struct, frozen=True, gc=False):
-    """The status of one task, as its agent observed it."""
-
     id: str
     status: TaskStatus
 
@@ -423,8 +419,6 @@ class PutCertificate(Command, frozen=True, kw_only=True):
 
 
 class PutCertificateIssuers(Command, frozen=True, kw_only=True):
-    """Create or replace the cluster's own CA for routes and its ACME account."""
-
     issuers: CertificateIssuers
     expect: int
 
@@ -541,10 +535,8 @@ def decode(data: bytes) -> Batch:
 
 
 def encode_outcomes(outcomes: list[Outcome]) -> bytes:
-    """Encode the outcome of each command of a batch."""
     return _encoder.encode(outcomes)
 
 
 def decode_outcomes(data: bytes) -> tuple[Outcome, ...]:
-    """Decode the outcome of each command of a batch."""
     return _outcome_decoder.decode(data)

@@ -52,13 +52,11 @@ _UNFINISHED_UPDATES: Final = frozenset({UpdateState.UPDATING, UpdateState.PAUSED
 
 
 def latest(view: StoreView, stack: str) -> Deployment | None:
-    """The newest deployment of a stack."""
     history = view.deployments.get(stack)
     return history[-1] if history else None
 
 
 def stack_services(view: StoreView, stack: str) -> Iterator[Service]:
-    """The services of a stack."""
     return (service for service in view.services() if stack_of(service.spec) == stack)
 
 

@@ -42,7 +42,6 @@ class ClusterEvent(msgspec.Struct, frozen=True, kw_only=True):
     stack: str | None = None
 
     def is_visible_to(self, caller: Caller) -> bool:
-        """Whether a caller may see the event."""
         return self.stack is None or caller.sees_stack(self.stack)
 
 

@@ -13,7 +13,6 @@ from swarmlet.state.store import Store, StoreView, applies
 
 
 def grants_of(view: StoreView, stack: str) -> StackGrants:
-    """The grants of a stack; they may be empty."""
     return view.grants.get(stack, NO_GRANTS)
 
 

@@ -68,7 +68,6 @@ class SpecChange(NamedTuple):
 
     @property
     def created(self) -> bool:
-        """Whether this change created the service."""
         return self.revision.before == b""
 
 

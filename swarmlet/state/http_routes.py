@@ -88,7 +88,6 @@ def needs_first_network(view: StoreView, service: Service, spec: ServiceSpec) ->
 
 
 def route_records(spec: ServiceSpec) -> Routes:
-    """The records of the routes that a service's labels declare."""
     return tuple(map(_route_record, declared_routes(spec)))
 
 

@@ -58,7 +58,6 @@ class AddressPool:
 
     @property
     def owners(self) -> dict[str, str]:
-        """The owner of each allocated address."""
         return {self._text(offset): owner for offset, owner in self._owners.items()}
 
     @property
@@ -68,7 +67,6 @@ class AddressPool:
 
     @property
     def allocated(self) -> int:
-        """The number of allocated addresses."""
         return len(self._owners)
 
     def free(self, now: Instant) -> int:
@@ -102,11 +100,9 @@ class AddressPool:
         return 1 <= offset <= self._hosts and offset not in self._reserved
 
     def owner(self, address: str) -> str:
-        """The owner of an address, or ""."""
         return self._owners.get(self._offset(address), "")
 
     def reserve(self, owner: str, address: str) -> None:
-        """Record ``owner`` as the owner of a given address."""
         offset = self._offset(address)
         since = self._quarantined.pop(offset, None)
         if offset not in self._owners and self._in_ring(offset):

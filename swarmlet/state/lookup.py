@@ -54,7 +54,6 @@ def network_by_name(view: StoreView, reference: str) -> Network | None:
 
 
 def network_by_prefix(view: StoreView, prefix: str) -> Network | None:
-    """The network whose identifier has this prefix; None if there is none."""
     if not any(prefix and network.id.startswith(prefix) for network in view.networks()):
         return None
     return _find("network", view.networks(), prefix, lambda n: n.spec.name)

@@ -58,12 +58,10 @@ class JobSlots:
         self.capacity -= sum(may_run(view, task) for task in view.stopping_tasks(service.id))
 
     def occupy(self, key: SlotKey) -> None:
-        """Mark a slot as taken by a new task."""
         self._occupied.add(key)
         self.capacity -= 1
 
     def is_available(self, key: SlotKey) -> bool:
-        """Whether a task may be added for a slot."""
         return (
             self.capacity > 0
             and key not in self._occupied
@@ -80,7 +78,6 @@ NONE_LEFT: Final = "no suitable node (insufficient resources on 1 node)"
 
 
 def node_inventory(node: Node | None) -> ResourceInventory:
-    """All generic resources of a node."""
     description = node.description if node else None
     return ResourceInventory(description.resources.generic_resources if description else ())
 

@@ -104,7 +104,6 @@ class ChangeSet:
         self.keys: defaultdict[str, set[str]] = defaultdict(set)
 
     def of(self, table: Table) -> set[str]:
-        """The written keys of a declared table."""
         return self.keys[table.name]
 
     @property
@@ -113,7 +112,6 @@ class ChangeSet:
         return self.keys["volumes"]
 
     def merge(self, other: "ChangeSet") -> None:
-        """Add the keys of another change set."""
         self.cluster |= other.cluster
         self.containers |= other.containers
         self.networks |= other.networks
@@ -228,19 +226,15 @@ class StoreView:
         return self._edit_indexes.get(ident, 0)
 
     def node(self, node_id: str) -> Node | None:
-        """The node with this identifier."""
         return self._nodes.get(node_id)
 
     def nodes(self) -> Collection[Node]:
-        """All nodes."""
         return self._nodes.values()
 
     def down_nodes(self) -> AbstractSet[str]:
-        """Identifiers of the nodes that are down."""
         return self._down
 
     def manager_addrs(self) -> Mapping[str, str]:
-        """The addresses of managers, by node."""
         return self._manager_addrs
 
     def tunnel_key_owners(self, key: str) -> Collection[str]:
@@ -248,20 +242,16 @@ class StoreView:
         return self._nodes_by_key.get(key, ())
 
     def service(self, service_id: str) -> Service | None:
-        """The service with this identifier."""
         return self._services.get(service_id)
 
     def service_by_name(self, name: str) -> Service | None:
-        """The service with this name."""
         service_id = self.service_names.owner(name)
         return None if service_id is None else self._services[service_id]
 
     def services(self) -> Iterable[Service]:
-        """All services."""
         return self._services.values()
 
     def global_services(self) -> Iterable[Service]:
-        """The services that run one task on each node."""
         return self._globals.values()
 
     def sidecars_naming(self, name: str) -> Collection[Service]:
@@ -289,16 +279,13 @@ class StoreView:
         return self.tombstones.rows.get(service_id)
 
     def network(self, network_id: str) -> Network | None:
-        """The network with this identifier."""
         return self._networks.get(network_id)
 
     def network_by_name(self, name: str) -> Network | None:
-        """The network with this name."""
         network_id = self.network_names.owner(name)
         return None if network_id is None else self._networks[network_id]
 
     def networks(self) -> Iterable[Network]:
-        """All networks."""
         return self._networks.values()
 
     def ingress_networks(self) -> list[Network]:
@@ -310,7 +297,6 @@ class StoreView:
         return next((net for net, pool in self._ingress if pool.unowned and pool.free(now)), None)
 
     def services_in(self, network_id: str) -> Iterable[Service]:
-        """The services whose tasks are attached to a network."""
         return self._services_by_network.get(network_id, {}).values()
 
     def address_owners(self, network_id: str) -> dict[str, str]:
@@ -324,7 +310,6 @@ class StoreView:
         return () if pool is None else pool.holders
 
     def allocated_addresses(self, network_id: str) -> int:
-        """The number of allocated addresses in a network."""
         pool = self._pools.get(network_id)
         return 0 if pool is None else pool.allocated
 
@@ -334,11 +319,9 @@ class StoreView:
         return 0 if pool is None else pool.free(now)
 
     def container(self, ident: str) -> AttachedContainer | None:
-        """The attached container with this identifier."""
         return self._containers.get(ident)
 
     def containers_on_node(self, node_id: str) -> Iterable[AttachedContainer]:
-        """The attached containers of a node."""
         return self._containers_by_node.get(node_id, {}).values()
 
     def publisher(self, key: PortKey) -> Service | None:
@@ -347,7 +330,6 @@ class StoreView:
         return None if service_id is None else self._services[service_id]
 
     def task(self, task_id: str) -> Task | None:
-        """The task with this identifier."""
         return self._tasks.get(task_id)
 
     def task_by_container(self, container: str) -> Task | None:
@@ -356,7 +338,6 @@ class StoreView:
         return next((task for task in tasks if task.container_id.startswith(container)), None)
 
     def tasks(self) -> Iterable[Task]:
-        """All tasks."""
         return self._tasks.values()
 
     def tasks_of_service(self, service_id: str) -> Collection[Task]:
@@ -408,7 +389,6 @@ class Store(StoreView):
         self._notices: list[ServiceNotice] = []
 
     def put(self, table: KeyedTable[_V], key: str, value: _V) -> None:
-        """Insert or replace a row of a keyed table."""
         table.rows[key] = value
         if table.watched:
             self.change.of(table).add(key)
@@ -424,14 +404,12 @@ class Store(StoreView):
         self._epochs.values = (*self.epochs, epoch)[-EPOCHS_KEPT:]
 
     def put_cluster(self, cluster: Cluster) -> None:
-        """Replace the cluster object."""
         if tables.is_edit(self.cluster, cluster):
             self._edit_indexes[cluster.id] = cluster.version
         self.cluster = cluster
         self.change.cluster = True
 
     def put_node(self, node: Node) -> None:
-        """Insert or replace a node."""
         old = self._nodes.get(node.id)
         self.record_write(old, node)
         if tables.is_edit(old, node):
@@ -498,12 +476,10 @@ class Store(StoreView):
         return pool is not None and pool.has(address)
 
     def address_owner(self, network_id: str, address: str) -> str:
-        """The identifier of the owner of an address in a network, or ""."""
         pool = self._pools.get(network_id)
         return "" if pool is None else pool.owner(address)
 
     def release_addresses(self, owner: str, attachments: Iterable[Attachment]) -> None:
-        """Release the addresses that ``owner`` has in these attachments."""
         for attachment in attachments:
             pool = self._pools.get(attachment.network_id)
             if pool is not None and attachment.address:
@@ -520,12 +496,10 @@ class Store(StoreView):
         return [self._pools[k].snapshot(k) for k in sorted(self._pools)]
 
     def restore_pools(self, pools: Iterable[PoolSnapshot]) -> None:
-        """Restore the cursors and quarantined addresses of the address pools."""
         for pool in pools:
             self._pools[pool.network_id].restore(pool)
 
     def put_service(self, service: Service) -> None:
-        """Insert or replace a service."""
         old = self._services.get(service.id)
         self.record_write(old, service)
         if old is not None:
@@ -547,7 +521,6 @@ class Store(StoreView):
         self.change.services.add(service.id)
 
     def put_routes(self, service_id: str, routes: tuple[RouteRecord, ...]) -> None:
-        """Replace the HTTP routes of a service."""
         if routes != self.routes.of(service_id):
             self.routes.put(service_id, routes)
             self.change.of(self.routes).add(service_id)
@@ -622,7 +595,6 @@ class Store(StoreView):
             self._evictions.setdefault(task.service_id, {})[task.id] = task
 
     def delete_task(self, task_id: str) -> None:
-        """Remove a task."""
         old = self._tasks.pop(task_id)
         self._unindex(old)
         _discard(self._tasks_by_main, old.main_task, task_id)
@@ -655,7 +627,6 @@ class Store(StoreView):
         self.change.containers.add(ident)
 
     def replace_volumes(self, old: Iterable[VolumeGroup], new: Iterable[VolumeGroup]) -> None:
-        """Remove the volume groups in ``old``, and insert those in ``new``."""
         for groups, write in ((old, self.volumes.remove), (new, self.volumes.add)):
             for group in groups:
                 write(group)

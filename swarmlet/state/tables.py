@@ -68,7 +68,6 @@ class KeyedTable(Table, Mapping[str, _V]):
         return {key: self.rows[key] for key in sorted(self.rows)}
 
     def restore(self, contents: Mapping[str, _V]) -> None:
-        """Insert the rows of a snapshot."""
         self.rows.update(contents)
 
     def watched_keys(self) -> Iterable[str]:
@@ -84,11 +83,9 @@ class SequenceTable(Table, Generic[_V]):
         self.values: tuple[_V, ...] = ()
 
     def ordered(self) -> list[_V]:
-        """A copy of the values."""
         return list(self.values)
 
     def restore(self, contents: Iterable[_V]) -> None:
-        """Take the values of a snapshot."""
         self.values = tuple(contents)
 
 
@@ -102,7 +99,6 @@ class NameIndex(msgspec.Struct):
     spellings: dict[str, set[str]] = {}
 
     def owner(self, name: str) -> str | None:
-        """The identifier of the object with exactly this name."""
         return self.owners.get(name)
 
     def conflict(self, name: str, level: int) -> str:
@@ -113,12 +109,10 @@ class NameIndex(msgspec.Struct):
         return min(spellings, default="")
 
     def reserve(self, name: str, ident: str) -> None:
-        """Record the owner of a name."""
         self.owners[name] = ident
         self.spellings.setdefault(name.lower(), set()).add(name)
 
     def release(self, name: str) -> None:
-        """Make a name available again."""
         del self.owners[name]
         _discard(self.spellings, name.lower(), name)
 
@@ -132,16 +126,13 @@ class NamedTable(Table, Generic[_S]):
         self.names = NameIndex()
 
     def get(self, ident: str) -> _S | None:
-        """The object with this identifier."""
         return self._objects.get(ident)
 
     def by_name(self, name: str) -> _S | None:
-        """The object with this name."""
         ident = self.names.owner(name)
         return None if ident is None else self._objects[ident]
 
     def all(self) -> Iterable[_S]:
-        """All objects of the table."""
         return self._objects.values()
 
     def put(self, new: _S) -> None:
@@ -150,7 +141,6 @@ class NamedTable(Table, Generic[_S]):
         self.names.reserve(new.spec.name, new.id)
 
     def delete(self, ident: str) -> None:
-        """Remove an object."""
         self.names.release(self._objects.pop(ident).spec.name)
 
     def ordered(self) -> list[_S]:
@@ -158,7 +148,6 @@ class NamedTable(Table, Generic[_S]):
         return [self._objects[k] for k in sorted(self._objects)]
 
     def restore(self, contents: Iterable[_S]) -> None:
-        """Insert the objects of a snapshot."""
         for stored in contents:
             self.put(stored)
 
@@ -175,7 +164,6 @@ class ImageTable(Table):
         return bool(self._repositories)
 
     def count(self) -> int:
-        """The number of images."""
         return sum(map(len, self._repositories.values()))
 
     def ordered(self) -> list[StoredImage]:
@@ -184,12 +172,10 @@ class ImageTable(Table):
         return sorted(images, key=lambda image: image.id)
 
     def restore(self, contents: Iterable[StoredImage]) -> None:
-        """Insert the images of a snapshot."""
         for image in contents:
             self.put(image)
 
     def in_repository(self, repository: str) -> Collection[StoredImage]:
-        """The images of one repository."""
         return self._repositories.get(repository, {}).values()
 
     def get(self, image_id: str) -> StoredImage | None:
@@ -215,7 +201,6 @@ class ImageTable(Table):
         self.tags.update(((image.repository, tag), image) for tag in image.tags)
 
     def remove(self, image: StoredImage) -> None:
-        """Remove a stored image and its tags."""
         for tag in image.tags:
             del self.tags[image.repository, tag]
         del self._repositories[image.repository][image.digest]
@@ -244,7 +229,6 @@ class VolumeTable(Table):
         return [group for name, group in sorted(self._groups.items()) if name == group.id]
 
     def restore(self, contents: Iterable[VolumeGroup]) -> None:
-        """Insert the volume groups of a snapshot."""
         for group in contents:
             self.add(group)
 
@@ -267,19 +251,16 @@ class VolumeTable(Table):
             self._related.setdefault(ident, set()).add(group.id)
 
     def remove(self, group: VolumeGroup) -> None:
-        """Remove a stored volume group."""
         for name in group.names:
             del self._groups[name]
         for ident in set(_references(group)):
             _discard(self._related, ident, group.id)
 
     def add_task(self, task: Task) -> None:
-        """Index a new task by the volumes that it mounts."""
         for name in task_volumes(task):
             self._tasks.setdefault(name, set()).add(task.id)
 
     def remove_task(self, task: Task) -> None:
-        """Remove a task from the index of mounted volumes."""
         for name in task_volumes(task):
             _discard(self._tasks, name, task.id)
 
@@ -302,7 +283,6 @@ class RouteTable(Table):
         return iter(self._routes)
 
     def of(self, service_id: str) -> tuple[RouteRecord, ...]:
-        """The routes of a service."""
         return self._routes.get(service_id, ())
 
     def hosts(self) -> Collection[str]:
@@ -337,7 +317,6 @@ class RouteTable(Table):
         return dict(sorted(self._routes.items()))
 
     def restore(self, contents: Mapping[str, tuple[RouteRecord, ...]]) -> None:
-        """Insert the routes of a snapshot."""
         for service_id, routes in contents.items():
             self.put(service_id, routes)
 

@@ -32,7 +32,6 @@ def follows_volumes(view: StoreView, task: Task) -> bool:
 
 
 def has_managed_sidecar(task: Task) -> bool:
-    """Whether a sidecar of a task must stay with its volumes."""
     return task.group is not None and any(member.is_managed for member in task.group.members)
 
 
@@ -51,7 +50,6 @@ def tasks_of(view: StoreView, *names: str) -> list[Task]:
 
 
 def related_groups(view: StoreView, ident: str) -> list[VolumeGroup]:
-    """The volume groups that refer to a node, a service or a backup repository."""
     return list(filter(None, map(view.volumes.get, sorted(view.volumes.related(ident)))))
 
 

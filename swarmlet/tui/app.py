@@ -68,8 +68,6 @@ from swarmlet.tui.theme import Theme
 
 
 class CommandResult(NamedTuple):
-    """The output of a command, or its error message if it failed."""
-
     text: str
     ok: bool = True
 
@@ -143,7 +141,6 @@ _UNSAFE_IN_NAME: Final = re.compile(r"[^\w.-]+")
 
 
 def initial_state(board: Board, view: str, *, readonly: bool) -> DashboardState:
-    """Build the dashboard's initial state from the first snapshot of the cluster."""
     zone = dt.datetime.now().astimezone().tzinfo or dt.UTC
     return init(apply_board(ClusterModel(zone=zone), board), view, readonly=readonly)
 
@@ -396,13 +393,11 @@ class Dashboard:
 
 
 def to_text(lines: Sequence[Line], theme: Theme) -> str:
-    """Render screen lines as plain text, without styles."""
     rows = ("".join(part for part, _ in theme.printable_spans(line)).rstrip() for line in lines)
     return "".join(f"{row}\n" for row in rows)
 
 
 def to_svg(lines: Sequence[Line], theme: Theme, *, title: str) -> str:
-    """Render screen lines as an SVG image."""
     width = max(sum(len(part) for part, _ in theme.printable_spans(line)) for line in lines)
     console = Console(
         record=True, width=width, file=io.StringIO(), force_terminal=True, color_system="standard",

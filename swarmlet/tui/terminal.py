@@ -37,7 +37,6 @@ class Terminal:
 
     @property
     def size(self) -> tuple[int, int]:
-        """The terminal's numbers of columns and lines."""
         dimensions = os.get_terminal_size(self.target)
         return dimensions.columns or 80, dimensions.lines or 24
 

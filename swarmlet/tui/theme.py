@@ -55,8 +55,6 @@ _ASCII: Final = {
 
 
 class Theme(NamedTuple):
-    """How the dashboard looks on a terminal."""
-
     colours: bool = True
     ascii: bool = False
 

@@ -106,7 +106,6 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
 def next_report(
     report: CheckReport, container: Container, describe: Callable[[HealthCheckResult], str]
 ) -> CheckReport:
-    """Update a task's health check report from the container's latest check result."""
     result = container.last_check
     if container.health == "unhealthy":
         # Checks go on while it is stopped, and then fail only because of that.

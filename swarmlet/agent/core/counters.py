@@ -172,7 +172,6 @@ def parse_network_io(text: str) -> dict[str, tuple[int, int]]:
 
 
 def sum_io(pairs: Iterable[tuple[int, int]]) -> tuple[int, int]:
-    """Sum pairs of byte counts element by element."""
     first = second = 0
     for left, right in pairs:
         first += left

@@ -53,8 +53,6 @@ class TunnelKeyring(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RotationStep(enum.Enum):
-    """The next step of a key rotation."""
-
     WAIT = "wait"
     #: Wait, although the new key is overdue.
     BLOCKED = "blocked"

@@ -75,7 +75,6 @@ class LifecycleStep(msgspec.Struct, frozen=True):
 
 
 def next_step(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
-    """Decide the next step of one task."""
     if observed.state(task).ended:
         return _step_ended(task, observed)
     if task.desired > TaskState.RUNNING:
@@ -114,7 +113,6 @@ def _step_stopping(observed: ObservedTask, now: Instant) -> LifecycleStep:
 
 
 def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
-    """The next step of a task that has no container."""
     state = observed.state(task)
     if state >= TaskState.STARTING:
         return _fail(observed, now, "the container was removed, but not by swarmlet")
@@ -137,7 +135,6 @@ def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> Life
 
 
 def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
-    """The next step of a task whose container was not started, or failed to start."""
     state = observed.state(task)
     if observed.failure is not None:
         err = f"starting container failed: {observed.failure.message}"

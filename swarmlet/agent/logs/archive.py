@@ -80,7 +80,6 @@ class LogArchive:
         return sum(self._sizes.values())
 
     def path(self, task_id: str) -> Path:
-        """The file of a task's log."""
         return self._directory / (task_id + files.SUFFIX)
 
     def configure(self, settings: LogSettings) -> None:

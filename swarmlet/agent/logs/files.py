@@ -82,7 +82,6 @@ def _record_span(file: BinaryIO) -> tuple[int, int]:
 
 
 def read_record(path: Path) -> ArchivedLog:
-    """Read the description of a log."""
     with path.open("rb") as file, _damage_errors():
         offset, size = _record_span(file)
         return msgspec.msgpack.decode(os.pread(file.fileno(), size, offset), type=ArchivedLog)

@@ -52,7 +52,6 @@ _MAX_DETAIL: Final = 200
 
 
 def log_origin(task: Assignment) -> LogOrigin:
-    """The origin of a task's log."""
     return LogOrigin(
         task_id=task.task_id,
         service_id=task.service_id,
@@ -296,7 +295,6 @@ async def _copy_lines(
 
 
 def _whole_gap(container: TaskContainer, reason: GapReason, detail: str = "") -> LogGap:
-    """The gap for the loss of a container's whole log."""
     return LogGap(
         origin=log_origin(container.task),
         reason=reason,

@@ -129,7 +129,6 @@ class AttachmentManager:
             nursery.start_soon(self._follow_changes)
 
     async def _follow_engine(self) -> NoReturn:
-        """Schedule a comparison after each engine event of a container that may be attached."""
         retry = Backoff(rng=self._rng)
         while True:
             try:

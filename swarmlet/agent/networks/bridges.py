@@ -134,7 +134,6 @@ class BridgeManager:
             await self._forwarder.remove_bridge(network_id)
 
     async def _configure(self, record: NetworkRecord) -> None:
-        """Make sure that a local network's bridge exists and is configured."""
         await self._ensure_bridge(record)
         if record.id in self._unconfigured:
             await self._forwarder.configure_bridge(record)

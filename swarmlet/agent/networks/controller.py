@@ -92,7 +92,6 @@ class DnsPublisher:
             await self._progress.wait()
 
     async def run(self) -> None:
-        """Publish each change, until cancelled."""
         failed = False
         while True:
             with trio.move_on_after(TRY_AGAIN if failed else math.inf):
@@ -139,9 +138,7 @@ SWEEP_TIMEOUT: Final = Seconds(10.0)
 class RecordFollower(Protocol):
     """A program that sends requests to tasks, and so must follow the records as the kernel does."""
 
-    def set_tables(self, tables: ForwardingTables) -> None:
-        """Follow a change of the records."""
-        ...
+    def set_tables(self, tables: ForwardingTables) -> None: ...
 
     async def wait_applied(self) -> None:
         """Wait until all changes so far are in effect."""
@@ -196,11 +193,9 @@ class NetworkManager:
 
     @property
     def tables(self) -> ForwardingTables:
-        """This node's current forwarding records."""
         return self._records.tables
 
     def apply_forwarding(self, message: ForwardingUpdate) -> None:
-        """Apply a forwarding update from a manager."""
         if self._records.apply(message):
             self._forward()
             self._notify_changed()

@@ -93,14 +93,12 @@ class RoutedServices:
         self._until: dict[str, float] = {}
 
     def update(self, services: Mapping[str, ServiceRecord], now: float) -> None:
-        """Follow a change of the forwarding records."""
         if services is not self._services:
             self._services, latest = services, now + FORMER_ROUTE_TIME
             former = {ident: min(end, latest) for ident, end in self._until.items() if end > now}
             self._until = former | {s.id: math.inf for s in services.values() if s.routes}
 
     def includes(self, service_id: str, now: float) -> bool:
-        """Whether a service is one of them at this time."""
         return self._until.get(service_id, now) > now
 
 

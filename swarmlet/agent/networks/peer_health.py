@@ -109,7 +109,6 @@ class PeerMonitor:
         self._on_change = on_change
 
     async def run(self) -> NoReturn:
-        """Probe until cancelled."""
         history, next_round = PeerProbeHistory(), trio.current_time()
         while True:
             is_alone = self._disconnected_for() >= ALONE_AFTER

@@ -56,7 +56,6 @@ class PortOwnerResolver:
         self._wake = Wakeup()
 
     async def run(self) -> None:
-        """Identify the owners of new bridge ports, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_starts)
             nursery.start_soon(self._watch_ports)

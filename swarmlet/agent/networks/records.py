@@ -44,7 +44,6 @@ class ForwardingReceiver:
 
 
 def merge_tables(tables: ForwardingTables, pieces: Sequence[ForwardingUpdate]) -> ForwardingTables:
-    """Return the forwarding tables with the pieces of one update applied."""
     return replace(
         tables,
         me=pieces[-1].me,

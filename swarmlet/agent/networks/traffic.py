@@ -33,8 +33,6 @@ LOG_RETRY: Final = 10.0
 
 
 class TrafficMonitor:
-    """Samples the kernel's traffic counters of tasks, and reports them to the leader."""
-
     def __init__(self, forwarder: Forwarder, session: AgentSession) -> None:
         self._forwarder = forwarder
         self._session = session
@@ -65,7 +63,6 @@ class TrafficMonitor:
             self._report(changed=True)
 
     async def run(self) -> None:
-        """Sample and report traffic, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_clients)
             while True:

@@ -366,8 +366,6 @@ PARALLEL_PULLS: Final = 2
 
 
 class ImagePuller:
-    """Pulls the images of tasks from the image store or a registry, a few at a time."""
-
     def __init__(self, engine: Engine, images: OpenImages | None) -> None:
         self._engine = engine
         self._images = images

@@ -107,7 +107,6 @@ class EngineWatcher:
     # --- one container --------------------------------------------------------------------------
 
     async def inspect(self, handle: TaskHandle) -> None:
-        """Inspect a task's container, and update its handle."""
         generation = self._generation
         handle.stale = False
         container: Container | None
@@ -410,7 +409,6 @@ class EngineMonitor:
         self._silent_since = self._listing_failed_since = None
 
     async def watch(self) -> NoReturn:
-        """Ping the engine periodically until cancelled."""
         self._mark_unresponsive(trio.current_time())  # until it has answered once
         while True:
             if await self._answers():

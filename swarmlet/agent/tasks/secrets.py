@@ -39,8 +39,6 @@ _SHARED: Final = "shared"
 
 
 class FileMount(NamedTuple):
-    """A bind mount of a secret or config: its path on the host and in the container."""
-
     source: str
     target: str
 

@@ -120,7 +120,6 @@ class TaskHandle:
         self.pulled = False  # a second "no such image" is final: wrong platform
 
     def wake(self) -> None:
-        """Wake the task's supervisor."""
         self.wakeup.set()
 
     def observe(self, **changes: object) -> None:
@@ -181,7 +180,6 @@ class TaskHandles:
         return set(self._by_id)
 
     def add(self, handle: TaskHandle) -> None:
-        """Add a task's handle."""
         self._by_id[handle.task.task_id] = handle
         self._by_slot.setdefault(handle.slot, set()).add(handle)
         if handle.task.main_task:
@@ -278,7 +276,6 @@ class TaskHandles:
         return frozenset(main for main, sidecars in groups if _has_lost_member(sidecars.values()))
 
     def to_stored(self) -> list[StoredTask]:
-        """The records to save for all tasks."""
         return [
             StoredTask(
                 task=handle.task,
@@ -333,11 +330,9 @@ class TaskPersister:
         self._retry_at = math.inf
 
     async def load(self) -> list[StoredTask]:
-        """Read the tasks that the previous run of the daemon saved."""
         return await trio.to_thread.run_sync(self._storage.load)
 
     def mark_dirty(self) -> None:
-        """Schedule a write of the tasks."""
         self._dirty.set()
 
     async def wait_persisted(self, handle: TaskHandle) -> None:

@@ -224,7 +224,6 @@ def node_row(node: Node, health: ManagerHealth | None) -> NodeRow:
 def service_row(
     service: Service, health: ServiceHealth, notes: tuple[tuple[str, str], ...] = ()
 ) -> ServiceRow:
-    """The dashboard row of a service."""
     spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason, ports = health.counts, health.main_reason, service.ports or spec.ports
     return ServiceRow(
@@ -291,7 +290,6 @@ def _since(task: Task) -> Instant:
 
 
 def network_row(network: Network, view: StoreView) -> NetworkRow:
-    """The dashboard row of a network."""
     return NetworkRow(
         id=network.id,
         name=network.spec.name,

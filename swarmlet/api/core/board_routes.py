@@ -26,7 +26,6 @@ NO_FACTS: Final = RouteFacts()
 
 
 def route_rows(view: StoreView, service_id: str, facts: RouteFacts) -> Iterator[RouteRow]:
-    """The rows of a service's routes."""
     loads = facts.loads
     for route in view.routes.of(service_id):
         name, dns = route_name(route), facts.names.get(route.hosts[0])

@@ -94,7 +94,6 @@ def _enum_values(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[s
 
 
 def filter_nodes(view: StoreView, criteria: Filters) -> list[Node]:
-    """The nodes that match the filters of a list request."""
     roles = _enum_values(criteria, "role", [role.value for role in Role])
     memberships = _enum_values(criteria, "membership", ["accepted", "pending"])
     if memberships and "accepted" not in memberships:
@@ -113,7 +112,6 @@ def filter_nodes(view: StoreView, criteria: Filters) -> list[Node]:
 
 
 def filter_services(view: StoreView, criteria: Filters) -> list[Service]:
-    """The services that match the filters of a list request."""
     modes = _enum_values(criteria, "mode", _MODES)
     runtimes = criteria.get("runtime", ())
     if runtimes and "container" not in runtimes:

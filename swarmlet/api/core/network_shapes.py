@@ -18,7 +18,6 @@ _OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
 
 
 def network_to_json(network: Network) -> Json:
-    """An overlay network in the Engine API's form."""
     spec = network.spec
     return {
         "Name": spec.name,

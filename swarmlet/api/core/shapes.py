@@ -137,7 +137,6 @@ def _tls_of(description: NodeDescription, cluster: Cluster) -> Json:
 
 
 def node_to_json(node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) -> Json:
-    """A node in the Engine API's form."""
     status = {"State": node.status.state.value}
     status |= {"Message": node.status.message} if node.status.message else {}
     status |= {"Addr": node.status.addr} if node.status.addr else {}
@@ -206,7 +205,6 @@ def _index(number: int) -> Json:
 
 
 def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> Json:
-    """A service's spec in the Engine API's form."""
     document = _spec(spec)
     template = replace(
         spec.task_template, networks=spec.effective_networks
@@ -358,7 +356,6 @@ def _update_status(status: UpdateStatus) -> Json:
 
 
 def task_to_json(task: Task, view: StoreView) -> Json:
-    """A task in the Engine API's form."""
     return TaskSerializer(view).to_json(task)
 
 
@@ -371,7 +368,6 @@ class TaskSerializer:
         self._networks: dict[str, Json] = {}
 
     def to_json(self, task: Task) -> Json:
-        """A task in the Engine API's form."""
         task = lost_nodes.displayed_task(self._view, task)
         resources = [_spec(resource) for resource in task.generic_resources]
         document = {
@@ -435,7 +431,6 @@ def _swarm_network(network: Network) -> Json:
 
 
 def ipam_config_to_json(network: Network) -> Json:
-    """The IPAM configuration of a network: subnet, range, gateway and auxiliary addresses."""
     requested = network.spec.addresses
     return {
         "Subnet": network.subnet,

@@ -39,14 +39,10 @@ class ResponseTruncated(Exception):
 
 
 class RequestTooLarge(InvalidInput):
-    """The request's body is longer than its endpoint allows."""
-
     code, http_status = "too-large", 413
 
 
 class RequestTooSlow(InvalidInput):
-    """The rest of the request did not come in time."""
-
     code, http_status = "too-slow", 408
 
 
@@ -60,8 +56,6 @@ def client_errors() -> Iterator[None]:
 
 
 class HttpConnection:
-    """A client's connection: h11's state and the stream below it."""
-
     def __init__(self, stream: trio.abc.HalfCloseableStream, *, header_bytes: int) -> None:
         self.stream = stream
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=header_bytes)
@@ -148,7 +142,6 @@ class HttpRequest:
 
 
 def response_head(status: int, headers: RawHeaders) -> h11.Response:
-    """Build the h11 event for a response's status line and headers."""
     return h11.Response(status_code=status, headers=headers, reason=_REASONS.get(status, b""))
 
 
@@ -232,16 +225,13 @@ class Exchange:
         raise ClientGone
 
     async def send_informational(self, status: int, headers: RawHeaders) -> None:
-        """Send an interim response (1xx)."""
         await self._connection.send(h11.InformationalResponse(status_code=status, headers=headers))
 
     async def start(self, status: int, headers: RawHeaders) -> None:
-        """Send the status and headers of a streamed response."""
         self.is_streaming = True
         await self._connection.send(self._head(status, headers))
 
     async def send(self, data: bytes) -> None:
-        """Send a chunk of a streamed response; waits for a slow reader."""
         self.last_chunk = data
         await self._connection.send(h11.Data(data=data))
 
@@ -257,7 +247,6 @@ class Exchange:
         raise ResponseTruncated(f"the client did not read for {self._send_seconds:g} s")
 
     async def end(self, trailers: Iterable[tuple[bytes, bytes]] = ()) -> None:
-        """End a streamed response."""
         await self._connection.send(h11.EndOfMessage(headers=list(trailers)))
 
     async def hijack(self, status: int, headers: RawHeaders) -> PushbackStream:

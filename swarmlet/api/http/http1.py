@@ -44,8 +44,6 @@ _JSON: Final = (b"content-type", b"application/json")
 
 
 class HttpLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Size limits and timeouts that protect the HTTP server from its clients."""
-
     #: All headers of a request. ``docker build`` sends all stored credentials in one, some 2 KiB
     #: each; Go's servers allow 1 MiB, nginx 32 KiB.
     header_bytes: int = 256 * 1024

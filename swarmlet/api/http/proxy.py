@@ -59,8 +59,6 @@ def _end_to_end(headers: RawHeaders) -> RawHeaders:
 
 
 class _Relay:
-    """Relays one request to the engine, and its response to the client."""
-
     def __init__(
         self, exchange: Exchange, connection: EngineConnection, body: bytes | None
     ) -> None:

@@ -56,13 +56,11 @@ class UnixListener(trio.abc.Listener[trio.SocketStream]):
                 continue
 
     def close(self) -> None:
-        """Close the socket."""
         if self._socket.fileno() >= 0:
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
 
     async def aclose(self) -> None:
-        """See trio.abc.AsyncResource."""
         self.close()
         await trio.lowlevel.checkpoint()
 
@@ -174,7 +172,6 @@ ServerTlsStream = trio.SSLStream[_Transport]
 
 
 def wrap_server_tls(raw: trio.SocketStream, context: ssl.SSLContext) -> ServerTlsStream:
-    """Wrap an accepted connection in server-side TLS."""
     return trio.SSLStream(_Transport(raw), context, server_side=True)
 
 
@@ -198,11 +195,9 @@ class HalfCloseableTlsStream(trio.abc.HalfCloseableStream):
         return await self._tls.receive_some(max_bytes)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Encrypt and send all of ``data``."""
         await self._tls.send_all(data)
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Wait until sending might not block."""
         await self._tls.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:

@@ -39,8 +39,6 @@ _PAST_SECONDS: Final = 10.0
 
 
 class EncodedEvent(NamedTuple):
-    """An event encoded as JSON, with its time."""
-
     at: Instant
     line: bytes
 
@@ -186,8 +184,6 @@ async def stream_events(call: ApiCall) -> ApiResponse:
 
 
 class _EventStream:
-    """The event stream of one client."""
-
     def __init__(
         self, call: ApiCall, options: EventQuery, event_log: EventLog | None, now: Instant
     ) -> None:

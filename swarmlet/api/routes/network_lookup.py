@@ -142,16 +142,13 @@ class EngineNetworks:
         self._call = call
 
     async def list_networks(self, filter_json: str) -> list[Json]:
-        """The engine's networks that match ``filters``, including local copies of overlays."""
         listed = msgspec.json.decode(await self._get("", filter_json), type=list[Json])
         return [network for network in listed if not _is_of_docker_swarm(network)]
 
     async def list_overlays(self) -> list[Json]:
-        """The engine's local copies of overlay networks."""
         return await self.list_networks(msgspec.json.encode(_COPIES).decode())
 
     async def find(self, reference: str) -> Json | None:
-        """The engine's network with this ID, name or ID prefix; None if there is none."""
         try:
             raw = await self._get("/" + quote(reference, safe=""))
         except EngineError as exc:

@@ -72,7 +72,6 @@ class CreateNetworkBody(msgspec.Struct, frozen=True, rename="pascal"):
 
     @property
     def is_swarm_scoped(self) -> bool:
-        """Whether the request is for a cluster network."""
         return self.driver == "overlay" or self.scope == "swarm" or self.ingress
 
 

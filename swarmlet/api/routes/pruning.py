@@ -24,14 +24,11 @@ _PREDEFINED: Final = frozenset({"bridge", "host", "none"})
 
 
 async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[Json]:
-    """Fetch a list of objects, such as containers or images, from the engine."""
     response = await call.request_engine("GET", f"{path}?{urlencode(query)}")
     return msgspec.json.decode(response.body, type=list[Json])
 
 
 class Pruner:
-    """Removes engine objects that match the filters of one prune request."""
-
     def __init__(
         self, call: ApiCall, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS
     ) -> None:

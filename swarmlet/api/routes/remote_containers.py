@@ -56,8 +56,6 @@ class RecentExecs(OrderedDict[str, T]):
 
 
 class ContainerRouter:
-    """Finds the node whose engine must handle a request."""
-
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self.exec_nodes = RecentExecs[str]()

@@ -60,7 +60,6 @@ class FileObjectRoutes(Generic[_F]):
     delete: Callable[[str], AnyCommand]
 
     async def list_all(self, call: ApiCall) -> ApiResponse:
-        """List the secrets or configs that match the filters."""
         criteria = filters.parse_filters(call.query.get("filters", ""), filters.OBJECT_FILTERS)
         objects = self.table(await fresh_view(call)).all()
         entries = (
@@ -70,7 +69,6 @@ class FileObjectRoutes(Generic[_F]):
         return await streaming.respond_json(call, json_stream.json_array(entries))
 
     async def create(self, call: ApiCall) -> ApiResponse:
-        """Create a secret or config."""
         call.backend.view()  # fail first if this node is no manager
         new = await call.step(self.decode, await call.parsed_body(), call.backend.new_id())
         _refuse(await call.step(self.problems, new))

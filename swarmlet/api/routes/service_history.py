@@ -80,7 +80,6 @@ def spec_differences(before: ServiceSpec | None, after: ServiceSpec) -> Iterator
 
 
 def difference_to_json(difference: FieldDiff) -> Json:
-    """A changed field with both of its values."""
     return {"Path": difference.path, "Before": difference.before, "After": difference.after}
 
 

@@ -30,8 +30,6 @@ _KEPT_LABELS: Final = frozenset(label.name for label in (LABEL, *daemon_ports.GR
 
 
 class InitBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """``POST /swarm/init`` as clients send it."""
-
     listen_addr: str = ""
     advertise_addr: str = ""
     data_path_addr: str = ""
@@ -45,8 +43,6 @@ class InitBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
 
 
 class JoinBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """``POST /swarm/join`` as clients send it."""
-
     listen_addr: str = ""
     advertise_addr: str = ""
     data_path_addr: str = ""
@@ -180,8 +176,6 @@ async def get_unlock_key(call: ApiCall) -> ApiResponse:
 
 
 class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """``POST /swarm/unlock`` as clients send it."""
-
     unlock_key: str = ""
 
 
@@ -219,8 +213,6 @@ async def create_backup(call: ApiCall) -> ApiResponse:
 
 
 class RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """The body of ``POST /swarmlet/restore``."""
-
     state: bytes
     listen_addr: str = ""
     advertise_addr: str = ""

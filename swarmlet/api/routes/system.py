@@ -304,7 +304,6 @@ class MetricsExporter:
             return text
 
     async def __call__(self, exchange: Exchange) -> None:
-        """Handle one HTTP request on the metrics port."""
         path = exchange.request.target.partition(b"?")[0]
         if exchange.request.method not in {"GET", "HEAD"} or path != b"/metrics":
             error = NotFound(messages.PAGE_NOT_FOUND, advice="metrics: GET /metrics")

@@ -153,7 +153,6 @@ def init(
 
 
 def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
-    """Show a new cluster, and the command that joins it."""
     node = decode(app.client.get(f"/nodes/{quote_segment(node_id)}"), ApiNode)
     tokens = app.client.get("/swarm")["JoinTokens"]
     address, name = node.manager_status.addr, node.description.hostname
@@ -194,7 +193,6 @@ def _is_local_address(host: str) -> bool:
 
 
 def join_command(token: str, address: str) -> str:
-    """Return the command line that joins another machine to the cluster."""
     return f"swarmlet join --token {token} {address}"
 
 

@@ -163,7 +163,6 @@ def _warn_of_times(app: App, spec: Json) -> None:
 
 
 def initial_cluster_spec(history: int | None, **options: str | None) -> Json:
-    """Build the spec of a new cluster from the options of ``init``."""
     spec: Json = {}
     _set_history_limit(spec, history)
     for key, value in _times(options).items():

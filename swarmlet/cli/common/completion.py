@@ -40,7 +40,6 @@ class _QuietApp(App):
 def complete_names(
     ctx: click.Context, kinds: Sequence[str], incomplete: str
 ) -> list[CompletionItem]:
-    """Return the names of objects of these kinds that begin with ``incomplete``."""
     if kinds[0] in ("file", "dir"):  # the shell completes paths itself
         return [CompletionItem(incomplete, type=kinds[0])]
     app = _app(ctx)

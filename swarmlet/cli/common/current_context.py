@@ -16,7 +16,6 @@ def selected_context(app: App) -> contexts.Context | None:
 
 
 def uses_ssh(context: contexts.Context) -> bool:
-    """Whether all hosts of a context are reached by ssh."""
     return all(isinstance(address, SshAddress) for address in context.addresses)
 
 

@@ -9,7 +9,6 @@ from swarmlet.runtime.plain_text import one_line
 
 
 def show_fields(app: App, changed: Iterable[FieldDiff]) -> None:
-    """Print each changed field with its old and its new value."""
     for difference in changed:
         app.out(one_line(f"  {difference.path}"))
         for sign, value, colour in (

@@ -25,7 +25,6 @@ class TaskLogLine(NamedTuple):
 
 
 def parse_log_line(line: log_lines.LogLine) -> TaskLogLine:
-    """Split the timestamp and the IDs of task and node from a log line."""
     time, _, rest = line.text.partition(b" ")
     details, _, text = rest.partition(b" ")
     attributes = dict(parse_qsl(details.decode(errors="replace"), separator=","))
@@ -71,21 +70,17 @@ EVERYTHING: Final = {"stdout": "1", "stderr": "1", "details": "1", "timestamps":
 
 
 class LogSource(NamedTuple):
-    """The API path of a log, and whether its containers have a TTY."""
-
     path: str
     tty: bool
 
 
 def service_log_source(service: Json) -> LogSource:
-    """Return the log source of a service."""
     return LogSource(
         f"/services/{quote_segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"])
     )
 
 
 def task_log_source(task: Json) -> LogSource:
-    """Return the log source of a task."""
     return LogSource(f"/tasks/{quote_segment(task['ID'])}/logs", _tty(task["Spec"]))
 
 

@@ -28,7 +28,6 @@ class NodeCondition(enum.Enum):
 
 
 def node_condition(node: ApiNode) -> NodeCondition:
-    """Classify the status message of a node from the API."""
     message = node.status.message
     is_copied = message and node.status.state == "ready"
     return {

@@ -30,7 +30,6 @@ class ObjectNameType(click.types.StringParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
-        """Complete the name from the daemon's objects."""
         del param
         return completion.complete_names(ctx, self.names, incomplete)
 
@@ -46,7 +45,6 @@ class OpenChoiceType(click.types.StringParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
-        """Return the known words that begin with ``incomplete``."""
         del ctx, param
         return [CompletionItem(word) for word in self.words if word.startswith(incomplete)]
 

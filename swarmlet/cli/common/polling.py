@@ -39,7 +39,6 @@ def wait_until_gone(
 
 
 def format_task_count(count: int) -> str:
-    """Format a number of tasks: ``1 task`` or ``2 tasks``."""
     return count_of(count, "task")
 
 

@@ -52,7 +52,6 @@ def _natural(name: str) -> list[tuple[int, str]]:
 def print_services(
     app: App, services: Sequence[ApiService], *, style: str, quiet: bool, no_trunc: bool
 ) -> None:
-    """Print services as a list command prints them."""
     cells = [_row(service, no_trunc=no_trunc) for service in services]
     print_table(app, COLUMNS, cells, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
 

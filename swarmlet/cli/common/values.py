@@ -23,20 +23,16 @@ _MOUNT_SWITCHES: Final = ("readonly", "ro", "volume-nocopy", "bind-nonrecursive"
 
 
 class OneOf:
-    """A parser that accepts only the given words."""
-
     def __init__(self, *words: str) -> None:
         self.words = words
 
     def __call__(self, text: str) -> str:
-        """Return the word. Raises ValueError for any other text."""
         if text not in self.words:
             raise ValueError(f"expected one of {', '.join(self.words)}, not {quote_input(text)}")
         return text
 
 
 def parse_integer(text: str) -> int:
-    """Parse an integer, which may be negative."""
     try:
         return int(text)
     except ValueError as exc:
@@ -84,12 +80,10 @@ def parse_pair(text: str) -> tuple[str, str]:
 
 
 def env_key(item: str) -> str:
-    """Return the variable name of a ``KEY=VALUE`` entry."""
     return item.partition("=")[0]
 
 
 def pair_key(item: tuple[str, str]) -> str:
-    """Return the key of a key-value pair."""
     return item[0]
 
 
@@ -107,7 +101,6 @@ def parse_preference(text: str) -> Json:
 
 
 def preference_key(item: Json) -> str:
-    """Return the label by which a placement preference spreads tasks."""
     return str((item.get("Spread") or {}).get("SpreadDescriptor", ""))
 
 
@@ -139,7 +132,6 @@ def generic_rm(text: str) -> str:
 
 
 def mount_target(item: Json) -> str:
-    """Return the path of a mount in the container, which identifies it."""
     return str(item.get("Target", ""))
 
 
@@ -181,7 +173,6 @@ def file_reference_parser(kind: references.FileObjectKind) -> Callable[[str], Js
 
 
 def file_target(item: Json) -> str:
-    """Return the file name of a secret or config in the container, which identifies it."""
     return str((item.get("File") or {}).get("Name", ""))
 
 
@@ -233,7 +224,6 @@ def parse_network(text: str) -> Json:
 
 
 def network_target(item: Json) -> str:
-    """Return the name or ID of the network of an attachment."""
     return str(item.get("Target", ""))
 
 
@@ -257,5 +247,4 @@ def parse_ulimit(text: str) -> Json:
 
 
 def ulimit_key(item: Json) -> str:
-    """Return the name of a ulimit, which identifies it."""
     return str(item.get("Name", ""))

@@ -41,8 +41,6 @@ def _redraw(app: App, read: Callable[[], object]) -> None:
 
 
 class LiveRegion:
-    """A block of terminal lines that is redrawn in place."""
-
     def __init__(self) -> None:
         self._lines: Sequence[str] = ()
         self._size = (0, 0)

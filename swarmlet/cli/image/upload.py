@@ -100,8 +100,6 @@ class _Response(NamedTuple):
 
 
 class ImageUpload:
-    """The upload of one image to the cluster's store, under one tag."""
-
     def __init__(self, app: App, reference: ImageReference) -> None:
         self.reference = reference
         self._app = app

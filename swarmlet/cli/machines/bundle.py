@@ -44,7 +44,6 @@ class Requirement(NamedTuple):
 
 
 def locked_requirements() -> list[Requirement]:
-    """Read the libraries that a node needs."""
     entries = re.finditer(r"^([\w.-]+)==(\S+)(?:.*\\\n)*.*", _LOCK.read_text(), re.MULTILINE)
     return [Requirement(entry[1], entry[2], entry[0]) for entry in entries]
 

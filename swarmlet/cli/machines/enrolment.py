@@ -37,8 +37,6 @@ ClusterReader = Callable[[str], Json]
 
 
 class ClusterOptions(NamedTuple):
-    """The options of ``setup``."""
-
     name: str
     managers: int | None
     network: str
@@ -97,7 +95,6 @@ def set_up_cluster(app: App, destinations: Sequence[str], options: ClusterOption
 
 
 def add_nodes(app: App, destinations: Sequence[str], *, as_managers: bool) -> None:
-    """Join machines to the cluster that commands use."""
     with _enrolling(app, destinations) as run:
         nodes = parse_nodes(app.client.get("/nodes"))
         _check_version(app, app.client.get)

@@ -99,7 +99,6 @@ class Machine:
         self._inspect()
 
     def close(self, *, wait: bool = True) -> None:
-        """End the session, if there is one."""
         if self._session is not None:
             session, self._session = self._session, None
             session.close(wait=wait)
@@ -189,7 +188,6 @@ class Machine:
         return self.node
 
     def call_api(self, method: str, path: str, body: Json = None) -> Json:
-        """Send a request to the machine's daemon."""
         return self.request("call_api", method=method, path=path, body=body)
 
     def install_packages(self) -> str:
@@ -220,7 +218,6 @@ class Machine:
 
 
 def parse_nodes(documents: Json) -> list[ClusterNode]:
-    """Convert the answer of ``/nodes``."""
     return [
         ClusterNode(
             id=node["ID"],

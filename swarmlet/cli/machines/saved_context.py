@@ -44,7 +44,6 @@ def remember(context: contexts.Context, machines: Sequence[Machine]) -> None:
 
 
 def save_and_use(app: App, name: str, machines: Sequence[Machine]) -> None:
-    """Create or update the context of a cluster, and make it the current one."""
     store = contexts.open_context_store(os.environ)
     managers = [machine.url for machine in machines if machine.node.is_manager]
     if name not in store.names():

@@ -75,7 +75,6 @@ def ask_for_host_key(address: SshAddress, options: Sequence[str] = ()) -> None:
 
 
 def explain_failure(name: str, output: str) -> LoginFailed:
-    """Turn the messages of a failed ssh into an error."""
     why = last_line(output)
     if "IDENTIFICATION HAS CHANGED" in output:
         return LoginFailed(
@@ -100,7 +99,6 @@ def explain_failure(name: str, output: str) -> LoginFailed:
 
 
 def last_line(output: str) -> str:
-    """Return the last line of a program's output that is not empty, or ""."""
     return next((line.strip() for line in reversed(output.splitlines()) if line.strip()), "")
 
 

@@ -33,8 +33,6 @@ class TaskProblem(NamedTuple):
 
 
 class ServiceProgress(NamedTuple):
-    """A service's progress towards its desired state, for commands that wait for it."""
-
     name: str
     desired: int
     #: Tasks that run; for a job, tasks that have completed.
@@ -66,7 +64,6 @@ class ServiceProgress(NamedTuple):
 
     @property
     def updating(self) -> bool:
-        """Whether an update or a rollback is in progress."""
         return self.health.state == ServiceState.UPDATING
 
     @property
@@ -174,7 +171,6 @@ def _legacy_health(client: Client, service: Json) -> Json:
 
 
 def parse_progress(service: ApiService) -> ServiceProgress:
-    """Derive the progress from a service that was fetched with its health."""
     health, spec = service.health, service.spec
     if health.state == ServiceState.SCHEDULED:  # the tasks of its current run are not waited for
         checks = health.failing_checks

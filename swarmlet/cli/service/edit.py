@@ -51,7 +51,6 @@ _SECTIONS: Final[dict[tuple[str, ...], Json]] = {
 
 
 def build_spec(image: str, args: Sequence[str], options: FlagValues) -> Json:
-    """Build the spec of a new service from its options."""
     container: dict[str, Json] = {"Image": image, "Init": False}
     if args:
         container["Args"] = list(args)
@@ -122,7 +121,6 @@ def removal_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
 
 
 def changes_spec(options: FlagValues) -> bool:
-    """Whether an update was given an option that changes the spec."""
     return any(
         value not in (None, (), False) or (value is False and key.startswith("f_"))
         for key, value in options.items()
@@ -131,7 +129,6 @@ def changes_spec(options: FlagValues) -> bool:
 
 
 def image_of(spec: Json) -> str:
-    """The image that a spec runs."""
     return str(((spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}).get("Image", ""))
 
 
@@ -233,7 +230,6 @@ def _set_max_concurrent(spec: Json, text: str) -> None:
 
 
 def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
-    """Return the nested object at a path, and create it if it is missing."""
     for key in path:
         if spec.get(key) is None:
             spec[key] = {}

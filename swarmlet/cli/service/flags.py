@@ -30,8 +30,6 @@ _DNS: Final = (*CONTAINER, "DNSConfig")
 
 
 class ScalarFlag(NamedTuple):
-    """An option with one value: its flag, its path in the spec, and the parser of its text."""
-
     flag: str
     path: tuple[str, ...]
     parse: FlagParser
@@ -301,7 +299,6 @@ def _list_option(list_flag: RepeatedFlag, suffix: str = "", help_: str = "") -> 
 
 
 def create_params() -> list[click.Parameter]:
-    """Options and arguments of ``service create``."""
     return [
         click.Option(["--name"], default="", help="Name of the service."),
         click.Option(
@@ -318,7 +315,6 @@ def create_params() -> list[click.Parameter]:
 
 
 def update_params() -> list[click.Parameter]:
-    """Options and arguments of ``service update``."""
     options: list[click.Parameter] = [
         click.Option(["--image"], metavar="IMAGE", help="Image to run."),
         click.Option(["--args"], metavar="COMMAND", help="Arguments of the command."),

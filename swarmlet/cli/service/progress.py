@@ -25,7 +25,6 @@ class LiveProgress:
         self._console = live.console
 
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
-        """Redraw the progress bars."""
         unicode = self._console.encoding.lower().startswith("utf")
         text = render_progress(
             statuses, stable_in=stable_in, height=self._console.height, unicode=unicode

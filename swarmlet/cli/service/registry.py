@@ -56,7 +56,6 @@ DigestResult = PinnedImage | UnresolvedImage
 
 
 def is_pinned(image: str) -> bool:
-    """Whether an image is written with its digest."""
     return "@" in image
 
 

@@ -89,7 +89,6 @@ def removal_warnings(labels: Mapping[str, str], texts: Sequence[str]) -> Iterato
 
 
 def remove_route(labels: dict[str, str], number: int) -> None:
-    """Remove all labels of the route with this number."""
     for label in ROUTE_LABELS.values():
         labels.pop(label_name(label, number), None)
 

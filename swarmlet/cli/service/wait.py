@@ -42,8 +42,6 @@ CRASH_LOOP: Final = 3
 
 
 class ProgressView(Protocol):
-    """Displays the progress of a wait."""
-
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
         """Show the services' progress, and the seconds left until they count as stable."""
         ...

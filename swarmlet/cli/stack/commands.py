@@ -30,7 +30,6 @@ COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
 
 
 def list_stack_services(app: App, name: str) -> list[Json]:
-    """The services of a stack."""
     return listing.fetch_services(app, encode_filters(label=[f"{STACK_LABEL}={name}"]))
 
 

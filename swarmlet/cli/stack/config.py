@@ -41,8 +41,6 @@ UNNAMED: Final = "stack"
 
 
 class StackInputs(NamedTuple):
-    """The files of a stack, and the options that affect how they are read."""
-
     files: Sequence[str]
     env_files: Sequence[str] = ()
     profiles: Sequence[str] = ()
@@ -198,7 +196,6 @@ def read_contents(
 
 
 def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> list[DesiredFile]:
-    """Return the secrets and configs that the cluster must have for a stack."""
     return [
         _desired_object(file, payload)
         if file.origin

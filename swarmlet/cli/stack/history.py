@@ -37,7 +37,6 @@ _UNRECORDED: Final = "the stack before its history began"
 
 
 def stack_path(stack: str, rest: str) -> str:
-    """Return the API path of a resource of a stack."""
     return f"/swarmlet/stacks/{quote_segment(stack)}/{rest}"
 
 

@@ -79,12 +79,10 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
 
 
 def request(app: App, stack: str, version: int | None, *, dry_run: bool) -> Json:
-    """Request a rollback, and return its plan."""
     return app.client.post(stack_path(stack, "rollback"), {"To": version, "DryRun": dry_run})
 
 
 def names_of(steps: Sequence[Json], *actions: str) -> list[str]:
-    """Return the names of the services for which a rollback plan has one of ``actions``."""
     return [step["Service"] for step in steps if step["Action"] in actions]
 
 

@@ -31,7 +31,6 @@ class DesiredFile(NamedTuple):
     fixed: bool = True
 
     def reference(self, ident: Json) -> Json:
-        """Return the fields by which a service spec refers to this secret or config."""
         return {self.kind.ident: str(ident), self.kind.name: self.name}
 
 
@@ -97,7 +96,6 @@ def with_file_references(
 
 
 def list_stack_files(app: App, stack: str) -> list[tuple[FileObjectKind, Json]]:
-    """The secrets and configs of a stack."""
     label = encode_filters(label=[f"{STACK_LABEL}={stack}"])
     return [(k, obj) for k in (SECRET, CONFIG) for obj in app.client.get(k.path, label) or ()]
 

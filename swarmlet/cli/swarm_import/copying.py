@@ -19,14 +19,11 @@ _FINAL_PASSES: Final = (False, True, True)
 
 
 class MachineFolder(NamedTuple):
-    """A volume or a path on a connected machine."""
-
     machine: MachineSession
     place: DataPlace
 
     @property
     def title(self) -> str:
-        """The folder's name in messages."""
         return f"{self.place.title} on {self.machine.title}"
 
     def path(self, labels: Mapping[str, str] | None = None) -> str:

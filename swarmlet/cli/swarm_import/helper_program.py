@@ -54,12 +54,10 @@ class FrameStream:
         self._reader, self._writer = reader, writer
 
     def send_bytes(self, data: bytes) -> None:
-        """Send one frame."""
         self._writer.write(len(data).to_bytes(4, "big") + data)
         self._writer.flush()
 
     def send(self, value: Json) -> None:
-        """Send one frame of JSON."""
         self.send_bytes(json.dumps(value).encode())
 
     def receive_bytes(self) -> bytes:
@@ -67,7 +65,6 @@ class FrameStream:
         return self._read(int.from_bytes(self._read(4), "big"))
 
     def receive(self) -> Json:
-        """Receive one frame of JSON."""
         return json.loads(self.receive_bytes())
 
     def series(self) -> Iterator[bytes]:
@@ -275,7 +272,6 @@ class HelperSession:
         self._stream, self._secrets, self._engine = stream, secrets, ""
 
     def run(self) -> None:
-        """Answer requests until the connection ends."""
         with contextlib.suppress(EOFError, ConnectionError):
             while True:
                 name, arguments = self._stream.receive()

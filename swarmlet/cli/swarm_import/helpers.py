@@ -105,7 +105,6 @@ class MachineSession:
         self._result = result["value"]
 
     def call(self, request: str, body: Iterable[bytes] | None = None, /, **arguments: Json) -> Json:
-        """Send a request, and return its result."""
         list(self.frames(request, body, **arguments))
         return self._result
 

@@ -81,7 +81,6 @@ def push_empty(app: App, nodes: Sequence[Json]) -> dict[str, str]:
 
 
 def remove_empty(app: App) -> None:
-    """Remove the empty images from the cluster's store."""
     for image in app.client.get("/swarmlet/images"):
         for tag in image["Tags"] if image["Repository"] == _EMPTY else ():
             with suppress(RemoteError):

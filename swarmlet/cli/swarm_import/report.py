@@ -36,7 +36,6 @@ def verdicts(app: App, plan: ImportPlan) -> Iterator[ImportFinding]:
 
 
 def print_plan(app: App, plan: ImportPlan) -> None:
-    """Print what the import brings, and where it goes."""
     survey = plan.survey
     swarm, nodes = survey.swarm, survey.cluster.nodes
     stacks = {(s.spec.get("Labels") or {}).get(STACK_LABEL) for s in plan.services} - {None}

@@ -15,8 +15,6 @@ _PLACEMENT_TIMEOUT: Final = 60.0
 
 
 def update_service(client: Client, ident: str, change: Callable[[Json], Json]) -> None:
-    """Replace a service's spec by ``change(service)``."""
-
     def update() -> None:
         service = client.get(f"/services/{ident}")
         version = {"version": str(service["Version"]["Index"])}
@@ -37,7 +35,6 @@ def update_node(client: Client, ident: str, fields: Json) -> None:
 
 
 def list_tasks(client: Client, ident: str) -> list[Json]:
-    """The tasks of a service."""
     return list(client.get("/tasks", encode_filters(service=[ident])))
 
 

@@ -36,7 +36,6 @@ def _list(client: Client, kind: str) -> list[Json]:
 
 
 def read_swarm(client: Client) -> SwarmState:
-    """Read all objects of a Swarm."""
     services, by_service = _list(client, "services"), defaultdict(list)
     for task in client.get("/tasks"):
         by_service[task.get("ServiceID")].append(task)
@@ -60,7 +59,6 @@ def read_swarm(client: Client) -> SwarmState:
 
 
 def read_cluster(client: Client) -> ClusterState:
-    """Read the objects of the swarmlet cluster."""
     services, networks, secrets, configs = (
         {item.get("Spec", item)["Name"]: item for item in _list(client, kind)}
         for kind in ("services", "networks", "secrets", "configs")
@@ -100,7 +98,6 @@ class RecordStore:
         self._configs = {number: created}
 
     def remove(self) -> None:
-        """Remove the stored record."""
         for _, config in sorted(self._configs.items()):
             remove_if_present(self._client, f"/configs/{config['ID']}")
 
@@ -145,8 +142,6 @@ def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> M
 
 
 class ImportSides:
-    """The connections to both sides: their APIs, and their machines by node."""
-
     def __init__(self, app: App, swarm: Client, *, with_auth: bool) -> None:
         self.app, self.swarm, self._with_auth = app, swarm, with_auth
         self.store = RecordStore(app.client, swarm.get("/swarm")["ID"])
@@ -178,7 +173,6 @@ class ImportSides:
         return str(self.old[swarm.manager_id].call("secret", name=secret["ID"]))
 
     def survey(self, choices: ImportChoices) -> ImportSurvey:
-        """Read the facts about the Swarm and the cluster that the import is planned from."""
         swarm, cluster = read_swarm(self.swarm), read_cluster(self.app.client)
         mounted = _mounted(swarm, [*swarm.nodes.values(), *cluster.nodes.values()])
         old = {ident: _examine(machine, swarm, mounted) for ident, machine in self.old.items()}

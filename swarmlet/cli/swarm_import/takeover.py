@@ -25,8 +25,6 @@ def _require_no_refusal(findings: Iterable[ImportFinding]) -> None:
 
 
 class Takeover:
-    """The import of one Swarm."""
-
     def __init__(self, sides: ImportSides, choices: ImportChoices, limit: float | None) -> None:
         self._sides, self._choices, self._limit = sides, choices, limit
         self._app, self._client = sides.app, sides.app.client

@@ -41,14 +41,11 @@ class DiskAmount(NamedTuple):
     size: int = 0
 
     def __add__(self, other: object) -> "DiskAmount":
-        """Add the numbers and the sizes."""
         assert isinstance(other, DiskAmount)
         return DiskAmount(self.number + other.number, self.size + other.size)
 
 
 class DiskUsage(NamedTuple):
-    """The disk usage of a node for each kind of object."""
-
     containers: DiskAmount = DiskAmount()
     images: DiskAmount = DiskAmount()
     volumes: DiskAmount = DiskAmount()
@@ -73,7 +70,6 @@ class PruneOptions(NamedTuple):
 
 
 def sum_usage(usages: Iterable[DiskUsage]) -> DiskUsage:
-    """Add up the disk usage of several nodes."""
     combined = DiskUsage()
     for usage in usages:
         combined = DiskUsage(*(a + b for a, b in zip(combined, usage, strict=True)))
@@ -200,8 +196,6 @@ _RECLAIMED_COLUMNS: Final = (
 
 
 class _PruneReport(NamedTuple):
-    """What was removed from a node, and the bytes that this freed."""
-
     containers: Sequence[str]
     networks: Sequence[str]
     volumes: Sequence[str]

@@ -60,7 +60,6 @@ class InstallPaths(NamedTuple):
         yield from (path for path in (*files, self.state, self.socket) if path.exists())
 
     def man_pages(self) -> Iterator[Path]:
-        """Yield the installed man pages."""
         yield from self.manual.parent.glob(f"{self.manual.stem}.1")
         yield from self.manual.parent.glob(f"{self.manual.stem}-*.1")
 

@@ -59,7 +59,6 @@ def _visible_commands(context: click.Context, group: click.Group) -> Sequence[st
 
 
 def render_page(context: click.Context, command: click.Command) -> str:
-    """Return the roff source of a command's man page."""
     name = _file(context)
     summary, *paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
     options = [

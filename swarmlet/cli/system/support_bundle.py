@@ -78,8 +78,6 @@ def _archive(files: dict[str, str], *, now: dt.datetime) -> bytes:
 
 
 class _Collector:
-    """Collects the files of a support bundle, one after the other."""
-
     def __init__(self, app: App, log: str | None) -> None:
         self._app = app
         self._log = log
@@ -306,8 +304,6 @@ def _spellings(value: str) -> Iterator[str]:
 
 
 class Redactor:
-    """Removes private values, and anything that looks like a secret, from texts."""
-
     def __init__(self, private: Iterable[str]) -> None:
         spellings = {s for value in private for s in _spellings(value)}
         self._private = {v for v in spellings if len(v) >= _SHORTEST and v.lower() not in _WORDS}
@@ -329,7 +325,6 @@ class Redactor:
         return "".join((*pieces, text[end:]))
 
     def redact_text(self, text: str) -> str:
-        """Return a text without private values and secrets."""
         text = self._hide_values(text)
         for pattern in _SECRET_PATTERNS:
             text = pattern.sub(rf"\1{HIDDEN}", text)

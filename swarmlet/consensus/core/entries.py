@@ -58,7 +58,6 @@ def encode_proposals(proposals: list[Proposal]) -> bytes:
 
 
 def decode_proposals(command: bytes) -> list[Proposal]:
-    """Decode the proposals of an entry."""
     return [Proposal(*fields) for fields in _body(command)]
 
 

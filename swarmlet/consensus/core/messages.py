@@ -147,8 +147,6 @@ class VoteRequest(_Message, frozen=True, tag="vote"):
 
 
 class VoteGranted(_Message, frozen=True, tag="voted"):
-    """A vote for the candidate of ``term``."""
-
     term: int
 
 

@@ -166,8 +166,6 @@ class _Submitted(NamedTuple):
 
 
 class RaftCore(SyncObjAdapter):
-    """One member's Raft state."""
-
     # -- start
 
     def __init__(  # noqa: PLR0913 -- a core has that many parts; all but the first are by keyword
@@ -349,7 +347,6 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def rekeying(self) -> bool:
-        """Whether a change of the encryption key is still pending."""
         return self._new_key is not None
 
     # -- one round
@@ -430,12 +427,10 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member considers itself the leader."""
         return self.role == LEADER
 
     @property
     def leader_id(self) -> str | None:
-        """The member that leads, if one is known."""
         return None if self.leader_peer is None else self.leader_peer.id
 
     def election_timeout(self) -> float:
@@ -845,7 +840,6 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def snapshot_index(self) -> int:
-        """The index of the last entry in the newest snapshot."""
         return self._store.mark.index
 
     def _background(self) -> Callable[[], SavedSnapshot] | None:
@@ -972,7 +966,6 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def is_voter(self) -> bool:
-        """Whether this member votes."""
         return self.me in self.configuration.members
 
     @property
@@ -998,7 +991,6 @@ class RaftCore(SyncObjAdapter):
             self._track(peer)
 
     def drop_learner(self, member: str) -> None:
-        """Stop replicating to a learner."""
         self.learners.discard(RaftPeer(member))
         self._untrack(RaftPeer(member))
 
@@ -1206,7 +1198,6 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def transferring(self) -> bool:
-        """Whether a leadership transfer is in progress."""
         return self._successor is not None
 
     def start_transfer(self, member: str, *, until: float) -> None:

@@ -62,7 +62,6 @@ class SnapshotTransfer:
         self._progressed = False
 
     def rewind(self) -> None:
-        """Send again from the last acknowledged byte."""
         self._sent = self._acked
 
 
@@ -83,7 +82,6 @@ class Progress:
         return self._bytes < WINDOW_BYTES and len(self._in_flight) < WINDOW_MESSAGES
 
     def record_sent(self, entries: list[LogEntry]) -> None:
-        """Add a sent batch of entries to the window."""
         size = sum(len(entry[0]) for entry in entries)
         self._in_flight.append((entries[-1][1], size))
         self._bytes += size

@@ -52,7 +52,6 @@ class Segment(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Return the file's name."""
         return f"wal-{self.number:016d}"
 
 
@@ -77,7 +76,6 @@ class _SegmentContents(NamedTuple):
 
 
 def is_segment(name: str) -> bool:
-    """Whether a file of this name is a segment."""
     return _NAME.fullmatch(name) is not None
 
 
@@ -227,7 +225,6 @@ class SegmentWriter:
 
     @property
     def segments(self) -> int:
-        """The number of segment files on disk."""
         return len(self._dropped) + len(self._old) + self.has_begun
 
     @property

@@ -121,7 +121,6 @@ class ClientSessions:
         ]
 
     def load(self, sessions: list[SessionSnapshot]) -> None:
-        """Replace all sessions with those of a snapshot."""
         self._clients = OrderedDict(
             (
                 client,

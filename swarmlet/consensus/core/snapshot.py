@@ -119,8 +119,6 @@ class SnapshotStore:
 
 
 class SavedSnapshot(NamedTuple):
-    """A snapshot that was encoded and is on disk."""
-
     snapshot: RaftSnapshot
     blob: bytes
 

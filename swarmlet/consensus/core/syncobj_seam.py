@@ -73,7 +73,6 @@ class RaftPeer(int, Node):  # type: ignore[misc]  # the library has no types
     id: str = ""
 
     def __new__(cls, name: str) -> Self:
-        """Return the peer with this name."""
         return int.__new__(cls, int.from_bytes(name.encode()))
 
     def __init__(self, name: str) -> None:
@@ -158,12 +157,10 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @staticmethod
     def set_time(now: float) -> None:
-        """Set the time that the library sees in the following calls."""
         _TIME.now = now
 
     @property
     def now(self) -> float:
-        """The time that was last set with :meth:`set_time`."""
         return _TIME.now
 
     @abstractmethod
@@ -194,7 +191,6 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
         self.deadline = self.now + self.election_timeout()
 
     def election_timeout(self) -> float:
-        """Return a random election timeout."""
         spread = self.settings.election_max - self.settings.election_min
         return self.settings.election_min + spread * self._rng.random()
 

@@ -33,8 +33,6 @@ MANY_SEGMENTS: Final = 16
 
 
 class LogPosition(msgspec.Struct, frozen=True):
-    """The index and term of a log entry, such as the last one in a snapshot."""
-
     index: int
     term: int
 
@@ -97,12 +95,10 @@ class Wal:
 
     @property
     def last(self) -> int:
-        """Index of the newest entry."""
         return self._entries[-1][1]
 
     @property
     def last_term(self) -> int:
-        """Term of the newest entry."""
         return self._entries[-1][2]
 
     @property
@@ -112,7 +108,6 @@ class Wal:
 
     @property
     def segments(self) -> int:
-        """The number of segment files on disk."""
         return self._writer.segments
 
     @property
@@ -146,12 +141,10 @@ class Wal:
     # -- changes, as PySyncObj calls them
 
     def add(self, command: bytes, index: int, term: int) -> None:
-        """Append one entry."""
         self._put((command, index, term))
         self._pending.append((ENTRY, index, term, command))
 
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802 -- PySyncObj calls it so
-        """Delete the entry at ``position`` and all later ones."""
         index = self._entries[position][1]
         self._truncate_from(index)
         self._pending.append((_CUT, index))

@@ -51,8 +51,6 @@ class AcmeAction(enum.IntEnum):
 
 
 class AcmeStep(NamedTuple):
-    """An action and its earliest time."""
-
     action: AcmeAction
     at: int
 

@@ -42,14 +42,12 @@ class CertificateStatus(NamedTuple):
 
     @property
     def summary(self) -> str:
-        """The status as one line."""
         if self.state is CertificateState.READY:
             return f"from {self.issuer}, valid until {format_time(self.expires_at)}"
         return self.message
 
 
 def certificate_status(view: StoreView, host: str) -> CertificateStatus:
-    """The status of the certificate of a route's host name."""
     row = view.certificates.get(host)
     if row is None:
         return CertificateStatus(CertificateState.PENDING, "the leader has not made it yet")

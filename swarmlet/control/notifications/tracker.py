@@ -153,7 +153,6 @@ def end_delay(returns: int) -> float:
 
 
 def is_silenced(view: StoreView, problem: ClusterProblem, now: Instant) -> bool:
-    """Whether a silence covers a problem now."""
     return any(
         silence.until > now and silence.covers(problem) for silence in view.silences.values()
     )

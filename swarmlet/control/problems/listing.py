@@ -61,7 +61,6 @@ def find_problems(
 
 
 def object_exists(view: StoreView, problem: ClusterProblem) -> bool:
-    """Whether the view has the node, service, volume or host name that a problem is about."""
     if problem.kind is ProblemKind.VOLUME_UNPROTECTED:
         service = view.service_by_name(problem.service)
         is_awaited = service is not None and not view.volumes.related(service.id)

@@ -50,7 +50,6 @@ def manager_problems(view: StoreView, voting: Collection[str]) -> Iterator[Clust
 
 
 def proxy_problem(node: Node, report: NodeProxyReport) -> ClusterProblem | None:
-    """The problem of a node whose proxy has failed."""
     if report.state is not ProxyState.FAILED:
         return None
     reason = "; ".join(filter(None, (report.problem, report.advice)))

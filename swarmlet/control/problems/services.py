@@ -49,7 +49,6 @@ _EXITS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING
 def service_problems(
     view: StoreView, service: Service, now: Instant
 ) -> Steps[list[ClusterProblem]]:
-    """The problems of one service or job that the state shows."""
     health = yield from evaluate_health(view, service)
     problems = [*_paused_update(service, health), *_rollbacks(view, service, health, now)]
     if service.spec.is_job:

@@ -41,12 +41,10 @@ Denials = Iterator[Denial]
 
 
 def shorten(text: str) -> str:
-    """Cut a user's text for a message."""
     return text if len(text) <= _MAX_TEXT else f"{text[: _MAX_TEXT - 1]}…"
 
 
 def describe(denials: Sequence[Denial]) -> str:
-    """All denials in one line."""
     rest = len(denials) - MAX_LISTED
     return "; ".join([*map(str, denials[:MAX_LISTED]), *([f"and {rest} more"] * (rest > 0))])
 
@@ -71,7 +69,6 @@ class StackScope:
 
     @cached_property
     def stacks(self) -> set[str]:
-        """All stacks of the cluster."""
         return ownership.known_stacks(self.view)
 
     @cached_property

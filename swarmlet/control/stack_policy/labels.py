@@ -202,7 +202,6 @@ def _is_descriptive(name: str) -> bool:
 
 
 def label_denials(place: Place, scope: StackScope, path: str, labels: Mapping[str, str]) -> Denials:
-    """Judge the labels of one object."""
     for name, text in labels.items():
         lower = name.lower()
         if rule := _RULES_BY_PLACE[place].get(http_routes.unnumbered(name)):

@@ -80,17 +80,14 @@ def service_use(
 
 
 def stack_use(view: StoreView, stack: str, kind: kinds.GrantKind) -> int:
-    """What all services of a stack count against a quota."""
     return sum(service_use(view, service, kind) for service in stack_services(view, stack))
 
 
 def parse_amount(kind: kinds.GrantKind, value: str) -> int:
-    """The amount of CPUs or memory that a grant's value stands for."""
     return _RESOURCES[kind][2](value)
 
 
 def format_amount(kind: kinds.GrantKind, amount: int) -> str:
-    """An amount of CPUs or memory, as its grant spells it."""
     return _RESOURCES[kind][3](amount)
 
 

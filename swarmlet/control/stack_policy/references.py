@@ -86,7 +86,6 @@ def volume_groups(scope: StackScope) -> list[VolumeGroup]:
 
 
 def is_own_network(scope: StackScope, target: str) -> bool:
-    """Whether the network with this name or full ID belongs to the stack."""
     network = network_by_name(scope.view, target)
     return belongs(scope, network, target) and not (network and network.spec.ingress)
 

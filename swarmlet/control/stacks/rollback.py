@@ -48,8 +48,6 @@ ESTABLISHED_AFTER: Final = 300 * SECOND
 
 
 class Action(enum.StrEnum):
-    """What a rollback does with a service."""
-
     UPDATE = "update"
     CREATE = "create"
     REMOVE = "remove"
@@ -101,7 +99,6 @@ def default_target(stack: str, history: Sequence[Deployment]) -> int:
 
 
 def require_version(stack: str, history: Sequence[Deployment], number: int) -> None:
-    """Raise NotFound unless the history has this version."""
     if not any(deployment.number == number for deployment in history):
         raise NotFound(
             f"version {number} of stack {stack} is not in its history",
@@ -303,7 +300,6 @@ def obstacles(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) 
 
 
 def denials(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) -> list[Denial]:
-    """Why a deployer may not take these steps."""
     written, removed = list[Service](), list[Service]()
     for step in steps:
         if step.action is Action.REMOVE and step.service:
@@ -366,7 +362,6 @@ def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: 
 def command(
     view: StoreView, step: Step, rollback: Deployment, new_id: str, now: Instant
 ) -> AnyCommand:
-    """The command that carries out one step of a rollback."""
     old, spec = step.service, step.spec
     if spec is None:
         assert old is not None

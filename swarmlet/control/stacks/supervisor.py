@@ -78,7 +78,6 @@ class DeploymentSupervisor:
 
     @staticmethod
     def dirty(view: StoreView, change: ChangeSet) -> set[str]:
-        """The stacks whose history changed."""
         return set(change.of(view.deployments))
 
     def decide(

@@ -36,7 +36,6 @@ VERIFY_TRIES: Final = 3
 
 
 def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> ReplaceVolumeGroups:
-    """The command that stores a changed volume group."""
     return ReplaceVolumeGroups(
         expect={group.id: group.version} if group.version else {},
         groups=(group,),
@@ -46,7 +45,6 @@ def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> Repl
 
 
 def failover_to(copy: VolumeCopy, phase: Phase = Phase.INSTALL) -> VolumeOperation:
-    """The operation that makes a copy the primary."""
     return VolumeOperation(
         kind=Kind.FAILOVER,
         target=copy.node_id,
@@ -100,12 +98,10 @@ def with_stale(group: VolumeGroup, stale: StaleData) -> VolumeGroup:
 
 
 def without_stale(group: VolumeGroup, node_id: str) -> VolumeGroup:
-    """Record that a node needs no cleanup."""
     return replace(group, stale=tuple(s for s in group.stale if s.node_id != node_id))
 
 
 def without_copy(group: VolumeGroup, node_id: str) -> VolumeGroup:
-    """The volume group without the record of a node's copy."""
     return replace(group, copies=tuple(c for c in group.copies if c.node_id != node_id))
 
 
@@ -230,7 +226,6 @@ def _completed(
 
 
 def with_record(group: VolumeGroup, record: BackupRecord) -> VolumeGroup:
-    """Record the latest backup in a repository."""
     earlier = group.backup_record(record.repository)
     records = (*(other for other in group.backups if other != earlier), record)
     return replace(group, backups=records[-MAX_REPOSITORIES:])

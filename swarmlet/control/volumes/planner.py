@@ -49,8 +49,6 @@ VERIFY_RETRY: Final = 6 * 3600 * SECOND
 
 
 class PlannerInput(NamedTuple):
-    """The volume planner's inputs besides the replicated state."""
-
     now: Instant
     #: For how long this leader has seen the primary lost, by a clock that does not jump.
     lost_for: int
@@ -93,7 +91,6 @@ def restart_readers(
 
 
 def plan(view: StoreView, group: VolumeGroup, inputs: PlannerInput) -> VolumePlan:
-    """Decide the next step of a volume group."""
     return _Planner(view, group, inputs).plan()
 
 

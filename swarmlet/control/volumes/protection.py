@@ -28,8 +28,6 @@ _MAX_NAMED: Final = 5
 
 
 class Problem(NamedTuple):
-    """A problem with a volume group, and advice if a user must act."""
-
     message: str
     advice: str = ""
 

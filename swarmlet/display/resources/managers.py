@@ -13,7 +13,6 @@ MAX_HEALTHY_LAG: Final = 100
 
 
 def raft_role(_: ClusterModel, row: NodeRow) -> Span:
-    """The cell for a manager's Raft role: leader, follower or not answering."""
     if not row.reachable:
         return Span("not answering", "bad")
     return Span("leader", "accent") if row.leader else Span("follower", "good")

@@ -28,7 +28,6 @@ def network_severity(_: ClusterModel, row: NetworkRow) -> str:
 
 
 def network_flags(_: ClusterModel, row: NetworkRow) -> Span:
-    """The cell that lists a network's flags: ingress, internal, attachable, encrypted."""
     names = ("ingress", "internal", "attachable", "encrypted")
     return Span(", ".join(name for name in names if getattr(row, name)), "dim")
 

@@ -21,7 +21,6 @@ FULL: Final = 0.9
 
 
 def node_state(cluster: ClusterModel, row: NodeRow) -> Span:
-    """The cell for a node's state and availability: ready, down, draining, paused, etc."""
     if row.state != "ready":
         return Span(row.state, "bad" if row.state == "down" else "warn")
     if row.availability == "drain":
@@ -30,14 +29,12 @@ def node_state(cluster: ClusterModel, row: NodeRow) -> Span:
 
 
 def node_role(_: ClusterModel, row: NodeRow) -> Span:
-    """The cell for a node's role: worker or manager, with a star for the leader."""
     if row.manager and not row.reachable:
         return Span("manager, silent", "bad")
     return Span(f"{row.role}{' ★' if row.leader else ''}", "accent" if row.leader else "")
 
 
 def node_usage(cluster: ClusterModel, row: NodeRow) -> ResourceUsage:
-    """The current resource usage of a node's whole machine."""
     return cluster.sample.nodes.get(row.id, NOTHING)
 
 

@@ -11,8 +11,6 @@ from swarmlet.model.cluster_problems import ClusterProblem
 
 
 class ProblemRow(BoardRow, frozen=True):
-    """A problem as a table row."""
-
     problem: ClusterProblem
 
 

@@ -31,7 +31,6 @@ def task_summary(cluster: ClusterModel, row: ServiceRow) -> TaskSummary:
 
 
 def is_job(row: ServiceRow) -> bool:
-    """Whether a service is a job, whose tasks run to completion."""
     return row.mode.endswith("-job")
 
 
@@ -120,7 +119,6 @@ def _image(_: ClusterModel, row: ServiceRow) -> Span:
 
 
 def service_usage(cluster: ClusterModel, row: ServiceRow) -> ResourceUsage:
-    """The current resource usage of all tasks of a service."""
     return cluster.sample.services.get(row.id, NOTHING)
 
 
@@ -135,7 +133,6 @@ def format_ports(row: ServiceRow) -> str:
 
 
 def service_note(cluster: ClusterModel, row: ServiceRow) -> str:
-    """The reason why a service does not run as specified; "" if it has no problem."""
     if not service_severity(cluster, row):
         return ""
     reason = service_health(cluster, row).reason

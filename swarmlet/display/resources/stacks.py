@@ -40,7 +40,6 @@ def stack_rows(cluster: ClusterModel, _: ListScope) -> Sequence[StackRow]:
 
 
 def stack_severity(cluster: ClusterModel, row: StackRow) -> str:
-    """The worst severity among a stack's services."""
     levels = {services.service_severity(cluster, service) for service in row.services}
     return "bad" if "bad" in levels else "warn" if "warn" in levels else ""
 

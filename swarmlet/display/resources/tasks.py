@@ -21,7 +21,6 @@ STARTING_STATES: Final = frozenset({"assigned", "accepted", "preparing", "ready"
 
 
 def task_style(task: TaskRow) -> str:
-    """The style of a task's state."""
     if task.state in BROKEN:
         return "bad"
     if task.state in ENDED:
@@ -70,7 +69,6 @@ def task_state(_: ClusterModel, task: TaskRow) -> Span:
 
 
 def task_usage(cluster: ClusterModel, task: TaskRow) -> ResourceUsage:
-    """The current resource usage of a task."""
     return cluster.sample.tasks.get(task.id, NOTHING)
 
 

@@ -116,7 +116,6 @@ def requested_networks(body: Mapping[str, Json]) -> list[str]:
 
 
 def network_mode(body: Mapping[str, Json]) -> str:
-    """The ``NetworkMode`` of a container-create body, which may be the name of a network."""
     return str(get_field(_host_config(body), "NetworkMode") or "")
 
 
@@ -131,7 +130,6 @@ def requested_endpoint(body: Mapping[str, Json], network: str) -> EndpointReques
 
 
 def parse_endpoint_config(network: str, config: Json) -> EndpointRequest:
-    """Parse the requested address and aliases from an ``EndpointConfig``."""
     config = _object(config)
     ipam = _object(get_field(config, "IPAMConfig"))
     aliases = get_field(config, "Aliases")
@@ -143,12 +141,10 @@ def parse_endpoint_config(network: str, config: Json) -> EndpointRequest:
 
 
 def requested_hostname(body: Mapping[str, Json]) -> str:
-    """The hostname in a container-create body, or ""."""
     return str(get_field(body, "Hostname") or "")
 
 
 def requested_dns(body: Mapping[str, Json]) -> tuple[str, ...]:
-    """The name servers in a container-create body."""
     servers = get_field(_host_config(body), "Dns")
     return tuple(map(str, servers)) if isinstance(servers, list) else ()
 
@@ -292,7 +288,6 @@ def ignored_mac_addresses(connected: Mapping[str, Json], api: ApiVersion) -> lis
 
 
 def with_address(config: Json, address: str) -> Json:
-    """Return an ``EndpointConfig`` with its IPv4 address set to ``address``."""
     config = _object(config)
     ipam = _object(get_field(config, "IPAMConfig"))
     return replace_fields(config, IPAMConfig=replace_fields(ipam, IPv4Address=address))

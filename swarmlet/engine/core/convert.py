@@ -45,7 +45,6 @@ _SHELL: Final = ("/bin/sh", "-c")
 
 
 def stop_seconds(spec: TaskSpec) -> Seconds:
-    """Seconds that a task's container may take to stop."""
     return Seconds(stop_grace(spec.container) / 1e9)
 
 
@@ -388,8 +387,6 @@ NO_EXIT: Final = -1
 
 
 class HealthCheckResult(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of a health check."""
-
     exit_code: int
     output: str
     started_at: Instant
@@ -397,7 +394,6 @@ class HealthCheckResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def passed(self) -> bool:
-        """Whether the container was found healthy."""
         return self.exit_code == 0
 
 
@@ -433,7 +429,6 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def running(self) -> bool:
-        """Whether the container has a process."""
         return self.state in ("running", "paused", "restarting")
 
     @property
@@ -455,7 +450,6 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_container(details: Json) -> Container:
-    """Parse the engine's response to ``GET /containers/ID/json``."""
     state = details.get("State") or {}
     config = details.get("Config") or {}
     health, check = state.get("Health") or {}, _check(config)

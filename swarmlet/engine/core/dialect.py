@@ -94,7 +94,6 @@ class EngineDialect:
         return False
 
     def check_health(self, container: str) -> EngineRequest:
-        """The request that runs a container's health check now."""
         raise NotImplementedError
 
     def inspect_logging(self, container: str) -> EngineRequest:
@@ -106,15 +105,12 @@ class EngineDialect:
         return EngineRequest("GET", "/info")
 
     def default_log_driver(self, info: Json) -> str:
-        """The log driver of containers that name none."""
         return str(info.get("LoggingDriver", ""))
 
     def normalize_info(self, info: Json) -> Json:
-        """Convert the engine's response to ``GET /info`` to Docker's form."""
         return info
 
     def normalize_container(self, details: Json) -> Json:
-        """Convert an inspected container to Docker's form."""
         return details
 
     def pull_from_loopback(self, image: str, request: EngineRequest) -> EngineRequest:
@@ -122,7 +118,6 @@ class EngineDialect:
         return request
 
     def list_networks(self, label: str) -> EngineRequest:
-        """The request that lists all networks with a label."""
         return EngineRequest("GET", "/networks", query=_label_filter(label))
 
     def create_network(self, body: Json) -> EngineRequest:
@@ -130,7 +125,6 @@ class EngineDialect:
         return EngineRequest("POST", "/networks/create", body=body)
 
     def normalize_network(self, details: Json) -> Json:
-        """Convert a listed network to Docker's form."""
         return details
 
 
@@ -156,7 +150,6 @@ class PodmanDialect(EngineDialect):
         return "journald" in ((info.get("Plugins") or {}).get("Log") or ())
 
     def check_health(self, container: str) -> EngineRequest:
-        """The libpod request that runs a container's health check now."""
         return _libpod_request("GET", f"/containers/{container}/healthcheck")
 
     def inspect_logging(self, container: str) -> EngineRequest:
@@ -168,7 +161,6 @@ class PodmanDialect(EngineDialect):
         return _libpod_request("GET", "/info")
 
     def default_log_driver(self, info: Json) -> str:
-        """The log driver of containers that name none."""
         return str((info.get("host") or {}).get("logDriver", ""))
 
     def normalize_info(self, info: Json) -> Json:

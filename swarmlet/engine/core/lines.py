@@ -10,8 +10,6 @@ LINE_LIMIT: Final = 1024 * 1024
 
 
 class LineSplitter:
-    """Splits a stream of byte chunks into lines of at most ``limit`` bytes."""
-
     def __init__(self, limit: int = LINE_LIMIT) -> None:
         self._limit = limit
         self._rest = b""

@@ -35,7 +35,6 @@ def _log_config(details: Json) -> Json:
 
 
 def has_log_options(details: Json) -> bool:
-    """Whether an inspected container has options of its log driver."""
     config = _log_config(details)
     return bool(config.get("Config") or config.get("Tag") or _size(config.get("Size")))
 

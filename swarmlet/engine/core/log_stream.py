@@ -50,7 +50,6 @@ class EngineLogParser:
         self._tty_head = b""  # the timestamp and details of a line that was cut here
 
     def feed(self, data: bytes) -> list[LogEntry]:
-        """Add received bytes, and return the complete entries."""
         self._buffer += data
         return self._tty_lines() if self._tty else self._frames()
 

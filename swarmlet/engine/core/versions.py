@@ -42,7 +42,6 @@ def parse_version(text: str) -> ApiVersion:
 
 
 def format_version(version: ApiVersion) -> str:
-    """Format an API version: (1, 41) becomes ``1.41``."""
     return "{}.{}".format(*version)
 
 
@@ -74,8 +73,6 @@ _RESERVES: Final[ApiVersion] = (1, 48)
 
 
 class ApiFeature(NamedTuple):
-    """A feature that a client requests, and the API version that introduced it."""
-
     since: ApiVersion
     what: str
 

@@ -36,8 +36,6 @@ READ_AUDIT_LOG: Final = NodeMethod[AuditQuery, None]("audit-log", AuditQuery)
 
 
 class AuditReader(NodePart):
-    """Serves this node's audit log."""
-
     def __init__(self, context: FeatureContext) -> None:
         self._log = context.audit_log
         self._search_lock = trio.Lock()  # a search needs some megabytes

@@ -72,8 +72,6 @@ def _missing_history(policy: ScalingPolicy, history: scaling_replay.LoadHistory)
 
 
 class Autoscaler(LeaderTask):
-    """Scales, stops and wakes all autoscaled services."""
-
     def __init__(self, leader: LeaderContext, _node: FeatureContext) -> None:
         self._replica = leader.replica
         self._committer = leader.committer
@@ -318,7 +316,6 @@ class Autoscaler(LeaderTask):
         return ScalingReport(notes=tuple(notes), metrics=summaries, steps=tuple(steps))
 
     def metrics(self) -> Iterator[MetricSample]:
-        """The replica limits and the load of each autoscaled service."""
         for service_id, scaler in list(self._scalers.items()):
             if (service := self._replica.view.service(service_id)) is None:
                 continue

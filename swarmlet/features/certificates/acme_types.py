@@ -28,8 +28,6 @@ class RemoteOrder(NamedTuple):
 
 
 class AcmeFailed(Exception):
-    """A request to the CA failed."""
-
     def __init__(self, problem: AcmeProblem) -> None:
         super().__init__(problem.message)
         self.problem = problem

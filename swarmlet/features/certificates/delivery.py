@@ -75,7 +75,6 @@ class CertificateCourier:
         return {node_id: r.error for node_id, r in self._recipients.items() if r.error}
 
     async def run(self) -> None:
-        """Follow the certificates and the nodes, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 self._follow(nursery)

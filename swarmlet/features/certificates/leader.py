@@ -38,8 +38,6 @@ NODES_BEHIND: Final = Metric(
 
 
 class CertificateLeader(LeaderTask):
-    """Signs, orders and delivers the certificates of routes."""
-
     def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
         self._rows = rows = CertificateRows(leader, node.acme_directory)
         self._signer = CertificateSigner(rows, leader.now)
@@ -59,7 +57,6 @@ class CertificateLeader(LeaderTask):
             self.courier.changed.set()
 
     async def run(self) -> None:
-        """Work until cancelled."""
         async with trio.open_nursery() as nursery:
             for part in (self._signer, self._orderer, self.courier):
                 part.changed.set()

@@ -26,7 +26,6 @@ class CertificateRows:
 
     @property
     def settings(self) -> AcmeSettings:
-        """The ACME settings in effect."""
         cluster = self.view.cluster
         return AcmeSettings.of(cluster.spec.labels if cluster else {}, self._default_directory)
 
@@ -48,8 +47,6 @@ class CertificateRows:
     async def change_issuers(
         self, edit: Callable[[CertificateIssuers], CertificateIssuers]
     ) -> None:
-        """Store ``edit`` of the issuers. Raises SwarmletError."""
-
         async def write() -> None:
             old = self.issuers
             await self.proposer.propose(

@@ -29,8 +29,6 @@ CLOCK_CHECK: Final = 60.0
 
 
 class CertificateSigner:
-    """Creates, renews and deletes the rows of host names, on the leader."""
-
     def __init__(self, rows: CertificateRows, now: WallClock) -> None:
         self.changed = Wakeup()
         self._rows = rows

@@ -43,8 +43,6 @@ _usage_decoder: Final = msgspec.json.Decoder(NodeUsage)
 
 
 class UsageAggregator:
-    """Sums the usage reports of all nodes."""
-
     def __init__(self) -> None:
         self._current: dict[str, UsageSample] = {}
         #: The sum of the current samples, and the number of nodes that report each service.
@@ -98,7 +96,6 @@ def _empty_sample(timestamp: Instant) -> UsageSample:
 
 
 def _add(total: UsageSample, sample: UsageSample) -> None:
-    """Add one node's usage sample to the cluster's total, summing the usage of each service."""
     total.nodes.update(sample.nodes)
     total.tasks.update(sample.tasks)
     for ident, usage in sample.services.items():

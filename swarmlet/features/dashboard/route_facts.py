@@ -19,8 +19,6 @@ FIRST_LOOKUP_TIMEOUT: Final = 1.0
 
 
 class RouteFactCollector:
-    """Collects the facts for one dashboard. Names are looked up in the background."""
-
     def __init__(self, backend: Backend, nursery: trio.Nursery) -> None:
         self._backend = backend
         self._nursery = nursery

@@ -60,8 +60,6 @@ async def stream_board(call: ApiCall) -> ApiResponse:
 
 
 class _BoardStream:
-    """The response stream of one dashboard client."""
-
     def __init__(self, call: ApiCall) -> None:
         self._call = call
         self._backend = call.backend

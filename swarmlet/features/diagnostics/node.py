@@ -32,8 +32,6 @@ PING_TRIES: Final = 10
 
 
 class NetworkChecker(NodePart):
-    """Checks this node's networks, and requests the same check from other nodes."""
-
     def __init__(self, context: FeatureContext) -> None:
         self._networking = context.agent.networking
         self._nodes = context.nodes

@@ -38,8 +38,6 @@ class NoSpace(SwarmletError):
 
 
 class DigestMismatch(InvalidInput):
-    """A digest is malformed, or does not match its data."""
-
     code = "digest-invalid"
 
 
@@ -75,7 +73,6 @@ class BlobStore:
         self._started_at = clock()
 
     def open(self, digest: str) -> BinaryIO | None:
-        """Open a verified blob, or return None if it is missing."""
         with self._lock, suppress(FileNotFoundError):
             folder = self.ingest if digest in self._verified else self._durable
             file = (folder / digest).open("rb", buffering=0)
@@ -84,7 +81,6 @@ class BlobStore:
         return None
 
     def size(self, digest: str) -> int | None:
-        """The size of a verified blob, or None if it is missing."""
         if (file := self.open(digest)) is None:
             return None
         with file:
@@ -258,7 +254,6 @@ class BlobStore:
         return [digest for digest in digests if not (self._durable / digest).exists()]
 
     def disk_usage(self) -> int:
-        """The total size of all blob files, in bytes."""
         total = 0
         for path in self._files():
             with suppress(FileNotFoundError):

@@ -35,8 +35,6 @@ RECENT_READERS: Final = 8
 
 
 class ImageCatalog:
-    """Finds, lists and deletes the cluster's images on one manager."""
-
     def __init__(self, manager: Manager, nodes: NodeCalls) -> None:
         self.manager = manager
         self.nodes = nodes
@@ -44,7 +42,6 @@ class ImageCatalog:
 
     @property
     def view(self) -> StoreView:
-        """The manager's view of the replicated state."""
         return self.manager.replica.view
 
     async def handle(self, request: messages.CatalogRequest, node_id: str) -> ImageReply:
@@ -66,7 +63,6 @@ class ImageCatalog:
         return EmptyResponse()
 
     def is_manager(self, node_id: str) -> bool:
-        """Whether a node acts as a manager."""
         node = self.view.node(node_id)
         return node is not None and roles.effective_role(node) is Role.MANAGER
 

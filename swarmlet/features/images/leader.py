@@ -81,7 +81,6 @@ class ImageLeader:
     # --- requests -------------------------------------------------------------------------------
 
     async def handle(self, request: messages.LeaderRequest, node_id: str) -> ImageReply:
-        """Handle a node's request to the leader."""
         match request:
             case messages.AwaitCopies():
                 return await self._poll(lambda: self._copy_progress(request.image_id))

@@ -33,14 +33,10 @@ class ImageLocation(ImageMessage, frozen=True, tag="ImageLocation"):
 
 
 class ListImages(ImageMessage, frozen=True, tag="ListImages"):
-    """List the images of a repository."""
-
     repository: str
 
 
 class ImageList(ImageMessage, frozen=True, tag="ImageList"):
-    """The images of a repository."""
-
     images: tuple[StoredImage, ...]
 
 

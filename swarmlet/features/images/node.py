@@ -170,7 +170,6 @@ class ImageLeaderTask(LeaderTask):
         return self._leader
 
     async def run(self) -> None:
-        """Keep the cluster's images replicated, until cancelled."""
         if self._replica.view.images:
             with _logged_failure():
                 await self.leader()

@@ -62,8 +62,6 @@ _NOT_FOUND_CODES: Final = {
 
 
 class _RegistryError(Exception):
-    """An error response of the registry API: HTTP status, OCI error code and message."""
-
     def __init__(self, status: int, code: str, message: str) -> None:
         self.status, self.code, self.message = status, code, message
 

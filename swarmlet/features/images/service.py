@@ -70,8 +70,6 @@ LEASE_LIFE: Final = 3600.0
 
 
 class _StoreFile(msgspec.Struct):
-    """Contents of ``store.json``."""
-
     format: int
     password: str
 
@@ -105,7 +103,6 @@ class ImageService:
         blobs.on_damaged = self._repair_soon
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve local clients and sweep, until cancelled."""
         self._token = trio.lowlevel.current_trio_token()
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._listener))
         try:
@@ -199,7 +196,6 @@ class ImageService:
         return held
 
     async def disk_usage(self) -> int:
-        """The total size of this node's blobs, in bytes."""
         return await _in_thread(self.store.blobs.disk_usage)
 
     def _repair_soon(self) -> None:

@@ -39,8 +39,6 @@ _PLATFORM_DECODER: Final = msgspec.json.Decoder(ImagePlatform)
 
 
 class BlobMissing(InvalidInput):
-    """A manifest names a blob that the store does not have."""
-
     code = "manifest-blob-unknown"
 
 
@@ -56,7 +54,6 @@ class ImageStore:
         self._locations: list[tuple[float, ImageLocation]] = []
 
     def query(self, request: CatalogRequest, kind: type[T]) -> T:
-        """Send a catalog request, and return its reply as the expected type."""
         reply = self.call_catalog(request)
         assert isinstance(reply, kind)
         return reply

@@ -53,8 +53,6 @@ _UNTIL_GRACE: Final = 2.0
 
 
 class LoggedTask(NamedTuple):
-    """A task with lines in a log, and its node."""
-
     origin: LogOrigin
     node_id: str
 

@@ -58,7 +58,6 @@ class LogServer(NodePart):
         context.nodes.handle(FIND_LOGS, self._find)
 
     async def metrics(self) -> Iterable[MetricSample]:
-        """The size of the archive."""
         return [MetricSample(ARCHIVE_BYTES, self._keeper.archive.size)]
 
     async def _find(self, selectors: list[LogSelector], _caller: str) -> list[list[LogOrigin]]:

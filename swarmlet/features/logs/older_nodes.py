@@ -16,7 +16,6 @@ from swarmlet.state.store import StoreView
 
 
 def task_origin(view: StoreView, task: Task) -> LogOrigin:
-    """The origin of the log of a task in the cluster's state."""
     service = view.service(task.service_id)
     labels = service.spec.labels if service else view.removed_labels(task.service_id) or {}
     number = slot_number(task.slot, job=task.job_iteration is not None)

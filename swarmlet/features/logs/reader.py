@@ -20,9 +20,7 @@ LAST_BYTES: Final = 16 * 1024 * 1024
 class LogCatalog(Protocol):
     """The selected logs of one node. Each is returned once."""
 
-    async def present(self) -> list[TaskLog]:
-        """The logs that exist now."""
-        ...
+    async def present(self) -> list[TaskLog]: ...
 
     async def added(self) -> list[TaskLog]:
         """Wait for the logs of tasks that have started since."""

@@ -55,8 +55,6 @@ class LogUpdate(msgspec.Struct, rename="pascal", omit_defaults=True):
 
 
 class JsonLog:
-    """A merged log in the form of this route."""
-
     def __init__(self, log: ClusterLog) -> None:
         self._log = log
 

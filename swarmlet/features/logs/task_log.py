@@ -85,7 +85,6 @@ class TaskLog:
 
     @property
     def may_grow(self) -> bool:
-        """Whether further lines may follow those that were read."""
         return not self._is_complete
 
     def _record(self) -> files.ArchivedLog | None:

@@ -34,19 +34,16 @@ class NotificationLeader(LeaderTask):
         self._changed = Wakeup()
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Wake the notifier when receivers or the outbox change."""
         if change.of(view.receivers) or change.of(view.outbox):
             self._changed.set()
 
     async def run(self) -> None:
-        """Work until cancelled."""
         while True:
             if self._leader.replica.view.receivers:
                 await Notifier(self._leader, self._node.part(ProblemFinder), self._changed).run()
             await self._changed.take()
 
     def metrics(self) -> Iterator[MetricSample]:
-        """The failures and the waiting messages of each receiver."""
         view = self._leader.replica.view
         for name, receiver in view.receivers.ordered().items():
             yield MetricSample(FAILING_SINCE, receiver.failing_since / SECOND, (name,))

@@ -19,8 +19,6 @@ TIMEOUT: Final = 28.0
 
 
 class ReceiverTester(NodePart):
-    """Tests receivers on request."""
-
     def __init__(self, context: FeatureContext) -> None:
         self._context = context
         context.nodes.handle(TEST_RECEIVER, self._send_test)

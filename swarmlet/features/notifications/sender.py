@@ -40,7 +40,6 @@ HEARTBEAT_RETRY: Final = 10.0
 async def send_message(
     view: StoreView, receiver: NotificationReceiver, message: Notification
 ) -> DeliveryResult:
-    """Send one message in the form of a receiver."""
     request = build_request(receiver, message, view.cluster.id if view.cluster else "")
     return await webhook.send_request(receiver.url, request)
 
@@ -51,8 +50,6 @@ def _without_body(error: str) -> str:
 
 
 class ReceiverSender:
-    """Sends the requests of one receiver, and stores their results."""
-
     def __init__(
         self, leader: LeaderContext, receiver: NotificationReceiver, is_well: Callable[[], bool]
     ) -> None:

@@ -50,13 +50,11 @@ class UsageRecorder(LeaderTask):
         yield MetricSample(TASKS_PREEMPTING, sum(bool(t.nominated_node) for t in view.unassigned()))
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Update the index of placement policies."""
         self._policies.update(view, change.services, cluster=change.cluster)
         if self._policies.uses_measurements:
             self._needs_usage.notify()
 
     async def run(self) -> None:
-        """Measure until cancelled."""
         policies, previous = self._policies, set[str]()
         while True:
             if not policies.uses_measurements and not previous:

@@ -18,8 +18,6 @@ from swarmlet.rpc.nodes import NodeMethod, for_each_node
 
 
 class RefusalsRequest(msgspec.Struct, frozen=True):
-    """Requests the refusals that a node has counted for a service's policy."""
-
     service_id: str
 
 

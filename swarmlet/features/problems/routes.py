@@ -7,7 +7,6 @@ from swarmlet.model.cluster_problems import ClusterProblem
 
 
 def problem_to_json(problem: ClusterProblem) -> Json:
-    """A problem as the API and notifications in JSON show it."""
     return {
         "ID": problem.id,
         "Kind": problem.kind,

@@ -114,7 +114,6 @@ class ProxyController:
         self._restarts = self._reloads = 0
 
     def mark_changed(self) -> None:
-        """Note that the forwarding records have changed."""
         self._version += 1
         self._changed.set()
 
@@ -160,7 +159,6 @@ class ProxyController:
                 self._has_read_certificates = True
 
     def status(self) -> ProxyStatus:
-        """The present state of the proxy."""
         running, layout = self.haproxy.running, self.loaded.layout if self.loaded else ProxyLayout()
         ports = defaultdict[str, list[int]](list)
         for address, port in sorted(self._probes.closed() if self._probes else ()):
@@ -187,7 +185,6 @@ class ProxyController:
         return {route.service_id for route in self._wanted.routes if route.has_canaries}
 
     async def run(self) -> None:
-        """Apply each change, until cancelled."""
         await self._read_certificates()
         async with trio.open_nursery() as nursery:
             self._probes = probes = PortProbes(nursery, self._changed.set)

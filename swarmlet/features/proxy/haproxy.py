@@ -61,7 +61,6 @@ class RunningProxy(NamedTuple):
 
 
 def find_haproxy() -> str | None:
-    """The path of the HAProxy program, if it is installed."""
     return shutil.which("haproxy") or shutil.which("haproxy", path=_PATH)
 
 
@@ -251,7 +250,6 @@ class HaProxy:
 
 
 async def wait_ended(pid: int) -> None:
-    """Wait until a process has ended."""
     with suppress(ProcessLookupError), _pidfd(pid) as descriptor:
         await trio.lowlevel.wait_readable(descriptor)
 

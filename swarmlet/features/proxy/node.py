@@ -75,7 +75,6 @@ class ProxyNode(NodePart):
         return self.controller
 
     def set_tables(self, tables: ForwardingTables) -> None:
-        """Follow a change of the forwarding records."""
         if self.controller is not None:
             self.controller.mark_changed()
         elif tables.services is not self._services:
@@ -108,7 +107,6 @@ class ProxyNode(NodePart):
             await self._load().set_certificates(certificates)
 
     def status(self) -> ProxyStatus:
-        """The present state of the proxy."""
         return self.controller.status() if self.controller else ProxyStatus(problem=self._problem)
 
     async def metrics(self) -> list[MetricSample]:

@@ -48,7 +48,6 @@ class PortProbes:
         return {listener for listener, (_, began) in self._probes.items() if began <= since}
 
     def is_probing(self) -> bool:
-        """Whether any listener has not accepted a connection yet."""
         return bool(self._probes)
 
     async def _probe(self, listener: Listener, scope: trio.CancelScope) -> None:

@@ -77,14 +77,12 @@ class RequestReader:
             self._report(RequestReport())
 
     def on_loaded(self) -> None:
-        """Note that a new process has taken over."""
         self.meter.process_started_at = trio.current_time()
         self._names = self._current_names()
         self._loaded.set()
         self._serving.set()
 
     async def run(self) -> None:
-        """Report the figures while the proxy serves, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._read_log)
             while True:

@@ -58,7 +58,6 @@ class ReleaseMonitor(LeaderTask):
                 self._send.send_nowait(key)
 
     async def run(self) -> None:
-        """Analyse releases until cancelled."""
         async with trio.open_nursery() as nursery:
             async for key in self._receive:
                 nursery.start_soon(self._analyse, key)

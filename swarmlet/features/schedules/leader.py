@@ -68,7 +68,6 @@ class JobLogCollector(LeaderTask):
                     self._send.send_nowait((service_id, run))
 
     async def run(self) -> None:
-        """Collect logs until cancelled."""
         async with trio.open_nursery() as nursery:
             async for service_id, run in self._receive:
                 nursery.start_soon(self._collect, service_id, run)

@@ -10,7 +10,6 @@ from swarmlet.state.store import StoreView
 
 
 def deployment_loop(leader: LeaderContext, _node: FeatureContext) -> ReconcileLoop:
-    """The loop that supervises deployments."""
     supervisor = DeploymentSupervisor(leader.new_id)
 
     def decide(view: StoreView, stacks: set[str], now: Instant) -> Decision:

@@ -46,8 +46,6 @@ class DeploymentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
 
 
 class ProgressBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A client's report on the progress of its deployment."""
-
     state: Literal["applying", "converging", "succeeded", "failed"]
     message: str = ""
 

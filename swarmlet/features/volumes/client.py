@@ -32,8 +32,6 @@ class VolumeSurvey(NamedTuple):
 
 
 class VolumeClient:
-    """Sends a manager's volume requests to nodes."""
-
     def __init__(self, nodes: NodeCalls) -> None:
         self._nodes = nodes
 
@@ -76,7 +74,6 @@ class VolumeClient:
         return survey
 
     async def list_on(self, node_id: str) -> Sequence[NodeVolume]:
-        """List the volumes of one node. Raises SwarmletError."""
         if not (addr := (await self.addresses()).get(node_id)):
             raise Unavailable("the node is down")
         return await self._list(Peer(node_id, addr), ListVolumes())

@@ -81,7 +81,6 @@ class VolumeController(LeaderTask):
         self._checking: set[tuple[str, str]] = set()
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Mark the volumes that a change affects as dirty."""
         for node_id in change.nodes if self._lost_since else ():
             if not is_lost(view, node_id):
                 self._lost_since.pop(node_id, None)
@@ -97,7 +96,6 @@ class VolumeController(LeaderTask):
         self._has_dirty.set()
 
     async def run(self) -> None:
-        """Reconcile dirty volumes until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._has_dirty.take()

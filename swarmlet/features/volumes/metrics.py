@@ -42,14 +42,12 @@ VOLUME_FAILURES: Final = Metric(
 
 
 def volume_metrics(view: StoreView, now: Instant) -> Iterator[MetricSample]:
-    """The age of each volume's copies and backups, and its failure counts."""
     for group in view.volumes.ordered():
         for metric, value, labels, _ in _group_metrics(view, group, now):
             yield from (MetricSample(metric, value, (name, *labels)) for name in group.names)
 
 
 def _group_metrics(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[MetricSample]:
-    """A volume group's metric samples, without the volume's name as their first label."""
     times = {node_name(view, copy.node_id): copy.data_at for copy in group.copies}
     for node, data_at in times.items():
         yield MetricSample(VOLUME_COPY_TIME, data_at / SECOND, (node,))

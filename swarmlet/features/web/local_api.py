@@ -104,7 +104,6 @@ class LocalApi:
             raise ApiRefusal(exchange.status, exchange.last_chunk)
 
     async def read(self, method: str, target: str, body: Json = None) -> bytes:
-        """Send a request, and return the body of its response."""
         response = bytearray()
 
         async def collect(chunk: bytes) -> None:

@@ -67,5 +67,4 @@ class PageRenderer:
     async def render_view(
         self, place: PagePlace, cluster: ClusterModel, caller: Caller, **values: object
     ) -> str:
-        """Render the navigation and the view at a place."""
         return await self.render(place.view, place=place, cluster=cluster, caller=caller, **values)

@@ -60,8 +60,6 @@ _FILES: Final = {
 
 
 class LoginRequired(NotAllowed):
-    """The request has no valid session."""
-
     code, http_status = "login-required", 401
 
     def __init__(self) -> None:
@@ -73,8 +71,6 @@ class _Login(msgspec.Struct, frozen=True):
 
 
 class _Visitor(NamedTuple):
-    """A session with its ID, and the API with its rights."""
-
     session_id: str
     session: WebSession
     api: LocalApi
@@ -275,7 +271,6 @@ async def serve(
     hosts: Callable[[], Iterable[str]],
     listeners: Iterable[trio.SocketListener],
 ) -> None:
-    """Serve the page until cancelled."""
     async with trio.open_nursery() as nursery:
         server = WebServer(handler, backend, nursery, hosts=hosts)
         for listener in listeners:

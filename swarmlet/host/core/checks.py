@@ -98,8 +98,6 @@ class HostCheckResult(NamedTuple):
 
 
 class CheckContext(NamedTuple):
-    """The input of the host checks: facts, time, and the version and command of swarmlet."""
-
     facts: HostFacts
     now: Instant
     version: str
@@ -111,7 +109,6 @@ CheckOutcome = tuple[str, str, str] | None
 
 
 def run_checks(context: CheckContext, selected: Collection[str] = ()) -> list[HostCheckResult]:
-    """Run all host checks, or the ``selected`` ones, and return the results of those that apply."""
     return [
         HostCheckResult(name, *outcome)
         for name, check in CHECKS.items()

@@ -61,8 +61,6 @@ class CheckTarget(NamedTuple):
 
 
 class QueryFailure(NamedTuple):
-    """Why a node's report could not be fetched, and the remedy."""
-
     message: str
     fix: str
 
@@ -120,7 +118,6 @@ def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
 def _describe_reachability(
     node: CheckTarget, nodes: Sequence[CheckTarget], reports: Mapping[str, Json]
 ) -> Iterator[str]:
-    """Describe which other nodes can and cannot reach a node that sent no report."""
     by_reachability: dict[bool, list[str]] = {}
     for other in nodes:
         peer = _peer(reports.get(other.id), node)
@@ -131,7 +128,6 @@ def _describe_reachability(
 
 
 def format_problem_count(findings: Sequence[CheckResult]) -> str:
-    """Format the number of problems: ``1 problem``, ``2 problems``."""
     number = sum(1 for finding in findings if finding.result == PROBLEM)
     return f"{number} problem{'' if number == 1 else 's'}"
 

@@ -59,7 +59,6 @@ def is_dispatchable(task: Task) -> bool:
 
 
 def build_assignment(view: StoreView, task: Task) -> Assignment:
-    """The message that assigns a task to an agent."""
     service = view.service(task.service_id)
     if service is not None and not service.is_canary(task):
         service = service.stable

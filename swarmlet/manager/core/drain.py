@@ -56,7 +56,6 @@ class DrainTracker:
         self.wake_at = min(self.wake_at, until)
 
     def has_delays(self, service_id: str) -> bool:
-        """Whether a task of a service is in its shutdown delay."""
         return service_id in self._delays
 
     def end_delays(self, service_id: str, now: float = math.inf) -> list[str]:
@@ -69,7 +68,6 @@ class DrainTracker:
         return ended
 
     def is_draining(self, task_id: str) -> bool:
-        """Whether a task must not be stopped yet."""
         return task_id in self._deferred or task_id in self._delayed
 
     def on_reconnect(self, node_id: str, seq: int) -> None:

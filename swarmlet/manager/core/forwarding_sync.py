@@ -163,7 +163,6 @@ class ChangeLog:
 
     @property
     def end(self) -> int:
-        """The position at which the next change will be appended."""
         return self._first + len(self._rows)
 
     def put(self, ident: str, row: bytes | str | None) -> None:
@@ -346,7 +345,6 @@ class ForwardingSync:
         self._enqueue(topic, ())
 
     def _enqueue(self, topic: str, idents: Collection[str]) -> None:
-        """Include these records of a topic in the next message."""
         self._pending.append(idents)
         if topic not in self.unconfirmed:
             self._table.lagging.setdefault(topic, set()).add(self)
@@ -368,7 +366,6 @@ class ForwardingSync:
             _discard(self._table.lagging, topic, self)
 
     def close(self) -> None:
-        """Unsubscribe from all topics."""
         self._skip_logs()
         for topic in self._topics:
             _discard(self._table.subscribers, topic, self)

@@ -53,7 +53,6 @@ _SIGNAL: Final = re.compile(r"[0-9]{1,2}|(SIG)?[A-Z][A-Z0-9]*([+-][0-9]{1,2})?",
 
 
 def container_problems(path: str, container: ContainerSpec) -> FieldProblems:
-    """Everything that is wrong with a container's spec."""
     yield from _image(path, container.image)
     yield from label_problems(f"{path}.Labels", container.labels)
     yield from _unsupported_fields(path, container)
@@ -262,7 +261,6 @@ def _health(path: str, health: HealthConfig | None) -> FieldProblems:
 
 
 def resource_problems(path: str, needs: ResourceRequirements | None) -> FieldProblems:
-    """Everything that is wrong with limits and reservations."""
     if needs is None:
         return
     for name, amounts in (("Limits", needs.limits), ("Reservations", needs.reservations)):

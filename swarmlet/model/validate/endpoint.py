@@ -7,7 +7,6 @@ from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, Se
 
 
 def endpoint_problems(spec: ServiceSpec) -> FieldProblems:
-    """Everything that is wrong with a service's networks and ports."""
     yield from _networks("Networks", spec.networks)
     yield from _networks("TaskTemplate.Networks", spec.task_template.networks)
     if spec.endpoint_spec is not None:

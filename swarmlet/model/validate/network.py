@@ -52,7 +52,6 @@ _DATA_PORTS: Final = range(1024, 49_152)
 
 
 def network_problems(spec: NetworkSpec) -> list[FieldProblem]:
-    """Everything that is wrong with a network's spec."""
     return list(
         chain(
             name_problems(spec.name),

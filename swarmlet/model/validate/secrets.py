@@ -30,7 +30,6 @@ _NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_.-]{0,62}[a-zA-Z0-9])?")
 
 
 def secret_problems(spec: SecretSpec, data: bytes) -> list[FieldProblem]:
-    """Everything that is wrong with a secret."""
     return list(
         chain(
             _name(spec.name),
@@ -43,7 +42,6 @@ def secret_problems(spec: SecretSpec, data: bytes) -> list[FieldProblem]:
 
 
 def config_problems(spec: ConfigSpec, data: bytes) -> list[FieldProblem]:
-    """Everything that is wrong with a config."""
     return list(
         chain(
             _name(spec.name),
@@ -99,7 +97,6 @@ MODE_MAX: Final = 2**32 - 1
 
 
 def file_problems(path: str, container: ContainerSpec) -> FieldProblems:
-    """Everything that is wrong with a container's secrets and configs."""
     for i, secret in enumerate(container.secrets):
         yield from _secret(f"{path}.Secrets[{i}]", secret)
     for i, config in enumerate(container.configs):

@@ -41,7 +41,6 @@ from swarmlet.runtime.clock import SECOND
 
 
 def service_problems(spec: ServiceSpec) -> list[FieldProblem]:
-    """Everything that is wrong with a service's spec."""
     return list(
         chain(
             name_problems(spec.name),
@@ -253,7 +252,6 @@ def _order_warnings(path: str, config: UpdateConfig | None, spec: ServiceSpec) -
 
 
 def node_problems(spec: NodeSpec) -> list[FieldProblem]:
-    """Everything that is wrong with a node's spec."""
     return list(label_problems("Labels", spec.labels))
 
 
@@ -265,7 +263,6 @@ _HEARTBEAT_MIN: Final = SECOND // 10
 
 
 def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
-    """Everything that is wrong with the cluster's spec."""
     labels = label_problems("Labels", spec.labels)
     malformed = service_labels.malformed(spec.labels, Place.CLUSTER)
     values = (FieldProblem(f"Labels.{name}", reason) for name, reason in malformed.items())

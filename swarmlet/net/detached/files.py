@@ -84,7 +84,6 @@ def encode_record(record: ProcessRecord) -> bytes:
 
 
 def this_process(version: str) -> ProcessRecord:
-    """The record of the current process."""
     pid = os.getpid()
     return ProcessRecord(pid, _start_ticks(pid), _boot(), version)
 

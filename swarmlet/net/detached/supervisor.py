@@ -183,7 +183,6 @@ class ProcessSupervisor(abc.ABC):
         return trio.current_time() - started_at >= STABLE_UPTIME
 
     async def _start(self) -> bool:
-        """Start a process; return whether it listens."""
         async with self._lifecycle_lock:
             if not self._requested.is_set():
                 return True  # stopped meanwhile: nothing to start
@@ -246,7 +245,6 @@ class _Process:
         self._pidfd = pidfd
 
     async def wait_ended(self) -> None:
-        """Wait until the process has exited."""
         await trio.lowlevel.wait_readable(self._pidfd)
 
     def send(self, number: signal.Signals) -> None:

@@ -119,7 +119,6 @@ class NameTableWatcher:
             return None
 
     async def wait_table(self) -> NameTable:
-        """Wait for the next valid table."""
         while True:
             table = self.poll()
             if table is not None:

@@ -131,7 +131,6 @@ def response_template(question: DnsQuery, answer: DnsAnswer, limit: int) -> Resp
 
 
 def error_response(question: DnsQuery, rcode: int) -> bytes:
-    """Encode a response with an error code and no records."""
     reply = _reply(question)
     reply.set_rcode(dns.rcode.Rcode(rcode))
     return reply.to_wire()

@@ -75,7 +75,6 @@ class DnsServer:
         self._connections = _QueryLimiter(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT)
 
     def set_table(self, table: NameTable) -> None:
-        """Use this table for all further queries."""
         self._index = DnsIndex(table.tables, table.nameservers)
         self._table = table
         self._templates.clear()
@@ -241,8 +240,6 @@ class DnsServer:
 
 
 class _ForwardedQuery(NamedTuple):
-    """A query that must be sent to the upstream servers."""
-
     wire: bytes
     question: DnsQuery
     client: DnsClient
@@ -266,7 +263,6 @@ class _QueryLimiter:
         return True
 
     def release(self, host: str) -> None:
-        """Free a client's slot."""
         self._total -= 1
         self._host_counts[host] -= 1
         if not self._host_counts[host]:
@@ -275,7 +271,6 @@ class _QueryLimiter:
             self._idle.notify()
 
     async def wait_idle(self) -> None:
-        """Wait until all slots are free."""
         if self._total:
             await self._idle.wait()
 

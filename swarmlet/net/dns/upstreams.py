@@ -45,7 +45,6 @@ _RELOAD_INTERVAL: Final = 1.0
 
 
 def parse_nameservers(text: str) -> tuple[str, ...]:
-    """The name servers of a resolv.conf(5)."""
     servers = []
     for line in text.splitlines():
         match line.split():

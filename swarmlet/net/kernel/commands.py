@@ -22,8 +22,6 @@ _NO_PROCESS: Final = 1 << 30
 
 
 class CommandOutput(NamedTuple):
-    """The exit status and output of a program."""
-
     status: int
     stdout: bytes
     stderr: bytes

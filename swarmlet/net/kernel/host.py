@@ -140,7 +140,6 @@ class Kernel:
         return ip_forward.is_ours_alone(switched_on=was_off or _exists(self._switched_on_path))
 
     async def read_bridges(self) -> BridgeState:
-        """Read only our bridges and their ports."""
         output = await self._commands.check_output("ip", "-j", "-d", "link", "show")
         try:
             devices = json.loads(output)
@@ -188,7 +187,6 @@ class Kernel:
         return _compared_settings(keys)
 
     def has_device(self, name: str) -> bool:
-        """Whether a network device exists."""
         return (_SYSCTLS / "net/ipv4/conf" / name).exists()
 
     def bridge_nf(self) -> bool:
@@ -335,7 +333,6 @@ def _parse_state(
 
 
 def _documents(output: bytes) -> list[list[dict[str, Any]]]:
-    """Parse a sequence of JSON documents."""
     text, documents, offset = output.decode(errors="replace"), [], 0
     decoder = json.JSONDecoder(object_hook=_after_checkpoint)
     while offset < len(text):
@@ -491,7 +488,6 @@ def _compared_settings(keys: Iterable[str]) -> dict[str, str]:
 
 
 def _settings(keys: Iterable[str]) -> dict[str, str]:
-    """Read the sysctls that exist among ``keys``."""
     values: dict[str, str] = {}
     for key in keys:
         with contextlib.suppress(OSError):

@@ -88,8 +88,6 @@ _IPTABLES: Final = (
 
 
 class KernelChange(enum.Flag):
-    """The parts of the kernel state that another program has changed."""
-
     NONE = 0
     RULES = enum.auto()
     LINKS = enum.auto()
@@ -218,8 +216,6 @@ class InterfaceIndexes(NamedTuple):
 
 
 class LinkChangeDecoder:
-    """Decodes rtnetlink events."""
-
     def __init__(
         self, is_own_pid: Callable[[int], bool], indexes: Callable[[], InterfaceIndexes]
     ) -> None:
@@ -300,11 +296,9 @@ class ResyncSchedule:
 
     @property
     def next_resync(self) -> float:
-        """The time of the next comparison, unless a change comes first."""
         return self._check_at if self._pending else self._reconcile_at
 
     def invalidate_all(self) -> None:
-        """Make a full comparison due at once."""
         self._pending, self._check_at = _ALL, -math.inf
 
     def invalidate(self, changes: KernelChange, now: float) -> bool:
@@ -324,7 +318,6 @@ class ResyncSchedule:
         return self._pending if now >= self._check_at else KernelChange.NONE
 
     def begin_resync(self, now: float, due: KernelChange = _ALL) -> None:
-        """Record that a comparison of the ``due`` parts begins."""
         if KernelChange.RULES in due:  # a comparison of rules includes the links
             self._reconcile_at = now + FULL_RESYNC_INTERVAL
         self._pending = KernelChange.NONE

@@ -56,7 +56,6 @@ class Nft:
         )
 
     async def run(self, script: str) -> None:
-        """Execute a script."""
         if self._lib is None:
             await self._runner.check_output("nft", "-f", "-", stdin=script)
         else:

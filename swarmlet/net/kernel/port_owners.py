@@ -63,5 +63,4 @@ class PortOwners:
 
 
 def unowned_ports(ports: Mapping[str, BridgePort]) -> dict[str, BridgePort]:
-    """The bridge ports whose container is not known."""
     return {name: port for name, port in ports.items() if port.owner is None}

@@ -44,8 +44,6 @@ _PEERS_PER_COMMAND: Final = 500
 
 
 class WireGuard:
-    """Reads, creates, changes and removes WireGuard interfaces."""
-
     def __init__(self, commands: CommandRunner) -> None:
         self._commands = commands
         self._kernel_support: bool | None = None

@@ -30,8 +30,6 @@ CACHED_BACKENDS: Final = 1 << 15
 
 
 class WeightedBackend(NamedTuple):
-    """A task's address and its share of new connections."""
-
     address: str
     weight: int
     canary: bool = False

@@ -60,8 +60,6 @@ Item = TypeVar("Item")
 
 
 class DnsAnswerKind(enum.Enum):
-    """The kinds of result of a DNS lookup."""
-
     ADDRESSES = "addresses"
     POINTER = "pointer"
     EMPTY = "empty"  # the name exists, but has no record of that type
@@ -217,8 +215,6 @@ class _Entry(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Zone:
-    """Collects the DNS names of one network."""
-
     def __init__(self, network: NetworkRecord) -> None:
         self.network = network
         self.pointers: dict[str, str] = {}
@@ -232,7 +228,6 @@ class _Zone:
             self._services.setdefault(f"tasks.{name}", []).append(tasks)
 
     def add_task(self, names: Iterable[str], address: str, *, serving: bool) -> None:
-        """Register a task's address under each name."""
         for name in set(names) - {""}:
             self._tasks.setdefault(name, []).append((address, serving))
 

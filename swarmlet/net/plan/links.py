@@ -18,8 +18,6 @@ K = TypeVar("K")
 
 
 class OnDevice(NamedTuple):
-    """An IP or MAC address on a device."""
-
     address: str
     device: str
 
@@ -144,8 +142,6 @@ class RouteCommand(msgspec.Struct, frozen=True, gc=False):
 
 
 class EnableHairpin(NamedTuple):
-    """A command that puts a bridge port into hairpin mode."""
-
     port: str
 
     def __str__(self) -> str:
@@ -209,7 +205,6 @@ class LinkChanges(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
-    """The commands that turn ``actual`` into ``desired``."""
     if actual is desired or actual == desired:
         return LinkChanges()
     tunnels, actual = _tunnels(actual, desired)

@@ -73,7 +73,6 @@ def parse_attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def encode_attribute(kind: int, value: bytes, *, nested: bool = False) -> bytes:
-    """Encode a netlink attribute, with its padding."""
     length = _ATTRIBUTE.size + len(value)
     head = _ATTRIBUTE.pack(length, kind | _NESTED if nested else kind)
     return head + value + _PADDING[length & 3]
@@ -85,17 +84,14 @@ def encode_string(kind: int, text: str) -> bytes:
 
 
 def encode_request(kind: int, flags: int, body: bytes, sequence: int = 0) -> bytes:
-    """Encode a message to the kernel."""
     return HEADER.pack(HEADER.size + len(body), kind, _REQUEST | flags, sequence, 0) + body
 
 
 def pack_address(address: str) -> bytes:
-    """The four bytes of an IPv4 address."""
     return bytes(map(int, address.split(".")))
 
 
 def pack_mac(mac: str) -> bytes:
-    """The six bytes of a MAC address."""
     return bytes.fromhex(mac.replace(":", ""))
 
 
@@ -199,12 +195,10 @@ def _encode_next_hop(index_of: Callable[[str], int], hop: NextHop) -> bytes:
 
 
 def encode_route_query(address: str) -> bytes:
-    """Encode a lookup of the route to an address."""
     return encode_request(_GET_ROUTE, 0, _ANY + _address(_DESTINATION, address))
 
 
 def parse_route_type(answer: bytes) -> RouteType:
-    """Parse the kernel's answer to a route lookup."""
     kinds = (
         message.body[_TYPE] for message in parse_messages(answer) if message.kind == _NEW_ROUTE
     )

@@ -80,7 +80,6 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def host(self) -> HostNetworkFacts:
-        """The host facts that the plan was built from."""
         return self.base.inputs.host if self.base.inputs else HostNetworkFacts()
 
     @property
@@ -213,12 +212,10 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
 
 
 def _local_networks(local: sets.LocalAddresses) -> list[str]:
-    """The networks that tasks of this node are in."""
     return sorted({network for addresses in local.values() for network in addresses})
 
 
 def newly_dead_addresses(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:
-    """The task addresses that are live in the old plan but not in the new one."""
     return frozenset(diff(old.live, new.live)[0])
 
 
@@ -236,8 +233,6 @@ def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
 
 
 def _missing(old: Sequence[WeightedBackend], new: Sequence[WeightedBackend]) -> set[str]:
-    """The addresses of the backends that are in ``old`` but not in ``new``."""
-
     def shared(first: Iterable[object], second: Iterable[object]) -> int:
         return next(compress(count(), map(is_not, first, second)), min(len(old), len(new)))
 

@@ -95,7 +95,6 @@ def older_nodes(peers: Iterable[PeerRecord]) -> tuple[int, ...]:
 
 
 def service_chain(kind: str, service_id: str) -> str:
-    """The name of a service's chain in one of the maps."""
     return f"{kind}_{service_id}"
 
 
@@ -109,7 +108,6 @@ def _digest(text: str) -> str:
 
 
 def policy_chains(inputs: PolicyInputs) -> PolicyChains:
-    """Build the chains of all policies."""
     return _ChainBuilder(inputs).build()
 
 

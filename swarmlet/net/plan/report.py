@@ -71,8 +71,6 @@ def _texts(items: Mapping[K, object], key_text: Callable[[K], str] = str) -> dic
 
 
 def find_drift(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
-    """Describe each difference between the host and the plan."""
-
     def differences(names: Mapping[str, str]) -> Iterator[str]:
         yield from _missing_bridges(plan, observed)
         yield from _link_differences(plan.links, observed, names)

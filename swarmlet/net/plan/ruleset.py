@@ -47,8 +47,6 @@ class SetOption(enum.StrEnum):
 
 
 class Goto(msgspec.Struct, frozen=True, gc=False):
-    """The verdict that continues in another chain."""
-
     chain: str
 
     def __str__(self) -> str:
@@ -65,13 +63,11 @@ class NftSet(msgspec.Struct, frozen=True):
 
     @property
     def declaration(self) -> str:
-        """The types and the option in nft's syntax."""
         keyword = "type" if self.value_type in {None, NftType.VERDICT} else "typeof"
         types = _pair(key_text(self.key_types), self.value_type or "")
         return f"{keyword} {types}" + (f"; {self.option}" if self.option else "")
 
     def item_texts(self) -> dict[str, str]:
-        """The keys and values in nft's syntax."""
         key_format = key_text(
             tuple('"%s"' if t is NftType.INTERFACE else "%s" for t in self.key_types)
         )
@@ -80,7 +76,6 @@ class NftSet(msgspec.Struct, frozen=True):
         return {key_format % k: value_format % v for k, v in paced(self.items.items())}
 
     def element_texts(self) -> Iterable[str]:
-        """The elements in nft's syntax."""
         if self.key_types == (NftType.ADDRESS,) and not self.value_type:
             return self.items  # the only sets that are large
         return (_pair(key, value) for key, value in self.item_texts().items())
@@ -171,8 +166,6 @@ class NftChain(msgspec.Struct, frozen=True):
 
 
 class NftTable(msgspec.Struct, frozen=True):
-    """An nftables table, with its sets and chains."""
-
     family: str
     name: str
     sets: dict[str, NftSet] = msgspec.field(default_factory=dict[str, NftSet])
@@ -204,8 +197,6 @@ class ChainCommand(msgspec.Struct, frozen=True):
 
 
 class AddRule(msgspec.Struct, frozen=True):
-    """A command that appends a rule to a chain."""
-
     table: NftTable
     chain: str
     rule: Rule
@@ -254,7 +245,6 @@ def _commented(rule: Rule) -> str:
 
 
 def to_script(commands: Iterable[NftCommand]) -> str:
-    """Commands as a script for libnftables."""
     return "".join(f"{command}\n" for command in commands)
 
 
@@ -401,7 +391,6 @@ def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
 
 
 def expected_listing(table: NftTable) -> ObservedTable:
-    """The listing that the kernel should return for a planned table."""
     return ObservedTable(
         {name: _expected_items(nft_set) for name, nft_set in table.sets.items()},
         {name: tuple(map(rule_digest, chain.rules)) for name, chain in paced(table.chains.items())},

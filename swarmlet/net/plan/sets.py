@@ -81,7 +81,6 @@ def ip_sets(
 
 @functools.lru_cache(maxsize=8)
 def _topology_sets(topology: Topology) -> dict[str, NftSet]:
-    """The sets of subnets and of peers."""
     networks = topology.networks.values()
     subnets = [network.subnet for network in networks]
     others = [n for n in topology.peers if n != topology.me]

@@ -36,7 +36,6 @@ def _subnet(text: str) -> ipaddress.IPv4Network | None:
 
 
 def in_subnets(address: str, subnets: Iterable[str]) -> bool:
-    """Whether an address is in one of these subnets."""
     return is_address(address) and any(
         ipaddress.IPv4Address(address) in network
         for subnet in subnets
@@ -191,7 +190,6 @@ class Topology:
         return network not in self.encrypted or node == self.me or node in self.keyed
 
     def task_addresses(self, task: TaskRecord) -> dict[str, str]:
-        """The addresses of a task, by network."""
         return {
             attachment.network_id: attachment.address
             for attachment in task.attachments

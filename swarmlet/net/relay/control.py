@@ -19,10 +19,8 @@ MESSAGE_SIZE: Final = 65_536
 
 
 def new_socket() -> socket.socket:
-    """Create a control socket, for the client or the server."""
     return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
 def socket_file(directory: Path) -> Path:
-    """The file of the control socket."""
     return directory / _SOCKET

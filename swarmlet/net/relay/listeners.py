@@ -38,12 +38,10 @@ class RelayListener:
         self.set_port(port)
 
     def set_port(self, port: RelayPort) -> None:
-        """Update the port's settings and its allowed ranges."""
         self.port = port
         self._ranges = [ipaddress.IPv6Network(text) for text in port.allowed or ()]
 
     def admits(self, client: str) -> bool:
-        """Whether a client with this address may use the port."""
         if self.port.allowed is None or client == LOOPBACK:
             return True
         address = ipaddress.IPv6Address(client)

@@ -46,7 +46,6 @@ class RelaySupervisor(ProcessSupervisor):
         self._stop_at = math.inf
 
     def set_tables(self, tables: ForwardingTables) -> None:
-        """Serve the published ports of these records from now on."""
         previous, self._tables = self._tables, tables
         if _relevant(tables) == _relevant(previous):
             return  # most changes concern tasks

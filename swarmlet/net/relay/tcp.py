@@ -30,16 +30,12 @@ _DISCARD: Final = int(socket.MSG_TRUNC)
 
 
 class _State(enum.Enum):
-    """The state of one direction of a relayed connection."""
-
     READING = enum.auto()
     WRITING = enum.auto()
     DONE = enum.auto()
 
 
 class _End:
-    """One of the two sockets of a connection."""
-
     __slots__ = ("events", "sock", "state")
 
     def __init__(self, sock: socket.socket, state: _State) -> None:
@@ -180,14 +176,12 @@ class TcpRelay:
         return len(self.connections) < self.limit - reserve
 
     def release(self, connection: Connection) -> None:
-        """Free the slot of a closed connection."""
         self.connections.discard(connection)
         self._counts[connection.listener] -= 1
         if not self._counts[connection.listener]:
             del self._counts[connection.listener]
 
     def close_abandoned(self) -> None:
-        """Close the half-closed connections whose closing side is gone."""
         for connection in list(self.connections):
             connection.close_if_abandoned()
 

@@ -36,8 +36,6 @@ class FlowKey(NamedTuple):
 
 
 class UdpFlow:
-    """The datagrams between one client and one port."""
-
     __slots__ = ("_owner", "key", "listener", "sock", "used_at")
 
     def __init__(
@@ -102,12 +100,10 @@ class UdpRelay:
         return flow
 
     def touch(self, flow: UdpFlow) -> None:
-        """Mark a flow as recently used."""
         flow.used_at = time.monotonic()
         self.flows.move_to_end(flow.key)
 
     def close(self, flow: UdpFlow) -> None:
-        """Close a flow and its socket."""
         del self.flows[flow.key]
         self._selector.unregister(flow.sock)
         flow.sock.close()

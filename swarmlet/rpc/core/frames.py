@@ -25,8 +25,6 @@ def encode_frame(payload: bytes) -> bytes:
 
 
 class FrameDecoder:
-    """Splits a byte stream into the payloads of its frames."""
-
     def __init__(self, *, limit: int = MAX_FRAME) -> None:
         self._limit = limit
         self._buffer = bytearray()
@@ -52,5 +50,4 @@ class FrameDecoder:
 
     @property
     def empty(self) -> bool:
-        """Whether no partial frame is buffered."""
         return not self._buffer

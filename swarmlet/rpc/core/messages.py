@@ -50,8 +50,6 @@ class SessionMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 
 class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
-    """The agent's first message in a session."""
-
     description: NodeDescription
     listen_port: int  # where the daemon answers probes
     addr: str = ""  # the advertised IP address; "" means the session's source address
@@ -67,8 +65,6 @@ class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
 
 
 class DescriptionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Described"):
-    """The node's description has changed since :class:`Hello`."""
-
     description: NodeDescription
 
 
@@ -84,8 +80,6 @@ class StatusReport(SessionMessage, frozen=True, kw_only=True, tag="Report"):
 
 
 class GoodbyeReason(enum.StrEnum):
-    """Why an agent ends its session on purpose."""
-
     SHUTDOWN = "shutdown"  # the host goes down: replace its tasks at once
     RESTART = "restart"  # only the daemon stops; its containers keep running
     LEAVE = "leave"  # the node leaves the cluster
@@ -227,7 +221,6 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def name(self) -> str:
-        """The container's name, see :attr:`swarmlet.model.objects.Task.name`."""
         number = slot_number(self.slot, job=self.job)
         return f"{self.service_name}.{number or self.node_id}.{self.task_id}"
 
@@ -319,8 +312,6 @@ class ProbeRequest(SessionMessage, frozen=True, kw_only=True, tag="ProbeRequest"
 
 
 class ProbeResponse(SessionMessage, frozen=True, kw_only=True, tag="ProbeAnswer"):
-    """Whether a probed node answered (sent by the agent)."""
-
     seq: int
     heard: bool
 
@@ -334,8 +325,6 @@ class UsageRequest(SessionMessage, frozen=True, kw_only=True, tag="UsageRequest"
 
 
 class UsageResponse(SessionMessage, frozen=True, kw_only=True, tag="UsageResponse"):
-    """The agent's answer to :class:`UsageRequest`."""
-
     seq: int
     tasks: dict[str, TaskUsage] = {}
     history: dict[Instant, TaskUsage] = {}

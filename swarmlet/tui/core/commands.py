@@ -60,7 +60,6 @@ _READS: Final = frozenset({"logs", "why", "history"})
 
 
 def run_typed_command(state: DashboardState, text: str) -> UpdateResult:
-    """Run the text that was typed on the dashboard's command line."""
     try:
         words = shlex.split(text)
     except ValueError as exc:
@@ -108,7 +107,6 @@ def _external_command(state: DashboardState, words: list[str]) -> UpdateResult:
 
 
 def completion_candidates(state: DashboardState, text: str) -> list[str]:
-    """The possible completions of the last word on the command line."""
     *before, prefix = text.split(" ")
     return sorted({word for word in _next(state, before) if word.startswith(prefix)})
 
@@ -160,7 +158,6 @@ _PAGER_COMMANDS: Final = {
 def dispatch_action(
     state: DashboardState, verb: str, table: str, rows: Sequence[Any]
 ) -> UpdateResult:
-    """Run an action on rows of a table, as its key or typed command does."""
     if table == "routes":  # its keys act on the route's service
         table, rows = "services", _services_of(state, rows)
     if not rows:
@@ -216,7 +213,6 @@ def _event(state: DashboardState, row: EventRow) -> UpdateResult:
 def show_command_output(
     state: DashboardState, command: tuple[str, ...], title: str
 ) -> UpdateResult:
-    """Open a pager with the output of a swarmlet command."""
     pager = Pager(number=state.pager_count + 1)
     page = Page(name=command[1], title=title, pager=pager)
     return _open_pager(state, page, CaptureCommand(pager.number, command))

@@ -50,7 +50,6 @@ def _matches_label(table: TableSpec, key: str, value: str, row: BoardRow) -> boo
 
 
 def text_filter(query: str) -> TextPredicate:
-    """Compile a filter query into a predicate on lines of text."""
     tests = [_test(word) for word in query.split()]
 
     def fits(line: str) -> bool:

@@ -141,5 +141,4 @@ def bindings_for(context: str, role: ClientRole) -> list[KeyBinding]:
 
 
 def find_binding(key: str, context: str, role: ClientRole) -> KeyBinding | None:
-    """The binding of a key in a list or in the pager, or None."""
     return next((bind for bind in bindings_for(context, role) if key in bind.keys), None)

@@ -124,7 +124,6 @@ class InputDecoder:
 
 
 def _decode_sequence(match: re.Match[bytes]) -> InputEvent | None:
-    """The key or mouse event of a control sequence; None for an unknown one."""
     console, private, numbers, final, single = (part.decode() for part in match.groups(b""))
     if console:
         return KeyPressed(f"f{ord(console) - ord('A') + 1}")

@@ -16,7 +16,6 @@ class TextInput(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """The whole text of the field."""
         return self.before + self.after
 
 
@@ -43,7 +42,6 @@ _KEYS: Final[dict[str, Callable[[str, str], tuple[str, str]]]] = {
 
 
 def insert_text(field: TextInput, text: str) -> TextInput:
-    """Insert typed or pasted text at the cursor of an input field."""
     return TextInput(field.before + one_line(text), field.after)
 
 

@@ -45,24 +45,20 @@ def focused_pane(state: DashboardState) -> Pane | None:
 
 
 def with_page(state: DashboardState, page: Page) -> DashboardState:
-    """The dashboard's state with its current page replaced."""
     return replace(state, pages=(*state.pages[:-1], page))
 
 
 def with_pane(state: DashboardState, changed: Pane) -> DashboardState:
-    """The dashboard's state with its focused pane replaced."""
     page = state.page
     panes = (*page.panes[: page.focus], changed, *page.panes[page.focus + 1 :])
     return with_page(state, replace(page, panes=panes))
 
 
 def refresh_state(state: DashboardState) -> DashboardState:
-    """Recompute the rows of all lists on the current page."""
     return with_page(state, refresh_page(state.page, state.displayed_cluster))
 
 
 def push_page(state: DashboardState, page: Page, *effects: Effect) -> UpdateResult:
-    """Open a page on top of the current one."""
     return refresh_state(replace(state, pages=(*state.pages, page))), effects
 
 
@@ -79,7 +75,6 @@ def switch_view(state: DashboardState, name: str) -> UpdateResult:
 
 
 def pop_page(state: DashboardState) -> UpdateResult:
-    """Go back to the previous page, if there is one."""
     if len(state.pages) < 2:
         return state, ()
     return refresh_state(replace(state, pages=state.pages[:-1])), _close_effects(state.page)
@@ -122,7 +117,6 @@ def view_page(view_name: str) -> Page:
 
 
 def object_page(table: str, row: BoardRow) -> Page:
-    """The detail page of a service, node, stack or network."""
     kind, inner = INSIDE[table]
     scope = ListScope(kind, row.id)
     return Page(
@@ -131,7 +125,6 @@ def object_page(table: str, row: BoardRow) -> Page:
 
 
 def log_page(table: str, row: Any, cluster: ClusterModel, number: int) -> Page:  # noqa: ANN401 - two kinds
-    """The page that shows the log of a service or a task."""
     kind = table.removesuffix("s")
     title = tasks.unique_name(cluster, row) if table == "tasks" else row.name
     pager = Pager(number=number, top=-1)
@@ -152,5 +145,4 @@ def help_page(context: str, role: ClientRole) -> Page:
 
 
 def refresh_page(page: Page, cluster: ClusterModel) -> Page:
-    """Recompute the rows of a page's lists from the cluster."""
     return replace(page, panes=tuple(refresh_pane(pane, cluster) for pane in page.panes))

@@ -42,7 +42,6 @@ def _time_of(line: PagerLine) -> str:
 
 
 def visible_lines(pager: Pager) -> Sequence[PagerLine]:
-    """The lines of a pager that match its filter."""
     if not pager.query:
         return pager.lines
     fits = filters.text_filter(pager.query)
@@ -65,7 +64,6 @@ def scroll(pager: Pager, key: str) -> Pager:
 
 
 def scroll_sideways(pager: Pager, key: str) -> Pager:
-    """Scroll a pager horizontally by the key ``left`` or ``right``."""
     step = SCROLL_COLUMNS if key == "right" else -SCROLL_COLUMNS
     return replace(pager, left=max(0, pager.left + step))
 

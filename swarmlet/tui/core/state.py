@@ -42,7 +42,6 @@ class Pane(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def row(self) -> BoardRow | None:
-        """The row under the cursor."""
         return self.rows[self.viewport.cursor] if self.rows else None
 
 
@@ -139,12 +138,10 @@ class DashboardState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def page(self) -> Page:
-        """The page that is shown."""
         return self.pages[-1]
 
     @property
     def displayed_cluster(self) -> ClusterModel:
-        """The cluster that is shown."""
         return self.frozen or self.cluster
 
     @property
@@ -168,14 +165,10 @@ class KeyPressed(msgspec.Struct, frozen=True):
 
 
 class Pasted(msgspec.Struct, frozen=True):
-    """The message for text that was pasted into the terminal."""
-
     text: str
 
 
 class RowClicked(msgspec.Struct, frozen=True):
-    """A row of a pane was clicked on."""
-
     pane: int
     row: int
 
@@ -194,8 +187,6 @@ class Ticked(msgspec.Struct, frozen=True):
 
 
 class BoardReceived(msgspec.Struct, frozen=True):
-    """The message that a manager has sent an update of the cluster's state."""
-
     board: Board
     clock: float
 
@@ -207,8 +198,6 @@ class Rendered(msgspec.Struct, frozen=True):
 
 
 class ActionFinished(msgspec.Struct, frozen=True):
-    """The message with the outcome of an action, for the footer."""
-
     text: str
     ok: bool
 
@@ -268,8 +257,6 @@ class CaptureCommand(msgspec.Struct, frozen=True):
 
 
 class FollowLog(msgspec.Struct, frozen=True):
-    """The effect that streams the log of a service or a task to a pager."""
-
     number: int
     kind: str
     id: str

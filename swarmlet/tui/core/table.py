@@ -46,8 +46,6 @@ class RenderedTable(NamedTuple):
 
 
 class TableContent(NamedTuple):
-    """The input for drawing a table: its definition, rows, viewport and width."""
-
     table: TableSpec
     cluster: ClusterModel
     rows: Sequence[BoardRow]

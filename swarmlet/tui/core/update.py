@@ -39,7 +39,6 @@ _MOVES: Final = frozenset({"up", "down", "pgup", "pgdn", "first", "last"})
 
 
 def init(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
-    """The dashboard's initial state, showing one view of a cluster."""
     page = navigation.view_page(view)
     return navigation.refresh_state(
         DashboardState(cluster=cluster, pages=(page,), readonly=readonly)
@@ -47,7 +46,6 @@ def init(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
 
 
 def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:  # noqa: C901, PLR0911 - a case for each
-    """Apply a message to the dashboard's state; returns the new state and the effects."""
     match message:
         case KeyPressed(name=name):
             return _on_key(state, name)
@@ -142,7 +140,6 @@ def _on_key(state: DashboardState, key: str) -> UpdateResult:
 
 
 def _run_binding(state: DashboardState, key: str) -> UpdateResult:
-    """Run the action that a key is bound to on the current page."""
     context = navigation.key_context(state)
     bind = keymap.find_binding(key, context, state.role)
     if bind is None:
@@ -162,7 +159,6 @@ def _run_binding(state: DashboardState, key: str) -> UpdateResult:
 
 
 def _on_pager_key(state: DashboardState, action: str) -> DashboardState:
-    """Apply a key's action to the pager of the current page."""
     pager = state.page.pager
     if pager is None:
         return state
@@ -248,13 +244,11 @@ _PANE_ACTIONS: Final[dict[str, Callable[[Pane], Pane]]] = {
 
 
 def current_filter(state: DashboardState) -> str:
-    """The filter query of the pager or the focused list."""
     pager, pane = state.page.pager, navigation.focused_pane(state)
     return pager.query if pager else pane.query if pane else ""
 
 
 def with_filter(state: DashboardState, text: str) -> DashboardState:
-    """The state with a new filter query for the pager or the focused list."""
     pager, pane = state.page.pager, navigation.focused_pane(state)
     if pager:
         return navigation.with_page(state, replace(state.page, pager=replace(pager, query=text)))
@@ -295,7 +289,6 @@ def with_field(state: DashboardState, field: TextInput | None) -> DashboardState
 
 
 def handle_dialog_key(state: DashboardState, dialog: Dialog, key: str) -> UpdateResult:
-    """Handle a key while a confirmation dialog is open."""
     if key == "esc":
         return navigation.with_notice(replace(state, dialog=None), "nothing was changed"), ()
     if key == "enter":

@@ -16,8 +16,6 @@ _LOCAL_DEVICES: Final = (
 
 
 class DeviceAddress(NamedTuple):
-    """An IPv4 address of a machine, and the name of its device."""
-
     device: str
     interface: IPv4Interface
 
@@ -58,7 +56,6 @@ class SystemFacts(NamedTuple):
 
     @property
     def platform(self) -> PythonPlatform:
-        """The platform of the machine's Python."""
         return PythonPlatform(self.python_version, self.architecture, self.libc)
 
 
@@ -104,5 +101,4 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def problems(self) -> list[HostCheckResult]:
-        """The checks that failed."""
         return [check for check in self.checks if check.result == PROBLEM]

@@ -51,7 +51,6 @@ class ClusterNode(NamedTuple):
 
 
 def recommended_managers(machines: int) -> int:
-    """Return the number of managers for a cluster of this size."""
     return 1 if machines < 3 else 3 if machines < _FIVE_MANAGERS_FROM else 5
 
 
@@ -136,7 +135,6 @@ def check_ports_beside_swarm(
 
 
 def is_newer(version: str, than: str) -> bool:
-    """Whether the first version is a later release than the second."""
     first, second = ([int(n) for n in re.findall(r"\d+", text)[:3]] for text in (version, than))
     return first > second
 

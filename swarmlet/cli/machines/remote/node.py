@@ -151,6 +151,5 @@ def find_start_error(log: str) -> str:
 
 
 def call_api(method: str, path: str, body: Json) -> Json:
-    """Send a request to this machine's daemon."""
     socket = daemon_process.find_socket(daemon_process.find_daemon())
     return Client(socket, timeout=FORMING).call(method, path, body=body)

@@ -53,7 +53,6 @@ def listen(ports: Sequence[str], word: str) -> None:
 
 
 def stop_listening() -> None:
-    """Close the ports again."""
     while _servers:
         server = _servers.pop()
         server.shutdown()

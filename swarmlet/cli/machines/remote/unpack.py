@@ -24,7 +24,6 @@ PROGRAM = "#!{}/bin/python -I\nfrom swarmlet.__main__ import main\n\nmain()\n"
 
 
 def reply(**message: object) -> None:
-    """Write a line of the protocol."""
     sys.stdout.write(f"\n{sys.argv[1]} {json.dumps(message)}\n")
     sys.stdout.flush()
 

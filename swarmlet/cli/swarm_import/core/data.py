@@ -39,7 +39,6 @@ _SYSTEM_PATHS: Final = frozenset(
 
 
 def is_within(path: str, folder: str) -> bool:
-    """Whether a path is a folder, or lies below it."""
     return f"{path}/".startswith(f"{folder.rstrip('/')}/")
 
 
@@ -113,7 +112,6 @@ def service_id_of(container: Json) -> str:
 
 
 def container_name(container: Json) -> str:
-    """The name of a container in the engine's list."""
     return str(container["Names"][0]).lstrip("/")
 
 

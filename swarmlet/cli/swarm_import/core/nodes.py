@@ -14,7 +14,6 @@ from swarmlet.model.specs import NodeSpec, Platform, Resources
 
 
 def find_nodes(nodes: Mapping[str, Json], name: str) -> list[str]:
-    """The IDs of the nodes with a host name or an ID."""
     return [ident for ident, node in nodes.items() if name in {ident, hostname(node)}]
 
 

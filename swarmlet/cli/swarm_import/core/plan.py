@@ -136,7 +136,6 @@ class ImportPlan:
             self.networks[name] = body
 
     def network_names(self, service: SwarmService) -> list[str]:
-        """The names of a service's networks."""
         attachments = service.spec["TaskTemplate"].get("Networks") or service.spec.get("Networks")
         networks = self.survey.swarm.networks
         targets = (attachment["Target"] for attachment in attachments or ())

@@ -26,7 +26,6 @@ def hostname(node: Json) -> str:
 
 
 def is_usable(node: Json) -> bool:
-    """Whether a node accepts tasks."""
     return bool(node["Status"]["State"] == "ready" and node["Spec"]["Availability"] == "active")
 
 
@@ -36,12 +35,10 @@ def container_of(spec: Json) -> Json:
 
 
 def constraints_of(spec: Json) -> list[str]:
-    """The placement constraints of a service spec."""
     return list((spec["TaskTemplate"].get("Placement") or {}).get("Constraints") or ())
 
 
 def with_constraints(spec: Json, constraints: list[str]) -> Json:
-    """A copy of a service spec with other placement constraints."""
     changed = copy.deepcopy(spec)
     template = changed["TaskTemplate"]
     template["Placement"] = (template.get("Placement") or {}) | {"Constraints": constraints}
@@ -72,7 +69,6 @@ class SwarmService(NamedTuple):
 
     @classmethod
     def parse(cls, service: Json, tasks: list[Json]) -> "SwarmService":
-        """Combine a service of the Engine API with its tasks."""
         spec = copy.deepcopy(service["Spec"])
         places = [
             (task.get("Slot", 0), task["NodeID"])
@@ -97,7 +93,6 @@ class SwarmService(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The service's name."""
         return str(self.spec["Name"])
 
     @property
@@ -107,7 +102,6 @@ class SwarmService(NamedTuple):
 
     @property
     def mounts(self) -> list[Json]:
-        """The mounts of the service's containers."""
         return list(container_of(self.spec).get("Mounts") or ())
 
     @property
@@ -117,7 +111,6 @@ class SwarmService(NamedTuple):
 
     @property
     def is_global(self) -> bool:
-        """Whether the service has a task on each node."""
         return "Global" in self.spec["Mode"] or "GlobalJob" in self.spec["Mode"]
 
     @property

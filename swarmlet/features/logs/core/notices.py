@@ -40,8 +40,6 @@ def slot_name(origin: LogOrigin, node_name: str) -> str:
 
 
 class GapSummary:
-    """Collects the gaps of all nodes."""
-
     def __init__(self) -> None:
         self._gaps: dict[tuple[str, GapReason, bool], tuple[LogGap, str, str]] = {}
 

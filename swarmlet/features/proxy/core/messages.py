@@ -32,8 +32,6 @@ class ProxyStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class ProxyCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's check of its proxy and of its host."""
-
     status: ProxyStatus = ProxyStatus()
     #: The version of the installed HAProxy, if that does not run.
     installed: str = ""

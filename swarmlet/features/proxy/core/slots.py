@@ -49,7 +49,6 @@ class RouteState(NamedTuple):
 
 
 def server_name(index: int) -> str:
-    """HAProxy's name for a slot."""
     return f"s{index}"
 
 

@@ -32,7 +32,6 @@ def node_report(
 
 
 def check_report(name: str, check: ProxyCheck) -> NodeProxyReport:
-    """The report about a node that should serve routes, from its own check."""
     version, problem = check.status.version, check.status.problem
     if not version:
         if _is_too_old(check.installed):

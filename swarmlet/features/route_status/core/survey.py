@@ -110,7 +110,6 @@ class RouteSurvey:
                 )
 
     def name_report(self, host: str) -> NameReport:
-        """Where a host name points."""
         return name_report(host, self._addresses.get(host), self._nodes_by_address, self._failing)
 
     def _node_problems(self, serving: Sequence[str]) -> Iterator[str]:

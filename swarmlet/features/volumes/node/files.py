@@ -149,8 +149,6 @@ def require_program(name: str) -> None:
 
 
 class ProgramFailed(FailedPrecondition):
-    """A subprocess exited with an error status."""
-
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
         self.status = status
@@ -238,7 +236,6 @@ async def _in_background(watch: Callable[[], Awaitable[None]]) -> AsyncGenerator
 
 
 async def free_space(folder: Path) -> int:
-    """The bytes that are free on the disk of a folder."""
     return (await trio.to_thread.run_sync(shutil.disk_usage, folder)).free
 
 

@@ -19,8 +19,6 @@ else:
 
 
 class NodeVolumes(NodePart):
-    """Passes requests about volumes to this node's volume server."""
-
     def __init__(self, context: FeatureContext) -> None:
         self._context = context
         #: The volumes of this node that only ``swarmlet volume rm`` removes.

@@ -65,7 +65,6 @@ class VolumeServer:
         self._backup_slots = trio.CapacityLimiter(PARALLEL)
 
     async def sweep(self) -> None:
-        """Remove the previous daemon's unfinished work."""
         while True:
             with suppress(SwarmletError, OSError):
                 return await self._storage.sweep()
@@ -175,7 +174,6 @@ class VolumeServer:
         return replace(reply, stamp=stamp)
 
     async def _change(self, request: rpc.FencedRequest) -> VolumeReply:
-        """Install, clean up or remove volumes."""
         self._receiver.forget_incoming(request.names)
         replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
         self._cancel(_background_fences(replaced, "backup"))

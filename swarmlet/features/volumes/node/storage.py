@@ -59,7 +59,6 @@ class VolumeStorage:
     # --- volumes --------------------------------------------------------------------------------
 
     async def find(self, name: str) -> Path | None:
-        """The folder of a volume, or None if the engine has no such volume."""
         try:
             volume = await self._engine.volume(name)
         except NotFound:
@@ -99,11 +98,9 @@ class VolumeStorage:
         return min([await read_stamp(folder) for folder in folders])
 
     async def labels(self, name: str) -> dict[str, str]:
-        """The labels of a volume."""
         return parse_volume(await self._engine.volume(name)).labels
 
     async def running_users(self, names: Collection[str]) -> list[Json]:
-        """The containers that run on one of the volumes."""
         return [c for c in await self._engine.volume_users(names) if c["State"] not in _STOPPED]
 
     async def writers(self, names: Collection[str], *, running: bool = True) -> list[Json]:
@@ -200,7 +197,6 @@ class VolumeStorage:
         return self._root
 
     async def data(self, name: str, snapshot: int | str = INCOMING) -> Path:
-        """The folder with the files of a snapshot."""
         return await self.root() / name / str(snapshot) / "data"
 
     async def restic_cache(self) -> Path:
@@ -331,7 +327,6 @@ class VolumeStorage:
 
 
 def container_name(container: Json) -> str:
-    """The name of a listed container."""
     return str(container["Names"][0]).lstrip("/")
 
 

@@ -142,8 +142,6 @@ class VolumeReceiver:
 
 
 class VolumeSender:
-    """Sends this node's primary volumes to snapshots on other nodes."""
-
     def __init__(self, storage: VolumeStorage, quiescer: VolumeQuiescer, nodes: NodeCalls) -> None:
         self._storage = storage
         self._quiescer = quiescer

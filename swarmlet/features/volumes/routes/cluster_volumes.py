@@ -69,7 +69,6 @@ async def survey_volumes(call: ApiCall, name: str = "", *, sizes: bool = False) 
 
 
 def no_such_volume(name: str) -> NotFound:
-    """The error for a volume that no node has."""
     return NotFound(f"no node has a volume {name}", advice=_LIST_ALL)
 
 

@@ -27,12 +27,10 @@ _NODE_PROBLEMS: Final = frozenset(
 
 
 def is_allowed(caller: Caller, action: str) -> bool:
-    """Whether a caller's role includes an action."""
     return caller.has(Permission.ADMIN if action in {"drain", "activate"} else Permission.DEPLOY)
 
 
 def find_service(cluster: ClusterModel, name: str) -> ServiceRow | None:
-    """The service with this name."""
     return next((row for row in cluster.services.values() if row.name == name), None)
 
 
@@ -150,7 +148,6 @@ def problem_groups(
 
 
 def problem_link(problem: ClusterProblem) -> str:
-    """The address of the view with the details of a problem."""
     if problem.kind in _NODE_PROBLEMS:
         return link("nodes", next(iter(problem.node_ids), problem.object))
     return {

@@ -56,7 +56,6 @@ def cookie_name(cluster_id: str) -> str:
 
 
 def read_cookie(header: str, name: str) -> str:
-    """The value of one cookie in a ``Cookie`` header; "" if it is absent."""
     pairs = (part.strip().partition("=") for part in header.split(";"))
     return next((value for key, _, value in pairs if key == name), "")
 

@@ -52,7 +52,6 @@ class PagePlace(NamedTuple):
     query: Mapping[str, str] = {}
 
     def option(self, key: str) -> str:
-        """A parameter of the address; "" if it is absent."""
         return self.query.get(key, "")
 
     def with_option(self, key: str, value: object) -> str:

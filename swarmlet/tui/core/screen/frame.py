@@ -134,7 +134,6 @@ def _hint_length(bind: keymap.KeyBinding) -> int:
 
 
 def input_line(field: TextInput) -> Sequence[Span]:
-    """The spans of an input field, with its cursor highlighted."""
     return Span(field.before), Span(field.after[:1] or " ", "caret"), Span(field.after[1:])
 
 

@@ -62,7 +62,6 @@ class Block(NamedTuple):
 
 
 def layout_page(state: DashboardState, width: int, height: int) -> Block:
-    """Render the current page, which lies between the header and the footer."""
     current = state.page
     if current.pager:
         return _text(state, current.pager, width, height)
@@ -233,7 +232,6 @@ def _raft(cluster: ClusterModel) -> list[Line]:
 
 
 def _text(state: DashboardState, pager: Pager, width: int, height: int) -> Block:
-    """Render a pager page with a log or a command's output."""
     current = state.page
     head = (
         details.detail_lines(current.scope, state.displayed_cluster, width)
