@@ -36,9 +36,10 @@ from swarmlet.config import (
 from swarmlet.engine.client import Engine
 from swarmlet.errors import InvalidInput, SwarmletError, Unavailable, first_error, first_of
 from swarmlet.features.all import FEATURE_ROUTES
-from swarmlet.model import daemon_ports, viewer_socket
-from swarmlet.model.access import Caller, ClientRole
-from swarmlet.model.acme_settings import LETS_ENCRYPT, parse_directory
+from swarmlet.model import daemon_ports
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.https.acme_settings import LETS_ENCRYPT, parse_directory
 from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
 from swarmlet.runtime import clock, garbage, lazy

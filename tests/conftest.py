@@ -39,7 +39,7 @@ gc.set_threshold(20_000)
 #: Modules that take long. They start first, so that all processes end at about the same time.
 LONGEST = (
     "tests/e2e/test_failures.py",
-    "tests/e2e/test_viewer_socket.py",
+    "tests/e2e/access/test_viewer_socket.py",
     "tests/e2e/test_updates.py",
     "tests/e2e/test_stack.py",
     "tests/e2e/test_membership.py",

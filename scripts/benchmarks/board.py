@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 import msgspec
 from msgspec.structs import replace
-from swarmlet.api.core.board import BoardDelta, BoardTables
+from swarmlet.api.core.dashboard import BoardDelta, BoardTables
 from swarmlet.api.core.json_stream import join_fragments, json_array, json_object
-from swarmlet.model.board import Board, ResourceUsage, UsageSample
+from swarmlet.model.dashboard import Board, ResourceUsage, UsageSample
 from swarmlet.model.objects import Node, Service, TaskState, TaskStatus
 from swarmlet.model.specs import (
     Availability,

@@ -28,7 +28,7 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
-from swarmlet.model.network_policy import PolicyPeer, PolicyRule
+from swarmlet.model.network_policies.labels import PolicyPeer, PolicyRule
 from swarmlet.net.forwarder import Forwarder
 
 SERVICES: Final = 100

@@ -5,7 +5,7 @@ import urllib.request
 
 from scripts.benchmarks.figures import Figure, at_most, ratio
 from scripts.benchmarks.lab import Json, Lab, spec, until
-from swarmlet.model.release import STEPS
+from swarmlet.model.releases import STEPS
 
 PORT = 8097
 

@@ -11,7 +11,7 @@ from typing import Any
 from scripts.benchmarks.baseline import baselines
 from scripts.benchmarks.figures import Figure, at_least, ratio
 from scripts.benchmarks.lab import Lab
-from swarmlet.model.scaling import CPU, MAX, MEMORY
+from swarmlet.model.autoscaling import CPU, MAX, MEMORY
 
 AUTOSCALED = 20
 SETTLE_SECONDS = 8.0

@@ -23,7 +23,7 @@ from swarmlet.agent.core.counters import CgroupFiles, UsageCounters
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
-from swarmlet.model.board import (
+from swarmlet.model.dashboard import (
     HOUR_SAMPLES,
     LIVE_STEP,
     PAST_SAMPLES,

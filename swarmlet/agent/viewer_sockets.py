@@ -10,7 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.errors import PreparationFailed, SwarmletError
-from swarmlet.model import viewer_socket
+from swarmlet.model.access import viewer_socket
 from swarmlet.model.specs import Mount
 from swarmlet.rpc.core.messages import Assignment
 

@@ -30,7 +30,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.model.access import Caller
+from swarmlet.model.access.roles import Caller
 from swarmlet.model.naming import STACK_LABEL, docker_name
 from swarmlet.model.objects import Cluster, Task
 from swarmlet.model.specs import NodeSpec

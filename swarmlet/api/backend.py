@@ -12,7 +12,7 @@ from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.host.core.facts import HostFacts
-from swarmlet.model.board import RaftStatus
+from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE

@@ -25,7 +25,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.model.access import Caller
+from swarmlet.model.access.roles import Caller
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import Cluster, Node
 from swarmlet.runtime.pacing import RoundGate, run_step

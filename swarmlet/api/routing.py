@@ -11,7 +11,7 @@ import msgspec
 
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.errors import InvalidInput
-from swarmlet.model.access import Permission
+from swarmlet.model.access.roles import Permission
 from swarmlet.runtime.lazy import LazyModule
 
 # Short names for the rows of route tables.

@@ -52,7 +52,7 @@ from swarmlet.engine.core import versions
 from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import NotFound, SwarmletError, Unavailable, first_of
-from swarmlet.model.access import LOCAL_ADMIN, Caller, Permission
+from swarmlet.model.access.roles import LOCAL_ADMIN, Caller, Permission
 from swarmlet.obs.audit_log import AuditLog
 
 #: Header values that HTTP cannot carry.

@@ -19,13 +19,13 @@ from swarmlet.api.http.http1 import HttpLimits, HttpServer
 from swarmlet.api.http.tls_acceptor import TlsAcceptor
 from swarmlet.api.http.transports import HalfCloseableTlsStream, ServerTlsStream
 from swarmlet.errors import NotAllowed, SwarmletError
-from swarmlet.model.access import Caller, ClientRole
-from swarmlet.model.deployments import stack_of
-from swarmlet.model.grant_kinds import CPUS, MEMORY
+from swarmlet.model.access.grants import CPUS, MEMORY
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.objects import ApiClient, Cluster
+from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import api_certificates, tls
-from swarmlet.state.grants import grants_of
+from swarmlet.state.access import grants_of
 
 # How long a server certificate is reused: the host's addresses may change.
 _CERTIFICATE_REUSE: Final = 600 * SECOND

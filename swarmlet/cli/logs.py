@@ -1,32 +1,39 @@
 """``service logs``, ``task logs`` and ``stack logs``: the output of tasks on all nodes."""
 
+import queue
 import re
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
 import click
 
+from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import message_codes, services, task_lookup
+from swarmlet.cli.common.api_objects import ApiTask, decode
 from swarmlet.cli.common.log_lines import (
+    EVERYTHING,
     LOGS_PATH,
     LogPart,
     LogSource,
     TaskLogLine,
     read_log_parts,
     service_log_source,
+    stream_lines,
     task_log_source,
 )
-from swarmlet.cli.common.older_logs import read_older_logs
 from swarmlet.cli.common.options import SERVICE, STACK, TASK, F
+from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, NoSuchObject, PartialFailure
-from swarmlet.cli.stack.commands import require_stack_services
-from swarmlet.client.api import Json, RemoteError
+from swarmlet.cli.stacks.commands import require_stack_services
+from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import NotSupported
-from swarmlet.model.board import task_label
+from swarmlet.model.dashboard import task_label
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -254,3 +261,69 @@ class LogPrinter:
             head = self._app.colorize(f"{name:<{self._width}} | ", colour, err=err)
             self._heads[task_id, err] = head.encode()
         return self._heads[task_id, err]
+
+
+# --- older logs -----------------------------------------------------------------------------------
+
+
+#: The maximum number of batches of lines that are queued for printing.
+WAITING: Final = 16
+
+
+def read_older_logs(
+    app: App, sources: Sequence[LogSource], query: Mapping[str, str]
+) -> Iterator[LogPart]:
+    """Yield the logs in the form of a merged log. ``query`` has follow, tail and since."""
+    readers = [partial(stream_lines, app, source, {**EVERYTHING, **query}) for source in sources]
+    if query["follow"] == "1":
+        batches = _read_concurrently(readers)
+    else:
+        batches = (lines for reader in readers for lines in reader())
+        if query["tail"] != "all":  # few enough to be put in order
+            all_lines = [line for lines in batches for line in lines]
+            batches = iter([sorted(all_lines, key=attrgetter("time"))])
+    names, seen_ids = NameCache(app), {""}
+    for lines in batches:
+        new = {line.task: line for line in lines if line.task not in seen_ids}
+        seen_ids.update(new)
+        errors = (
+            line.text.decode(errors="replace") for line in lines if line.stream == SYSTEM_ERROR
+        )
+        yield LogPart(
+            [_task(app, names, line) for line in new.values()],
+            [line for line in lines if line.stream != SYSTEM_ERROR],
+            [{"Message": message_codes.missing_log_reasons(e), "Failed": True} for e in errors],
+        )
+
+
+def _task(app: App, names: NameCache, line: TaskLogLine) -> Json:
+    task = app.client.find(f"/tasks/{quote_segment(line.task)}")
+    name, node = names.task(decode(task, ApiTask)) if task else line.task, names.node(line.node)
+    return {"ID": line.task, "Name": name, "Node": node, "Ended": False}
+
+
+def _read_concurrently(
+    readers: Sequence[Callable[[], Iterator[list[TaskLogLine]]]],
+) -> Iterator[list[TaskLogLine]]:
+    """Yield batches from several logs as they arrive, each read by a daemon thread."""
+    batches: queue.Queue[list[TaskLogLine] | Exception | None] = queue.Queue(WAITING)
+
+    def run(reader: Callable[[], Iterator[list[TaskLogLine]]]) -> None:
+        try:
+            for lines in reader():
+                batches.put(lines)
+            batches.put(None)
+        except Exception as exc:  # noqa: BLE001 - raised again in the main thread
+            batches.put(exc)
+
+    for reader in readers:
+        threading.Thread(target=run, args=(reader,), daemon=True).start()
+    remaining = len(readers)
+    while remaining:
+        batch = batches.get()
+        if isinstance(batch, Exception):
+            raise batch
+        if batch is None:
+            remaining -= 1
+        else:
+            yield batch

@@ -5,11 +5,11 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.cluster.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import STACK, list_options
 from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.errors import UnsupportedCommand, UsageError
 from swarmlet.client.api import Json, RemoteError, TlsAddress, quote_segment
 from swarmlet.model.daemon_ports import OFF, WEB

@@ -3,10 +3,12 @@
 The leader takes this step, too, before it rolls back a stack: no request is at hand there.
 """
 
-from swarmlet.control import images, network_policies, platforms
+from swarmlet.control import platforms
+from swarmlet.control.access import verdict
+from swarmlet.control.images import store as images
+from swarmlet.control.network_policies import records as network_policies
 from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
-from swarmlet.control.stack_policy import verdict
 from swarmlet.errors import NotAllowed
 from swarmlet.model import host_access
 from swarmlet.model.objects import Service

@@ -21,6 +21,7 @@ from swarmlet.control.decision import (
 )
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
+from swarmlet.model.external_proxies import is_behind_proxy
 from swarmlet.model.objects import (
     Eviction,
     EvictionReason,
@@ -30,11 +31,11 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.proxies import is_behind_proxy
 from swarmlet.model.specs import TaskSpec
-from swarmlet.model.volume_labels import is_managed
+from swarmlet.model.volumes.labels import is_managed
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
-from swarmlet.state import formats, placement, volumes
+from swarmlet.state import formats, volumes
+from swarmlet.state import task_claims as placement
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.store import StoreView
 

@@ -12,14 +12,14 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control import restart
+from swarmlet.control.autoscaling.sleepers import may_group_sleep
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
-from swarmlet.control.sleepers import may_group_sleep
 from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_same_version
 from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volume_labels import has_local_data
+from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 

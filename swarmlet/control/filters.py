@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control.nodeset import NodeInfo, host_ports
-from swarmlet.control.policies import NO_AFFINITIES, Affinities
-from swarmlet.model import viewer_socket
+from swarmlet.control.placement.preferences import NO_AFFINITIES, Affinities
+from swarmlet.model.access import viewer_socket
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.specs import Platform, Resources, TaskSpec, total_resources

@@ -10,8 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control.network_policies import policy_record
+from swarmlet.control.network_policies.records import policy_record
 from swarmlet.model.allowed_clients import allowed_ranges
+from swarmlet.model.autoscaling import is_asleep, is_load_balanced, scaling_policy
 from swarmlet.model.basic_labels import STICKY, WEIGHT
 from swarmlet.model.encryption import Encryption, encryption_of
 from swarmlet.model.forwarding import (
@@ -24,8 +25,8 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
-from swarmlet.model.http_routes import CANARY_HEADER
-from swarmlet.model.http_settings import TRUSTED_PROXIES, runs_proxy
+from swarmlet.model.https.routes import CANARY_HEADER
+from swarmlet.model.https.settings import TRUSTED_PROXIES, runs_proxy
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.objects import (
     AttachedContainer,
@@ -38,10 +39,8 @@ from swarmlet.model.objects import (
     container_record_on,
 )
 from swarmlet.model.publish_addresses import ANY_IPV4, EVERYWHERE, RELAY_TARGET, publish_addresses
-from swarmlet.model.scaling import is_asleep, is_load_balanced, scaling_policy
 from swarmlet.model.specs import Platform
-from swarmlet.model.template_expansion import TemplateContext, expand_text
-from swarmlet.model.template_fields import is_template
+from swarmlet.model.template_expansion import TemplateContext, expand_text, is_template
 from swarmlet.model.templates import BadTemplate, TemplateScope
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView

@@ -15,15 +15,15 @@ import msgspec
 from swarmlet.control import lost_nodes, restart, updater
 from swarmlet.control.filters import FilterReason, TaskRequirements
 from swarmlet.control.nodeset import NodeInfo, load_of
-from swarmlet.control.schedules import is_scheduled_job
-from swarmlet.control.sidecar_status import suits_group
+from swarmlet.control.schedules.timing import is_scheduled_job
+from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import count_by_kind
-from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.sizes import format_bytes

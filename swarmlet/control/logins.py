@@ -5,7 +5,7 @@ import base64
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.images import ImageReference
+from swarmlet.model.images.store import ImageReference
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 

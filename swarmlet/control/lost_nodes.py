@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control.sidecar_status import displayed_main
+from swarmlet.control.sidecars.status import displayed_main
 from swarmlet.model.objects import Credentials, Node, NodeState, Task, TaskState
 from swarmlet.runtime.clock import JUMP, SECOND, Instant, Nanos
 from swarmlet.state.commands import TaskChange

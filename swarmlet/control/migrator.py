@@ -18,7 +18,7 @@ from swarmlet.control.decision import change_commands, earlier, shut_down
 from swarmlet.control.evictions import eviction_of, slot_name
 from swarmlet.control.filters import explain
 from swarmlet.control.nodeset import NodeSet
-from swarmlet.control.pinning import pin_reason
+from swarmlet.control.placement.pinning import pin_reason
 from swarmlet.control.slot_status import is_running
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import EvictionReason, EvictionState, Service, Task, TaskState

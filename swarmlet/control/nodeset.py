@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.control.policies import PolicyIndex
+from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.model.generic_resources import count_by_kind, named_resources
 from swarmlet.model.objects import Node, Task, TaskState
 from swarmlet.model.specs import NamedResource, PortConfig, Resources

@@ -22,12 +22,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import dirty, schedules
+from swarmlet.control import dirty
 from swarmlet.control.base_reconciler import BaseReconciler
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision, earlier
 from swarmlet.control.nodeset import host_ports
 from swarmlet.control.ranking import preference_rank
 from swarmlet.control.reconciler import ServiceReconciler
+from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import reconciler as sidecar_reconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
@@ -35,12 +36,12 @@ from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.placement import placement_policy
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volume_labels import is_managed
+from swarmlet.model.volumes.labels import is_managed
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks
-from swarmlet.state.placement import JobSlots
 from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView
+from swarmlet.state.task_claims import JobSlots
 
 # --- orchestrator -------------------------------------------------------------------------------
 
@@ -248,7 +249,7 @@ def _pick_from_busiest_nodes(running: Mapping[str, list[SlotPosition]]) -> Itera
 #
 # A replicated job has as many slots as completions are wanted, and fills so many at a time; a
 # global one has a slot on each node that fits, at any time. What is done and what is taken is read
-# off the tasks (:mod:`swarmlet.state.placement`), so a new leader carries on wherever the old one
+# off the tasks (:mod:`swarmlet.state.task_claims`), so a new leader carries on wherever the old one
 # stopped. Unlike those of services (:mod:`.reconciler`), a job's tasks are made when they may run,
 # never held before: a slot that waits for its restart delay leaves its room to others.
 

@@ -8,10 +8,11 @@ from collections.abc import Set as AbstractSet
 from itertools import count, islice
 from typing import Final
 
-from swarmlet.control import evictions, rebalancer
+from swarmlet.control import evictions
 from swarmlet.control import migrator as control_migrator
 from swarmlet.control.decision import Decision
-from swarmlet.control.rebalancer import RebalancePlan
+from swarmlet.control.placement import rebalancer
+from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.model import placement
 from swarmlet.model.specs import Labels

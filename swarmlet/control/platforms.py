@@ -4,9 +4,9 @@ from collections.abc import Iterable
 
 from swarmlet.control.filters import matches_platform
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.objects import Node, Service
-from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import Availability, Platform, ServiceSpec
 from swarmlet.state.store import StoreView
 

@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple
 
 from swarmlet.control.nodeset import NodeInfo
-from swarmlet.control.policies import NO_AFFINITIES, Affinities
+from swarmlet.control.placement.preferences import NO_AFFINITIES, Affinities
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.placement import PlacementPolicy

@@ -20,9 +20,9 @@ from swarmlet.model.defaults import (
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, ChangeTasks, DeleteTasks, TaskChange
-from swarmlet.state.placement import is_done
 from swarmlet.state.schedules import run_needs
 from swarmlet.state.store import SlotKey, StoreView
+from swarmlet.state.task_claims import is_done
 
 #: A slot that moves keeps this many ended tasks: the scheduler avoids nodes where several failed.
 _FAILED_SUCCESSORS: Final = 20

@@ -9,9 +9,10 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Final
 
-from swarmlet.control import canaries, updater
+from swarmlet.control import updater
+from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
-from swarmlet.control.sleepers import may_sleep
+from swarmlet.control.releases import canaries
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import (
     SlotCondition,

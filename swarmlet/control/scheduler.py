@@ -16,24 +16,25 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from swarmlet.control import connectivity, evictions, sleepers
-from swarmlet.control import preemption as control_preemption
-from swarmlet.control.client_rights import FOREIGN_SERVICE, is_hidden_from
+from swarmlet.control import connectivity, evictions
+from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
+from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.decision import Decision, change_commands, shut_down
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
 from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.control.lost_nodes import is_down
-from swarmlet.control.measured_use import expected_usage
 from swarmlet.control.nodeset import NodeInfo, NodeSet
-from swarmlet.control.policies import NO_AFFINITIES, PolicyIndex
-from swarmlet.control.preemption import Preemption, Preemptor
+from swarmlet.control.placement import preemption as control_preemption
+from swarmlet.control.placement.measured_use import expected_usage
+from swarmlet.control.placement.preemption import Preemption, Preemptor
+from swarmlet.control.placement.preferences import NO_AFFINITIES, PolicyIndex
 from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.sidecars import room
 from swarmlet.control.updater import scheduling_priority
 from swarmlet.model.constraints import node_attribute
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.generic_resources import named_resources
-from swarmlet.model.network_policy import has_policy
+from swarmlet.model.network_policies.labels import has_policy
 from swarmlet.model.objects import (
     Eviction,
     EvictionReason,

@@ -3,21 +3,17 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import (
-    client_limits,
-    connectivity,
-    fallback,
-    images,
-    network_policies,
-    placement_notes,
-    release,
-    route_notes,
-    shutdown_delay,
-    sidecar_status,
-)
-from swarmlet.control.autoscaler import scaling_notes
-from swarmlet.control.certificates import status as certificate_status
-from swarmlet.control.schedules import schedule_notes
+from swarmlet.control import allowed_clients as client_limits
+from swarmlet.control import connectivity, fallback
+from swarmlet.control import external_proxies as shutdown_delay
+from swarmlet.control.autoscaling.autoscaler import scaling_notes
+from swarmlet.control.https import certificate_status, route_notes
+from swarmlet.control.images import store as images
+from swarmlet.control.network_policies import records as network_policies
+from swarmlet.control.placement import notes as placement_notes
+from swarmlet.control.releases import status as release
+from swarmlet.control.schedules.timing import schedule_notes
+from swarmlet.control.sidecars import status as sidecar_status
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.model import label_places, service_labels

@@ -10,12 +10,13 @@ from functools import cache, cached_property
 
 import msgspec
 
-from swarmlet.control import fallback, lost_nodes, restart, sleepers, updater
+from swarmlet.control import fallback, lost_nodes, restart, updater
+from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.forwarding import is_serving
-from swarmlet.control.sidecar_status import awaits_update, suits_group
+from swarmlet.control.sidecars.status import awaits_update, suits_group
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
 from swarmlet.model.defaults import (
@@ -27,11 +28,11 @@ from swarmlet.model.defaults import (
 )
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volume_labels import has_local_data
+from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import TaskChange
-from swarmlet.state.placement import is_done, is_open, may_run
 from swarmlet.state.store import SlotKey, StoreView
+from swarmlet.state.task_claims import is_done, is_open, may_run
 from swarmlet.state.volumes import must_stop_first
 
 

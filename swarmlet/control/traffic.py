@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from swarmlet.control.requests import RequestTable
+from swarmlet.control.https.requests import RequestTable
 from swarmlet.model.networks import is_address
 from swarmlet.model.objects import Task
 from swarmlet.model.traffic import TaskTraffic

@@ -13,14 +13,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import fallback, release, restart
+from swarmlet.control import fallback, restart
+from swarmlet.control.autoscaling.edits import keep_replicas
 from swarmlet.control.decision import is_far_ahead, without_rpc_prefix
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import load_without
-from swarmlet.control.scaling_edits import keep_replicas
+from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.defaults import (
     PROGRESS_GRACE,
     UpdatePolicy,
@@ -28,16 +30,15 @@ from swarmlet.model.defaults import (
     restart_policy,
     update_policy,
 )
-from swarmlet.model.http_routes import has_routes, with_routes_of
+from swarmlet.model.https.routes import has_routes, with_routes_of
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
 from swarmlet.model.rollback_defaults import rollback_config
-from swarmlet.model.scaling import is_asleep
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, PutService, Refusal, SetUpdateStatus
-from swarmlet.state.http_routes import needs_first_network, resolve_routes
+from swarmlet.state.https.routes import needs_first_network, resolve_routes
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 

@@ -11,7 +11,7 @@ from swarmlet.display import amounts
 from swarmlet.display.cells import ENDED
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import nodes, services, tasks
-from swarmlet.model.board import NodeRow, ServiceRow, image_version
+from swarmlet.model.dashboard import NodeRow, ServiceRow, image_version
 
 SelectedRows = Sequence[Any]
 

@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from swarmlet.display.cells import ENDED
-from swarmlet.model.access import ClientRole
-from swarmlet.model.board import (
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.dashboard import (
     Board,
     BoardEvent,
     BoardRow,
@@ -28,7 +28,7 @@ from swarmlet.model.board import (
     TaskRow,
     UsageSample,
 )
-from swarmlet.model.cluster_problems import ProblemKind
+from swarmlet.model.problems import ProblemKind
 from swarmlet.runtime.clock import SECOND, Instant
 
 # --- task summaries -----------------------------------------------------------------------------

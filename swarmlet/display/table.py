@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from swarmlet.display import amounts
 from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import NOTHING, ClusterModel
-from swarmlet.model.board import ResourceUsage
+from swarmlet.model.dashboard import ResourceUsage
 from swarmlet.runtime.clock import Instant
 
 

@@ -2,42 +2,39 @@
 
 from typing import Final
 
+from swarmlet.features.access.feature import ACCESS
 from swarmlet.features.audit.feature import AUDIT
 from swarmlet.features.autoscaling.feature import AUTOSCALING
-from swarmlet.features.certificates.feature import CERTIFICATES
-from swarmlet.features.daemon_ports.feature import PORT_SETTINGS
+from swarmlet.features.daemon_ports.feature import DAEMON_PORTS
 from swarmlet.features.dashboard.feature import DASHBOARD
 from swarmlet.features.diagnostics.feature import DIAGNOSTICS
+from swarmlet.features.https.feature import HTTPS
 from swarmlet.features.images.feature import IMAGES
 from swarmlet.features.logs.feature import LOGS
+from swarmlet.features.network_policies.feature import NETWORK_POLICIES
 from swarmlet.features.notifications.feature import NOTIFICATIONS
 from swarmlet.features.placement.feature import PLACEMENT
-from swarmlet.features.policies.feature import POLICIES
 from swarmlet.features.problems.feature import PROBLEMS
-from swarmlet.features.proxy.feature import PROXY
-from swarmlet.features.route_statistics.feature import ROUTE_STATISTICS
-from swarmlet.features.route_status.feature import ROUTE_STATUS
 from swarmlet.features.schedules.feature import SCHEDULES
 from swarmlet.features.stacks.feature import STACKS
 from swarmlet.features.volumes.feature import VOLUMES
 from swarmlet.features.web.feature import WEB
 
+#: In the order of their lines in ``service why``.
 FEATURES: Final = (
+    ACCESS,
     AUDIT,
     AUTOSCALING,
-    CERTIFICATES,
+    DAEMON_PORTS,
     DASHBOARD,
     DIAGNOSTICS,
     IMAGES,
     LOGS,
+    NETWORK_POLICIES,
     NOTIFICATIONS,
     PLACEMENT,
-    POLICIES,
     PROBLEMS,
-    PROXY,
-    PORT_SETTINGS,
-    ROUTE_STATISTICS,
-    ROUTE_STATUS,
+    HTTPS,
     SCHEDULES,
     STACKS,
     VOLUMES,

@@ -125,4 +125,4 @@ class Feature(NamedTuple):
     """The parts of one feature, each optional. :mod:`swarmlet.features.all` lists the features."""
 
     routes: Sequence[Route] = ()
-    node: Callable[[FeatureContext], NodePart] | None = None
+    parts: Sequence[Callable[[FeatureContext], NodePart]] = ()

@@ -2,7 +2,7 @@
 
 from swarmlet.features.autoscaling.leader import Autoscaler
 from swarmlet.features.base import FeatureContext
-from swarmlet.features.certificates.leader import CertificateLeader
+from swarmlet.features.https.certificates.leader import CertificateLeader
 from swarmlet.features.images.node import ImageLeaderTask
 from swarmlet.features.notifications.leader import NotificationLeader
 from swarmlet.features.placement.leader import UsageRecorder

@@ -24,10 +24,10 @@ from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
 from swarmlet.host.core.checks import PROGRAMS, VOLUME_PROGRAMS, WIREGUARD
 from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
 from swarmlet.host.listeners import listening_sockets, socket_owners
-from swarmlet.model.cluster_problems import DiskSpace
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.model.problems import DiskSpace
 from swarmlet.net.kernel import firewall
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.iptables import operator_refuses

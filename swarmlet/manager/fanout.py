@@ -14,14 +14,15 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from swarmlet.control import forwarding, shutdown_delay
-from swarmlet.control.network_policies import PolicyDependants
+from swarmlet.control import external_proxies as shutdown_delay
+from swarmlet.control import forwarding
+from swarmlet.control.network_policies.records import PolicyDependants
 from swarmlet.manager.core.drain import DrainTracker
 from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, RecordTable
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.model import defaults
-from swarmlet.model.network_policy import has_policy
+from swarmlet.model.network_policies.labels import has_policy
 from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.runtime.clock import SECOND

@@ -15,7 +15,8 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
-from swarmlet.control import forwarding, image_holders, roles
+from swarmlet.control import forwarding, roles
+from swarmlet.control.images import holders as image_holders
 from swarmlet.control.volumes import protection
 from swarmlet.errors import (
     Damaged,

@@ -10,7 +10,7 @@ import trio
 
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
-from swarmlet.model.board import TaskUsage
+from swarmlet.model.dashboard import TaskUsage
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import UsageRequest, UsageResponse
 from swarmlet.runtime.clock import Instant

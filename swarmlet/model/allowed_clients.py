@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.model.http_routes import has_routes
+from swarmlet.model.https.routes import has_routes
 from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.specs import ServiceSpec

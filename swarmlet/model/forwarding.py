@@ -9,7 +9,7 @@ import enum
 import msgspec
 
 from swarmlet.model.encryption import Encryption
-from swarmlet.model.network_policy import PolicyRule
+from swarmlet.model.network_policies.labels import PolicyRule
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.model.publish_addresses import ANY_IPV6, RELAY_TARGET
 from swarmlet.model.tunnels import TunnelKeys

@@ -5,13 +5,14 @@ from collections.abc import Iterable, Iterator
 from difflib import get_close_matches
 from typing import Final
 
-from swarmlet.model import scaling, volume_requests
-from swarmlet.model.http_routes import unnumbered
+from swarmlet.model import autoscaling as scaling
+from swarmlet.model.external_proxies import traefik_labels
+from swarmlet.model.https.routes import unnumbered
 from swarmlet.model.labels import Place
 from swarmlet.model.naming import FORMER_LABELS, VERSION_LABEL
-from swarmlet.model.proxies import traefik_labels
 from swarmlet.model.service_labels import PREFIX, SETTINGS
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes import requests as volume_requests
 
 #: The labels that swarmlet writes. They come back from clients that copy or update an object.
 WRITTEN: Final = {

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.access import ClientRole
+from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE, NetworkSpec
 from swarmlet.model.specs import (
@@ -705,7 +705,7 @@ class ApiClient(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaul
 
     A certificate without such a record is refused, whoever signed it. ``roots`` are the digests of
     the CAs that it chains to; it becomes invalid once the cluster trusts none of them. ``role`` and
-    ``stacks`` are its rights, as in :class:`~swarmlet.model.access.Caller`.
+    ``stacks`` are its rights, as in :class:`~swarmlet.model.access.roles.Caller`.
     """
 
     name: str

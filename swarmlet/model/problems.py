@@ -1,74 +1,86 @@
-"""Validation problems with the paths of their fields, and the checks that validators share."""
+"""A present problem of the cluster, as lists and notifications show it."""
 
-from collections.abc import Iterator, Sequence
+import enum
 from typing import Final
 
 import msgspec
 
-from swarmlet.errors import InvalidInput
-from swarmlet.model.ids import MAX_NAME_LENGTH, is_service_name
-from swarmlet.model.sizes import LARGEST
-from swarmlet.model.specs import Labels
-
-NOT_YET: Final = "not supported yet by swarmlet"
+from swarmlet.runtime.clock import Instant
 
 
-class FieldProblem(msgspec.Struct, frozen=True):
-    """What is wrong with one field. ``path`` is spelled as in the API."""
+class ProblemKind(enum.StrEnum):
+    """The kinds of problems, in the order in which lists show them."""
+
+    NODE_DOWN = "node-down"
+    MANAGER_UNREACHABLE = "manager-unreachable"
+    DISK_FULL = "disk-full"
+    PROXY_FAILED = "proxy-failed"
+    SERVICE_UNHEALTHY = "service-unhealthy"
+    ROUTE_UNSERVED = "route-unserved"
+    UPDATE_PAUSED = "update-paused"
+    SERVICE_ROLLBACK = "service-rollback"
+    STACK_ROLLBACK = "stack-rollback"
+    JOB_FAILED = "job-failed"
+    VOLUME_UNPROTECTED = "volume-unprotected"
+    CERTIFICATE_FAILED = "certificate-failed"
+
+    @property
+    def is_event(self) -> bool:
+        """Whether such a problem happens at one moment, and so has no end."""
+        return self in {ProblemKind.SERVICE_ROLLBACK, ProblemKind.STACK_ROLLBACK}
+
+    def id_for(self, key: str) -> str:
+        """The ID of the problem of this kind for an object's name, or for a node's ID."""
+        return f"{self}/{key}"
+
+
+_TITLES: Final = {
+    ProblemKind.NODE_DOWN: "node {} is down",
+    ProblemKind.MANAGER_UNREACHABLE: "manager {} is unreachable",
+    ProblemKind.DISK_FULL: "node {} is short of disk space",
+    ProblemKind.PROXY_FAILED: "node {} serves no routes",
+    ProblemKind.SERVICE_UNHEALTHY: "service {} does not run as asked",
+    ProblemKind.ROUTE_UNSERVED: "a route of service {} is not served",
+    ProblemKind.UPDATE_PAUSED: "the update of service {} is paused",
+    ProblemKind.SERVICE_ROLLBACK: "service {} was rolled back",
+    ProblemKind.STACK_ROLLBACK: "stack {} was rolled back",
+    ProblemKind.JOB_FAILED: "job {} does not succeed",
+    ProblemKind.VOLUME_UNPROTECTED: "volume {} is not protected",
+    ProblemKind.CERTIFICATE_FAILED: "the certificate of {} is not issued or renewed",
+}
+
+
+class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """One problem of one object. ``id`` stays the same while the reason changes."""
+
+    id: str
+    kind: ProblemKind
+    #: The name of the node, service, stack, volume or host.
+    object: str
+    #: One line. It may contain users' text, such as the output of a health check.
+    reason: str
+    #: 0 if the state does not show when the problem began.
+    since: Instant = Instant(0)
+    #: The names of the stack and the service that the object belongs to, if any.
+    stack: str = ""
+    service: str = ""
+    #: The node that has the problem, or the down and drained nodes that the object depends on.
+    node_ids: tuple[str, ...] = ()
+    #: The IDs of the listed problems from which this problem follows.
+    caused_by: tuple[str, ...] = ()
+
+    @property
+    def title(self) -> str:
+        """The problem without its reason, such as ``node w1 is down``."""
+        return _TITLES[self.kind].format(self.object)
+
+
+class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
+    """The bytes and inodes of a file system. ``inodes`` is 0 if their number is not fixed."""
 
     path: str
-    message: str
-
-    def __str__(self) -> str:
-        return f"{self.path}: {self.message}" if self.path else self.message
-
-
-def raise_problems(problems: Sequence[FieldProblem]) -> None:
-    if problems:
-        raise InvalidInput("; ".join(str(problem) for problem in problems))
-
-
-FieldProblems = Iterator[FieldProblem]
-
-
-def problem_if(condition: bool, path: str, message: str) -> FieldProblems:  # noqa: FBT001 - reads as a sentence
-    if condition:
-        yield FieldProblem(path, message)
-
-
-def name_problems(name: str) -> FieldProblems:
-    if not name:
-        yield FieldProblem(
-            "Name", "name must be provided (name must be valid as a DNS name component)"
-        )
-    elif len(name) > MAX_NAME_LENGTH:
-        yield FieldProblem("", f"name must be {MAX_NAME_LENGTH} characters or fewer")
-    elif not is_service_name(name):
-        yield FieldProblem("", "name must be valid as a DNS name component")
-
-
-def label_problems(path: str, labels: Labels) -> FieldProblems:
-    yield from problem_if(any(not key.strip() for key in labels), path, "a label needs a name")
-
-
-def api_name(struct: msgspec.Struct, field: str) -> str:
-    """Docker's spelling of a field of a struct."""
-    names = zip(struct.__struct_fields__, struct.__struct_encode_fields__, strict=True)
-    return dict(names)[field]
-
-
-def integer_problems(
-    path: str, struct: msgspec.Struct | None, *fields: str, option: str | None = None
-) -> FieldProblems:
-    """A problem for each of these fields that is negative or does not fit 63 bits.
-
-    ``option`` is the prefix of the client's options for the fields, which Docker's messages name.
-    """
-    for field in fields:
-        value = getattr(struct, field, None)
-        if struct is not None and value is not None and not 0 <= value <= LARGEST:
-            description = "negative" if value < 0 else value
-            name = "" if option is None else f"{option}-{field.replace('_', '-')} "
-            yield FieldProblem(
-                f"{path}.{api_name(struct, field)}", f"{name}cannot be {description}"
-            )
+    size: int
+    free: int
+    inodes: int = 0
+    free_inodes: int = 0
+    read_only: bool = False

@@ -1,7 +1,7 @@
 """The default rollback settings. They depend on labels that a worker does not otherwise read."""
 
 from swarmlet.model.defaults import update_policy
-from swarmlet.model.proxies import is_behind_proxy
+from swarmlet.model.external_proxies import is_behind_proxy
 from swarmlet.model.specs import ServiceSpec, UpdateConfig
 
 

@@ -8,30 +8,30 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from swarmlet.model import (
-    acme_settings,
     allowed_clients,
     basic_labels,
     daemon_ports,
     encryption,
     host_access,
-    http_routes,
-    http_settings,
-    images,
-    log_settings,
-    network_policy,
     placement,
     prometheus,
-    proxies,
     publish_addresses,
-    release,
-    scaling,
-    schedules,
     sidecars,
-    viewer_socket,
-    volume_labels,
 )
+from swarmlet.model import autoscaling as scaling
+from swarmlet.model import external_proxies as proxies
+from swarmlet.model import releases as release
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.https import acme_settings
+from swarmlet.model.https import routes as http_routes
+from swarmlet.model.https import settings as http_settings
+from swarmlet.model.images import store as images
 from swarmlet.model.labels import LabelGroup, Place
+from swarmlet.model.logs import settings as log_settings
+from swarmlet.model.network_policies import labels as network_policy
+from swarmlet.model.schedules import labels as schedules
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes import labels as volume_labels
 
 PREFIX: Final = "swarmlet."
 

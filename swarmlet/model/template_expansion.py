@@ -1,14 +1,13 @@
 """Validates and expands the templates in a task's spec."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.model.field_errors import FieldProblem, FieldProblems
 from swarmlet.model.objects import slot_number
-from swarmlet.model.problems import FieldProblem, FieldProblems
 from swarmlet.model.specs import ContainerSpec, Mount, Platform
-from swarmlet.model.template_fields import is_template, template_texts
 from swarmlet.model.templates import (
     LABELS,
     BadTemplate,
@@ -100,3 +99,33 @@ def _mount(mount: Mount, scope: TemplateScope) -> Mount:
 
 def _expand_all(texts: Mapping[str, str], scope: TemplateScope) -> dict[str, str]:
     return {name: expand_text(text, scope) for name, text in texts.items()}
+
+
+# --- template fields ------------------------------------------------------------------------------
+
+
+def is_template(text: str) -> bool:
+    return "{{" in text
+
+
+def has_templates(container: ContainerSpec) -> bool:
+    return any(is_template(text) for _, text in template_texts(container))
+
+
+def template_texts(container: ContainerSpec) -> Iterator[tuple[str, str]]:
+    """Yield the path and text of each field that may contain a template."""
+    yield "Hostname", container.hostname
+    for i, entry in enumerate(container.env):
+        if is_template(entry):  # there may be tens of thousands
+            yield f"Env[{i}]", entry.partition("=")[2]
+    for i, mount in enumerate(container.mounts):
+        path = f"Mounts[{i}]"
+        yield f"{path}.Source", mount.source
+        yield f"{path}.Target", mount.target
+        if (volume := mount.volume_options) is not None:
+            for name, text in volume.labels.items():
+                yield f"{path}.VolumeOptions.Labels.{name}", text
+            for name, text in (
+                volume.driver_config.options if volume.driver_config else {}
+            ).items():
+                yield f"{path}.VolumeOptions.DriverConfig.Options.{name}", text

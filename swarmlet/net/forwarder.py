@@ -24,16 +24,9 @@ from swarmlet.model.forwarding import ForwardingTables, NetworkRecord, RefusalCo
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
 from swarmlet.net.forwarder_log import ForwardingLogger
-from swarmlet.net.kernel import (
-    conntrack,
-    firewall,
-    iptables,
-    policy_flows,
-    refusals,
-    rtnetlink,
-    stale_flows,
-    traffic,
-)
+from swarmlet.net.kernel import conntrack, firewall, iptables, rtnetlink, stale_flows, traffic
+from swarmlet.net.kernel import network_policies as policy_flows
+from swarmlet.net.kernel import network_policies as refusals
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
 from swarmlet.net.kernel.host import Kernel, KernelState

@@ -34,7 +34,7 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.model import paths
-from swarmlet.model.log_settings import read_log_settings
+from swarmlet.model.logs.settings import read_log_settings
 from swarmlet.model.objects import NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.net.dns.supervisor import ResolverSupervisor

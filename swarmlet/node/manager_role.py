@@ -22,7 +22,7 @@ from swarmlet.errors import (
     first_of,
 )
 from swarmlet.features.base import FeatureContext
-from swarmlet.model.board import RaftStatus
+from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.objects import STATE_DIFFERS
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses

@@ -25,7 +25,7 @@ from swarmlet.features.all import FEATURES
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.daemon_ports.messages import DAEMON_PORTS
 from swarmlet.host.listener_survey import ListenerSurvey
-from swarmlet.model.log_settings import read_log_settings
+from swarmlet.model.logs.settings import read_log_settings
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses, join
 from swarmlet.node.advertise import AddressAdvertiser
@@ -153,7 +153,7 @@ class Membership:
             parts=parts,
             acme_directory=config.default_acme_directory,
         )
-        parts += (feature.node(self.features) for feature in FEATURES if feature.node)
+        parts += (build(self.features) for feature in FEATURES for build in feature.parts)
 
     @property
     def identity(self) -> Identity:

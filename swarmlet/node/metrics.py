@@ -8,7 +8,8 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from swarmlet import __version__
-from swarmlet.control import health, schedules
+from swarmlet.control import health
+from swarmlet.control.schedules import timing as schedules
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.node.agent import Agent
 from swarmlet.node.membership import Membership

@@ -22,7 +22,7 @@ from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import NoQuorum, NotASwarmManager, OutcomeUnknown, Unavailable
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.model import ids
-from swarmlet.model.board import RaftStatus
+from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.objects import Service

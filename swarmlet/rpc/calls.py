@@ -11,11 +11,11 @@ import msgspec
 import trio
 
 from swarmlet.errors import REFUSALS, NotSupported, SwarmletError, Unavailable, first_error
+from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import AttachedContainer, ContainerReport
-from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import Availability, Role, ServiceSpec
 from swarmlet.rpc.channel import MAX_REASON, UNREADABLE, Channel, ConnectionLost, SendQueue
 from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError

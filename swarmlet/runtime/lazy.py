@@ -5,7 +5,7 @@ Type checkers and the check of layers see an ordinary import::
     if TYPE_CHECKING:
         from swarmlet.features.audit import routes
     else:
-        routes = LazyModule("swarmlet.features.audit.routes")
+        routes = LazyModule("swarmlet.features.audit.feature")
 """
 
 import importlib

@@ -8,9 +8,10 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.model import label_places, network_policy
-from swarmlet.model.http_routes import unnumbered
+from swarmlet.model import label_places
+from swarmlet.model.https.routes import unnumbered
 from swarmlet.model.labels import Place
+from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.service_labels import PREFIX, SETTINGS
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping

@@ -17,7 +17,7 @@ from swarmlet.stack import schema, values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.dependencies import Dependency, dependencies, to_complete
 from swarmlet.stack.extensions import ATOMIC, EXTENSION_KEY, label_locations
-from swarmlet.stack.http_routes import StackRoutes, with_stack_secrets
+from swarmlet.stack.https import StackRoutes, with_stack_secrets
 from swarmlet.stack.labels import warn_of_ignored_labels
 from swarmlet.stack.load import MAX_NODES, YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, sort_diagnostics

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.model.forwarding import Attachment, RouteRecord
-from swarmlet.model.http_routes import has_routes
-from swarmlet.model.network_policy import needs_address
+from swarmlet.model.https.routes import has_routes
+from swarmlet.model.network_policies.labels import needs_address
 from swarmlet.model.networks import (
     DEFAULT_CONTROL_PORT,
     DEFAULT_DATA_PORT,
@@ -31,7 +31,7 @@ from swarmlet.model.tunnels import lane_ports
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, ingress
 from swarmlet.state.commands import Refusal
-from swarmlet.state.http_routes import MayDisplace, displaces_none, resolve_routes
+from swarmlet.state.https.routes import MayDisplace, displaces_none, resolve_routes
 from swarmlet.state.ipam import first_free_subnet
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import PortKey, Store, StoreView

@@ -13,11 +13,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from swarmlet.errors import Damaged, OutOfSequence
-from swarmlet.model.certificates import CertificateIssuers, HostCertificate
-from swarmlet.model.deployments import Deployment, DeploymentState
-from swarmlet.model.job_runs import JobRun, ScheduleCursor
+from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.lineage import Epoch
-from swarmlet.model.notifications import NotificationReceiver, ReportedProblem, Silence
+from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem, Silence
 from swarmlet.model.objects import (
     AttachedContainer,
     Author,
@@ -37,9 +35,11 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
+from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
-from swarmlet.model.volumes import VolumeGroup
-from swarmlet.model.web_sessions import WebSession
+from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.web import WebSession
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 
@@ -265,7 +265,7 @@ formats.SINCE[CreateTasks] = {"run": formats.V0_2}
 class UpdateSchedule(Command, frozen=True, kw_only=True):
     """Store a scheduled job's progress and runs; with ``cursor`` None, delete its status.
 
-    ``expect`` is the version of its :class:`~swarmlet.model.job_runs.ScheduleStatus`.
+    ``expect`` is the version of its :class:`~swarmlet.model.schedules.runs.ScheduleStatus`.
     """
 
     service_id: str

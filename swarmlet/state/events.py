@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from swarmlet.model.access import Caller
+from swarmlet.model.access.roles import Caller
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Config, Network, Node, NodeState, Secret, Service
 from swarmlet.runtime.clock import Instant

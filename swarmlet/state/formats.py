@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.job_runs import JobRun
+from swarmlet.model.field_errors import api_name
 from swarmlet.model.objects import (
     ApiClient,
     Author,
@@ -25,9 +25,9 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
-from swarmlet.model.problems import api_name
+from swarmlet.model.schedules.runs import JobRun
 from swarmlet.model.specs import ResourceRequirements, Role
-from swarmlet.model.volumes import BackupSpec, VolumeCopy, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import BackupSpec, VolumeCopy, VolumeGroup, VolumeOperation
 
 #: The format of swarmlet 0.1, of an empty log, and of a manager that reports no format.
 FIRST: Final = 5

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound
 from swarmlet.model.defaults import runs_again
-from swarmlet.model.network_policy import needs_address
+from swarmlet.model.network_policies.labels import needs_address
 from swarmlet.model.objects import (
     AttachedContainer,
     Config,
@@ -30,30 +30,27 @@ from swarmlet.model.objects import (
 from swarmlet.model.sidecars import is_sidecar, main_name
 from swarmlet.model.specs import Resources, TaskSpec
 from swarmlet.runtime.clock import Instant
+from swarmlet.state import access as grants
 from swarmlet.state import (
     allocator,
-    certificates,  # noqa: F401 - registers its apply functions
     commands,
-    deployments,
     formats,
-    grants,
     history,
-    http_routes,
-    images,  # noqa: F401 - registers its apply functions
     ingress,
-    notifications,  # noqa: F401 - registers its apply functions
-    placement,
     schedules,
     secrets,
     sidecars,
     volumes,
-    web_sessions,
 )
+from swarmlet.state import stacks as deployments
+from swarmlet.state import task_claims as placement
+from swarmlet.state import web as web_sessions
 from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
-from swarmlet.state.placement import JobSlots
+from swarmlet.state.https import routes as http_routes
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
+from swarmlet.state.task_claims import JobSlots
 
 _N = TypeVar("_N", Secret, Config)
 _O = TypeVar("_O", Task, AttachedContainer)

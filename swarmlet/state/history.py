@@ -6,9 +6,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.deployments import decode_spec
 from swarmlet.model.objects import Author, Revision, Service
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import decode_spec
 from swarmlet.state.store import Store, StoreView
 
 #: Changes kept of each service, in the memory of all managers: twice the default of Kubernetes.

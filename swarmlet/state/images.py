@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.images import MAX_IMAGES, MAX_TAGS
+from swarmlet.model.images.store import MAX_IMAGES, MAX_TAGS
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import ChangeImages, DeleteImages, Outcome, PutImage, Refusal
 from swarmlet.state.store import Store, applies

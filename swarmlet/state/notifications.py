@@ -5,7 +5,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from swarmlet.errors import AlreadyExists, FailedPrecondition, NotFound
-from swarmlet.model.notifications import (
+from swarmlet.model.notifications.records import (
     MAX_ENTRIES,
     MAX_RECEIVERS,
     MAX_SILENCES,

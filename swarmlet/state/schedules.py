@@ -4,8 +4,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.model.job_runs import RUNS_KEPT, RunState, ScheduleStatus
 from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.schedules.runs import RUNS_KEPT, RunState, ScheduleStatus
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import STALE, Outcome, UpdateSchedule

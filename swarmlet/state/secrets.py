@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 from swarmlet.errors import InvalidInput
-from swarmlet.model.http_routes import TLS_SECRET
+from swarmlet.model.https.routes import TLS_SECRET
 from swarmlet.model.objects import Config, Secret, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import Refusal

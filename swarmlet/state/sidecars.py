@@ -7,13 +7,13 @@ sees a group as one task: with the reservations, the volumes and the health of a
 
 from msgspec.structs import replace
 
-from swarmlet.model import volume_labels
 from swarmlet.model.defaults import restart_policy
-from swarmlet.model.deployments import stack_of
 from swarmlet.model.objects import GroupMember, Service, Task, TaskGroup, TaskState
 from swarmlet.model.sidecars import is_sidecar, main_name
 from swarmlet.model.specs import ResourceRequirements, Resources, ServiceSpec, total_resources
-from swarmlet.model.volumes import slot_volumes
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes import labels as volume_labels
+from swarmlet.model.volumes.records import slot_volumes
 from swarmlet.state import formats
 from swarmlet.state.commands import CreateTasks, NewTask
 from swarmlet.state.store import StoreView

@@ -11,14 +11,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from swarmlet.model.certificates import CertificateIssuers, HostCertificate
-from swarmlet.model.deployments import Deployment
+from swarmlet.model.access.grants import StackGrants
 from swarmlet.model.forwarding import Attachment, RouteRecord
-from swarmlet.model.grants import StackGrants
+from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.ids import SHORT_ID
-from swarmlet.model.job_runs import ScheduleStatus
 from swarmlet.model.lineage import EPOCHS_KEPT, Epoch
-from swarmlet.model.notifications import (
+from swarmlet.model.notifications.records import (
     Notification,
     NotificationReceiver,
     ReportedProblem,
@@ -37,11 +35,13 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
 )
-from swarmlet.model.schedules import CRONJOB_ENABLE, is_cronjob_tool
+from swarmlet.model.schedules.labels import CRONJOB_ENABLE, is_cronjob_tool
+from swarmlet.model.schedules.runs import ScheduleStatus
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Labels, PortConfig
-from swarmlet.model.volumes import VolumeGroup
-from swarmlet.model.web_sessions import WebSession
+from swarmlet.model.stacks import Deployment
+from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.web import WebSession
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, tables
 from swarmlet.state.commands import Command, Outcome

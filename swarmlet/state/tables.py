@@ -8,9 +8,9 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from swarmlet.model.forwarding import RouteRecord
-from swarmlet.model.images import ImageReference
+from swarmlet.model.images.store import ImageReference
 from swarmlet.model.objects import Cluster, Config, Node, Secret, StoredImage, Task
-from swarmlet.model.volumes import VolumeGroup, task_volumes
+from swarmlet.model.volumes.records import VolumeGroup, task_volumes
 from swarmlet.state import formats
 
 _V = TypeVar("_V")

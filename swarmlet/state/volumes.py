@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.model import volume_labels
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
-from swarmlet.model.volumes import VolumeGroup, slot_volumes, task_volumes
+from swarmlet.model.volumes import labels as volume_labels
+from swarmlet.model.volumes.records import VolumeGroup, slot_volumes, task_volumes
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import STALE, Outcome, ReplaceVolumeGroups

@@ -30,7 +30,7 @@ from swarmlet.client.api import Client, DaemonAddress, TlsAddress
 from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.display.resources import tasks
 from swarmlet.errors import SwarmletError
-from swarmlet.model.board import Board
+from swarmlet.model.dashboard import Board
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.tui import feed

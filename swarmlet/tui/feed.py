@@ -15,7 +15,7 @@ from swarmlet.cli.common import log_lines, message_codes
 from swarmlet.cli.errors import rewrite_docker_message
 from swarmlet.client.api import Client, DaemonAddress, DaemonUnreachable, TlsAddress, quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
-from swarmlet.model.board import Board, task_label
+from swarmlet.model.dashboard import Board, task_label
 from swarmlet.runtime.plain_text import one_line, remove_escape_sequences
 from swarmlet.tui.core.state import (
     BoardReceived,

@@ -1,5 +1,6 @@
 """Which modules of tests use one cluster in turn, and how it is cleared between them."""
 
+import re
 from functools import cache, partial
 
 from swarmlet.model.daemon_ports import API_ADDR, METRICS_ADDR, OFF, WEB_ADDR
@@ -15,17 +16,20 @@ SHARING = (
     ("updates", "mesh", "attachable"),
     ("failures", "ca_rotation"),
     ("stack", "pinning", "sidecars", "dead_backends", "files"),
-    ("events", "logs", "exec", "access"),
+    ("events", "logs", "exec", "access/access"),
     ("schedules", "sleep", "autoscaling", "web", "autolock"),
     ("audit", "networks", "canary", "placement", "encrypted", "daemon_ports"),
-    ("viewer_socket", "traefik", "routes", "volumes"),
+    ("access/viewer_socket", "traefik", "https/routes", "volumes/volumes"),
 )
 
 
 @cache
 def sharers_of(path: str) -> tuple[str, ...]:
     """Return the paths of the modules that share a cluster with this one, itself included."""
-    lines = (tuple(f"tests/e2e/test_{name}.py" for name in line) for line in SHARING)
+    lines = (
+        tuple(re.sub(r"(\w+)$", r"test_\1.py", f"tests/e2e/{name}") for name in line)
+        for line in SHARING
+    )
     return next((line for line in lines if path in line), (path,))
 
 

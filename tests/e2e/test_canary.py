@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from swarmlet.features.proxy.haproxy import find_haproxy
+from swarmlet.features.https.proxy.haproxy import find_haproxy
 
 from tests.e2e.cluster import eventually
 

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import product
 
 import pytest
-from swarmlet.features.proxy.haproxy import find_haproxy
+from swarmlet.features.https.proxy.haproxy import find_haproxy
 from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.playground.topology import ipv6_address
 

@@ -8,9 +8,9 @@ import pytest
 from playwright.sync_api import expect
 from swarmlet.model.daemon_ports import WEB_PORT
 
+from tests.e2e.access.test_access import RemoteUser
 from tests.e2e.browser import CHROMIUM, ORIGIN, PATIENCE, chromium, new_page, through_tunnel
 from tests.e2e.cluster import eventually
-from tests.e2e.test_access import RemoteUser
 
 pytestmark = [
     pytest.mark.netns,

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from swarmlet.control.certificates.orders import AcmeProblem
-from swarmlet.features.certificates.acme_types import AcmeFailed, RemoteOrder
-from swarmlet.model.certificates import DAY
+from swarmlet.control.https.certificate_orders import AcmeProblem
+from swarmlet.features.https.certificates.acme_types import AcmeFailed, RemoteOrder
+from swarmlet.model.https.certificates import DAY
 from swarmlet.security import ca
 
 DIRECTORY = "https://ca.invalid/directory"

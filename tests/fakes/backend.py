@@ -48,7 +48,8 @@ from swarmlet.features.logs.node import LogServer
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import EventLog, Watch
-from swarmlet.model.board import RaftStatus, UsageSample
+from swarmlet.model.autoscaling import ScalingReport
+from swarmlet.model.dashboard import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.ids import new_id
@@ -70,7 +71,6 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
 from swarmlet.node.lifecycle import refuse_manager
 from swarmlet.obs.metrics import MetricSample

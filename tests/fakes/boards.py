@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 from swarmlet.display.ports import format_ports
-from swarmlet.model.board import (
+from swarmlet.model.dashboard import (
     Board,
     BoardEvent,
     BoardRows,

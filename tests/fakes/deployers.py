@@ -4,12 +4,13 @@ import shlex
 
 import msgspec
 from msgspec.structs import replace
-from swarmlet.control.stack_policy.grant_changes import changed_values
-from swarmlet.model.access import Caller, ClientRole
+from swarmlet.control.access.grant_changes import changed_values
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Service, StoredImage
 from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.model.specs import Role, ServiceSpec
+from swarmlet.state.access import grants_of
 from swarmlet.state.commands import (
     PutConfig,
     PutGrants,
@@ -19,7 +20,6 @@ from swarmlet.state.commands import (
     PutSecret,
     PutService,
 )
-from swarmlet.state.grants import grants_of
 
 from tests.fakes.world import World, a_config, a_network, a_node, a_secret
 

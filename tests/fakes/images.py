@@ -4,8 +4,8 @@ import io
 import json
 import tarfile
 
-from swarmlet.model.images import OCI_INDEX
-from swarmlet.model.manifests import OCI_CONFIG, OCI_LAYER, OCI_MANIFEST, digest_of
+from swarmlet.model.images.manifests import OCI_CONFIG, OCI_LAYER, OCI_MANIFEST, digest_of
+from swarmlet.model.images.store import OCI_INDEX
 
 
 def tar_of(files):

@@ -9,10 +9,10 @@ from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.api.core.log_lines import LogLine, frame_line
 from swarmlet.engine.client import Engine
 from swarmlet.features.logs.node import LogServer
-from swarmlet.model.log_settings import LogSettings
+from swarmlet.model.logs.lines import instant_of, log_time
+from swarmlet.model.logs.settings import LogSettings
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState
-from swarmlet.model.task_logs import instant_of, log_time
 from swarmlet.runtime.clock import SECOND
 
 from tests import rig

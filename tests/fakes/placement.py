@@ -4,8 +4,8 @@ from collections import Counter
 
 from msgspec.structs import replace
 from swarmlet.control.decision import Decision, WakeupTimers
+from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.control.placer import Placer
-from swarmlet.control.rebalancer import RebalancePlan
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model.specs import Availability, Mount, UpdateConfig
 from swarmlet.state.commands import PutCluster

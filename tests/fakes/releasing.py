@@ -6,10 +6,10 @@ from fractions import Fraction
 
 from msgspec.structs import replace
 from swarmlet.control import forwarding
+from swarmlet.control.https.requests import RequestTable
 from swarmlet.control.orchestrator import Orchestrator
-from swarmlet.control.release_analysis import ReleaseAnalysis
-from swarmlet.control.requests import RequestTable
-from swarmlet.model.release import PROMOTE, STEPS
+from swarmlet.control.releases.analysis import ReleaseAnalysis
+from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.net.plan.frontends import build_frontends
 from swarmlet.net.plan.topology import Topology

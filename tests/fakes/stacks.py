@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor, begin_rollback
 from swarmlet.control.updater import with_new_spec
-from swarmlet.model.deployments import Deployment, DeploymentState
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author, Service, TaskState
+from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import (
     BeginDeployment,

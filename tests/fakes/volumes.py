@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, node_requests, operations, planner
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import VolumeOutdated
-from swarmlet.model import volume_requests as rpc
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Mount
-from swarmlet.model.volumes import BackupRecord, VolumeOperation, task_volumes
+from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.records import BackupRecord, VolumeOperation, task_volumes
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
 

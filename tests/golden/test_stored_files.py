@@ -25,7 +25,7 @@ from swarmlet.consensus.disk import FileDisk
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.all import FEATURE_ROUTES
-from swarmlet.features.proxy.certificate_file import CertificateFile
+from swarmlet.features.https.proxy.certificate_file import CertificateFile
 from swarmlet.manager.replica import Replica
 from swarmlet.node.bootstrap import read_backup
 from swarmlet.node.state_dir import StateDir

@@ -5,7 +5,7 @@ import socket
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, NetworkPolicy, PublishedPort
-from swarmlet.model.network_policy import FROM
+from swarmlet.model.network_policies.labels import FROM
 
 from tests.netns.rig import connect, tcp
 

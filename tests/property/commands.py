@@ -4,15 +4,12 @@ from typing import TypeVar
 
 import msgspec
 from hypothesis import strategies as st
-from swarmlet.model.access import ClientRole
-from swarmlet.model.certificates import CertificateIssuers, HostCertificate
-from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
-from swarmlet.model.deployments import Deployment
+from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.forwarding import Attachment
-from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
+from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.lineage import Epoch
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.notifications import (
+from swarmlet.model.notifications.records import (
     NotificationReceiver,
     ReceiverForm,
     ReportedProblem,
@@ -39,6 +36,8 @@ from swarmlet.model.objects import (
     UpdateState,
     UpdateStatus,
 )
+from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.specs import (
     Availability,
     ClusterSpec,
@@ -50,8 +49,9 @@ from swarmlet.model.specs import (
     Role,
     UpdateConfig,
 )
-from swarmlet.model.volumes import VolumeGroup
-from swarmlet.model.web_sessions import WebSession
+from swarmlet.model.stacks import Deployment
+from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.web import WebSession
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     AddReceiver,

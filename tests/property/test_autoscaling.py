@@ -5,8 +5,8 @@ from itertools import pairwise
 from random import Random
 
 import pytest
-from swarmlet.control.autoscaler import MetricReading, ServiceLoad, ServiceScaler
-from swarmlet.model.scaling import scaling_policy
+from swarmlet.control.autoscaling.autoscaler import MetricReading, ServiceLoad, ServiceScaler
+from swarmlet.model.autoscaling import scaling_policy
 
 from tests.fakes.scaling import autoscaled
 

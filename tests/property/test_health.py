@@ -4,7 +4,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.api.core import board, service_status, shapes
+from swarmlet.api.core import dashboard as board
+from swarmlet.api.core import service_status, shapes
 from swarmlet.api.core.json_stream import join_fragments
 from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli.common import services

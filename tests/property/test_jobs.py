@@ -12,7 +12,7 @@ from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.specs import RestartPolicy
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import AnyCommand
-from swarmlet.state.placement import may_run
+from swarmlet.state.task_claims import may_run
 
 from tests.fakes.leaders import Leaders
 from tests.fakes.world import a_job, a_node

@@ -13,7 +13,7 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 from swarmlet.api.routes.admission import spec_problems
-from swarmlet.control.stack_policy import verdict
+from swarmlet.control.access import verdict
 from swarmlet.engine.core import convert
 from swarmlet.manager.core.assignments import all_payloads
 from swarmlet.model import specs

@@ -11,8 +11,8 @@ from swarmlet.control.volumes.user_requests import DataChoice
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volume_requests import VolumeReply
-from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeOperation
+from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeOperation
+from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.state import snapshot
 
 from tests.fakes.volumes import VolumeWorld, with_volumes

@@ -10,7 +10,7 @@ import click
 import pytest
 from swarmlet import config
 from swarmlet.cli.main import cli as root
-from swarmlet.model.http_routes import unnumbered
+from swarmlet.model.https.routes import unnumbered
 
 HERE: Final = Path(__file__).parents[2]
 PAGES: Final = [HERE / "README.md", HERE / "CHANGELOG.md", *sorted((HERE / "docs").rglob("*.md"))]

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from swarmlet.model.board import ResourceUsage
+from swarmlet.model.dashboard import ResourceUsage
 from swarmlet.runtime.clock import Seconds
 
 Json = dict[str, Any]

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from swarmlet.agent.core.log_eviction import LogFootprint, choose_evictions
 from swarmlet.agent.logs import files
 from swarmlet.agent.logs.files import ArchivedLog
-from swarmlet.model.log_settings import LogSettings
-from swarmlet.model.task_logs import GapReason, LogGap, log_time
+from swarmlet.model.logs.lines import GapReason, LogGap, log_time
+from swarmlet.model.logs.settings import LogSettings
 from swarmlet.runtime import checkpoints, durable
 from swarmlet.runtime.clock import SECOND, WallClock
 from swarmlet.runtime.pacing import compute

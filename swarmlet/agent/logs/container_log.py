@@ -15,7 +15,7 @@ from swarmlet.engine.core.log_rotation import LogRotation, may_have_wrapped, par
 from swarmlet.engine.core.log_stream import EngineLogParser, LogCursor
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import EngineError
-from swarmlet.model.task_logs import GapReason, LogEntry, LogGap, LogOrigin, entries_size, log_time
+from swarmlet.model.logs.lines import GapReason, LogEntry, LogGap, LogOrigin, entries_size, log_time
 from swarmlet.runtime.clock import SECOND, Seconds
 from swarmlet.runtime.pacing import run_step
 

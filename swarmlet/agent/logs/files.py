@@ -16,14 +16,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 import msgspec
 
-from swarmlet.model.task_logs import (
-    BEGINNING,
-    LogEntry,
-    LogGap,
-    LogOrigin,
-    LogTime,
-    entries_size,
-)
+from swarmlet.model.logs.lines import BEGINNING, LogEntry, LogGap, LogOrigin, LogTime, entries_size
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import Instant
 

@@ -36,9 +36,8 @@ from swarmlet.model import template_expansion, templates
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import ImageSource, NodeDescription, TaskState
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
-from swarmlet.model.template_expansion import TemplateContext
-from swarmlet.model.template_fields import has_templates
-from swarmlet.model.volume_labels import is_local_volume
+from swarmlet.model.template_expansion import TemplateContext, has_templates
+from swarmlet.model.volumes.labels import is_local_volume
 from swarmlet.rpc.core.messages import Assignment
 
 log = structlog.get_logger(__name__)

@@ -15,7 +15,7 @@ from swarmlet.agent.volumes.ledger import PauseRecord, VolumeLedger
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.volume_labels import MAX_PAUSE
+from swarmlet.model.volumes.labels import MAX_PAUSE
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import Instant
 

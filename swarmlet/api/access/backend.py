@@ -7,7 +7,7 @@ from swarmlet.api.access.ownership import require_own_command
 from swarmlet.api.access.view import ScopedView
 from swarmlet.api.backend import Backend
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed
-from swarmlet.model.access import Caller
+from swarmlet.model.access.roles import Caller
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import StoreView
 

@@ -7,7 +7,7 @@ import msgspec
 from swarmlet.api.access import view as scoped_view
 from swarmlet.api.handler import ApiCall, manager_view
 from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL, task_id_of
-from swarmlet.model.access import ClientRole
+from swarmlet.model.access.roles import ClientRole
 
 Json = Any
 

@@ -3,8 +3,8 @@
 import re
 from typing import Final
 
-from swarmlet.control.client_rights import FOREIGN_SERVICE
-from swarmlet.model.access import Caller
+from swarmlet.control.access.client_rights import FOREIGN_SERVICE
+from swarmlet.model.access.roles import Caller
 from swarmlet.state.store import StoreView
 
 #: The end of a refusal of the state machine that names the users of a port, route or other object.

@@ -6,10 +6,10 @@ Every write of a deployer passes this check. A type of command that is not liste
 from collections.abc import Iterable, Iterator
 
 from swarmlet.errors import NotAllowed, NotFound
-from swarmlet.model.access import Caller, ClientRole
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Config, Network, Secret, Service
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import commands
 from swarmlet.state.store import StoreView
 

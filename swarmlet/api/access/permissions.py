@@ -6,8 +6,8 @@ from typing import Final
 from swarmlet.api.access import ownership
 from swarmlet.api.routing import Route
 from swarmlet.errors import NotAllowed, NotFound
-from swarmlet.model import viewer_socket
-from swarmlet.model.access import Caller, Permission
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.access.roles import Caller, Permission
 
 _NEEDED: Final = {
     Permission.VIEW_ALL: "an admin, or a viewer of all stacks",

@@ -1,6 +1,6 @@
 """Applies the policy of stacks to a deployer's requests. For an admin, nothing is checked.
 
-All verdicts are made on the unfiltered state (:mod:`swarmlet.control.stack_policy`).
+All verdicts are made on the unfiltered state (:mod:`swarmlet.control.access`).
 """
 
 from collections.abc import Iterable
@@ -11,21 +11,21 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.handler import ApiCall, Json, fresh_view
-from swarmlet.control import admission, client_rights
-from swarmlet.control.stack_policy import fields, pushes, quota, references, verdict
-from swarmlet.control.stack_policy.denials import Denial, StackScope, describe, shorten
-from swarmlet.control.stack_policy.ownership import may_push
+from swarmlet.control import admission
+from swarmlet.control.access import client_rights, fields, pushes, quota, references, verdict
+from swarmlet.control.access.denials import Denial, StackScope, describe, shorten
+from swarmlet.control.access.ownership import may_push
 from swarmlet.engine.core.volumes import confined_volume_problem, unchecked_volumes
 from swarmlet.errors import NotAllowed
-from swarmlet.model.deployments import stack_of
-from swarmlet.model.grant_kinds import VOLUME
+from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
+from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import Seconds
+from swarmlet.state.access import grants_of
 from swarmlet.state.commands import PutService
-from swarmlet.state.grants import grants_of
 
 #: Timeout in seconds for a node's engine to describe a container or a volume.
 _INSPECT_TIMEOUT: Final = Seconds(10.0)

@@ -13,14 +13,13 @@ from msgspec.structs import replace
 
 from swarmlet.api.access.messages import without_foreign_names
 from swarmlet.api.access.ownership import sees_volume_group
-from swarmlet.model import grant_kinds
-from swarmlet.model.access import Caller, ClientRole
-from swarmlet.model.certificates import HostCertificate
-from swarmlet.model.deployments import Deployment
+from swarmlet.model.access import grants as grant_kinds
+from swarmlet.model.access.grants import GrantKind
+from swarmlet.model.access.hidden_values import ValueHider
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.forwarding import RouteRecord
-from swarmlet.model.grant_kinds import GrantKind
-from swarmlet.model.hidden_values import ValueHider
-from swarmlet.model.notifications import ReportedProblem
+from swarmlet.model.https.certificates import HostCertificate
+from swarmlet.model.notifications.records import ReportedProblem
 from swarmlet.model.objects import (
     Cluster,
     Config,
@@ -31,7 +30,8 @@ from swarmlet.model.objects import (
     Service,
     Task,
 )
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.stacks import Deployment
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable, NameIndex, RouteTable
 

@@ -8,7 +8,7 @@ from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import connectivity, health
 from swarmlet.control.health import SlotProblem, unmet_requirements
-from swarmlet.control.release import STARTING, awaits_promotion, evidence_warning
+from swarmlet.control.releases.status import STARTING, awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport

@@ -9,7 +9,8 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.backend import LocalState, ManagerHealth
-from swarmlet.control import lost_nodes, scaling_edits
+from swarmlet.control import lost_nodes
+from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import Attachment, RouteRecord
 from swarmlet.model.naming import STACK_LABEL

@@ -12,26 +12,24 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.https import check_route_secrets
 from swarmlet.api.routes import port_conflicts, service_images, service_routes
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
-from swarmlet.api.routes.route_secrets import check_route_secrets
-from swarmlet.control import (
-    admission,
-    client_limits,
-    network_policies,
-    route_notes,
-    scaling_edits,
-    schedules,
-)
-from swarmlet.control.release import without_promotion
+from swarmlet.control import admission
+from swarmlet.control import allowed_clients as client_limits
+from swarmlet.control.autoscaling import edits as scaling_edits
+from swarmlet.control.https import route_notes
+from swarmlet.control.network_policies import records as network_policies
+from swarmlet.control.releases.status import without_promotion
+from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
 from swarmlet.control.volumes.notes import volume_warnings
 from swarmlet.errors import InvalidInput
-from swarmlet.model import constraints, viewer_socket
-from swarmlet.model.mount_changes import changed_volume_warnings
+from swarmlet.model import constraints
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.field_errors import FieldProblem, raise_problems
 from swarmlet.model.objects import ScalingStatus, Service
-from swarmlet.model.problems import FieldProblem, raise_problems
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
@@ -39,6 +37,7 @@ from swarmlet.model.validate.specs import (
     service_problems,
     service_warnings,
 )
+from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 

@@ -22,7 +22,7 @@ from swarmlet.api.routes.remote_containers import (
 )
 from swarmlet.engine.core.versions import format_version
 from swarmlet.errors import EngineError, NotAllowed, NotFound
-from swarmlet.model.access import Permission
+from swarmlet.model.access.roles import Permission
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.objects import Task
 

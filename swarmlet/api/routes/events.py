@@ -24,7 +24,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.api.http.exchange import ResponseTruncated
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
-from swarmlet.model.access import Caller
+from swarmlet.model.access.roles import Caller
 from swarmlet.runtime.clock import SECOND, Instant, Seconds
 from swarmlet.state.events import ClusterEvent
 

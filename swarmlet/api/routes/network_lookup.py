@@ -15,9 +15,9 @@ from swarmlet.api.core import messages, network_shapes
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotAllowed, NotFound
-from swarmlet.model.grant_kinds import NETWORK
+from swarmlet.model.access.grants import NETWORK
+from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.validate import endpoint
 from swarmlet.state import lookup

@@ -21,7 +21,7 @@ from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import pruning
 from swarmlet.api.routes.network_lookup import EngineNetworks, find_in_engine, unknown_network
 from swarmlet.control import subnets
-from swarmlet.control.stack_policy import denials
+from swarmlet.control.access import denials
 from swarmlet.engine.core.versions import ApiFeature
 from swarmlet.errors import (
     AlreadyExists,
@@ -32,14 +32,15 @@ from swarmlet.errors import (
     NotFound,
 )
 from swarmlet.model import defaults
+from swarmlet.model.field_errors import NOT_YET, FieldProblem, raise_problems
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.objects import Network, Task
-from swarmlet.model.problems import NOT_YET, FieldProblem, raise_problems
 from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state import commands, deployments, lookup
+from swarmlet.state import commands, lookup
 from swarmlet.state import ingress as ingress_state
+from swarmlet.state import stacks as deployments
 from swarmlet.state.store import StoreView
 
 Json = shapes.Json

@@ -8,8 +8,8 @@ from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
+from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.objects import Node
-from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
 from swarmlet.model.validate.specs import node_problems
 from swarmlet.runtime.backoff import retry_on_conflict

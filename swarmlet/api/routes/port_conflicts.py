@@ -10,14 +10,14 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.core import json_stream
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.http_routes import PROXY_PORTS, has_routes
-from swarmlet.model.http_settings import runs_proxy
+from swarmlet.model.https.routes import PROXY_PORTS, has_routes
+from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.publish_addresses import ANY_IPV4, OVERRIDE, publish_addresses
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.state.allocator import FIRST_PORT, LAST_PORT, free_ports
-from swarmlet.state.http_routes import has_inactive_routes
+from swarmlet.state.https.routes import has_inactive_routes
 from swarmlet.state.store import PortKey, StoreView, ingress_ports
 
 

@@ -20,11 +20,11 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, messages, shapes
 from swarmlet.api.core.bodies import convert
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
-from swarmlet.api.routes.route_secrets import require_no_binding
+from swarmlet.api.https import require_no_binding
 from swarmlet.control.volumes import protection
 from swarmlet.errors import InvalidInput, OutOfSequence
+from swarmlet.model.field_errors import FieldProblem
 from swarmlet.model.objects import Config, Secret
-from swarmlet.model.problems import FieldProblem
 from swarmlet.model.specs import ConfigSpec, ContainerSpec, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret

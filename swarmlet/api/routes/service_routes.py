@@ -1,11 +1,11 @@
 """The checks of a service's HTTP routes when the service is created or updated."""
 
-from swarmlet.model.http_routes import PREFIX, has_routes
+from swarmlet.model.field_errors import FieldProblem
+from swarmlet.model.https.routes import PREFIX, has_routes
 from swarmlet.model.objects import Service
-from swarmlet.model.problems import FieldProblem
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
-from swarmlet.state.http_routes import has_inactive_routes
+from swarmlet.state.https.routes import has_inactive_routes
 from swarmlet.state.store import StoreView
 
 

@@ -7,18 +7,18 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from swarmlet.api import https as route_secrets
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
-from swarmlet.api.routes import route_secrets
 from swarmlet.control import connectivity
 from swarmlet.errors import InvalidInput
 from swarmlet.model import daemon_ports
 from swarmlet.model.encryption import LABEL, encryption_of
+from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_POOLS, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Cluster
-from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import Availability, ClusterSpec, EncryptionConfig
 from swarmlet.model.validate import network, specs
 from swarmlet.runtime.backoff import retry_on_conflict

@@ -6,8 +6,8 @@ from swarmlet.api.routes import swarm, system
 from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, LazyHandlers, routes
 
 if TYPE_CHECKING:
+    from swarmlet.api.access import clients
     from swarmlet.api.routes import (
-        clients,
         containers,
         events,
         networks,
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
         tasks,
     )
 else:
-    clients = LazyHandlers("swarmlet.api.routes.clients")
+    clients = LazyHandlers("swarmlet.api.access.clients")
     containers = LazyHandlers("swarmlet.api.routes.containers")
     events = LazyHandlers("swarmlet.api.routes.events")
     networks = LazyHandlers("swarmlet.api.routes.networks")

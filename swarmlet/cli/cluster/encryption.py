@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.network.doctor import ChecksFailed, check_networks, list_check_targets
+from swarmlet.cli.diagnostics import ChecksFailed, check_networks, list_check_targets
 from swarmlet.errors import FailedPrecondition
 from swarmlet.host.core.network_checks import CONTROL, ENCRYPTED, PROBLEM, TUNNEL, CheckResult
 from swarmlet.model.encryption import LABEL, Encryption, encryption_of

@@ -8,10 +8,10 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
-from swarmlet.cli.cluster.daemon_ports import set_ports, with_switches
 from swarmlet.cli.cluster.encryption import set_encryption
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
+from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.client.api import Json
 from swarmlet.model import daemon_ports, encryption, quantities

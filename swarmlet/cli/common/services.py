@@ -11,7 +11,7 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
 from swarmlet.display import ports
 from swarmlet.display.cells import format_mode, mode_of, short_image
-from swarmlet.model import scaling
+from swarmlet.model import autoscaling as scaling
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import ADDRESS

@@ -15,12 +15,12 @@ from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNa
 from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
-from swarmlet.cli.route import print_urls
+from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.service import edit, flags, registry, wait
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.http_routes import labels_by_route
-from swarmlet.model.release import PROMOTE
+from swarmlet.model.https.routes import labels_by_route
+from swarmlet.model.releases import PROMOTE
 
 
 def _wait(

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from swarmlet.cli.common import message_codes
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.client.api import Client, Json, encode_filters, quote_segment
-from swarmlet.model import scaling
+from swarmlet.model import autoscaling as scaling
 from swarmlet.model.naming import SIDECAR_LABEL
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import HealthReport, ServiceState, SlotProblemCause, SlotReport

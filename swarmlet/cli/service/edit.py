@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from swarmlet.cli.common.values import capability, parse_command, parse_env
 from swarmlet.cli.errors import BadValue, parse_option
-from swarmlet.cli.service import route_flags
+from swarmlet.cli.https import flags as route_flags
 from swarmlet.cli.service.flags import (
     CONTAINER,
     LABELS,
@@ -20,7 +20,8 @@ from swarmlet.cli.service.flags import (
 )
 from swarmlet.cli.service.registry import auth_header
 from swarmlet.client.api import Json
-from swarmlet.model import http_routes, quantities
+from swarmlet.model import quantities
+from swarmlet.model.https import routes as http_routes
 from swarmlet.model.labels import Label, Place
 
 FlagValues = Mapping[str, Any]

@@ -12,7 +12,7 @@ import click
 
 from swarmlet.cli.common import values
 from swarmlet.cli.common.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
-from swarmlet.cli.service.route_flags import ROUTE_HELP, ROUTE_METAVAR
+from swarmlet.cli.https.flags import ROUTE_HELP, ROUTE_METAVAR
 from swarmlet.client.api import Json
 from swarmlet.model import quantities, service_labels
 from swarmlet.model.labels import Label, Place

@@ -18,7 +18,7 @@ from urllib.parse import quote
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue
 from swarmlet.client.api import Client, DaemonTimeout, Json, RemoteError, quote_segment
-from swarmlet.model.images import FROM_STORE
+from swarmlet.model.images.store import FROM_STORE
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
 
 # --- digests ------------------------------------------------------------------------------------

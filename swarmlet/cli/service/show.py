@@ -1,11 +1,16 @@
 """``service ls``, ``ps`` and ``inspect``."""
 
+from typing import Final
+
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import services, tasks
+from swarmlet.cli.common import ago, services, tasks
 from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.diff import show_fields
+from swarmlet.cli.common.history import HistoryView, describe_origin, diff_option
 from swarmlet.cli.common.options import (
+    FORMAT,
     INSPECT_FORMAT,
     NO_RESOLVE,
     SERVICE,
@@ -15,8 +20,15 @@ from swarmlet.cli.common.options import (
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_service
-from swarmlet.cli.service.history import recent_changes
-from swarmlet.client.api import encode_filters
+from swarmlet.cli.common.table import Column, TableRow
+from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.display.changes import (
+    NOT_STORED,
+    author_cells,
+    parse_fields,
+    summarize_revision,
+)
+from swarmlet.runtime.plain_text import one_line
 
 
 @click.command(epilog=example("swarmlet service ls", "swarmlet service ls --format json"))
@@ -60,3 +72,75 @@ def inspect(app: App, service: tuple[str, ...], style: str, *, pretty: bool) -> 
             app.out(line)
         for number, line in enumerate(recent_changes(app, details["ID"])):
             app.out(f"{'' if number else 'Changed:':<14}{line}")
+
+
+# --- history --------------------------------------------------------------------------------------
+
+
+COLUMNS: Final = (
+    Column("VERSION", "Version"),
+    Column("WHEN", "When"),
+    Column("WHO", "Who", 1),
+    Column("FROM", "From", 2),
+    Column("WITH", "With", 3),
+    Column("CHANGE", "Change", 4),
+)
+
+#: The number of changes that ``service inspect --pretty`` shows.
+_LATEST: Final = 3
+
+
+@click.command(
+    epilog=example(
+        "swarmlet service history web",
+        "swarmlet service history web --diff",
+        "swarmlet service history web --diff 214",
+    )
+)
+@click.argument("service", required=False, type=SERVICE)
+@diff_option("changes")
+@FORMAT
+@pass_app
+def history(app: App, service: str | None, diff: str | None, style: str) -> None:
+    """Show what was changed in SERVICE, when, by whom and from where. The latest change is first.
+
+    swarmlet stores the last 20 changes of a service until the service is removed.
+    """
+    hint = "shows the known versions"
+    HistoryView("service", COLUMNS, _fetch, _row, _print_details, hint).show(
+        app, service, diff, style
+    )
+
+
+def _fetch(app: App, service: str) -> list[Json]:
+    return app.client.get(_path(service)) or []
+
+
+def _path(service: str) -> str:
+    return f"/swarmlet/services/{quote_segment(service)}/history"
+
+
+def recent_changes(app: App, service: str) -> list[str]:
+    """Describe the latest changes of a service, one line each; none if the daemon is too old."""
+    revisions = (app.client.find(_path(service)) or [])[:_LATEST]
+    return [one_line("{When} by {Who}: {Change}".format_map(_row(entry))) for entry in revisions]
+
+
+def _row(change: Json) -> TableRow:
+    return {
+        "Version": str(change["Version"]["Index"]),
+        "When": ago.describe_age(change["At"]),
+        **author_cells(change["Author"]),
+        "Change": summarize_revision(change),
+    }
+
+
+def _print_details(app: App, change: Json) -> None:
+    when, origin = ago.describe_age(change["At"]), describe_origin(change["Author"])
+    app.out(one_line(f"version {change['Version']['Index']}, {when}, {origin}"))
+    if change["Reason"]:
+        app.out(one_line(f"  {change['Reason']}"))
+    if change["Differences"] is None:
+        app.out(f"  {NOT_STORED}")
+    else:
+        show_fields(app, parse_fields(change["Differences"]))

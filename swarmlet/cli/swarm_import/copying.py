@@ -12,7 +12,7 @@ from swarmlet.cli.swarm_import.core.facts import DataPlace
 from swarmlet.cli.swarm_import.core.files import compare_listings
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.client.api import Json, quote_segment
-from swarmlet.model.volume_requests import ASIDE_LABEL
+from swarmlet.model.volumes.requests import ASIDE_LABEL
 
 #: Whether each pass of a final copy compares contents. One of those must find no difference.
 _FINAL_PASSES: Final = (False, True, True)

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from swarmlet.cli.common.polling import POLL
 from swarmlet.cli.errors import CliError, DidNotConverge
-from swarmlet.cli.stack.idempotent import remove_if_present
+from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import restart, services
 from swarmlet.cli.swarm_import.copying import MachineFolder, copy_folder
 from swarmlet.cli.swarm_import.core.data import is_service_path

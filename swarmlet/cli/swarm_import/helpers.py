@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.stack.idempotent import remove_if_present
+from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import helper_program, images
 from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmState, hostname, is_usable
 from swarmlet.cli.swarm_import.helper_program import FrameStream

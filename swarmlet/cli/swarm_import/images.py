@@ -10,8 +10,8 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL
-from swarmlet.cli.image.archive import ImageArchive
-from swarmlet.cli.image.upload import ImageUpload, parse_target, temporary_file
+from swarmlet.cli.images.archive import ImageArchive
+from swarmlet.cli.images.upload import ImageUpload, parse_target, temporary_file
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.client.api import Client, Json, RemoteError, quote_segment
 from swarmlet.model.constraints import normalize_architecture

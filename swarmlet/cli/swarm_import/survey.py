@@ -11,7 +11,7 @@ import msgspec
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.service import edit, registry
-from swarmlet.cli.stack.idempotent import remove_if_present
+from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import helpers
 from swarmlet.cli.swarm_import.core import data
 from swarmlet.cli.swarm_import.core.facts import (

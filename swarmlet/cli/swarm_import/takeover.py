@@ -1,19 +1,29 @@
 """Carries out an import. Each step is recorded or can be repeated, so a second run continues."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
+from swarmlet.cli.app import App
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import CliError, InvalidSpec
 from swarmlet.cli.service.wait import print_results, wait_for_convergence
-from swarmlet.cli.swarm_import import images, report, services
+from swarmlet.cli.swarm_import import images, services
 from swarmlet.cli.swarm_import.copying import MachineFolder, copy_folder
 from swarmlet.cli.swarm_import.core.data import service_id_of
-from swarmlet.cli.swarm_import.core.facts import DataTransfer, ImportChoices, ImportFinding
+from swarmlet.cli.swarm_import.core.facts import (
+    DataTransfer,
+    ImportChoices,
+    ImportFinding,
+    differs,
+    refused,
+)
 from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_former_ports
-from swarmlet.cli.swarm_import.core.swarm import SwarmService, only_on
+from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import SwarmletError
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.sizes import format_bytes
+from swarmlet.model.volumes.labels import POLICY
 
 
 def _require_no_refusal(findings: Iterable[ImportFinding]) -> None:
@@ -33,9 +43,9 @@ class Takeover:
 
     def report(self) -> None:
         """Print the plan. Raises InvalidSpec if anything is refused."""
-        findings = [*self.plan.findings, *report.verdicts(self._app, self.plan)]
-        report.print_plan(self._app, self.plan)
-        report.print_findings(self._app, findings)
+        findings = [*self.plan.findings, *verdicts(self._app, self.plan)]
+        print_plan(self._app, self.plan)
+        print_findings(self._app, findings)
         _require_no_refusal(findings)
 
     def run(self) -> None:
@@ -142,7 +152,7 @@ class Takeover:
     def _replan(self) -> None:
         self.plan = ImportPlan(self._sides.survey(self._choices))
         refusals = [finding for finding in self.plan.findings if finding.level == "refused"]
-        report.print_findings(self._app, refusals)
+        print_findings(self._app, refusals)
         _require_no_refusal(refusals)
         self._prepare()
 
@@ -203,3 +213,53 @@ class Takeover:
                     advice=f"swarmlet service why {service.name} has the reason",
                 )
         services.update_service(self._client, ident, lambda _: spec)
+
+
+# --- report ---------------------------------------------------------------------------------------
+
+
+def verdicts(app: App, plan: ImportPlan) -> Iterator[ImportFinding]:
+    """Let the cluster validate each service."""
+    for service in plan.services:
+        subject, spec = (
+            f"service {service.name}",
+            with_former_ports(plan.spec_of(service, {}), service),
+        )
+        spec["TaskTemplate"].pop("Networks", None)  # they do not exist yet
+        try:
+            query = {"requirePlatform": str(int(bool(service.places)))}
+            warnings = app.client.post("/swarmlet/services/check", spec, query)["Warnings"]
+        except RemoteError as error:
+            if error.status >= 500 and error.status != 501:
+                raise
+            yield refused(subject, f"{error.message}; change it, or leave it out with --skip")
+            continue
+        for warning in warnings:
+            # The import pins the volumes, and the Swarm frees its ports when it stops.
+            if POLICY.name not in warning and "dockerd" not in warning:
+                yield differs(subject, warning)
+
+
+def print_plan(app: App, plan: ImportPlan) -> None:
+    survey = plan.survey
+    swarm, nodes = survey.swarm, survey.cluster.nodes
+    stacks = {(s.spec.get("Labels") or {}).get(STACK_LABEL) for s in plan.services} - {None}
+    counts = {"service": plan.services, "stack": stacks, "network": plan.networks}
+    counts |= {"secret": plan.secrets, "config": plan.configs, "image": plan.images}
+    app.out("to import: " + ", ".join(count_of(len(v), noun) for noun, v in counts.items()))
+    for old in sorted(swarm.nodes, key=swarm.name_of):
+        new = plan.nodes.target[old]
+        same = " (the same machine)" if survey.is_same_machine(old, new) else ""
+        app.out(f"node {swarm.name_of(old)} becomes {hostname(nodes[new])}{same}")
+    for transfer in plan.data.transfers:
+        source, target = transfer.source, transfer.target
+        effect = f"is copied to {hostname(nodes[target.node_id])}" if transfer.copies else "stays"
+        effect += f" as {target.name}" if target.name != source.name else ""
+        size = format_bytes(transfer.size)
+        app.out(f"{source.title} of {swarm.name_of(source.node_id)} ({size}) {effect}")
+
+
+def print_findings(app: App, findings: list[ImportFinding]) -> None:
+    """Print the differences, then the refusals."""
+    for finding in sorted(findings, key=lambda finding: finding.level):
+        app.out(f"{finding.level}: {finding.subject}: {finding.text}")

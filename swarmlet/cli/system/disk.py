@@ -15,12 +15,12 @@ from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.tasks import fetch_tasks
+from swarmlet.cli.diagnostics import list_check_targets, query_nodes
 from swarmlet.cli.errors import PartialFailure
-from swarmlet.cli.network.doctor import list_check_targets, query_nodes
 from swarmlet.client.api import Client, Json, RemoteError, quote_segment
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
-from swarmlet.model.images import STORE_ADDRESSES
+from swarmlet.model.images.store import STORE_ADDRESSES
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.sizes import format_bytes
 

@@ -17,8 +17,7 @@ from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.table import TableRow, render_table
 from swarmlet.cli.common.tasks import NameCache, fetch_tasks
-from swarmlet.cli.errors import BadValue
-from swarmlet.cli.network.doctor import (
+from swarmlet.cli.diagnostics import (
     COLUMNS,
     NODE_CHECK_TIMEOUT,
     ChecksFailed,
@@ -28,8 +27,9 @@ from swarmlet.cli.network.doctor import (
     print_findings,
     query_nodes,
 )
-from swarmlet.cli.notify import STATUS_PATH, describe_silence, receiver_fault
-from swarmlet.cli.route import PROXY_CHECK, ROUTES_CHECK, route_findings
+from swarmlet.cli.errors import BadValue
+from swarmlet.cli.https.route import PROXY_CHECK, ROUTES_CHECK, route_findings
+from swarmlet.cli.notifications import STATUS_PATH, describe_silence, receiver_fault
 from swarmlet.client.api import (
     DaemonUnreachable,
     Json,

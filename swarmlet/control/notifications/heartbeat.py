@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.control.notifications.tracker import is_silenced
-from swarmlet.model.notifications import ReceiverForm
+from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from swarmlet.control.notifications.redaction import without_secrets
 from swarmlet.control.problems.listing import object_exists
-from swarmlet.model.certificates import DAY
-from swarmlet.model.cluster_problems import ClusterProblem
-from swarmlet.model.notifications import MAX_ENTRIES, MAX_SILENCE, ReportedProblem
+from swarmlet.model.https.certificates import DAY
+from swarmlet.model.notifications.records import MAX_ENTRIES, MAX_SILENCE, ReportedProblem
+from swarmlet.model.problems import ClusterProblem
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import PutSilence, ReportProblems
 from swarmlet.state.store import StoreView

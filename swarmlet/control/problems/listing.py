@@ -6,8 +6,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control import lost_nodes
-from swarmlet.control.certificates.status import CertificateState, certificate_status
 from swarmlet.control.health import Steps
+from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.problems.services import (
     absent_nodes,
     service_problems,
@@ -16,12 +16,12 @@ from swarmlet.control.problems.services import (
 from swarmlet.control.problems.subjects import node_problem, open_problem, service_problem
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes.settings import services_of
-from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
-from swarmlet.model.deployments import stack_of
 from swarmlet.model.objects import Node, NodeState, Service
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import Role
-from swarmlet.model.volume_labels import is_local_volume
-from swarmlet.model.volumes import OperationKind, VolumeGroup
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes.labels import is_local_volume
+from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 

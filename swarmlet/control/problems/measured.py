@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from swarmlet.control.problems.services import absent_nodes
 from swarmlet.control.problems.subjects import node_problem, service_problem
-from swarmlet.model.cluster_problems import ClusterProblem, DiskSpace, ProblemKind
-from swarmlet.model.http_settings import runs_proxy
+from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteReport
+from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.objects import STATE_DIFFERS, Node, Service
-from swarmlet.model.route_reports import NodeProxyReport, ProxyState, RouteReport
+from swarmlet.model.problems import ClusterProblem, DiskSpace, ProblemKind
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.specs import Role
 from swarmlet.state.store import StoreView

@@ -16,15 +16,15 @@ from swarmlet.control.health import (
     evaluate_health,
     unmet_requirements,
 )
+from swarmlet.control.https.route_notes import inactive_notes
 from swarmlet.control.problems.subjects import open_problem, service_problem
-from swarmlet.control.route_notes import inactive_notes
-from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
-from swarmlet.model.deployments import stack_of
-from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.objects import THE_CLUSTER, NodeState, Service, Task, TaskState
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.quantities import format_age
+from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
-from swarmlet.model.volumes import OperationKind
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes
 from swarmlet.state.store import SlotKey, StoreView, task_batches

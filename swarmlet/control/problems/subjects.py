@@ -1,8 +1,8 @@
 """Builds the problems of nodes and services, and finds those that were reported."""
 
-from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
-from swarmlet.model.deployments import stack_of
 from swarmlet.model.objects import Node, Service
+from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 

@@ -4,15 +4,15 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.control.sidecar_status import missing_main
+from swarmlet.control.sidecars.status import missing_main
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.model.deployments import stack_of
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.sidecars import OF, change_warning, is_sidecar, main_name, release_problem
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import stack_of
 from swarmlet.state import formats
-from swarmlet.state.grants import grants_of
+from swarmlet.state.access import grants_of
 from swarmlet.state.lookup import older_node_names
 from swarmlet.state.sidecars import main_of, sidecars_of
 from swarmlet.state.store import StoreView

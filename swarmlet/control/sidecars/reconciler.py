@@ -12,19 +12,19 @@ from collections.abc import Callable
 from typing import Final
 
 from swarmlet.control import fallback, restart, updater
+from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.decision import Decision, change_commands, earlier, is_far_ahead, shut_down
-from swarmlet.control.sidecar_status import awaits_update
-from swarmlet.control.sleepers import may_sleep
+from swarmlet.control.sidecars.status import awaits_update
 from swarmlet.control.slot_status import is_running
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.defaults import PROGRESS_GRACE, restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
-from swarmlet.model.volume_labels import has_local_data
+from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, PutService, TaskChange
-from swarmlet.state.placement import may_run
 from swarmlet.state.sidecars import main_of, sidecars_of, tasks_beside
 from swarmlet.state.store import StoreView
+from swarmlet.state.task_claims import may_run
 
 #: After this many exits of a sidecar, an update gives up a main task whose group has not come up.
 CRASH_LOOP: Final = 3

@@ -8,10 +8,11 @@ from msgspec.structs import replace
 from swarmlet.control import evictions
 from swarmlet.control.filters import FilterReason, TaskRequirements
 from swarmlet.control.nodeset import NodeInfo
-from swarmlet.control.pinning import pin_reason
+from swarmlet.control.placement.pinning import pin_reason
 from swarmlet.model.objects import Task
 from swarmlet.model.specs import ResourceRequirements, Resources, TaskSpec
-from swarmlet.state import placement, volumes
+from swarmlet.state import task_claims as placement
+from swarmlet.state import volumes
 from swarmlet.state.sidecars import tasks_beside
 from swarmlet.state.store import StoreView
 

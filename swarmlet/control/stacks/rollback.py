@@ -10,36 +10,30 @@ from typing import Final, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from swarmlet.control import admission, fallback, updater
+from swarmlet.control.access import verdict
+from swarmlet.control.access.denials import Denial
+from swarmlet.control.autoscaling.edits import initial_spec, keep_replicas
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.logins import login_for
-from swarmlet.control.scaling_edits import initial_spec, keep_replicas
-from swarmlet.control.stack_policy import verdict
-from swarmlet.control.stack_policy.denials import Denial
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.defaults import update_policy
-from swarmlet.model.deployments import (
-    Deployment,
-    DeploymentState,
-    ServiceChange,
-    decode_spec,
-    stack_of,
-)
 from swarmlet.model.forwarding import RouteRecord
-from swarmlet.model.http_routes import has_routes, published_proxy_port, tls_secrets
+from swarmlet.model.https.routes import has_routes, published_proxy_port, tls_secrets
 from swarmlet.model.objects import Config, Secret, Service
-from swarmlet.model.release import PROMOTE
-from swarmlet.model.scaling import scaling_policy
-from swarmlet.model.schedules import has_schedule
+from swarmlet.model.releases import PROMOTE
+from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
+from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec, stack_of
 from swarmlet.model.validate.specs import service_change_problems
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
+from swarmlet.state.access import grants_of
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService
-from swarmlet.state.grants import grants_of
-from swarmlet.state.http_routes import is_leftover
-from swarmlet.state.placement import has_completed
+from swarmlet.state.https.routes import is_leftover
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
+from swarmlet.state.task_claims import has_completed
 
 _T = TypeVar("_T")
 

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from swarmlet.control.access.denials import describe
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
-from swarmlet.control.stack_policy.denials import describe
 from swarmlet.control.stacks import rollback, verdict
 from swarmlet.control.stacks.rollback import Step
-from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     AnyCommand,
@@ -21,7 +21,7 @@ from swarmlet.state.commands import (
     DeleteDeployments,
     SetDeploymentState,
 )
-from swarmlet.state.deployments import SAME_DEPLOYMENT, is_removed
+from swarmlet.state.stacks import SAME_DEPLOYMENT, is_removed
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The interval at which an open deployment is checked.

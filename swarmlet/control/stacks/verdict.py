@@ -4,10 +4,10 @@ import enum
 from typing import Final, NamedTuple
 
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
-from swarmlet.model.deployments import Deployment, ServiceChange, decode_spec
 from swarmlet.model.objects import Service
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
-from swarmlet.state.deployments import is_same_version, stack_services
+from swarmlet.model.stacks import Deployment, ServiceChange, decode_spec
+from swarmlet.state.stacks import is_same_version, stack_services
 from swarmlet.state.store import StoreView
 
 #: This many exits of one slot's tasks are a crash loop.

@@ -7,17 +7,23 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import operations, settings
 from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost
-from swarmlet.model import volume_labels as labels
 from swarmlet.model.defaults import failure_timeouts
 from swarmlet.model.objects import Task, TaskState
-from swarmlet.model.volume_requests import NodeVolume
-from swarmlet.model.volumes import BackupRecord, StaleData, VolumeGroup, slot_volumes, task_volumes
-from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import (
+    BackupRecord,
+    StaleData,
+    VolumeGroup,
+    slot_volumes,
+    task_volumes,
+)
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.requests import NodeVolume
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import ReplaceVolumeGroups
-from swarmlet.state.placement import may_run
 from swarmlet.state.store import ChangeSet, StoreView
+from swarmlet.state.task_claims import may_run
 
 
 def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:

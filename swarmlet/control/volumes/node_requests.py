@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from swarmlet.control.volumes.settings import services_of
-from swarmlet.model import volume_labels as labels
-from swarmlet.model import volume_requests as rpc
 from swarmlet.model.objects import TaskState
-from swarmlet.model.volumes import BackupSpec, VolumeGroup, VolumeOperation
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.records import BackupSpec, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView

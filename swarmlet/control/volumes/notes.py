@@ -6,18 +6,23 @@ from typing import Final
 
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes import settings as volume_settings
-from swarmlet.model import volume_labels as labels
 from swarmlet.model.cron import NEVER
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import (
+    OperationKind,
+    OperationPhase,
+    VolumeGroup,
+    VolumeOperation,
+)
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
-from swarmlet.state.placement import may_run
 from swarmlet.state.store import StoreView
+from swarmlet.state.task_claims import may_run
 
 #: The limit of groups shown. A service with a volume for each slot may have thousands.
 MAX_GROUPS: Final = 10

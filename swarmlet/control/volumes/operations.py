@@ -10,9 +10,8 @@ from msgspec.structs import replace
 
 from swarmlet.control.volumes.settings import is_lost, is_pending_since_failover
 from swarmlet.model.quantities import format_age
-from swarmlet.model.volume_labels import is_archive
-from swarmlet.model.volume_requests import VolumeReply
-from swarmlet.model.volumes import (
+from swarmlet.model.volumes.labels import is_archive
+from swarmlet.model.volumes.records import (
     BackupRecord,
     OperationResult,
     StaleData,
@@ -20,8 +19,9 @@ from swarmlet.model.volumes import (
     VolumeGroup,
     VolumeOperation,
 )
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.records import OperationPhase as Phase
+from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state import formats
 from swarmlet.state.commands import ReplaceVolumeGroups

@@ -11,12 +11,11 @@ from swarmlet.control.volumes import grouping, operations, protection, settings
 from swarmlet.control.volumes.operations import without_operation, write
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
-from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Task, TaskState
-from swarmlet.model.volume_requests import VolumeReply
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
-from swarmlet.model.volumes import (
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.records import OperationPhase as Phase
+from swarmlet.model.volumes.records import (
     OperationResult,
     StaleData,
     VolumeCopy,
@@ -24,6 +23,7 @@ from swarmlet.model.volumes import (
     VolumeOperation,
     repository_key,
 )
+from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, ReplaceVolumeGroups

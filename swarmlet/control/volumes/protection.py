@@ -5,13 +5,13 @@ from typing import Final, NamedTuple
 
 from swarmlet.control.volumes import settings
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Secret, TaskState
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import NANOS, format_age, format_duration
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import VolumeCopy, VolumeGroup
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup
 from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name

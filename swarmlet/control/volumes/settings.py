@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from swarmlet.control.filters import TaskRequirements, explain, is_eligible
 from swarmlet.control.nodeset import host_ports, load_of
-from swarmlet.control.policies import PolicyIndex
-from swarmlet.control.sidecar_status import suits_group
+from swarmlet.control.placement.preferences import PolicyIndex
+from swarmlet.control.sidecars.status import suits_group
 from swarmlet.errors import InvalidInput, NotFound
-from swarmlet.model import volume_labels as labels
+from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.objects import Node, NodeState, Service, Task
-from swarmlet.model.retention import Retention
-from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import Mount, Resources
-from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, slot_volumes
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, slot_volumes
+from swarmlet.model.volumes.retention import Retention
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.sidecars import group_spec
 from swarmlet.state.store import StoreView

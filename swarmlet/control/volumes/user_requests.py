@@ -8,10 +8,9 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, operations, planner, protection, settings
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Node, TaskState
-from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTORED_LABEL, NodeVolume
-from swarmlet.model.volumes import (
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import (
     BackupSpec,
     OperationPhase,
     StaleData,
@@ -20,7 +19,13 @@ from swarmlet.model.volumes import (
     VolumeOperation,
     slot_volumes,
 )
-from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.requests import (
+    ASIDE_LABEL,
+    RESTORE_ID_LABEL,
+    RESTORED_LABEL,
+    NodeVolume,
+)
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name

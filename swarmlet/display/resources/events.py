@@ -7,7 +7,7 @@ from typing import Final
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec
-from swarmlet.model.board import BoardEvent, BoardRow
+from swarmlet.model.dashboard import BoardEvent, BoardRow
 from swarmlet.runtime.clock import Instant
 
 

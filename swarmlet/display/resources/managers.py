@@ -6,7 +6,7 @@ from typing import Final
 from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
-from swarmlet.model.board import NodeRow
+from swarmlet.model.dashboard import NodeRow
 
 #: Log entries by which a healthy follower may lag, because they are in flight.
 MAX_HEALTHY_LAG: Final = 100

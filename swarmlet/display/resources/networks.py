@@ -8,7 +8,7 @@ from swarmlet.display import amounts
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
-from swarmlet.model.board import NetworkRow
+from swarmlet.model.dashboard import NetworkRow
 
 #: The share of used addresses above which a network gets a warning.
 FULL: Final = 0.9

@@ -13,7 +13,7 @@ from swarmlet.display.table import (
     numeric_column,
     usage_column,
 )
-from swarmlet.model.board import NodeRow, ResourceUsage
+from swarmlet.model.dashboard import NodeRow, ResourceUsage
 
 #: Shares above which a machine is busy, and full.
 BUSY: Final = 0.75

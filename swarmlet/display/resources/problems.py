@@ -6,8 +6,8 @@ from typing import Final
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
-from swarmlet.model.board import BoardRow
-from swarmlet.model.cluster_problems import ClusterProblem
+from swarmlet.model.dashboard import BoardRow
+from swarmlet.model.problems import ClusterProblem
 
 
 class ProblemRow(BoardRow, frozen=True):

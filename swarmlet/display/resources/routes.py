@@ -6,8 +6,8 @@ from typing import Final
 from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
-from swarmlet.model.board import RouteRow
-from swarmlet.model.requests import format_latency
+from swarmlet.model.dashboard import RouteRow
+from swarmlet.model.https.requests import format_latency
 
 #: The share of failed requests above which a route has a problem.
 FAILING: Final = 0.05

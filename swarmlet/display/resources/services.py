@@ -15,7 +15,7 @@ from swarmlet.display.table import (
     numeric_column,
     usage_column,
 )
-from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow, image_version
+from swarmlet.model.dashboard import HealthSummary, ResourceUsage, ServiceRow, image_version
 
 #: The states of an update that is in progress, and of one that is paused.
 UPDATING: Final = frozenset({"updating", "rollback_started"})

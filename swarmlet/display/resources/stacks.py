@@ -16,7 +16,7 @@ from swarmlet.display.table import (
     numeric_column,
     usage_column,
 )
-from swarmlet.model.board import BoardRow, ResourceUsage, ServiceRow
+from swarmlet.model.dashboard import BoardRow, ResourceUsage, ServiceRow
 from swarmlet.runtime.clock import Instant
 
 

@@ -13,7 +13,7 @@ from swarmlet.display.table import (
     age_column,
     numeric_column,
 )
-from swarmlet.model.board import ResourceUsage, TaskRow, image_version, task_label
+from swarmlet.model.dashboard import ResourceUsage, TaskRow, image_version, task_label
 from swarmlet.model.ids import SHORT_ID
 
 #: States on the way to running.

@@ -9,6 +9,7 @@ import msgspec
 
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.model import generic_resources, host_access
+from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS, normalize_path
 from swarmlet.model.defaults import HEALTH_PERIOD, HEALTH_RETRIES, stop_grace
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import ContainerStatus
@@ -21,7 +22,6 @@ from swarmlet.model.specs import (
     ResourceRequirements,
     TaskSpec,
 )
-from swarmlet.model.viewer_socket import DOCKER_SOCKETS, normalize_path
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, Nanos, Seconds
 

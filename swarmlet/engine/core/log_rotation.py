@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
+from swarmlet.model.logs.lines import LogEntry, entries_size, instant_of
 from swarmlet.model.sizes import parse_size
-from swarmlet.model.task_logs import LogEntry, entries_size, instant_of
 from swarmlet.runtime.clock import SECOND, Instant
 
 Json = Any

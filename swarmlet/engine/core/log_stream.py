@@ -9,7 +9,7 @@ from typing import Final
 
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.engine.core.lines import LINE_LIMIT
-from swarmlet.model.task_logs import (
+from swarmlet.model.logs.lines import (
     BEGINNING,
     STDERR,
     STDOUT,

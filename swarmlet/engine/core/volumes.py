@@ -6,9 +6,9 @@ from pathlib import PurePosixPath
 
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.engine.core.dialect import Json
-from swarmlet.model.grant_kinds import VOLUME
+from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.volume_requests import NodeVolume
+from swarmlet.model.volumes.requests import NodeVolume
 
 
 def parse_volume(volume: Json) -> NodeVolume:

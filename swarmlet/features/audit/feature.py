@@ -1,16 +1,164 @@
-"""The audit feature: its route, and the reader of each node's log."""
+"""``GET /swarmlet/audit``: the entries of all nodes as JSON lines, in the order of time.
 
-from typing import TYPE_CHECKING, Final
+The last line is ``{"Missing": […]}``, the nodes whose entries are not complete.
+"""
 
-from swarmlet.api.routing import ADMIN, LazyHandlers, routes
-from swarmlet.features.audit.node import AuditReader
+import datetime as dt
+import heapq
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from typing import Final
+
+import msgspec
+import trio
+
+from swarmlet.api.core import filters
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routes.events import parse_time
+from swarmlet.api.routing import ADMIN, routes
+from swarmlet.errors import InvalidInput, SwarmletError
+from swarmlet.features.audit.node import READ_AUDIT_LOG, AuditPage, AuditReader
 from swarmlet.features.base import Feature
+from swarmlet.model.objects import Node
+from swarmlet.model.sizes import quote_input
+from swarmlet.obs.audit_entry import AuditEntry, AuditQuery, AuditResult
+from swarmlet.rpc.channel import Channel
+from swarmlet.rpc.nodes import NodeCalls, failure_reason, for_each_node
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state import lookup
 
-if TYPE_CHECKING:
-    from swarmlet.features.audit import routes as handlers
-else:
-    handlers = LazyHandlers("swarmlet.features.audit.routes")
+#: The most entries that ``last`` may select: they are held in memory.
+MAX_LAST: Final = 10_000
 
-ROUTES: Final = routes(("GET", "/swarmlet/audit", ADMIN, handlers.read_audit_log))
+# Timeouts in seconds for a connection to a node, and for each page. The first needs a search.
+_CONNECT_TIMEOUT: Final = 5.0
+_PAGE_TIMEOUT: Final = 30.0
 
-AUDIT: Final = Feature(routes=ROUTES, node=AuditReader)
+_FILTERS: Final = frozenset({"client", "stack", "object", "action", "result", "node"})
+
+_LINES_PER_CHUNK: Final = 200
+
+
+class _NodeEntries:
+    """The stream of one node's entries. ``error`` is why it ended early."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.error = ""
+        self._channel: Channel[AuditPage] | None = None
+        self._page = deque[AuditEntry]()
+
+    async def open(self, nodes: NodeCalls, query: AuditQuery, streams: AsyncExitStack) -> None:
+        try:
+            with trio.fail_after(_CONNECT_TIMEOUT):
+                stream = await nodes.open(self.node.id, READ_AUDIT_LOG, query)
+        except (SwarmletError, trio.TooSlowError) as exc:
+            self.error = failure_reason(exc)
+            return
+        streams.push_async_callback(trio.aclose_forcefully, stream)
+        self._channel = Channel(stream, AuditPage, peer=self.node.hostname)
+        await self._receive_page()
+
+    async def next(self) -> AuditEntry | None:
+        if not self._page:
+            await self._receive_page()
+        return self._page.popleft() if self._page else None
+
+    async def _receive_page(self) -> None:
+        if self._channel is None:
+            return
+        try:
+            with trio.fail_after(_PAGE_TIMEOUT):
+                page = await self._channel.receive()
+        except (SwarmletError, trio.TooSlowError) as exc:
+            page = AuditPage(error=failure_reason(exc))
+        self._page.extend(page.entries)
+        if not page.entries:
+            self._channel, self.error = None, page.error
+
+
+async def read_audit_log(call: ApiCall) -> ApiResponse:
+    """Stream the entries that ``filters``, ``since``, ``until`` and ``last`` select."""
+    criteria = filters.parse_filters(call.query.get("filters", ""), _FILTERS)
+    query = _parse_query(call, criteria)
+    view = await fresh_view(call)
+    nodes = {
+        node.id: node for node in (lookup.find_node(view, ref) for ref in criteria.get("node", ()))
+    }
+    sources = [_NodeEntries(node) for node in nodes.values() or view.nodes()]
+    return ApiResponse(
+        headers=[(b"Content-Type", b"application/x-ndjson")],
+        stream=lambda: _send(call, query, sources),
+    )
+
+
+def _parse_query(call: ApiCall, criteria: filters.Filters) -> AuditQuery:
+    last = call.query.get("last", "0")
+    if not (last.isascii() and last.isdigit() and len(last) < 9 and int(last) <= MAX_LAST):
+        raise InvalidInput(f"last is {quote_input(last)}: a number up to {MAX_LAST} is needed")
+    for result in criteria.get("result", ()):
+        if result not in AuditResult.__members__.values():
+            known = ", ".join(AuditResult)
+            raise InvalidInput(f"unknown result {quote_input(result)}; known are {known}")
+    until = call.query.get("until", "")
+    return AuditQuery(
+        clients=criteria.get("client", ()),
+        stacks=criteria.get("stack", ()),
+        objects=criteria.get("object", ()),
+        actions=criteria.get("action", ()),
+        results=tuple(map(AuditResult, criteria.get("result", ()))),
+        since=parse_time(call.query.get("since", "")) / SECOND,
+        until=parse_time(until) / SECOND if until else float("inf"),
+        last=int(last),
+    )
+
+
+async def _send(call: ApiCall, query: AuditQuery, sources: Sequence[_NodeEntries]) -> None:
+    lines = deque[bytes](maxlen=query.last or None)
+
+    async def add(entry: AuditEntry, node: Node) -> None:
+        lines.append(_to_line(entry, node))
+        if not query.last and len(lines) >= _LINES_PER_CHUNK:
+            await call.exchange.send(b"".join(lines))
+            lines.clear()
+
+    async with AsyncExitStack() as streams:
+        nodes = call.backend.nodes()
+        await for_each_node(sources, lambda source: source.open(nodes, query, streams))
+        await _merge(sources, add)
+    missing = [
+        {"Node": source.node.hostname, "NodeID": source.node.id, "Reason": source.error}
+        for source in sources
+        if source.error
+    ]
+    await call.exchange.send(b"".join([*lines, msgspec.json.encode({"Missing": missing}), b"\n"]))
+
+
+async def _merge(
+    sources: Sequence[_NodeEntries], add: Callable[[AuditEntry, Node], Awaitable[None]]
+) -> None:
+    """Pass the entries of all nodes to ``add``, the oldest first."""
+    heads: list[tuple[dt.datetime, int, AuditEntry]] = []
+
+    async def advance(index: int) -> None:
+        if entry := await sources[index].next():
+            heapq.heappush(heads, (entry.time, index, entry))
+
+    for index in range(len(sources)):
+        await advance(index)
+    while heads:
+        _, index, entry = heapq.heappop(heads)
+        await add(entry, sources[index].node)
+        await advance(index)
+
+
+def _to_line(entry: AuditEntry, node: Node) -> bytes:
+    """An entry with its node, and with all fields, also empty ones."""
+    fields = zip(entry.__struct_encode_fields__, msgspec.structs.astuple(entry), strict=True)
+    return msgspec.json.encode(dict(fields, Node=node.hostname, NodeID=node.id)) + b"\n"
+
+
+ROUTES: Final = routes(("GET", "/swarmlet/audit", ADMIN, read_audit_log))
+
+AUDIT: Final = Feature(routes=ROUTES, parts=(AuditReader,))

@@ -15,4 +15,4 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/services/{id}/autoscale/dry-run", DEPLOY, handlers.dry_run),
 )
 
-AUTOSCALING: Final = Feature(routes=ROUTES, node=ScalingReports)
+AUTOSCALING: Final = Feature(routes=ROUTES, parts=(ScalingReports,))

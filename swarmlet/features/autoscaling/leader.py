@@ -11,8 +11,9 @@ from typing import Final
 
 import trio
 
-from swarmlet.control import scaling_replay, sleepers
-from swarmlet.control.autoscaler import (
+from swarmlet.control.autoscaling import autoscaler as scaling_replay
+from swarmlet.control.autoscaling import sleepers
+from swarmlet.control.autoscaling.autoscaler import (
     ServiceLoad,
     ServiceScaler,
     affinity_reason,
@@ -20,15 +21,19 @@ from swarmlet.control.autoscaler import (
     sidecar_reason,
     wake_command,
 )
-from swarmlet.control.policies import PolicyIndex
-from swarmlet.control.task_load import LoadCounter, MetricReading, failing_slots
+from swarmlet.control.autoscaling.task_load import LoadCounter, MetricReading, failing_slots
+from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.features import prometheus
 from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
-from swarmlet.model.board import HOUR_SAMPLES, PAST_STEP, TaskUsage
+from swarmlet.model.autoscaling import (
+    ScalingPolicy,
+    ScalingReport,
+    is_load_balanced,
+    scaling_policy,
+)
+from swarmlet.model.dashboard import HOUR_SAMPLES, PAST_STEP, TaskUsage
 from swarmlet.model.prometheus import QueryFailed
-from swarmlet.model.scaling import ScalingPolicy, is_load_balanced, scaling_policy
-from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.clock import SECOND, Instant, next_tick

@@ -7,9 +7,9 @@ import trio
 
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.model import scaling
+from swarmlet.model import autoscaling as scaling
+from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.objects import Service
-from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.rpc.calls import ScalingRequest, ScalingResponse
 from swarmlet.rpc.legacy import SCALING

@@ -12,7 +12,7 @@ from swarmlet.api.routes.admission import spec_problems
 from swarmlet.errors import Unavailable
 from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.model import label_places, service_labels
-from swarmlet.model.problems import raise_problems
+from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.lookup import find_service
 

@@ -15,4 +15,4 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/daemon-ports", ADMIN, handlers.update_ports),
 )
 
-PORT_SETTINGS: Final = Feature(routes=ROUTES)
+DAEMON_PORTS: Final = Feature(routes=ROUTES)

@@ -16,9 +16,9 @@ from swarmlet.features.daemon_ports.messages import (
 )
 from swarmlet.model import daemon_ports
 from swarmlet.model.daemon_ports import OFF, PORTS, DaemonPort
+from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import Node
-from swarmlet.model.problems import raise_problems
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.specs import Role
 from swarmlet.model.validate.specs import cluster_problems

@@ -15,4 +15,4 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/board", VIEW, handlers.stream_board),
 )
 
-DASHBOARD: Final = Feature(routes=ROUTES, node=UsageMonitor)
+DASHBOARD: Final = Feature(routes=ROUTES, parts=(UsageMonitor,))

@@ -15,7 +15,7 @@ import trio
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.model.board import PAST_SAMPLES, USAGE_BYTES, NodeUsage, UsageSample
+from swarmlet.model.dashboard import PAST_SAMPLES, USAGE_BYTES, NodeUsage, UsageSample
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import USAGE

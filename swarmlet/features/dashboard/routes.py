@@ -14,9 +14,9 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api import streaming
-from swarmlet.api.core import board
-from swarmlet.api.core.board import BoardTables
-from swarmlet.api.core.board_routes import NO_FACTS
+from swarmlet.api.backend import Backend
+from swarmlet.api.core import dashboard as board
+from swarmlet.api.core.dashboard import NO_FACTS, BoardTables, RouteFacts
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.handler import (
     ApiCall,
@@ -27,12 +27,22 @@ from swarmlet.api.handler import (
     stale_reason,
 )
 from swarmlet.features.dashboard.node import UsageMonitor, UsageSubscription
-from swarmlet.features.dashboard.problem_watch import ProblemWatch
-from swarmlet.features.dashboard.route_facts import RouteFactCollector
+from swarmlet.features.https.statistics import RouteStatistics
+from swarmlet.features.https.status.node import RouteChecker
+from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.replica import EventPage
-from swarmlet.model.board import LIVE_STEP, Board, BoardEvent, ProblemList, RaftStatus, UsageSample
+from swarmlet.model.dashboard import (
+    LIVE_STEP,
+    Board,
+    BoardEvent,
+    ProblemList,
+    RaftStatus,
+    UsageSample,
+)
+from swarmlet.model.https.reports import NameReport
 from swarmlet.model.objects import Task
 from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
 #: Longest interval between two lines, in seconds: the period of usage samples.
@@ -46,6 +56,49 @@ MAX_EVENTS: Final = 200
 
 #: Waits for a change; see :meth:`swarmlet.api.backend.Backend.changes`.
 ChangeWaiter = Callable[[], Awaitable[tuple[ChangeSet, bool]]]
+
+
+# --- route facts ----------------------------------------------------------------------------------
+
+
+#: Seconds between lookups of the names, and the least if there is a new name.
+LOOKUP_EVERY: Final = 60.0
+MIN_LOOKUP_PAUSE: Final = 5.0
+#: Seconds for which a dashboard's first line waits for the lookups.
+FIRST_LOOKUP_TIMEOUT: Final = 1.0
+
+
+class RouteFactCollector:
+    def __init__(self, backend: Backend, nursery: trio.Nursery) -> None:
+        self._backend = backend
+        self._nursery = nursery
+        self._names: dict[str, NameReport] = {}
+        self._looked_up_at: float | None = None
+        self._has_names = trio.Event()
+
+    async def collect(self) -> RouteFacts:
+        """The present facts. A cluster without routes causes no call."""
+        hosts = frozenset(self._backend.view().routes.hosts())
+        if not hosts:
+            return RouteFacts()
+        now, last = trio.current_time(), self._looked_up_at
+        pause = LOOKUP_EVERY if hosts <= self._names.keys() else MIN_LOOKUP_PAUSE
+        if last is None or now >= last + pause:
+            self._looked_up_at = now
+            self._nursery.start_soon(self._look_up, hosts)
+        loads = await self._backend.part(RouteStatistics).fetch()
+        if last is None:
+            with trio.move_on_at(now + FIRST_LOOKUP_TIMEOUT):
+                await self._has_names.wait()
+        return RouteFacts(loads, self._names)
+
+    async def _look_up(self, hosts: frozenset[str]) -> None:
+        survey = await self._backend.part(RouteChecker).survey(self._backend.view(), hosts)
+        self._names = dict(await run_steps((host, survey.name_report(host)) for host in hosts))
+        self._has_names.set()
+
+
+# --- routes ---------------------------------------------------------------------------------------
 
 
 async def stream_board(call: ApiCall) -> ApiResponse:
@@ -186,3 +239,39 @@ class _BoardStream:
 
 def _newest(events: list[BoardEvent]) -> list[BoardEvent]:
     return sorted(events, key=attrgetter("at"))[-MAX_EVENTS:]
+
+
+# --- problem watch --------------------------------------------------------------------------------
+
+
+#: Seconds between two requests for what the leader measures.
+REFRESH_EVERY: Final = 5.0
+
+#: A search is repeated after this many times its duration at the earliest.
+_PAUSE_FACTOR: Final = 10
+
+
+class ProblemWatch:
+    """Searches the state for problems, less often in a cluster where that takes long."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._finder = backend.part(ProblemFinder)
+        self._is_complete = False
+        self._latest = ProblemList()
+        self._due_at = float("-inf")
+
+    async def refresh_forever(self) -> None:
+        """Request the problems of disks, managers and routes from the leader, until cancelled."""
+        while True:
+            self._is_complete = await self._finder.refresh()
+            await trio.sleep(REFRESH_EVERY if self._is_complete else 1)
+
+    async def current(self) -> ProblemList:
+        """The problems that the dashboard's caller sees."""
+        started_at = trio.current_time()
+        if started_at >= self._due_at:
+            found = tuple(await self._finder.find(self._backend.view()))
+            self._latest = ProblemList(found=found, is_complete=self._is_complete)
+            self._due_at = started_at + min(_PAUSE_FACTOR * (trio.current_time() - started_at), 5)
+        return self._latest

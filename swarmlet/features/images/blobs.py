@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
 from swarmlet.errors import InvalidInput, SwarmletError
-from swarmlet.model.images import MAX_BLOB_BYTES
+from swarmlet.model.images.store import MAX_BLOB_BYTES
 from swarmlet.model.sizes import format_bytes
 from swarmlet.runtime import durable
 

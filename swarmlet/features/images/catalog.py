@@ -7,14 +7,14 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.control import images as decisions
 from swarmlet.control import roles
+from swarmlet.control.images import store as decisions
 from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.messages import ImageReply
 from swarmlet.manager.manager import Manager
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
-from swarmlet.model.images import ImageReference
+from swarmlet.model.images.store import ImageReference
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import EmptyResponse

@@ -26,4 +26,4 @@ ROUTES: Final = routes(
     ("DELETE", "/nodes/{id}", ADMIN, handlers.remove_node),
 )
 
-IMAGES: Final = Feature(routes=ROUTES, node=NodeImages)
+IMAGES: Final = Feature(routes=ROUTES, parts=(NodeImages,))

@@ -12,14 +12,14 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control import image_holders
-from swarmlet.control import images as decisions
+from swarmlet.control.images import holders as image_holders
+from swarmlet.control.images import store as decisions
 from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.catalog import ImageCatalog
 from swarmlet.features.images.messages import ImageProgress, ImageReply
 from swarmlet.model.constraints import normalize_architecture
-from swarmlet.model.images import DIGEST, MAX_BLOBS, TAG, ImageReference, is_repository
+from swarmlet.model.images.store import DIGEST, MAX_BLOBS, TAG, ImageReference, is_repository
 from swarmlet.model.objects import StoredImage
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.runtime.pacing import run_steps

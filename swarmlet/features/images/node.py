@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import trio
 
-from swarmlet.control import images
+from swarmlet.control.images import store as images
 from swarmlet.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.images import messages

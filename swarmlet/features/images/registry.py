@@ -20,8 +20,9 @@ from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable
 from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import CHUNK, BlobWriter, DigestMismatch
 from swarmlet.features.images.store import ImageStore
-from swarmlet.model import manifests
-from swarmlet.model.images import (
+from swarmlet.model.images import manifests
+from swarmlet.model.images.manifests import Descriptor, Manifest
+from swarmlet.model.images.store import (
     DIGEST,
     MAX_MANIFEST_BYTES,
     MAX_NAME,
@@ -29,7 +30,6 @@ from swarmlet.model.images import (
     TAG,
     is_repository,
 )
-from swarmlet.model.manifests import Descriptor, Manifest
 from swarmlet.model.objects import StoredImage
 
 #: In seconds: a client's idle timeout, and how long the body of a refused request is drained.

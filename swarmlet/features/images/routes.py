@@ -18,12 +18,12 @@ from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.routes import nodes
 from swarmlet.api.routes.service_images import ask_registry
-from swarmlet.control import image_holders
-from swarmlet.control import images as decisions
+from swarmlet.control.images import holders as image_holders
+from swarmlet.control.images import store as decisions
 from swarmlet.engine.connection import splice
 from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.features.images.node import NodeImages
-from swarmlet.model.images import STORE_ADDRESSES, STORE_USER, ImageReference
+from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.objects import Node, StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.runtime.pacing import run_steps

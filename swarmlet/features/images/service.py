@@ -32,7 +32,7 @@ from swarmlet.features.images.registry import serve_registry
 from swarmlet.features.images.store import ImageStore
 from swarmlet.features.images.transfer import REPLY_TIMEOUT, BlobTransfers
 from swarmlet.features.images.upstream import UpstreamImage
-from swarmlet.model.images import DIGEST, STORE_HOST, STORE_PORTS, STORE_USER, ImageReference
+from swarmlet.model.images.store import DIGEST, STORE_HOST, STORE_PORTS, STORE_USER, ImageReference
 from swarmlet.model.objects import ImageSource
 from swarmlet.obs.audit_entry import AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditSeries, to_datetime

@@ -16,9 +16,9 @@ from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import BlobStore, DigestMismatch
 from swarmlet.features.images.messages import CatalogRequest, ImageLocation, ImageReply
 from swarmlet.features.images.transfer import BlobTransfers
-from swarmlet.model import manifests
-from swarmlet.model.images import MAX_MANIFEST_BYTES
-from swarmlet.model.manifests import Descriptor, ImagePlatform, Manifest, ManifestInvalid
+from swarmlet.model.images import manifests
+from swarmlet.model.images.manifests import Descriptor, ImagePlatform, Manifest, ManifestInvalid
+from swarmlet.model.images.store import MAX_MANIFEST_BYTES
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Platform
 

@@ -18,7 +18,7 @@ import structlog
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.images.blobs import CHUNK, BlobStore, BlobWriter, DigestMismatch
 from swarmlet.features.images.messages import BlobReply, GetBlob, ImageLocation, VerifyBlob
-from swarmlet.model.images import DIGEST
+from swarmlet.model.images.store import DIGEST
 from swarmlet.rpc.core.frames import encode_frame
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import Rng

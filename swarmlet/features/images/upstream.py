@@ -19,9 +19,9 @@ from swarmlet.features import http_client
 from swarmlet.features.images.blobs import CHUNK, BlobWriter, DigestMismatch
 from swarmlet.features.images.messages import CommitImage
 from swarmlet.features.images.store import ImageStore, describe_image, in_parallel
-from swarmlet.model import manifests
 from swarmlet.model.constraints import normalize_architecture
-from swarmlet.model.images import HUB, INDEX_TYPES, MAX_MANIFEST_BYTES, ImageReference
+from swarmlet.model.images import manifests
+from swarmlet.model.images.store import HUB, INDEX_TYPES, MAX_MANIFEST_BYTES, ImageReference
 from swarmlet.rpc.channel import ConnectionLost
 
 #: Download attempts for one blob.

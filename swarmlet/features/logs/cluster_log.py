@@ -20,9 +20,7 @@ from swarmlet.features.logs.older_nodes import OlderNodeCatalog, task_origin
 from swarmlet.features.logs.reader import LAST_BYTES, NodeLogReader
 from swarmlet.features.logs.selection import LogSelection, may_read
 from swarmlet.features.logs.task_log import RETRY
-from swarmlet.model.log_settings import LogSettings, read_log_settings
-from swarmlet.model.objects import Node, NodeState
-from swarmlet.model.task_logs import (
+from swarmlet.model.logs.lines import (
     BEGINNING,
     END,
     LogEntry,
@@ -32,6 +30,8 @@ from swarmlet.model.task_logs import (
     instant_of,
     log_time,
 )
+from swarmlet.model.logs.settings import LogSettings, read_log_settings
+from swarmlet.model.objects import Node, NodeState
 from swarmlet.rpc.channel import Channel, OlderPeer, stream_errors
 from swarmlet.rpc.nodes import PARALLEL_CALLS
 from swarmlet.runtime.clock import SECOND

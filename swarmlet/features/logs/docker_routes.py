@@ -16,8 +16,8 @@ from swarmlet.features.logs.node import LogServer
 from swarmlet.features.logs.routes import stream_to_client
 from swarmlet.features.logs.selection import LogSelection, select_logs
 from swarmlet.features.logs.task_stubs import LIFETIME
-from swarmlet.model.access import ClientRole
-from swarmlet.model.task_logs import (
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.logs.lines import (
     BEGINNING,
     END,
     STDERR,

@@ -20,4 +20,4 @@ ROUTES: Final = routes(
     ("GET", "/tasks/{id}", VIEW, docker_routes.inspect_task),
 )
 
-LOGS: Final = Feature(routes=ROUTES, node=LogServer)
+LOGS: Final = Feature(routes=ROUTES, parts=(LogServer,))

@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.model.task_logs import END, ENTRY_OVERHEAD, LogEntry, LogTime, entries_size
+from swarmlet.model.logs.lines import END, ENTRY_OVERHEAD, LogEntry, LogTime, entries_size
 from swarmlet.runtime.pacing import run_step
 
 #: Batches of lines, each in the order of time.

@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.task_logs import (
+from swarmlet.model.logs.lines import (
     BEGINNING,
     LogEntry,
     LogFilter,

@@ -17,14 +17,7 @@ from swarmlet.features.logs import reader
 from swarmlet.features.logs.messages import FIND_LOGS, KEEPALIVE, READ_LOGS, LogPage, LogRequest
 from swarmlet.features.logs.task_log import LiveContainer, RotationCheck, TaskLog
 from swarmlet.features.logs.task_stubs import TaskStubs
-from swarmlet.model.task_logs import (
-    BEGINNING,
-    LogGap,
-    LogOrigin,
-    LogSelector,
-    LogTime,
-    log_time,
-)
+from swarmlet.model.logs.lines import BEGINNING, LogGap, LogOrigin, LogSelector, LogTime, log_time
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
 from swarmlet.rpc.core.frames import encode_frame

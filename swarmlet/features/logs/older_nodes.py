@@ -8,9 +8,9 @@ from swarmlet.api.backend import Backend
 from swarmlet.features.logs.messages import LogRequest
 from swarmlet.features.logs.reader import filter_for_task
 from swarmlet.features.logs.task_log import LiveContainer, TaskLog
+from swarmlet.model.logs.lines import LogGap, LogOrigin
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Task, slot_number
-from swarmlet.model.task_logs import LogGap, LogOrigin
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.store import StoreView
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmlet.features.logs.merge import LastLines, merge_logs
 from swarmlet.features.logs.messages import LogPage, LogRequest
 from swarmlet.features.logs.task_log import TaskLog
-from swarmlet.model.task_logs import LogEntry, LogFilter, LogGap, LogTime
+from swarmlet.model.logs.lines import LogEntry, LogFilter, LogGap, LogTime
 from swarmlet.runtime.pacing import run_steps
 
 #: The most bytes of lines that ``last`` selects: they are held in memory.

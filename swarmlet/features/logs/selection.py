@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from swarmlet.api.handler import ApiCall
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.features.logs.messages import FIND_LOGS
+from swarmlet.model.logs.lines import LogOrigin, LogSelector
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, Service, Task
-from swarmlet.model.task_logs import LogOrigin, LogSelector
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.lookup import find_service, find_task

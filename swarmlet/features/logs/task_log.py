@@ -16,7 +16,7 @@ from swarmlet.agent.logs.container_log import ContainerLog
 from swarmlet.engine.core.log_stream import LineJoiner, LogCursor
 from swarmlet.errors import EngineError, NotFound, SwarmletError
 from swarmlet.features.logs.merge import BY_TIME, Batches, LastLines
-from swarmlet.model.task_logs import (
+from swarmlet.model.logs.lines import (
     BEGINNING,
     END,
     GapReason,

@@ -20,4 +20,4 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/silences/end", ADMIN, handlers.end_silence),
 )
 
-NOTIFICATIONS: Final = Feature(routes=ROUTES, node=ReceiverTester)
+NOTIFICATIONS: Final = Feature(routes=ROUTES, parts=(ReceiverTester,))

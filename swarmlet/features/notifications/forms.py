@@ -11,8 +11,8 @@ import msgspec
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control.notifications.redaction import shorten
 from swarmlet.control.notifications.tracker import end_delay
-from swarmlet.features.problems.routes import problem_to_json
-from swarmlet.model.notifications import (
+from swarmlet.features.problems.feature import problem_to_json
+from swarmlet.model.notifications.records import (
     Notification,
     NotificationReceiver,
     ReceiverForm,

@@ -1,10 +1,17 @@
 """The leader's task for notifications."""
 
+import math
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
+import trio
+
+from swarmlet.control.notifications.heartbeat import heartbeat_obstacle
+from swarmlet.control.notifications.tracker import ProblemTracker, end_misdated_silences
+from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
-from swarmlet.features.notifications.notifier import Notifier
+from swarmlet.features.notifications.sender import ReceiverSender
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.obs.metrics import Metric, MetricSample
@@ -48,3 +55,58 @@ class NotificationLeader(LeaderTask):
         for name, receiver in view.receivers.ordered().items():
             yield MetricSample(FAILING_SINCE, receiver.failing_since / SECOND, (name,))
             yield MetricSample(WAITING, len(waiting_messages(view, receiver)), (name,))
+
+
+# --- notifier -------------------------------------------------------------------------------------
+
+
+#: Seconds between two checks for problems.
+CHECK_EVERY: Final = 5.0
+
+#: A leader that has completed no check for this many seconds sends no heartbeat.
+CHECK_OVERDUE: Final = 60.0
+
+
+class Notifier:
+    """The leader's work while the cluster has receivers."""
+
+    def __init__(self, leader: LeaderContext, finder: ProblemFinder, changed: Wakeup) -> None:
+        self._leader = leader
+        self._finder = finder
+        self._changed = changed
+        self._checked_at = -math.inf
+
+    async def run(self) -> None:
+        """Work until the last receiver is removed."""
+        senders: dict[tuple[str, int], ReceiverSender] = {}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch)
+            while receivers := self._leader.replica.view.receivers.ordered().values():
+                current = {(receiver.name, receiver.version): receiver for receiver in receivers}
+                for key in senders.keys() - current.keys():
+                    senders.pop(key).scope.cancel()
+                for key, receiver in current.items():
+                    if key not in senders:
+                        senders[key] = ReceiverSender(self._leader, receiver, self._is_well)
+                        nursery.start_soon(senders[key].run)
+                    senders[key].changed.set()
+                await self._changed.take()
+            nursery.cancel_scope.cancel()
+
+    def _is_well(self) -> bool:
+        is_watching = trio.current_time() - self._checked_at < CHECK_OVERDUE
+        return is_watching and not heartbeat_obstacle(self._leader.replica.view, self._leader.now())
+
+    async def _watch(self) -> None:
+        tracker, leader = ProblemTracker(), self._leader
+        while True:
+            if await self._finder.refresh():
+                problems = await self._finder.find(leader.replica.view)
+                view, seconds = leader.replica.view, trio.current_time()
+                with suppress(SwarmletError):  # the next check decides again
+                    if command := tracker.decide(view, problems, leader.now(), seconds):
+                        await leader.proposer.propose(command)
+                    if ends := end_misdated_silences(leader.replica.view, leader.now()):
+                        await leader.proposer.propose(*ends)
+                    self._checked_at = seconds
+            await trio.sleep(CHECK_EVERY)

@@ -8,7 +8,7 @@ import trio
 from swarmlet.errors import NotFound, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.notifications import sender
-from swarmlet.model.notifications import DeliveryResult, Notification
+from swarmlet.model.notifications.records import DeliveryResult, Notification
 from swarmlet.rpc.nodes import NodeMethod
 from swarmlet.state import commands
 

@@ -10,16 +10,16 @@ from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require
 from swarmlet.control.notifications import heartbeat
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.notifications.node import ReceiverTester
-from swarmlet.model.deployments import stack_of
 from swarmlet.model.ids import SHORT_ID
-from swarmlet.model.notifications import (
+from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
+from swarmlet.model.notifications.records import (
     MAX_SILENCE,
     NotificationReceiver,
     ReceiverForm,
     Silence,
     SilenceScope,
 )
-from swarmlet.model.receiver_urls import RECEIVER_NAME, parse_receiver_url
+from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import AddReceiver, DeleteReceiver, PutSilence

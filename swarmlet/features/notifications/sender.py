@@ -7,17 +7,21 @@ from typing import Final
 import structlog
 import trio
 
+from swarmlet.control.notifications.redaction import shorten
 from swarmlet.errors import SwarmletError
-from swarmlet.features.notifications import webhook
-from swarmlet.features.notifications.forms import build_request
+from swarmlet.features import http_client
+from swarmlet.features.notifications.forms import ReceiverRequest, build_request
 from swarmlet.manager.leader_task import LeaderContext
-from swarmlet.model.notifications import (
+from swarmlet.model.notifications.receiver_urls import parse_receiver_url
+from swarmlet.model.notifications.records import (
     DeliveryResult,
     Notification,
     NotificationReceiver,
     ReceiverForm,
 )
+from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import RecordDelivery
 from swarmlet.state.notifications import waiting_messages
@@ -41,7 +45,7 @@ async def send_message(
     view: StoreView, receiver: NotificationReceiver, message: Notification
 ) -> DeliveryResult:
     request = build_request(receiver, message, view.cluster.id if view.cluster else "")
-    return await webhook.send_request(receiver.url, request)
+    return await send_request(receiver.url, request)
 
 
 def _without_body(error: str) -> str:
@@ -128,3 +132,43 @@ class ReceiverSender:
                 )
                 return
             await trio.sleep(MESSAGE_PAUSE)
+
+
+# --- webhook --------------------------------------------------------------------------------------
+
+
+#: Timeouts in seconds: until the status of the answer, and for the start of its body.
+TIMEOUT: Final = 20.0
+BODY_TIMEOUT: Final = 1.0
+
+_BODY_BYTES: Final = 4_096
+_SHOWN_BYTES: Final = 200
+
+
+async def send_request(secret_url: str, request: ReceiverRequest) -> DeliveryResult:
+    """Send a request. Any status from 200 to 299 is a success, whatever the body is."""
+    url = parse_receiver_url(secret_url)
+    address = f"{url.parts.scheme}://{url.authority}{url.target}"
+    headers = dict(request.headers)
+    headers |= {"Authorization": url.authorization} if url.authorization else {}
+    response, failure = None, f"the receiver did not answer within {TIMEOUT:g} s"
+    try:
+        with trio.move_on_after(TIMEOUT) as timeout:
+            async with http_client.request(
+                request.method, address, peer="the receiver", headers=headers, body=request.body
+            ) as response:
+                timeout.deadline = trio.current_time() + BODY_TIMEOUT
+                await response.read_body(_BODY_BYTES)
+    except ConnectionLost as exc:
+        failure = exc.message
+    if response is None:
+        return DeliveryResult(ok=False, answer=one_line(url.hide_in(failure)))
+    status, retry_after = response.status, 0
+    with suppress(KeyError, ValueError):
+        retry_after = max(0, int(response.headers["retry-after"][:9]))
+    text = url.hide_in(response.body.decode(errors="replace"))
+    text = shorten(" ".join(one_line(text).split()), _SHOWN_BYTES)
+    if 300 <= status < 400:
+        text = "a redirect is not followed; add the receiver with its final URL"
+    answer = ": ".join(filter(None, (f"HTTP {status}", text)))
+    return DeliveryResult(ok=200 <= status < 300, answer=answer, retry_after=retry_after)

@@ -7,13 +7,13 @@ from typing import Final
 import trio
 
 from swarmlet.control.evictions import annotation_commands
-from swarmlet.control.measured_use import usage_change
-from swarmlet.control.policies import PolicyIndex
+from swarmlet.control.placement.measured_use import usage_change
+from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.manager.loops import STEP_ITEMS
-from swarmlet.model.board import TaskUsage
+from swarmlet.model.dashboard import TaskUsage
 from swarmlet.model.specs import Resources
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.pacing import run_steps

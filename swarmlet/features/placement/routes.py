@@ -7,7 +7,7 @@ import msgspec
 from swarmlet.api.backend import Json
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control import evictions
-from swarmlet.control.rebalancer import RebalancePlan
+from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import placement
 from swarmlet.model.defaults import update_policy

@@ -1,16 +1,38 @@
-"""The parts of the list of problems."""
+"""``/swarmlet/problems``: the present problems of the cluster."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import VIEW, LazyHandlers, routes
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.routing import VIEW, routes
 from swarmlet.features.base import Feature
 from swarmlet.features.problems.node import ProblemFinder
+from swarmlet.model.problems import ClusterProblem
 
-if TYPE_CHECKING:
-    from swarmlet.features.problems import routes as handlers
-else:
-    handlers = LazyHandlers("swarmlet.features.problems.routes")
 
-ROUTES: Final = routes(("GET", "/swarmlet/problems", VIEW, handlers.list_problems))
+def problem_to_json(problem: ClusterProblem) -> Json:
+    return {
+        "ID": problem.id,
+        "Kind": problem.kind,
+        "Object": problem.object,
+        "Stack": problem.stack,
+        "Service": problem.service,
+        "Since": rfc3339(problem.since) if problem.since else None,
+        "Title": problem.title,
+        "Reason": problem.reason,
+    }
 
-PROBLEMS: Final = Feature(routes=ROUTES, node=ProblemFinder)
+
+async def list_problems(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/problems``: the cluster's present problems, regardless of silences."""
+    await fresh_view(call)
+    finder = call.backend.part(ProblemFinder)
+    if not call.stale_reasons and not await finder.refresh():
+        call.stale_reasons.append("the leader has not reported on disks, managers and routes")
+    problems = await finder.find(call.backend.view())
+    return ApiResponse([problem_to_json(p) | {"CausedBy": p.caused_by} for p in problems])
+
+
+ROUTES: Final = routes(("GET", "/swarmlet/problems", VIEW, list_problems))
+
+PROBLEMS: Final = Feature(routes=ROUTES, parts=(ProblemFinder,))

@@ -12,7 +12,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.problems import survey
 from swarmlet.host import probe
-from swarmlet.model.cluster_problems import ClusterProblem, DiskSpace
+from swarmlet.model.problems import ClusterProblem, DiskSpace
 from swarmlet.rpc.nodes import NodeMethod
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.store import StoreView

@@ -11,10 +11,10 @@ from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import object_exists
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
-from swarmlet.features.route_status.node import RouteChecker
-from swarmlet.model.cluster_problems import ClusterProblem, DiskSpace, ProblemKind
+from swarmlet.features.https.status.node import RouteChecker
+from swarmlet.model.https.reports import ProxyState
 from swarmlet.model.objects import Node
-from swarmlet.model.route_reports import ProxyState
+from swarmlet.model.problems import ClusterProblem, DiskSpace, ProblemKind
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps

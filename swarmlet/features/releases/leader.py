@@ -1,4 +1,4 @@
-"""Runs the analysis of each release in progress (:mod:`swarmlet.control.release_analysis`)."""
+"""Runs the analysis of each release in progress (:mod:`swarmlet.control.releases.analysis`)."""
 
 import math
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.control import release_analysis
+from swarmlet.control.releases import analysis as release_analysis
 from swarmlet.errors import SwarmletError
 from swarmlet.features import prometheus
 from swarmlet.features.base import FeatureContext

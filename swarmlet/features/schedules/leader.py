@@ -13,8 +13,8 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
-from swarmlet.model.job_runs import LOG_BYTES, LOG_LINES, JobRun, RunState
 from swarmlet.model.objects import Task
+from swarmlet.model.schedules.runs import LOG_BYTES, LOG_LINES, JobRun, RunState
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import UpdateSchedule

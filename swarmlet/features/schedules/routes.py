@@ -8,13 +8,13 @@ from swarmlet.api.access.policy import require_changeable
 from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
-from swarmlet.control import schedules
-from swarmlet.control.job_runs import waiting_reason
-from swarmlet.control.schedules import SchedulePlan
+from swarmlet.control.schedules import timing as schedules
+from swarmlet.control.schedules.runs import waiting_reason
+from swarmlet.control.schedules.timing import SchedulePlan
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.job_runs import JobRun, RunState, ScheduleStatus
 from swarmlet.model.objects import Service
-from swarmlet.model.schedules import SchedulePolicy, schedule_policy
+from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
+from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView

@@ -1,16 +1,14 @@
-"""The feature of stacks: the routes of deployments and grants, and the supervisor loop."""
+"""The routes of the deployments of stacks."""
 
 from typing import TYPE_CHECKING, Final
 
-from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, LazyHandlers, routes
+from swarmlet.api.routing import DEPLOY, VIEW, LazyHandlers, routes
 from swarmlet.features.base import Feature
 
 if TYPE_CHECKING:
-    from swarmlet.features.stacks import grants
     from swarmlet.features.stacks import routes as handlers
 else:
     handlers = LazyHandlers("swarmlet.features.stacks.routes", on_managers=True)
-    grants = LazyHandlers("swarmlet.features.stacks.grants", on_managers=True)
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/stacks/{name}/deployments", VIEW, handlers.list_deployments),
@@ -20,9 +18,6 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/stacks/{name}/deployments/{id}", DEPLOY, handlers.report_progress),
     ("GET", "/swarmlet/stacks/{name}/files", DEPLOY, handlers.list_needed_files),
     ("POST", "/swarmlet/stacks/{name}/rollback", DEPLOY, handlers.roll_back),
-    ("GET", "/swarmlet/grants", VIEW, grants.list_grants),
-    ("POST", "/swarmlet/stacks/{name}/grants", ADMIN, grants.change_grants),
-    ("POST", "/swarmlet/stacks/{name}/check", DEPLOY, grants.check_stack),
 )
 
 STACKS: Final = Feature(routes=ROUTES)

@@ -16,18 +16,18 @@ from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import Readiness, Verdict, judge, written_failure
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
-from swarmlet.model.deployments import Deployment, DeploymentState, ServiceChange, decode_spec
-from swarmlet.model.http_routes import tls_secrets
-from swarmlet.model.mount_changes import changed_volume_warnings
+from swarmlet.model.https.routes import tls_secrets
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volume_labels import SECRET as BACKUP_SECRET
-from swarmlet.model.volume_labels import has_local_data, is_managed
+from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
+from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
+from swarmlet.model.volumes.labels import has_local_data, is_managed
+from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
-from swarmlet.state.deployments import earlier_specs, is_removed, stack_services
+from swarmlet.state.stacks import earlier_specs, is_removed, stack_services
 from swarmlet.state.store import StoreView
 
 #: A stored failure message is cut to this length.

@@ -13,7 +13,7 @@ from swarmlet.engine.core.volumes import parse_volume
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.volumes.messages import VOLUME, ManagerRequest, require_success
-from swarmlet.model.volume_requests import FencedRequest, ListVolumes, NodeVolume, VolumeReply
+from swarmlet.model.volumes.requests import FencedRequest, ListVolumes, NodeVolume, VolumeReply
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import ENGINE

@@ -36,4 +36,4 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes/{name}/requests/{id}", VIEW, operations.inspect_request),
 )
 
-VOLUMES: Final = Feature(routes=ROUTES, node=NodeVolumes)
+VOLUMES: Final = Feature(routes=ROUTES, parts=(NodeVolumes,))

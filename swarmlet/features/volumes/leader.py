@@ -10,29 +10,29 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import grouping, node_requests, operations, planner
+from swarmlet.control.volumes import grouping, node_requests, operations, planner, protection
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, VolumeOutdated
-from swarmlet.features.volumes.metrics import volume_metrics
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
-from swarmlet.model.volume_requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
-from swarmlet.model.volumes import (
+from swarmlet.model.volumes.records import (
     OperationKind,
     OperationPhase,
     VolumeCopy,
     VolumeGroup,
     VolumeOperation,
 )
-from swarmlet.obs.metrics import MetricSample
-from swarmlet.runtime.clock import SECOND
+from swarmlet.model.volumes.requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
+from swarmlet.obs.metrics import Metric, MetricSample
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.pacing import run_step
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import ChangeSet, StoreView
 from swarmlet.state.volumes import tasks_of
 
@@ -307,3 +307,63 @@ def _verify_request(
     same_image = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
     task = replace(task, task_id=next(same_image, ""))
     return VerifyBackup(trial, task, all_payloads(view, task.spec))
+
+
+# --- metrics --------------------------------------------------------------------------------------
+
+
+VOLUME_COPY_TIME: Final = Metric(
+    "swarmlet_volume_copy_timestamp_seconds",
+    "Time of the data in a copy (leader only).",
+    ("volume", "node"),
+)
+VOLUME_BACKUP_TIME: Final = Metric(
+    "swarmlet_volume_backup_timestamp_seconds",
+    "Time of the last good backup (leader only).",
+    ("volume",),
+)
+VOLUME_VERIFIED_TIME: Final = Metric(
+    "swarmlet_volume_verified_timestamp_seconds",
+    "When the service last started on a restored backup (leader only).",
+    ("volume",),
+)
+VOLUME_AT_RISK: Final = Metric(
+    "swarmlet_volume_at_risk_seconds",
+    "Time of writes that the newest copy or backup lacks; +Inf without one (leader only).",
+    ("volume", "protection"),
+)
+VOLUME_PROBLEMS: Final = Metric(
+    "swarmlet_volume_problems",
+    "Things that keep a volume from being protected as its settings ask (leader only).",
+    ("volume",),
+)
+VOLUME_FAILURES: Final = Metric(
+    "swarmlet_volume_failures", "Failures in a row (leader only).", ("volume", "operation")
+)
+
+
+def volume_metrics(view: StoreView, now: Instant) -> Iterator[MetricSample]:
+    for group in view.volumes.ordered():
+        for metric, value, labels, _ in _group_metrics(view, group, now):
+            yield from (MetricSample(metric, value, (name, *labels)) for name in group.names)
+
+
+def _group_metrics(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[MetricSample]:
+    times = {node_name(view, copy.node_id): copy.data_at for copy in group.copies}
+    for node, data_at in times.items():
+        yield MetricSample(VOLUME_COPY_TIME, data_at / SECOND, (node,))
+    if group.backed_up_at:
+        yield MetricSample(VOLUME_BACKUP_TIME, group.backed_up_at / SECOND)
+    if group.verified_at:
+        yield MetricSample(VOLUME_VERIFIED_TIME, group.verified_at / SECOND)
+    for result in group.results:
+        yield MetricSample(VOLUME_FAILURES, result.failures, (result.kind,))
+    if group.primary:
+        copies = protection.complete_copies(group)
+        ages = {
+            "copy": protection.lacking_time(group, copies[0], now) if copies else math.inf,
+            "backup": now - group.backed_up_at if group.backed_up_at else math.inf,
+        }
+        for kind, age in ages.items():
+            yield MetricSample(VOLUME_AT_RISK, abs(age) / SECOND, (kind,))
+    yield MetricSample(VOLUME_PROBLEMS, len(protection.all_problems(view, group, now)))

@@ -5,7 +5,7 @@ from typing import Final, Literal
 import msgspec
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.volume_requests import (
+from swarmlet.model.volumes.requests import (
     FencedRequest,
     TryVolumes,
     VolumeName,

@@ -13,8 +13,8 @@ from swarmlet.display.cluster import ClusterModel
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound
 from swarmlet.features.web.core.facts import is_allowed
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
-from swarmlet.model.board import BoardRow
-from swarmlet.model.release import PROMOTE
+from swarmlet.model.dashboard import BoardRow
+from swarmlet.model.releases import PROMOTE
 from swarmlet.model.sizes import quote_input
 
 #: Stands for the typed number in the command line of a dialog.

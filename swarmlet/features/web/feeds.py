@@ -12,8 +12,8 @@ import trio
 from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.web.local_api import LocalApi
-from swarmlet.model.access import ClientRole
-from swarmlet.model.board import Board
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.dashboard import Board
 from swarmlet.runtime.wakeup import Wakeup
 
 log: Final = structlog.get_logger(__name__)

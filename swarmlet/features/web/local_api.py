@@ -16,7 +16,7 @@ from swarmlet.api.http.exchange import Exchange, HttpRequest, ResponseTruncated
 from swarmlet.engine.connection import RawHeaders
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import SwarmletError, Unavailable
-from swarmlet.model.access import Caller
+from swarmlet.model.access.roles import Caller
 
 ApiHandler = Callable[[Exchange, Caller], Awaitable[None]]
 ChunkReceiver = Callable[[bytes], Awaitable[None]]

@@ -13,8 +13,8 @@ from swarmlet.display.resources import events, nodes, problems, routes, services
 from swarmlet.display.table import ListScope
 from swarmlet.features.web.core import charts, facts
 from swarmlet.features.web.core.places import LOG_PERIODS, PagePlace, link
-from swarmlet.model.access import Caller
-from swarmlet.model.board import image_version
+from swarmlet.model.access.roles import Caller
+from swarmlet.model.dashboard import image_version
 from swarmlet.runtime.plain_text import escape_controls
 
 #: After rendering for one second, the renderer pauses for this many.

@@ -12,16 +12,18 @@ from msgspec.structs import replace
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
 from swarmlet.api.local_user import identify_local_user
-from swarmlet.control.client_rights import parse_rights
+from swarmlet.control.access.client_rights import parse_rights
 from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, OutOfSequence
-from swarmlet.model import daemon_ports, viewer_socket
-from swarmlet.model.access import Caller, ClientRole
-from swarmlet.model.certificates import THE_ISSUERS
+from swarmlet.model import daemon_ports
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.https.certificates import THE_ISSUERS
 from swarmlet.model.objects import ApiClient, Cluster
 from swarmlet.model.sizes import quote_input
-from swarmlet.model.web_sessions import LINK_LIFETIME, SESSION_LIFETIME, WebSession
+from swarmlet.model.web import LINK_LIFETIME, SESSION_LIFETIME, WebSession
 from swarmlet.runtime.clock import Instant
-from swarmlet.security import host_certificates, web_sessions
+from swarmlet.security import web as web_sessions
+from swarmlet.security.https import host_certificates
 from swarmlet.state import formats
 from swarmlet.state.commands import DeleteWebSessions, PutCertificateIssuers, PutWebSession
 

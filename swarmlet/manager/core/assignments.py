@@ -6,18 +6,18 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.control.images import image_source
+from swarmlet.control.images.store import image_source
 from swarmlet.manager.core.peers import manager_peers
 from swarmlet.model import daemon_ports, defaults
-from swarmlet.model.deployments import stack_of
-from swarmlet.model.grant_kinds import VOLUME
-from swarmlet.model.log_settings import select_log_labels
+from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.logs.settings import select_log_labels
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
 from swarmlet.model.secret_files import payloads_of
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec
+from swarmlet.model.stacks import stack_of
 from swarmlet.rpc.core.messages import Assignment, Payloads, SessionSettings
 from swarmlet.security import ca_rotation
-from swarmlet.state.grants import grants_of
+from swarmlet.state.access import grants_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import groups_of
 

@@ -7,8 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from swarmlet.model.naming import IMAGE_ID, VOLUME_NAME
-from swarmlet.model.problems import (
+from swarmlet.model.field_errors import (
     NOT_YET,
     FieldProblem,
     FieldProblems,
@@ -17,6 +16,7 @@ from swarmlet.model.problems import (
     label_problems,
     problem_if,
 )
+from swarmlet.model.naming import IMAGE_ID, VOLUME_NAME
 from swarmlet.model.sizes import LARGEST
 from swarmlet.model.specs import (
     AppArmor,
@@ -30,8 +30,7 @@ from swarmlet.model.specs import (
     Resources,
     Seccomp,
 )
-from swarmlet.model.template_expansion import template_problems
-from swarmlet.model.template_fields import is_template
+from swarmlet.model.template_expansion import is_template, template_problems
 from swarmlet.model.validate.secrets import MODE_MAX, file_problems
 
 #: The smallest memory value: 4 MiB, swarmkit's bound, whose message clients match. The engine

@@ -1,7 +1,7 @@
 """Validates the networks and published ports of a service."""
 
+from swarmlet.model.field_errors import FieldProblems, problem_if
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.problems import FieldProblems, problem_if
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, ServiceSpec
 

@@ -9,6 +9,14 @@ from itertools import chain, combinations
 from typing import Final
 
 from swarmlet.model import label_places
+from swarmlet.model.field_errors import (
+    NOT_YET,
+    FieldProblem,
+    FieldProblems,
+    label_problems,
+    name_problems,
+    problem_if,
+)
 from swarmlet.model.labels import Place
 from swarmlet.model.networks import (
     DEFAULT_POOLS,
@@ -21,14 +29,6 @@ from swarmlet.model.networks import (
     IpamConfig,
     NetworkSpec,
     parse_mtu,
-)
-from swarmlet.model.problems import (
-    NOT_YET,
-    FieldProblem,
-    FieldProblems,
-    label_problems,
-    name_problems,
-    problem_if,
 )
 
 #: Networks of every engine: these names are taken everywhere.

@@ -4,7 +4,13 @@ import re
 from itertools import chain
 from typing import Final
 
-from swarmlet.model.problems import NOT_YET, FieldProblem, FieldProblems, label_problems, problem_if
+from swarmlet.model.field_errors import (
+    NOT_YET,
+    FieldProblem,
+    FieldProblems,
+    label_problems,
+    problem_if,
+)
 from swarmlet.model.secret_files import path_of
 from swarmlet.model.specs import (
     ConfigReference,

@@ -11,9 +11,9 @@ from itertools import chain
 from typing import Final
 
 from swarmlet.model import defaults, label_places, service_labels, sidecars
+from swarmlet.model.autoscaling import MAX_REPLICAS
 from swarmlet.model.basic_labels import RERUN
-from swarmlet.model.labels import Place
-from swarmlet.model.problems import (
+from swarmlet.model.field_errors import (
     NOT_YET,
     FieldProblem,
     FieldProblems,
@@ -22,7 +22,7 @@ from swarmlet.model.problems import (
     name_problems,
     problem_if,
 )
-from swarmlet.model.scaling import MAX_REPLICAS
+from swarmlet.model.labels import Place
 from swarmlet.model.sizes import LARGEST
 from swarmlet.model.specs import (
     ClusterSpec,

@@ -4,6 +4,7 @@ A packet must pass every base chain of its hook, so our rules cannot override an
 chain is reported as blocking only if all its relevant rules are understood.
 """
 
+import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -12,7 +13,6 @@ import msgspec
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.tunnels import lane_ports
-from swarmlet.net.kernel import iptables_listing
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.plan.constants import (
     ACCEPTED,
@@ -29,6 +29,84 @@ from swarmlet.runtime.pacing import compute
 IPTABLES: Final = "iptables"
 
 Json = Any
+
+
+# --- iptables listing -----------------------------------------------------------------------------
+
+# nft shows the extensions of iptables without their values, so the rules of ufw cannot be judged
+# from its listing. This translation keeps what decides about a client's first packet to a TCP port.
+
+_VERDICTS: Final = {"ACCEPT": "accept", "DROP": "drop", "REJECT": "drop", "RETURN": "return"}
+_UNDECIDED: Final = frozenset({"", "LOG", "NFLOG", "MARK", "CONNMARK"})
+
+#: Options that do not select packets.
+_IGNORED: Final = frozenset(
+    {"-m", "--comment", "--reject-with", "--log-prefix", "--log-level", "--limit-burst"}
+)
+
+_PORT: Final = {"payload": {"protocol": "tcp", "field": "dport"}}
+_FIELDS: Final[dict[str, Json]] = {
+    "-i": {"meta": {"key": "iifname"}},
+    "-p": {"meta": {"key": "l4proto"}},
+    "--dport": _PORT,
+    "--dports": _PORT,
+    "--ctstate": {"ct": {"key": "state"}},
+    "--state": {"ct": {"key": "state"}},
+    "--dst-type": {"meta": {"key": "dsttype"}},
+    "--mark": {"ct": {"key": "mark"}},
+}
+
+
+def translate_listing(listing: str, table: str) -> list[Json]:
+    """The chains and rules of a filter table as entries of nft's JSON. Raises ValueError."""
+    lines = [words for words in map(shlex.split, listing.splitlines()) if len(words) > 1]
+    chains = {words[1] for words in lines if words[0] == "-N"}
+    entries: list[Json] = []
+    for command, name, *rest in lines:
+        place = {"family": "ip", "table": table}
+        if command == "-P" and name == "INPUT":
+            base = {"type": "filter", "hook": "input", "policy": "".join(rest).lower()}
+            entries.append({"chain": {**place, "name": name, **base}})
+        elif command == "-A":
+            entries.append({"rule": {**place, "chain": name, "expr": _statements(rest, chains)}})
+    return entries
+
+
+def _statements(words: Sequence[str], chains: set[str]) -> list[Json]:
+    options = list(_options(words))
+    jump, target = next(((o, value) for o, value, _ in options if o in {"-j", "-g"}), ("", ""))
+    bans_some = any(option == "-s" and not negated for option, _, negated in options)
+    if target in _UNDECIDED or (bans_some and _VERDICTS.get(target) == "drop"):
+        return []  # a ban of some addresses, as by fail2ban, does not close a port
+    matches = [
+        {"match": _comparison(option, value, negated=negated)}
+        for option, value, negated in options
+        if option not in _IGNORED and option != jump
+    ]
+    if target in chains:
+        return [*matches, {"goto" if jump == "-g" else "jump": {"target": target}}]
+    return [*matches, {_VERDICTS.get(target, "xt"): None}]
+
+
+def _options(words: Sequence[str]) -> Iterator[tuple[str, str, bool]]:
+    """Yield each option of a rule, its first value, and whether ``!`` negates it."""
+    for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
+        if word.startswith("-") and before not in {"--comment", "--log-prefix"}:
+            yield word, after, before == "!"
+
+
+def _comparison(option: str, value: str, *, negated: bool) -> Json:
+    items: list[Json] = value.split(",")
+    if option in {"--dport", "--dports"}:
+        ranges = (item.partition(":") for item in items)
+        items = [{"range": [int(first), int(last or first)]} for first, _, last in ranges]
+    elif option == "--mark":
+        items = [int(value.partition("/")[0], 0)]
+    elif option == "-i":
+        items = [value.replace("+", "*")]
+    else:
+        items = [item.lower() for item in items]
+    return {"op": "!=" if negated else "==", "left": _FIELDS.get(option), "right": items}
 
 
 # --- rules --------------------------------------------------------------------------------------
@@ -152,7 +230,7 @@ class FirewallRuleset:
 
     def use_iptables(self, listing: str) -> None:
         """Judge the filter table of iptables by ``iptables -S``. Raises ValueError."""
-        for entry in iptables_listing.translate_listing(listing, IPTABLES):
+        for entry in translate_listing(listing, IPTABLES):
             self._add(entry)
         if self._rules.get(("ip", IPTABLES, "INPUT")):  # else that table may be another program's
             self._bases.pop(("ip", "filter", "INPUT"), None)

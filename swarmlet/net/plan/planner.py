@@ -16,22 +16,16 @@ from msgspec.structs import replace
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.plan import (
-    bridge_filtering,
-    downgrade,
-    filtering,
-    network_policy,
-    sets,
-    traffic,
-    tunnels,
-)
+from swarmlet.net.plan import bridge_filtering, filtering, sets, traffic, tunnels
 from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
 from swarmlet.net.plan.client_limits import ClientLimit, client_limits, limit_chains
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import LinkState, Routes
+from swarmlet.net.plan.network_policies import plan as network_policy
 from swarmlet.net.plan.revisions import DictRevision, diff
 from swarmlet.net.plan.routing import plan_links
-from swarmlet.net.plan.ruleset import BRIDGE_TABLE, IP_TABLE, NftTable
+from swarmlet.net.plan.ruleset import BRIDGE_TABLE, IP_TABLE, NftChain, NftSet, NftTable, NftType
 from swarmlet.net.plan.services import ServicePlans, plan_services
 from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, cached_topology
 from swarmlet.runtime.checkpoints import paced
@@ -179,7 +173,7 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
         for n in _local_networks(local)
     }
     encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=needs_tunnels)
-    old_marks = downgrade.entry_marks(topology)
+    old_marks = entry_marks(topology)
     return BasePlan(
         inputs=inputs,
         links=plan_links(topology, host, bridges.values(), encrypted),
@@ -266,3 +260,33 @@ def opens_udp_ports(old: ForwardingPlan, new: ForwardingPlan) -> bool:
         target != previous.get(port) or (new.balanced[port] and not old.balanced.get(port))
         for port, target in current.items()
     )
+
+
+# --- downgrade ------------------------------------------------------------------------------------
+
+# That version stores the node that a client connected to in bits 16 to 27 of the mark. Tailscale
+# uses some of these bits, so they are set only while the cluster has a node of an older version.
+
+_ENTRY_SHIFT: Final = 16
+
+_MARK: Final = NftChain(
+    (
+        (
+            f'ct state new iifname {{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }} '
+            "ct mark set ct original zone map @old_entries"
+        ),
+    ),
+    "type filter hook prerouting priority mangle - 5",
+)
+
+
+def entry_marks(topology: Topology) -> NftTable:
+    """The map and the chain that set the marks of version 0.2; empty once all nodes are upgraded.
+
+    A node that is still joining has no hostname, and has not reported its version yet.
+    """
+    if all(peer.network_version or not peer.hostname for peer in topology.peers.values()):
+        return IP_TABLE
+    marks = {n: n << _ENTRY_SHIFT for n in topology.peers if n != topology.me}
+    entries = NftSet((NftType.ZONE,), marks, NftType.CONNECTION_MARK)
+    return replace(IP_TABLE, sets={"old_entries": entries}, chains={"old_entry": _MARK})

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.board import TaskUsage
+from swarmlet.model.dashboard import TaskUsage
 from swarmlet.model.forwarding import (
     Attachment,
     NetworkRecord,
@@ -21,6 +21,7 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
+from swarmlet.model.https.requests import RequestCounts, RouteLoad
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import (
@@ -31,7 +32,6 @@ from swarmlet.model.objects import (
     TaskStatus,
     slot_number,
 )
-from swarmlet.model.requests import RequestCounts, RouteLoad
 from swarmlet.model.specs import GenericResource, PortConfig, Role, TaskSpec
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from swarmlet.display.actions import ACTIONS
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.model.board import BoardRow
+from swarmlet.model.dashboard import BoardRow
 from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.state import Dialog
 

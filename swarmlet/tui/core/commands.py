@@ -16,8 +16,8 @@ from swarmlet.display.actions import ACTIONS
 from swarmlet.display.resources import tasks
 from swarmlet.display.resources.events import EventRow
 from swarmlet.display.table import ListScope
-from swarmlet.model.board import BoardRow, RouteRow
-from swarmlet.model.cluster_problems import ClusterProblem
+from swarmlet.model.dashboard import BoardRow, RouteRow
+from swarmlet.model.problems import ClusterProblem
 from swarmlet.tui.core import actions, keymap, lists, navigation
 from swarmlet.tui.core.navigation import UpdateResult
 from swarmlet.tui.core.state import (

@@ -10,7 +10,7 @@ from functools import partial
 
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, TableSpec
-from swarmlet.model.board import BoardRow
+from swarmlet.model.dashboard import BoardRow
 
 #: Whether a text matches.
 TextPredicate = Callable[[str], bool]

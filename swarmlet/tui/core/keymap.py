@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple
 
-from swarmlet.model.access import ClientRole
+from swarmlet.model.access.roles import ClientRole
 from swarmlet.tui.core.state import VIEWS
 
 #: The contexts of bindings, named after the list with the cursor. The pager's is ``text``.

@@ -18,7 +18,7 @@ from swarmlet.display.resources import (
     tasks,
 )
 from swarmlet.display.table import ColumnSpec, TableSpec
-from swarmlet.model.board import BoardRow
+from swarmlet.model.dashboard import BoardRow
 from swarmlet.tui.core import filters
 from swarmlet.tui.core.state import Pane
 from swarmlet.tui.core.table import content_widths

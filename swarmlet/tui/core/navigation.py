@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import tasks
 from swarmlet.display.table import ListScope
-from swarmlet.model.access import ClientRole
-from swarmlet.model.board import BoardRow
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.dashboard import BoardRow
 from swarmlet.tui.core import keymap
 from swarmlet.tui.core.actions import row_name
 from swarmlet.tui.core.lists import refresh_pane

@@ -6,8 +6,8 @@ import msgspec
 
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ListScope
-from swarmlet.model.access import ClientRole
-from swarmlet.model.board import Board, BoardRow
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.dashboard import Board, BoardRow
 from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.table import Viewport
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, TableSpec
-from swarmlet.model.board import BoardRow
+from swarmlet.model.dashboard import BoardRow
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.text import Line, display_width, fit_line, fit_text, keep_end, truncate
 

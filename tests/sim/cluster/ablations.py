@@ -12,22 +12,13 @@ from swarmlet.agent.tasks.store import TaskHandles
 from swarmlet.agent.volumes import stamps
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
-from swarmlet.control import (
-    autoscaler,
-    fallback,
-    lost_nodes,
-    pinning,
-    preemption,
-    reconciler,
-    roles,
-    slot_status,
-    task_load,
-    updater,
-)
-from swarmlet.control.certificates import orders
-from swarmlet.control.job_runs import RunReconciler
-from swarmlet.control.release_analysis import ReleaseAnalysis
-from swarmlet.control.requests import RequestTable
+from swarmlet.control import fallback, lost_nodes, reconciler, roles, slot_status, updater
+from swarmlet.control.autoscaling import autoscaler, task_load
+from swarmlet.control.https import certificate_orders as orders
+from swarmlet.control.https.requests import RequestTable
+from swarmlet.control.placement import pinning, preemption
+from swarmlet.control.releases.analysis import ReleaseAnalysis
+from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import grouping, planner, protection
 from swarmlet.features.volumes.node import backups, files, restic, storage
@@ -40,8 +31,9 @@ from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import durable
 from swarmlet.security import dates
 from swarmlet.security.dates import CertificateDates
-from swarmlet.state import allocator, http_routes
+from swarmlet.state import allocator
 from swarmlet.state import volumes as volume_state
+from swarmlet.state.https import routes as http_routes
 from swarmlet.state.store import Store
 
 _install = CertificateRenewer._install

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import trio
 from swarmlet.agent.volumes.stamps import FILE
-from swarmlet.model.volume_labels import max_age
-from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes.labels import max_age
+from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.volumes import group_labels
 

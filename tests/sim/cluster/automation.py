@@ -9,10 +9,10 @@ that keeps its connection. ``worker`` is busy without clients. ``vip`` preempts 
 from itertools import cycle
 
 import trio
-from swarmlet.control.requests import SERVES_WHILE_DOWN
-from swarmlet.model.job_runs import RunState
+from swarmlet.control.https.requests import SERVES_WHILE_DOWN
+from swarmlet.model.https.requests import RouteLoad
 from swarmlet.model.objects import EvictionReason
-from swarmlet.model.requests import RouteLoad
+from swarmlet.model.schedules.runs import RunState
 from swarmlet.rpc.core.messages import RequestReport
 
 from tests.sim.cluster.traffic import Connection, connect

@@ -19,7 +19,7 @@ from swarmlet.model.objects import TaskState
 from swarmlet.rpc.core.messages import Assignments, SessionSettings
 from swarmlet.security import ca
 from swarmlet.security.dates import TOLERANCE
-from swarmlet.state.http_routes import route_records
+from swarmlet.state.https.routes import route_records
 
 from tests.sim.cluster.disk import Image
 from tests.sim.cluster.engine import service_of, volumes_of

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import trio
 import trio._core._run
 from swarmlet.consensus.interface import RaftSettings
-from swarmlet.model.log_settings import RETENTION
+from swarmlet.model.logs.settings import RETENTION
 
 from tests.sim.cluster.edges import simulated_edges
 from tests.sim.cluster.pipeline import Pipeline

@@ -20,7 +20,7 @@ from swarmlet.agent.networks import controller, peer_health
 from swarmlet.agent.tasks import monitor, secrets, worker
 from swarmlet.consensus import disk, driver, transport
 from swarmlet.features.diagnostics import node as network_probe
-from swarmlet.features.proxy.node import ProxyNode
+from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.host import listeners, probe
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager import leader  # noqa: F401 - or only the first run would load it

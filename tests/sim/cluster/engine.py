@@ -20,7 +20,7 @@ from swarmlet.engine.core.versions import OLDEST_API, EngineVersions
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
-from swarmlet.model.volume_requests import SNAPSHOTS
+from swarmlet.model.volumes.requests import SNAPSHOTS
 from swarmlet.runtime.clock import Instant, format_time
 
 from tests.fakes.fake_engine import FakeEngine, Refusal

@@ -4,7 +4,7 @@ import re
 import shutil
 
 import trio
-from swarmlet.model.volumes import OperationKind
+from swarmlet.model.volumes.records import OperationKind
 
 from tests.sim.cluster.users import encoded, service_spec
 

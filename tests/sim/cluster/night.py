@@ -12,10 +12,10 @@ from pathlib import Path
 
 import trio
 import trio._core._run
-from swarmlet.features.notifications import webhook
+from swarmlet.features.notifications import sender as webhook
 from swarmlet.host import probe
-from swarmlet.model.cluster_problems import DiskSpace
-from swarmlet.model.notifications import DeliveryResult
+from swarmlet.model.notifications.records import DeliveryResult
+from swarmlet.model.problems import DiskSpace
 
 from tests.sim.cluster.edges import here, replaced, simulated_edges
 from tests.sim.cluster.users import SECOND, service_spec

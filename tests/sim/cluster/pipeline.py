@@ -3,9 +3,9 @@
 from itertools import count
 
 import trio
-from swarmlet.model.deployments import DeploymentState
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.state.http_routes import route_records
+from swarmlet.model.stacks import DeploymentState
+from swarmlet.state.https.routes import route_records
 
 from tests.fakes.routes import route_labels
 from tests.sim.cluster.users import SECOND, service_spec

@@ -1,10 +1,11 @@
 """A user who gives routes new names, a CA that orders them, and promise 15."""
 
 import trio
-from swarmlet.control.certificates.status import certificate_status
-from swarmlet.features.certificates import name_check, node, orderer
-from swarmlet.features.proxy.node import ProxyNode
-from swarmlet.model.certificates import DAY
+from swarmlet.control.https.certificate_status import certificate_status
+from swarmlet.features.https.certificates import node, orderer
+from swarmlet.features.https.certificates import orderer as name_check
+from swarmlet.features.https.proxy.node import ProxyNode
+from swarmlet.model.https.certificates import DAY
 
 from tests.fakes.acme import DIRECTORY, MemoryCa
 from tests.sim.cluster.edges import here, returning

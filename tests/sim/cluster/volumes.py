@@ -11,7 +11,7 @@ import trio
 from swarmlet.agent.volumes import pause
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import clones, files, quiesce, transfer
-from swarmlet.model.volumes import task_volumes
+from swarmlet.model.volumes.records import task_volumes
 
 from tests.sim.cluster.accounts import Account, is_drained
 from tests.sim.cluster.edges import here, returning

@@ -1,7 +1,7 @@
 """Stories of wrong clocks."""
 
 import trio
-from swarmlet.control.certificates.status import certificate_status
+from swarmlet.control.https.certificate_status import certificate_status
 
 from tests.sim.cluster.faults import DAY
 from tests.sim.cluster.story import story

@@ -1,9 +1,9 @@
 """Stories of jobs, stacks, routes, network policies and sidecars."""
 
 import trio
-from swarmlet.model.deployments import DeploymentState
 from swarmlet.model.objects import TaskState
 from swarmlet.model.sidecars import OF
+from swarmlet.model.stacks import DeploymentState
 
 from tests.fakes.routes import route_labels
 from tests.sim.cluster.edges import replaced

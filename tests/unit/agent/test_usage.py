@@ -17,7 +17,7 @@ from swarmlet.agent.usage import (
 )
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineUnavailable
-from swarmlet.model.board import PAST_SAMPLES, ResourceUsage, TaskUsage
+from swarmlet.model.dashboard import PAST_SAMPLES, ResourceUsage, TaskUsage
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc.core.messages import Assignment, UsageRequest

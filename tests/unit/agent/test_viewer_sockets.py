@@ -7,9 +7,9 @@ from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.control.filters import FilterReason, TaskRequirements
 from swarmlet.errors import PreparationFailed
 from swarmlet.model import service_labels
+from swarmlet.model.access.viewer_socket import DOCKER_SOCKET, LABEL
 from swarmlet.model.objects import Task, TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, Mount, ServiceSpec, TaskSpec
-from swarmlet.model.viewer_socket import DOCKER_SOCKET, LABEL
 from swarmlet.rpc.core.messages import Assignment
 
 from tests.fakes.world import a_node

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 from swarmlet.api.http.http1 import HttpServer
 from swarmlet.api.server import Api
-from swarmlet.model.access import Caller
+from swarmlet.model.access.roles import Caller
 
 
 class Reply:

@@ -10,7 +10,7 @@ from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import NoQuorum
 from swarmlet.features.all import FEATURE_ROUTES
-from swarmlet.model.access import Caller, ClientRole
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.obs import audit_log as log_module
 from swarmlet.obs.audit_entry import MAX_FIELDS, MAX_TEXT, AuditQuery

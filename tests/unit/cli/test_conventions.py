@@ -15,7 +15,7 @@ from tests.fakes import swarm
 from tests.fakes.api_server import Request
 from tests.fakes.images import listed_image
 from tests.unit.cli.test_help import paths
-from tests.unit.cli.test_notify import STATUS as NOTIFICATIONS
+from tests.unit.cli.test_notifications import STATUS as NOTIFICATIONS
 
 Json = Any
 

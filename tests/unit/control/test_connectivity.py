@@ -7,7 +7,7 @@ from swarmlet.control.volumes import notes, settings, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes import OperationKind
+from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
 from tests.fakes.volumes import VolumeWorld, with_volumes

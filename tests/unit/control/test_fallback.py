@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.control.autoscaling.task_load import failing_slots
 from swarmlet.control.fallback import with_fallback
-from swarmlet.control.task_load import failing_slots
 from swarmlet.control.updater import with_previous_spec
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.objects import NodeState, TaskState, UpdateState

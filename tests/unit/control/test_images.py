@@ -1,9 +1,10 @@
 """The catalog of images, and what the leader decides from it."""
 
 import pytest
-from swarmlet.control import image_holders, images
+from swarmlet.control.images import holders as image_holders
+from swarmlet.control.images import store as images
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.images import MAX_TAGS, OCI_INDEX, read_settings
+from swarmlet.model.images.store import MAX_TAGS, OCI_INDEX, read_settings
 from swarmlet.model.objects import Author, ImageSource, NodeState, StoredImage
 from swarmlet.model.specs import Availability, ClusterSpec
 from swarmlet.model.validate.specs import cluster_problems

@@ -1,11 +1,13 @@
 """The records of network policies, and their guards against nodes of older releases."""
 
 import pytest
-from swarmlet.control import forwarding, network_policies, policy_reports
+from swarmlet.control import forwarding
+from swarmlet.control.network_policies import records as network_policies
+from swarmlet.control.network_policies import reports as policy_reports
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.deployments import Deployment, DeploymentState
 from swarmlet.model.forwarding import RefusalCount
 from swarmlet.model.objects import Service
+from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.state.commands import DeleteService
 
 from tests.fakes.deployers import shop_spec, shop_world

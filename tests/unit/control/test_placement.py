@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.evictions import annotation_commands
-from swarmlet.control.measured_use import usage_change
+from swarmlet.control.placement.measured_use import usage_change
 from swarmlet.model import service_labels
-from swarmlet.model.board import TaskUsage
+from swarmlet.model.dashboard import TaskUsage
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.placement import NEEDS_UPGRADE

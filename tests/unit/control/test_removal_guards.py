@@ -2,11 +2,12 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control import images, roles
+from swarmlet.control import roles
+from swarmlet.control.images import store as images
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.images import OCI_INDEX
-from swarmlet.model.job_runs import RunState
+from swarmlet.model.images.store import OCI_INDEX
 from swarmlet.model.objects import NodeState, StoredImage, TaskState
+from swarmlet.model.schedules.runs import RunState
 from swarmlet.model.specs import Availability, Role
 from swarmlet.state.commands import ChangeTasks, PutImage, TaskChange, UpdateSchedule
 

@@ -5,12 +5,13 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control import health, schedules
+from swarmlet.control import health
 from swarmlet.control.decision import WakeupTimers
+from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.service_notes import service_notes
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.job_runs import RUNS_KEPT
 from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.schedules.runs import RUNS_KEPT
 from swarmlet.model.specs import Placement, RestartPolicy
 from swarmlet.model.validate.specs import service_problems, service_warnings
 from swarmlet.runtime.clock import SECOND

@@ -3,7 +3,7 @@
 import pytest
 import trio
 from swarmlet.engine.connection import splice
-from swarmlet.rpc.half_close import FramedDuplexStream
+from swarmlet.rpc.legacy import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 

@@ -10,7 +10,7 @@ from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.remote_proxy import HEAD_BYTES, RemoteEngineProxy
 from swarmlet.errors import EngineError, NotFound
-from swarmlet.rpc.half_close import FramedDuplexStream
+from swarmlet.rpc.legacy import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 from tests.fakes.engine import Visit, fake_engine

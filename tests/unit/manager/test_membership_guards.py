@@ -13,7 +13,7 @@ from swarmlet.model import encryption
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import NodeState, NodeStatus, StoredImage, TaskState, TaskStatus
 from swarmlet.model.specs import Availability, Role
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.rpc import calls
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import SessionRefused, StatusReport

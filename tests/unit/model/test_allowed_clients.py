@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control import client_limits
+from swarmlet.control import allowed_clients as client_limits
 from swarmlet.control.forwarding import service_record
 from swarmlet.model import service_labels
 from swarmlet.model.allowed_clients import ALLOW, allowed_ranges

@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, Platform, VolumeOptions
-from swarmlet.model.template_expansion import TemplateContext, expand_spec
-from swarmlet.model.template_fields import has_templates
+from swarmlet.model.template_expansion import TemplateContext, expand_spec, has_templates
 from swarmlet.model.templates import LOOKUPS, RESULT, BadTemplate, Template, TemplateScope
 
 CONTEXT = TemplateContext(

@@ -17,7 +17,7 @@ OF_MANAGERS = {
     "pysyncobj",
     "swarmlet.consensus",
     "swarmlet.control.orchestrator",
-    "swarmlet.features.certificates.leader",
+    "swarmlet.features.https.certificates.leader",
     "swarmlet.features.volumes.leader",
     "swarmlet.manager.leader",
     "swarmlet.state.fsm",

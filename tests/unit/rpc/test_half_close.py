@@ -5,7 +5,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.rpc.core.frames import encode_frame
-from swarmlet.rpc.half_close import CHUNK, FramedDuplexStream
+from swarmlet.rpc.legacy import CHUNK, FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 

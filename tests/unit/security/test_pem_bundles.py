@@ -7,7 +7,7 @@ import subprocess
 import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
-from swarmlet.security.pem_bundles import BundleError, read_bundle
+from swarmlet.security.https.pem_bundles import BundleError, read_bundle
 
 ROOT = trustme.CA()
 MIDDLE = ROOT.create_child_ca()

@@ -1,7 +1,7 @@
 """The images that a Dockerfile uses."""
 
 import pytest
-from swarmlet.stack.dockerfile import used_images
+from swarmlet.stack.builds import used_images
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 from swarmlet.model.objects import NodeState, Task, TaskState, TaskStatus
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.volumes import task_volumes
+from swarmlet.model.volumes.records import task_volumes
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import (
     FORMAT,

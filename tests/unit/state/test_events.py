@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.access import Caller, ClientRole
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, NodeStatus, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import Availability, Role

@@ -2,12 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.access import ClientRole
-from swarmlet.model.certificates import CertificateIssuers, HostCertificate
-from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
-from swarmlet.model.deployments import Deployment
-from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor, ScheduleStatus
-from swarmlet.model.notifications import (
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
+from swarmlet.model.notifications.records import (
     NotificationReceiver,
     ReceiverForm,
     ReportedProblem,
@@ -15,9 +12,14 @@ from swarmlet.model.notifications import (
     SilenceScope,
 )
 from swarmlet.model.objects import ApiClient, RootCa, StoredImage, TaskState
-from swarmlet.model.web_sessions import WebSession
+from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor, ScheduleStatus
+from swarmlet.model.stacks import Deployment
+from swarmlet.model.web import WebSession
+from swarmlet.state import access as grants
 from swarmlet.state import commands as log
-from swarmlet.state import formats, grants, images, notifications, schedules, snapshot, web_sessions
+from swarmlet.state import formats, images, notifications, schedules, snapshot
+from swarmlet.state import web as web_sessions
 
 from tests.fakes.stacks import ANN, member
 from tests.fakes.world import START, a_job, a_node, a_service

@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import ReplicatedJob, ServiceMode
-from swarmlet.state import placement
+from swarmlet.state import task_claims as placement
 from swarmlet.state.commands import CreateTasks, DeleteTasks, NewTask
 
 from tests.fakes.world import a_job, a_node, a_service, counted

@@ -2,11 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.deployments import Deployment, DeploymentState
-from swarmlet.model.images import MAX_IMAGES
+from swarmlet.model.images.store import MAX_IMAGES
 from swarmlet.model.objects import ScalingStatus, StoredImage
 from swarmlet.model.specs import Role
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import formats
 from swarmlet.state.commands import (
     BeginDeployment,

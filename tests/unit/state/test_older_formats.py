@@ -1,6 +1,6 @@
 """A command for managers of an older release lacks the fields that they do not know."""
 
-from swarmlet.model.volumes import VolumeCopy, VolumeGroup
+from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup
 from swarmlet.state import formats
 from swarmlet.state.commands import ReplaceVolumeGroups, decode, encode
 

@@ -14,7 +14,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import PortConfig, RestartPolicy
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import formats, sidecars, volumes
 from swarmlet.state.commands import (
     DeleteService,

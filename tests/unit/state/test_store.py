@@ -12,10 +12,10 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.schedules import CRONJOB_ENABLE
+from swarmlet.model.schedules.labels import CRONJOB_ENABLE
 from swarmlet.model.specs import ClusterSpec, PortConfig
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import formats, snapshot
 from swarmlet.state.commands import (
     AttachContainer,

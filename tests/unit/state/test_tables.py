@@ -1,7 +1,7 @@
 """Declared tables: their changes reach the leader's loops, and their rows reach snapshots."""
 
 from swarmlet.control.dirty import take_batch
-from swarmlet.model.deployments import Deployment
+from swarmlet.model.stacks import Deployment
 from swarmlet.state import formats, fsm, snapshot
 from swarmlet.state.commands import Command
 from swarmlet.state.store import ChangeSet, Store, full_change_set

@@ -6,7 +6,7 @@ from itertools import count
 
 import msgspec
 import pytest
-from swarmlet.model.board import Board
+from swarmlet.model.dashboard import Board
 
 from tests.fakes import boards
 from tests.fakes.api_server import FakeApi, Pieces, serve

@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.display.cluster import ClusterModel, apply_board
-from swarmlet.model.board import Board
+from swarmlet.model.dashboard import Board
 from swarmlet.tui.core import update
 from swarmlet.tui.core.screen import render
 from swarmlet.tui.core.screen.render import Screen

@@ -18,7 +18,7 @@ from swarmlet.cli.swarm_import.core.swarm import (
     with_constraints,
 )
 from swarmlet.display.cells import ENDED
-from swarmlet.model.images import ImageReference
+from swarmlet.model.images.store import ImageReference
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_LOCAL, NetworkSpec, find_overlap
 from swarmlet.model.specs import ConfigSpec, SecretSpec
 from swarmlet.model.validate.network import network_problems

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from swarmlet.model.task_logs import BEGINNING, LogEntry, LogTime, instant_of, log_time
+from swarmlet.model.logs.lines import BEGINNING, LogEntry, LogTime, instant_of, log_time
 from swarmlet.runtime.clock import SECOND
 
 #: The most streams of tasks that are remembered. The least recently used are forgotten.

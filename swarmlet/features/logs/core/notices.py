@@ -5,11 +5,11 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.board import task_label
-from swarmlet.model.log_settings import LogSettings
+from swarmlet.model.dashboard import task_label
+from swarmlet.model.logs.lines import END, GapReason, LogGap, LogOrigin, LogTime
+from swarmlet.model.logs.settings import LogSettings
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sizes import format_bytes
-from swarmlet.model.task_logs import END, GapReason, LogGap, LogOrigin, LogTime
 from swarmlet.runtime.clock import SECOND
 
 _DAY: Final = 86_400 * SECOND

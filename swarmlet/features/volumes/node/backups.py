@@ -19,10 +19,10 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository, RepositoryMissing
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.retention import Retention
-from swarmlet.model.volume_labels import is_archive
-from swarmlet.model.volume_requests import BackUpVolumes, VolumeReply
-from swarmlet.model.volumes import BackupRecord
+from swarmlet.model.volumes.labels import is_archive
+from swarmlet.model.volumes.records import BackupRecord
+from swarmlet.model.volumes.requests import BackUpVolumes, VolumeReply
+from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND, Instant
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.volumes.messages import TRANSFER, VOLUME, ManagerRequest, TransferStep
-from swarmlet.model.volume_requests import FencedRequest, VolumeReply
+from swarmlet.model.volumes.requests import FencedRequest, VolumeReply
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.lazy import LazyModule, RestartNeeded

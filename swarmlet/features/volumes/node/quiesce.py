@@ -15,7 +15,7 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.clones import FolderCloner, has_reflinks
 from swarmlet.features.volumes.node.files import FileScan
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volume_labels import MAX_PAUSE
+from swarmlet.model.volumes.labels import MAX_PAUSE
 
 log = structlog.get_logger(__name__)
 

@@ -20,7 +20,7 @@ import trio
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
-from swarmlet.model.volume_labels import parse_backup_secret
+from swarmlet.model.volumes.labels import parse_backup_secret
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant
 

@@ -12,9 +12,9 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volume_labels import is_archive
-from swarmlet.model.volume_requests import FetchVolumes, ListBackups, ListedBackup, VolumeReply
-from swarmlet.model.volumes import BackupRecord
+from swarmlet.model.volumes.labels import is_archive
+from swarmlet.model.volumes.records import BackupRecord
+from swarmlet.model.volumes.requests import FetchVolumes, ListBackups, ListedBackup, VolumeReply
 from swarmlet.runtime.clock import Instant, format_time
 
 #: Starts a service on substitute volumes, and returns a description of the checks that passed.

@@ -26,8 +26,8 @@ from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage, container_name
 from swarmlet.features.volumes.node.transfer import VolumeReceiver, VolumeSender
 from swarmlet.features.volumes.node.verification import VerificationRunner
-from swarmlet.model import volume_requests as rpc
-from swarmlet.model.volume_requests import VolumeReply
+from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.rpc.channel import Channel, stream_errors
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream

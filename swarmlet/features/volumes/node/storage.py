@@ -26,7 +26,7 @@ from swarmlet.engine.core.volumes import parse_volume
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VolumeOutdated
 from swarmlet.features.volumes.node import files
-from swarmlet.model.volume_requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL, NodeVolume
+from swarmlet.model.volumes.requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL, NodeVolume
 from swarmlet.runtime import clock, durable
 from swarmlet.runtime.clock import SECOND, Instant
 

@@ -14,8 +14,8 @@ from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
-from swarmlet.model.volume_labels import VERIFY_COMMAND
-from swarmlet.model.volume_requests import VERIFY_LABEL
+from swarmlet.model.volumes.labels import VERIFY_COMMAND
+from swarmlet.model.volumes.requests import VERIFY_LABEL
 from swarmlet.runtime.clock import SECOND
 
 #: In seconds: the shortest start timeout, the retry delay, and the command's timeout.

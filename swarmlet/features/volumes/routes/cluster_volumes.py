@@ -12,11 +12,11 @@ from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.control.volumes import notes, protection, settings, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
-from swarmlet.model import volume_labels as labels
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.sizes import quote_input
-from swarmlet.model.volume_requests import ASIDE_LABEL, VERIFY_LABEL, NodeVolume, RemoveVolumes
-from swarmlet.model.volumes import OperationKind, VolumeGroup
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import OperationKind, VolumeGroup
+from swarmlet.model.volumes.requests import ASIDE_LABEL, VERIFY_LABEL, NodeVolume, RemoveVolumes
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.pacing import run_steps

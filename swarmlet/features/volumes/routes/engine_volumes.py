@@ -21,7 +21,7 @@ from swarmlet.features.volumes.routes import cluster_volumes
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState
-from swarmlet.model.volume_requests import ASIDE_LABEL
+from swarmlet.model.volumes.requests import ASIDE_LABEL
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.runtime.clock import Seconds
 

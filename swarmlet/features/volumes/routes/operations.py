@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from swarmlet.api.access import policy
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.control.stack_policy import volumes as volume_policy
-from swarmlet.control.stack_policy.denials import StackScope
+from swarmlet.control.access import volumes as volume_policy
+from swarmlet.control.access.denials import StackScope
 from swarmlet.control.volumes import grouping, notes, operations, settings, user_requests
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import (
@@ -31,10 +31,10 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
     survey_volumes,
     volume_name,
 )
-from swarmlet.model import volume_labels as labels
 from swarmlet.model.sizes import quote_input
-from swarmlet.model.volume_requests import ListBackups, ListedBackup
-from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.requests import ListBackups, ListedBackup
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats

@@ -10,9 +10,9 @@ from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import nodes, routes, services, tasks
 from swarmlet.display.table import ListScope, TableSpec
 from swarmlet.features.web.core.places import PAGE_ROWS, PagePlace, link, log_span
-from swarmlet.model.access import Caller, Permission
-from swarmlet.model.board import NodeRow, RouteRow, ServiceRow, TaskRow
-from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
+from swarmlet.model.access.roles import Caller, Permission
+from swarmlet.model.dashboard import NodeRow, RouteRow, ServiceRow, TaskRow
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.runtime.clock import SECOND
 
 #: The most tiles of the map. Beyond them, one tile stands for a service's tasks in one state.

@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmlet.errors import NotAllowed
 from swarmlet.model.sizes import quote_input
-from swarmlet.model.web_sessions import SESSION_LIFETIME
+from swarmlet.model.web import SESSION_LIFETIME
 from swarmlet.runtime.clock import SECOND
 
 #: The header that every call of the page carries. After the login its value is the session's key.

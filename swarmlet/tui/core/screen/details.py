@@ -12,7 +12,7 @@ from swarmlet.display.cells import Span, format_mode, sparkline
 from swarmlet.display.cluster import BROKEN, NOTHING, PERIODS, ClusterModel, UsagePeriod, trend
 from swarmlet.display.resources import networks, nodes, routes, services, tasks
 from swarmlet.display.table import ListScope
-from swarmlet.model.board import (
+from swarmlet.model.dashboard import (
     NetworkRow,
     NodeRow,
     ResourceUsage,

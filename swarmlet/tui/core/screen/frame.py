@@ -9,7 +9,7 @@ from swarmlet.display.actions import ACTIONS
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import events
-from swarmlet.model.access import ClientRole
+from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.quantities import format_age
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import actions, commands, keymap, navigation

@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.agent.core import counters
 from swarmlet.agent.core.counters import UsageCounters
-from swarmlet.model.board import ResourceUsage
+from swarmlet.model.dashboard import ResourceUsage
 from swarmlet.runtime.clock import Seconds
 
 ID = "4f" * 32

@@ -10,10 +10,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.logs import archive, files
-from swarmlet.agent.logs.rotation import PROBE_NAME
+from swarmlet.agent.logs.keeper import PROBE_NAME
+from swarmlet.model.logs.lines import GapReason
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Driver
-from swarmlet.model.task_logs import GapReason
 from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.fake_engine import Dropped

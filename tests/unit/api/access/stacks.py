@@ -8,12 +8,12 @@ from msgspec.structs import replace
 from swarmlet.api.server import Api
 from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL
 from swarmlet.features.volumes.client import VOLUME
-from swarmlet.model.access import Caller, ClientRole
-from swarmlet.model.images import ImageReference
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.images.store import ImageReference
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import StoredImage
-from swarmlet.model.volume_requests import NodeVolume, VolumeReply
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.requests import NodeVolume, VolumeReply
 from swarmlet.state.commands import PutImage, ReplaceVolumeGroups
 
 from tests.fakes.backend import FakeBackend

@@ -11,8 +11,8 @@ from swarmlet.control.volumes import operations
 from swarmlet.errors import NotAllowed
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.volume_requests import ListedBackup
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.requests import ListedBackup
 from swarmlet.state import snapshot
 
 from tests.fakes.deployers import (
@@ -504,7 +504,7 @@ async def test_an_admins_update_keeps_the_closed_host_of_a_deployers_service(
 ):
     deployers = [DEPLOYER] if is_deployed else []
     await shop.write(shop_json())
-    monkeypatch.setattr("swarmlet.control.client_rights._deployers", lambda _: deployers)
+    monkeypatch.setattr("swarmlet.control.access.client_rights._deployers", lambda _: deployers)
     if grants:
         shop.grant(grants)
     body = {"Services": [shop_json(**fields)]}
@@ -519,6 +519,6 @@ async def test_an_admins_update_keeps_the_closed_host_of_a_deployers_service(
 async def test_an_admins_new_service_gets_the_closed_host_of_a_deployers_stack(
     shop, monkeypatch, deployers, expected
 ):
-    monkeypatch.setattr("swarmlet.control.client_rights._deployers", lambda _: deployers)
+    monkeypatch.setattr("swarmlet.control.access.client_rights._deployers", lambda _: deployers)
     await shop.write(shop_json(), as_admin=True)
     assert shop.web.spec.labels.get("swarmlet.policy.host") == expected

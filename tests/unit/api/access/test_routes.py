@@ -12,8 +12,8 @@ from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.all import FEATURE_ROUTES
-from swarmlet.model.access import Permission
-from swarmlet.model.board import Board, ResourceUsage, UsageSample
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.dashboard import Board, ResourceUsage, UsageSample
 
 from tests.unit.api.access.stacks import DATA, DEPLOYER, VALUE, VIEWER, VIEWER_OF_ALL, service_body
 from tests.unit.api.http_client import Reply, ask, ask_as, connected

@@ -6,13 +6,13 @@ from swarmlet.api.access import view as scoped
 from swarmlet.api.access.backend import backend_for
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import NotAllowed, NotFound
-from swarmlet.model.access import LOCAL_ADMIN
-from swarmlet.model.certificates import HostCertificate, IssuedCertificate
-from swarmlet.model.deployments import Deployment
+from swarmlet.model.access.roles import LOCAL_ADMIN
+from swarmlet.model.https.certificates import HostCertificate, IssuedCertificate
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Fallback, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, ServiceSpec, TaskSpec, VolumeOptions
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.stacks import Deployment
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import commands
 from swarmlet.state.store import StoreView
 

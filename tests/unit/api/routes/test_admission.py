@@ -4,14 +4,14 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.listeners import Listener
 from swarmlet.model.objects import StoredImage, TaskState
-from swarmlet.model.release import STEPS
+from swarmlet.model.releases import STEPS
 from swarmlet.model.sidecars import OF
 from swarmlet.state.commands import PutImage
 
 from tests.fakes.deployers import DEPLOYER, shop_json, volume
 from tests.fakes.routes import route_labels
 from tests.unit.api.access.test_policy import WEB, Shop
-from tests.unit.features.certificates.test_routes import HOST, create_secret
+from tests.unit.features.https.certificates.test_routes import HOST, create_secret
 
 STACK = "/swarmlet/stacks/shop"
 DIGEST = "sha256:" + "a" * 64
@@ -119,7 +119,7 @@ async def test_a_stacks_rollback_judges_a_service_with_the_sidecars_that_it_will
 
 async def test_an_admins_rollback_of_a_stack_keeps_the_closed_host(shop, monkeypatch):
     await deploy(shop, shop_json())
-    monkeypatch.setattr("swarmlet.control.client_rights._deployers", lambda _: [DEPLOYER])
+    monkeypatch.setattr("swarmlet.control.access.client_rights._deployers", lambda _: [DEPLOYER])
     await shop.write(shop_json(container={"Image": "app:2"}))
     plan = await shop.ok("POST", f"{STACK}/rollback", {"To": 1, "DryRun": True}, as_admin=True)
     differences = str(plan["Steps"][0]["Differences"])

@@ -33,7 +33,7 @@ async def test_a_new_client_does_not_replace_a_valid_one_of_its_name(api, backen
 async def test_creating_a_client_replaces_its_own_from_an_earlier_ca_and_expired_ones_for_room(
     api, backend, monkeypatch
 ):
-    monkeypatch.setattr("swarmlet.api.routes.clients._MAX_CLIENTS", 2)
+    monkeypatch.setattr("swarmlet.api.access.clients._MAX_CLIENTS", 2)
     await create(api, "ci")
     cluster = backend.store.cluster
     (client,) = cluster.api_clients
@@ -57,7 +57,7 @@ async def test_a_new_client_leaves_the_other_clients_valid(api, backend):
 
 
 async def test_a_client_beyond_the_limit_is_refused_until_another_is_revoked(api, monkeypatch):
-    monkeypatch.setattr("swarmlet.api.routes.clients._MAX_CLIENTS", 1)
+    monkeypatch.setattr("swarmlet.api.access.clients._MAX_CLIENTS", 1)
     await create(api, "ci")
     assert "clients already" in (await create(api, "laptop")).message
     await ask(api, "DELETE", "/swarmlet/clients/ci")

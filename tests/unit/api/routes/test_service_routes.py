@@ -2,8 +2,8 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.route_notes import write_warnings
-from swarmlet.model.access import Caller, ClientRole
+from swarmlet.control.https.route_notes import write_warnings
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.listeners import Listener
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.state import formats

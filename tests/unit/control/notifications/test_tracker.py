@@ -6,7 +6,7 @@ from swarmlet.control.notifications.heartbeat import heartbeat_obstacle
 from swarmlet.control.notifications.tracker import ProblemTracker
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.notifications import (
+from swarmlet.model.notifications.records import (
     MAX_ENTRIES,
     OUTBOX_MESSAGES,
     NotificationReceiver,

@@ -3,15 +3,15 @@ from msgspec.structs import replace
 from swarmlet.api.access.view import ScopedView
 from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import find_problems
-from swarmlet.model.access import Caller, ClientRole
-from swarmlet.model.certificates import DAY, HostCertificate
-from swarmlet.model.cluster_problems import DiskSpace
-from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.https.certificates import DAY, HostCertificate
+from swarmlet.model.https.reports import RouteReport
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.model.route_reports import RouteReport
+from swarmlet.model.problems import DiskSpace
+from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.specs import Availability, Placement, RestartPolicy, Role, UpdateConfig
-from swarmlet.model.volumes import OperationPhase
+from swarmlet.model.volumes.records import OperationPhase
 from swarmlet.state.commands import PutCertificate, UpdateSchedule
 
 from tests.fakes.routes import routed, routing_world

@@ -2,13 +2,13 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.autoscaler import wake_command
+from swarmlet.control.autoscaling.autoscaler import wake_command
 from swarmlet.control.forwarding import is_serving
 from swarmlet.control.health import evaluate_health
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.orchestrator import Orchestrator
-from swarmlet.control.policies import PolicyIndex
-from swarmlet.control.rebalancer import RebalancePlan
+from swarmlet.control.placement.preferences import PolicyIndex
+from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.model.naming import STACK_LABEL
@@ -23,7 +23,7 @@ from swarmlet.model.specs import (
     RestartPolicy,
     UpdateConfig,
 )
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import snapshot
 from swarmlet.state.commands import (
     CreateTasks,

@@ -5,13 +5,13 @@ import json
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.images import image_users
+from swarmlet.control.images.store import image_users
 from swarmlet.control.stacks import rollback
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Placement, Platform, PortConfig, UpdateConfig
 from swarmlet.state.commands import DeleteNetwork, DeleteSecret, PutImage, PutService
-from swarmlet.state.deployments import earlier_networks
+from swarmlet.state.stacks import earlier_networks
 
 from tests.fakes.scaling import scale_labels
 from tests.fakes.stacks import StackWorld, member

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.stacks import rollback
-from swarmlet.model.deployments import DeploymentState
 from swarmlet.model.specs import PortConfig
-from swarmlet.state.http_routes import route_records
+from swarmlet.model.stacks import DeploymentState
+from swarmlet.state.https.routes import route_records
 
 from tests.fakes.routes import route_labels, routed
 from tests.fakes.stacks import StackWorld, member

@@ -2,9 +2,9 @@
 
 import pytest
 from swarmlet.control.updater import MANUAL_ROLLBACK, with_previous_spec
-from swarmlet.model.deployments import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER, TaskState
 from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import PutService
 

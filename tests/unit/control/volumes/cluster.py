@@ -4,7 +4,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import operations
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Placement
-from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeOperation
+from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeOperation
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 

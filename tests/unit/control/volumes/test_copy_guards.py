@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.volumes import operations, protection
 from swarmlet.model.objects import NodeState
-from swarmlet.model.volume_requests import VolumeReply
-from swarmlet.model.volumes import BackupRecord, BackupSpec, VolumeCopy, VolumeGroup
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.model.volumes.records import BackupRecord, BackupSpec, VolumeCopy, VolumeGroup
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.records import OperationPhase as Phase
+from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.state import formats
 
 from tests.fakes.volumes import VolumeWorld

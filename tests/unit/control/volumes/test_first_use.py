@@ -9,9 +9,9 @@ from swarmlet.model.specs import Availability
 from swarmlet.state.commands import DeleteNode, DeleteService
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.unit.control.test_volume_protection import problems
-from tests.unit.control.test_volumes import notes, places
 from tests.unit.control.volumes.cluster import deployed, lose, wait
+from tests.unit.control.volumes.test_protection import problems
+from tests.unit.control.volumes.test_volumes import notes, places
 
 STAY = {"volumes_policy": "stay"}
 COPIES = {"volumes_copies": "2"}

@@ -5,14 +5,14 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, notes, operations, planner
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.specs import Global, ServiceMode
-from swarmlet.model.volume_requests import NodeVolume, VolumeReply
-from swarmlet.model.volumes import OperationKind, OperationPhase
+from swarmlet.model.volumes.records import OperationKind, OperationPhase
+from swarmlet.model.volumes.requests import NodeVolume, VolumeReply
 from swarmlet.state import formats
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.unit.control.test_volume_protection import ask_restore, backed_up, problems
-from tests.unit.control.test_volumes import move
 from tests.unit.control.volumes.cluster import deployed, operation
+from tests.unit.control.volumes.test_protection import ask_restore, backed_up, problems
+from tests.unit.control.volumes.test_volumes import move
 
 COPIES = {"volumes_copies": "2"}
 BLOCKS = "service name-logs has volume data open for writing"

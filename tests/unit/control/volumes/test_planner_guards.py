@@ -5,10 +5,10 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, node_requests, operations, planner, settings
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volume_requests import NodeVolume, VolumeReply
-from swarmlet.model.volumes import BackupSpec, StaleData, VolumeCopy, VolumeGroup
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeCopy, VolumeGroup
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.records import OperationPhase as Phase
+from swarmlet.model.volumes.requests import NodeVolume, VolumeReply
 from swarmlet.state import volumes
 from swarmlet.state.commands import DeleteNode, ReplaceVolumeGroups, ReportTasks, TaskReport
 

@@ -7,10 +7,15 @@ from swarmlet.control.volumes.user_requests import DataChoice
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTORED_LABEL, NodeVolume
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
-from swarmlet.model.volumes import StaleData, VolumeCopy, VolumeGroup
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.records import OperationPhase as Phase
+from swarmlet.model.volumes.records import StaleData, VolumeCopy, VolumeGroup
+from swarmlet.model.volumes.requests import (
+    ASIDE_LABEL,
+    RESTORE_ID_LABEL,
+    RESTORED_LABEL,
+    NodeVolume,
+)
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import START, a_node, a_service

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from swarmlet.api.core.log_lines import LogLine, frame_line
 from swarmlet.engine.core.log_rotation import has_log_options, may_have_wrapped, parse_rotation
 from swarmlet.engine.core.log_stream import MAX_ENTRY, EngineLogParser, LineJoiner, LogCursor
-from swarmlet.model.task_logs import LogEntry, instant_of
+from swarmlet.model.logs.lines import LogEntry, instant_of
 
 from tests.fakes.logging_node import at
 

@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 import pytest
 from swarmlet.features.audit.node import PAGE_ENTRIES, AuditReader
-from swarmlet.model.access import Caller, ClientRole
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.obs.audit_log import AuditLog, AuditSeries
 from swarmlet.state.commands import PutNode
 

@@ -9,11 +9,11 @@ from swarmlet.control.volumes import operations
 from swarmlet.features import prometheus
 from swarmlet.features.autoscaling.leader import Autoscaler
 from swarmlet.manager.loops import feed_changes
-from swarmlet.model.board import TaskUsage
+from swarmlet.model.dashboard import TaskUsage
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.prometheus import QueryFailed
 from swarmlet.model.traffic import TaskTraffic
-from swarmlet.model.volumes import OperationKind, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.rpc.core.messages import TrafficReport, UsageRequest, UsageResponse
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import (

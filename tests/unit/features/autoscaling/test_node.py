@@ -8,7 +8,7 @@ import trio
 from swarmlet.errors import NoQuorum, OutcomeUnknown, Unavailable
 from swarmlet.features.autoscaling.leader import Autoscaler
 from swarmlet.features.autoscaling.node import ScalingReports
-from swarmlet.model.scaling_report import ScalingReport
+from swarmlet.model.autoscaling import ScalingReport
 
 from tests.fakes.nodes import NodeNetwork, feature_context
 from tests.unit.manager.rig import Rig
@@ -31,7 +31,7 @@ def reports_on(network, node_id, leader="m2"):
 
 @pytest.fixture
 async def network(nursery, monkeypatch):
-    monkeypatch.setattr("swarmlet.model.scaling.scaling_policy", lambda _: True)
+    monkeypatch.setattr("swarmlet.model.autoscaling.scaling_policy", lambda _: True)
     network = NodeNetwork(nursery, "m1", "m2", "m3")
     reports_on(network, "m2")
     reports_on(network, "m3")

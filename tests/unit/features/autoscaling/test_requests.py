@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import trio
 from msgspec.structs import replace
 from swarmlet.model import service_labels
-from swarmlet.model.requests import RouteLoad
+from swarmlet.model.https.requests import RouteLoad
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.rpc.core.messages import RequestReport
 from swarmlet.state.commands import FORMAT, PutService

@@ -4,7 +4,7 @@ import pytest
 from swarmlet.api.routes import port_conflicts
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.services import format_replicas
-from swarmlet.cli.stack.changes import DesiredService
+from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.objects import ScalingStatus
 from swarmlet.state.commands import ScaleService

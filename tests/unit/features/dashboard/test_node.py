@@ -15,7 +15,7 @@ from swarmlet.features.dashboard.node import (
     UsageAggregator,
     UsageMonitor,
 )
-from swarmlet.model.board import PAST_SAMPLES, NodeUsage, ResourceUsage, UsageSample
+from swarmlet.model.dashboard import PAST_SAMPLES, NodeUsage, ResourceUsage, UsageSample
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import SECOND, Instant
 

@@ -7,12 +7,12 @@ from unittest.mock import AsyncMock
 import h11
 import pytest
 from swarmlet.api.http.http1 import HttpServer
-from swarmlet.features.route_statistics.node import RouteStatistics
-from swarmlet.features.route_status.core.survey import RouteSurvey
-from swarmlet.features.route_status.node import RouteChecker
-from swarmlet.model.access import Caller, ClientRole
+from swarmlet.features.https.statistics import RouteStatistics
+from swarmlet.features.https.status.core.survey import RouteSurvey
+from swarmlet.features.https.status.node import RouteChecker
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.https.requests import RequestCounts, RouteLoad, RouteLoads
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.requests import RequestCounts, RouteLoad, RouteLoads
 from swarmlet.state.commands import DeleteService
 
 from tests.fakes.routes import route_labels

@@ -13,8 +13,13 @@ from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import CHUNK, BlobStore, NoSpace
-from swarmlet.model.images import MAX_BLOB_BYTES, MAX_BLOBS, MAX_MANIFEST_BYTES, ImageReference
-from swarmlet.model.manifests import digest_of
+from swarmlet.model.images.manifests import digest_of
+from swarmlet.model.images.store import (
+    MAX_BLOB_BYTES,
+    MAX_BLOBS,
+    MAX_MANIFEST_BYTES,
+    ImageReference,
+)
 from swarmlet.model.objects import StoredImage
 from swarmlet.state.commands import PutImage
 

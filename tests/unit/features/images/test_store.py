@@ -22,8 +22,8 @@ from swarmlet.features.images.node import ImageLeaderTask, NodeImages
 from swarmlet.features.images.store import describe_image
 from swarmlet.manager.loops import feed_changes
 from swarmlet.manager.replica import Replica
-from swarmlet.model.images import ImageReference
-from swarmlet.model.manifests import Descriptor, digest_of
+from swarmlet.model.images.manifests import Descriptor, digest_of
+from swarmlet.model.images.store import ImageReference
 from swarmlet.model.objects import Node, NodeState, NodeStatus
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
 from swarmlet.rpc.core.messages import Peer

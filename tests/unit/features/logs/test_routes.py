@@ -13,7 +13,7 @@ from swarmlet.api.core.log_lines import MultiplexedLogDecoder
 from swarmlet.api.http.exchange import Exchange
 from swarmlet.api.http.http1 import HttpServer
 from swarmlet.features.logs import cluster_log, task_log
-from swarmlet.model.access import LOCAL_ADMIN
+from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import Driver
 from swarmlet.runtime.clock import SECOND

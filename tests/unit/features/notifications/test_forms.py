@@ -4,8 +4,8 @@ from email.header import decode_header, make_header
 
 import pytest
 from swarmlet.features.notifications.forms import build_request
-from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
-from swarmlet.model.notifications import Notification, NotificationReceiver, ReportedProblem
+from swarmlet.model.notifications.records import Notification, NotificationReceiver, ReportedProblem
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.runtime.clock import SECOND
 
 MARKUP = "<!channel> @everyone <@U1> ``` *x* [a](http://b) &lt;\r\nPriority: 5"

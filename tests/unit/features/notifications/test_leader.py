@@ -7,11 +7,11 @@ from unittest import mock
 import pytest
 import trio
 from swarmlet.errors import LeaderTimeout
-from swarmlet.features.notifications import webhook
+from swarmlet.features.notifications import sender as webhook
 from swarmlet.features.notifications.leader import NotificationLeader
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.loops import feed_changes
-from swarmlet.model.notifications import (
+from swarmlet.model.notifications.records import (
     MAX_SILENCE,
     DeliveryResult,
     NotificationReceiver,

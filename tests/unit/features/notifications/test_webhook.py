@@ -8,9 +8,9 @@ import pytest
 import trio
 import trustme
 from swarmlet.features import http_client
-from swarmlet.features.notifications import webhook
+from swarmlet.features.notifications import sender as webhook
 from swarmlet.features.notifications.forms import ReceiverRequest
-from swarmlet.model.receiver_urls import parse_receiver_url
+from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 
 REQUEST = ReceiverRequest("POST", body=b"hello")
 

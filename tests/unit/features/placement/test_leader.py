@@ -4,7 +4,7 @@ from unittest import mock
 
 import trio
 from swarmlet.features.placement.leader import MEASURE_EVERY, UsageRecorder
-from swarmlet.model.board import TaskUsage
+from swarmlet.model.dashboard import TaskUsage
 from swarmlet.model.specs import Resources
 from swarmlet.state.store import full_change_set
 

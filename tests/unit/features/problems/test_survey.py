@@ -5,14 +5,14 @@ from unittest import mock
 import trio
 from msgspec.structs import replace
 from swarmlet.errors import Unavailable
+from swarmlet.features.https.proxy.core.messages import ProxyStatus
+from swarmlet.features.https.status.core.proxies import ProxyCheck
+from swarmlet.features.https.status.core.survey import RouteSurvey
+from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.node import DISK_SPACE
 from swarmlet.features.problems.survey import SURVEY_EVERY, NodeSurvey
-from swarmlet.features.proxy.core.messages import ProxyStatus
-from swarmlet.features.route_status.core.proxies import ProxyCheck
-from swarmlet.features.route_status.core.survey import RouteSurvey
-from swarmlet.features.route_status.node import RouteChecker
-from swarmlet.model.cluster_problems import DiskSpace
-from swarmlet.model.notifications import NotificationReceiver, ReportedProblem
+from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem
+from swarmlet.model.problems import DiskSpace
 from swarmlet.state.commands import AddReceiver, DeleteNode, ReportProblems
 
 from tests.fakes.nodes import feature_context

@@ -6,7 +6,7 @@ import pytest
 import trio
 from swarmlet.errors import NotFound, Unavailable
 from swarmlet.features.schedules import leader
-from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
+from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
 from swarmlet.state.commands import FORMAT, UpdateSchedule
 from swarmlet.state.store import full_change_set
 

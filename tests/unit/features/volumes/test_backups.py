@@ -14,9 +14,9 @@ from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import VerifyBackup, VolumeOutdated
 from swarmlet.features.volumes.node import backups, files, quiesce, restic, storage
-from swarmlet.model import volume_requests as rpc
-from swarmlet.model.retention import Retention
-from swarmlet.model.volumes import BackupSpec
+from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.records import BackupSpec
+from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import SECOND
 
 from tests.unit.features.volumes.test_server import FolderEngine, put, server_of

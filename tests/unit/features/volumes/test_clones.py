@@ -11,7 +11,7 @@ import pytest
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.features.volumes.node import clones, files, quiesce
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model import volume_requests as rpc
+from swarmlet.model.volumes import requests as rpc
 
 from tests.unit.features.volumes.test_backups import Node
 from tests.unit.features.volumes.test_server import FolderEngine, change, contents, fill, put

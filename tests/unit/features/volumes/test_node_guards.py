@@ -18,9 +18,9 @@ from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep
 from swarmlet.features.volumes.node import backups, files, quiesce, restic
-from swarmlet.model import volume_requests as rpc
-from swarmlet.model.retention import Retention
-from swarmlet.model.volumes import BackupSpec
+from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.records import BackupSpec
+from swarmlet.model.volumes.retention import Retention
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 

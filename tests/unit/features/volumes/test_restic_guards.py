@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files, restic
-from swarmlet.model import volume_requests as rpc
-from swarmlet.model.volumes import BackupRecord, BackupSpec
+from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.records import BackupRecord, BackupSpec
 
 from tests.unit.features.volumes.test_node_guards import node
 

@@ -13,8 +13,8 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node.part import NodeVolumes
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
-from swarmlet.model.volume_requests import ASIDE_LABEL
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.requests import ASIDE_LABEL
 
 from tests.fakes.engine import VERSION
 from tests.fakes.nodes import NodeNetwork

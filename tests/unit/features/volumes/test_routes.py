@@ -6,13 +6,13 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.routes.cluster_volumes import remove_managed
-from swarmlet.model.volume_requests import VolumeReply
+from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import RoundGate
 
 from tests.fakes.nodes import NodeNetwork
 from tests.fakes.volumes import with_volumes
-from tests.unit.control.test_volumes import deployed
+from tests.unit.control.volumes.test_volumes import deployed
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files, restic, server, storage
 from swarmlet.features.volumes.node.part import NodeVolumes
-from swarmlet.model import volume_requests as rpc
-from swarmlet.model.volumes import BackupSpec
+from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.runtime.clock import SECOND, wall_clock
 
 from tests.fakes.nodes import NodeNetwork, feature_context

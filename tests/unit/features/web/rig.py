@@ -7,7 +7,7 @@ import h11
 import msgspec
 import trio
 from swarmlet.features.web.server import WebServer
-from swarmlet.model.access import LOCAL_ADMIN, Caller
+from swarmlet.model.access.roles import LOCAL_ADMIN, Caller
 from wsproto import events
 from wsproto.connection import Connection, ConnectionType
 

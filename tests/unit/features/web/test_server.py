@@ -14,8 +14,8 @@ from swarmlet.features.web import server
 from swarmlet.features.web.core.places import parse_place
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.tab import _log_line
-from swarmlet.model.access import LOCAL_ADMIN
-from swarmlet.model.cluster_problems import ClusterProblem, ProblemKind
+from swarmlet.model.access.roles import LOCAL_ADMIN
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 
 from tests.fakes import boards
 from tests.unit.api.access.stacks import DEPLOYER, VALUE, VIEWER, service_body

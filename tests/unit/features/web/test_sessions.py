@@ -2,9 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.features.web.certificate import WebCertificates
-from swarmlet.model import viewer_socket
-from swarmlet.model.web_sessions import LINK_LIFETIME, MAX_SESSIONS, SESSION_LIFETIME
+from swarmlet.features.web.server import WebCertificates
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.web import LINK_LIFETIME, MAX_SESSIONS, SESSION_LIFETIME
 from swarmlet.state.commands import STALE, PutCluster, PutWebSession
 from swarmlet.state.store import APPLY_FUNCTIONS
 

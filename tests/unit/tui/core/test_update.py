@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 from rich.cells import cell_len
-from swarmlet.model.access import ClientRole
-from swarmlet.model.board import Board, BoardRows, RemovedRows
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.dashboard import Board, BoardRows, RemovedRows
 from swarmlet.tui.core.keys import MouseEvent
 from swarmlet.tui.core.screen import render
 from swarmlet.tui.core.state import (

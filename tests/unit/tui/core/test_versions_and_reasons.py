@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.display.cells import Span
-from swarmlet.model.board import Board, BoardEvent, BoardRows, HealthSummary
+from swarmlet.model.dashboard import Board, BoardEvent, BoardRows, HealthSummary
 from swarmlet.tui.core.pager import append_lines, draw_text
 from swarmlet.tui.core.state import LinesReceived, Pager, PagerLine
 from swarmlet.tui.theme import Theme

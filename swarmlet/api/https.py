@@ -1,0 +1,78 @@
+"""Checks the secrets that the certificates of routes need."""
+
+from collections.abc import Collection
+
+import trio
+
+from swarmlet.api.handler import ApiCall
+from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model.https.acme_settings import EAB_SECRET
+from swarmlet.model.https.routes import TLS, TLS_SECRET, declared_routes, label_name
+from swarmlet.model.objects import Secret
+from swarmlet.model.specs import ClusterSpec, ServiceSpec
+from swarmlet.model.stacks import stack_of
+from swarmlet.runtime.clock import Instant, format_time
+from swarmlet.security import ca
+from swarmlet.security.dates import TOLERANCE
+from swarmlet.security.https import pem_bundles
+from swarmlet.state.store import StoreView
+
+
+async def check_route_secrets(call: ApiCall, spec: ServiceSpec, old: ServiceSpec | None) -> None:
+    """Raise InvalidInput unless each route's secret has a valid certificate for its names.
+
+    Names that had the same secret in ``old`` are not checked, so an expiry blocks no other change.
+    """
+    unchanged = {(r.tls, host) for r in (declared_routes(old) if old else ()) for host in r.names}
+    bundles: dict[str, pem_bundles.PemBundle] = {}
+    for route in declared_routes(spec):
+        hosts = [host for host in route.names if (route.tls, host) not in unchanged]
+        if not hosts or not route.tls.startswith(TLS_SECRET):
+            continue
+        name, place = route.tls.removeprefix(TLS_SECRET), f"Labels.{label_name(TLS, route.number)}"
+        if (secret := call.backend.view().secrets.by_name(name)) is None:
+            # docker stack deploy adds the stack's name to a secret, but not to the label.
+            own = call.backend.view().secrets.by_name(f"{stack_of(spec)}_{name}")
+            hint = f"; write its full name, {TLS_SECRET}{own.spec.name}" if own else ""
+            raise InvalidInput(
+                f"{place}: there is no secret {name}{hint}",
+                advice=f"cat privkey.pem fullchain.pem | swarmlet secret create {name} -",
+            )
+        # A secret that is only granted to the caller is visible without its data.
+        data = (call.unfiltered.view().secrets.get(secret.id) or secret).data
+        try:
+            if name not in bundles:
+                bundles[name] = await trio.to_thread.run_sync(pem_bundles.read_bundle, data)
+            _require_valid(bundles[name], hosts, call.backend.now())
+        except pem_bundles.BundleError as error:
+            raise InvalidInput(f"{place}: secret {name} cannot be used: {error}") from None
+
+
+def _require_valid(bundle: pem_bundles.PemBundle, hosts: Collection[str], now: Instant) -> None:
+    for host in hosts:
+        bundle.require_covers(host)
+    bundle.require_chain()
+    start, end = ca.validity(bundle.chain)
+    if end <= now:
+        raise pem_bundles.BundleError(f"its certificate expired at {format_time(end)}")
+    if start > now + TOLERANCE:
+        raise pem_bundles.BundleError(f"its certificate is not valid before {format_time(start)}")
+
+
+def require_binding_secret(view: StoreView, old: ClusterSpec, new: ClusterSpec) -> None:
+    """Refuse a new name of the ACME account's binding that no secret has. Raises InvalidInput."""
+    name = EAB_SECRET.read(new.labels)
+    if name and name != EAB_SECRET.read(old.labels) and not view.secrets.names.owner(name):
+        raise InvalidInput(
+            f"{EAB_SECRET.flag}: there is no secret '{name}'",
+            advice=f"create it first, with KEY_ID:HMAC_KEY: swarmlet secret create {name} FILE",
+        )
+
+
+def require_no_binding(view: StoreView, secret: Secret) -> None:
+    """Refuse to remove the secret of the ACME account's binding. Raises FailedPrecondition."""
+    if view.cluster and EAB_SECRET.read(view.cluster.spec.labels) == secret.spec.name:
+        raise FailedPrecondition(
+            f"secret '{secret.spec.name}' is the cluster's {EAB_SECRET.flag}",
+            advice=f"name another one, or none: swarmlet update {EAB_SECRET.flag} ''",
+        )

@@ -1,0 +1,1 @@
+"""Clients, their roles, and the grants of stacks (docs/access.md)."""

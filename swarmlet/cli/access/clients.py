@@ -1,0 +1,306 @@
+"""``client``: the certificates and rights of those who use the API from other machines."""
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_options
+from swarmlet.cli.common.output import print_object
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.common.times import parse_duration_option
+from swarmlet.cli.contexts import CREDENTIAL, format_host, parse_host
+from swarmlet.cli.credential import encode_credential
+from swarmlet.cli.daemon_ports import (
+    remote_access_urls,
+    set_ports,
+    warn_if_no_remote_access,
+    with_switches,
+)
+from swarmlet.cli.errors import BadValue, UsageError
+from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.daemon_ports import API
+from swarmlet.runtime import durable
+
+COLUMNS: Final = (
+    Column("NAME", "Name"),
+    Column("CREATED", "CreatedAt"),
+    Column("EXPIRES", "ExpiresAt"),
+    Column("STATE", "State"),
+    Column("ROLE", "Role"),
+    Column("STACKS", "Stacks"),
+)
+
+#: The file names that Docker's clients expect in DOCKER_CERT_PATH.
+_KEY, _CERT, _CA = "key.pem", "cert.pem", "ca.pem"
+
+
+_ROLES: Final = click.Choice(("viewer", "deployer", "admin"))
+
+
+@click.command(
+    epilog=example(
+        "swarmlet client create laptop --out ~/.docker",
+        "swarmlet client create ci --role deployer --stack shop --credential",
+        "swarmlet client create ann --role viewer --expiry 30d",
+    )
+)
+@click.option(
+    "--role", type=_ROLES, default="admin", help="What the client may do (default admin)."
+)
+@click.option(
+    "--stack", "stacks", metavar="STACK", type=STACK, multiple=True,
+    help="A stack of a deployer or viewer; a viewer without any sees all.",
+)  # fmt: skip
+@click.option(
+    "--out",
+    metavar="DIR",
+    type=FOLDER,
+    help="Folder for the files (default: a new folder NAME).",
+)
+@click.option(
+    "--credential", is_flag=True, help="Print one line for SWARMLET_CREDENTIAL; write no files."
+)
+@click.option(
+    "--manager", "managers", metavar="HOST[:PORT]", multiple=True,
+    help="A manager in the credential (default: all with remote access).",
+)  # fmt: skip
+@click.option("--expiry", metavar="TIME", help="Validity of the certificate (default 90d).")
+@click.option(
+    "--remote-access", is_flag=True, help="Also turn on remote access, as swarmlet update does."
+)
+@click.argument("name")
+@pass_app
+def create(  # noqa: PLR0913 - its options
+    app: App,
+    name: str,
+    *,
+    role: str,
+    stacks: tuple[str, ...],
+    out: str | None,
+    credential: bool,
+    managers: tuple[str, ...],
+    expiry: str | None,
+    remote_access: bool,
+) -> None:
+    """Create a key and a certificate for using the API from another machine.
+
+    A viewer sees state, events and logs. A deployer also changes and enters its stacks. An admin
+    controls the cluster and its hosts. The key is created here, and is not sent to the cluster.
+    You can use a NAME again when its certificate has expired or is void.
+    """
+    from swarmlet.security import ca
+
+    if credential and out:
+        raise UsageError("--credential writes no files", advice="leave out --out or --credential")
+    if managers and not credential:
+        raise UsageError("--manager has no effect without --credential", advice="add --credential")
+    life = parse_duration_option("--expiry", expiry) if expiry else 0
+    body, key = {"Name": name, "Life": life, "Role": role, "Stacks": stacks}, ca.new_key()
+    body["SigningRequest"] = ca.signing_request(key).decode()
+    if credential:
+        _print_credential(app, body, key, managers, opens_port=remote_access)
+        return
+    directory = Path(out or name).expanduser()
+    with _new_directory(directory):
+        durable.replace_file(directory / _KEY, key)
+        answer = _register(app, body, opens_port=remote_access)
+        durable.replace_file(directory / _CERT, answer["Certificate"].encode())
+        durable.replace_file(directory / _CA, answer["CA"].encode())
+    app.out(str(directory))
+    app.note(
+        f"{_summary(answer)}, for managers with remote access:\n\n"
+        "    export DOCKER_HOST=tcp://MANAGER:2376 DOCKER_TLS_VERIFY=1 "
+        f"DOCKER_CERT_PATH={directory.absolute()}"
+    )
+    warn_if_no_remote_access(app)
+
+
+def _register(app: App, body: Json, *, opens_port: bool) -> Json:
+    """Have a client's certificate signed, then turn on remote access if ``opens_port``.
+
+    The client is revoked if that fails, or if an older manager has made it an admin.
+    """
+    answer = app.client.post("/swarmlet/clients/create", body)
+    try:
+        if "Role" not in answer and (body["Role"] != "admin" or body["Stacks"]):
+            raise _older_manager()
+        if opens_port:
+            set_ports(app, with_switches(app, {}, {API: True}), app.note)
+            if not remote_access_urls(app):
+                raise FailedPrecondition(
+                    "the daemons' own settings keep remote access off on all managers",
+                    advice="remove api_addr from their settings, and restart them",
+                )
+    except SwarmletError:
+        app.client.delete(f"/swarmlet/clients/{quote_segment(body['Name'])}")
+        raise
+    return answer
+
+
+def _older_manager() -> FailedPrecondition:
+    return FailedPrecondition(
+        "this manager has an older release of swarmlet, in which every client is an admin",
+        advice="upgrade swarmlet on all managers, then try again",
+    )
+
+
+def _print_credential(
+    app: App, body: Json, key: bytes, managers: tuple[str, ...], *, opens_port: bool
+) -> None:
+    addresses = (parse_host(f"tcp://{host.removeprefix('tcp://')}", Path()) for host in managers)
+    hosts = list(map(format_host, addresses))
+    if not (hosts or opens_port or remote_access_urls(app)):
+        raise FailedPrecondition(
+            "a credential names its managers, and none has remote access",
+            advice="add --remote-access to turn it on, or name a manager with --manager",
+        )
+    answer = _register(app, body, opens_port=opens_port)
+    hosts = hosts or remote_access_urls(app)
+    files = {_KEY: key, _CERT: answer["Certificate"].encode(), _CA: answer["CA"].encode()}
+    app.out(encode_credential(body["Name"], hosts, files))
+    app.note(
+        f"{_summary(answer)}, for {', '.join(hosts)}.\n"
+        f"Store this line as the secret variable {CREDENTIAL}; it is not shown again."
+    )
+
+
+def _stacks(client: Json) -> str:
+    return ",".join(client.get("Stacks") or ()) or "all"
+
+
+def _rights(client: Json) -> str:
+    """A client's rights as text, such as ``deployer of shop``."""
+    role = str(client.get("Role", "admin"))
+    return role if role == "admin" else f"{role} of {', '.join(client['Stacks']) or 'all stacks'}"
+
+
+def _summary(client: Json) -> str:
+    return f"Valid as {_rights(client)} until {client['ExpiresAt'][:10]}"
+
+
+@contextlib.contextmanager
+def _new_directory(directory: Path) -> Iterator[None]:
+    """Create a directory for certificates. Refuses to overwrite any; cleans up after an error."""
+    files = [directory / name for name in (_KEY, _CERT, _CA)]
+    for file in files:
+        if file.exists():
+            raise BadValue(f"{file} already exists", advice="choose another folder with --out")
+    created = not directory.exists()
+    with contextlib.ExitStack() as undo:
+        undo.callback(_remove, files, directory if created else None)
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            yield
+        except OSError as exc:
+            raise BadValue(f"cannot write to {directory}", why=exc.strerror or str(exc)) from exc
+        undo.pop_all()
+
+
+def _remove(files: list[Path], directory: Path | None) -> None:
+    with contextlib.suppress(OSError):
+        for file in files:
+            file.unlink(missing_ok=True)
+        if directory is not None:
+            directory.rmdir()
+
+
+@click.command(epilog=example("swarmlet client ls"))
+@list_options()
+@pass_app
+def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List the clients that have a certificate, with their rights.
+
+    A certificate is void if the CA was replaced after it was created: use client create again.
+    """
+    rows = [
+        {
+            "Name": client["Name"],
+            "CreatedAt": client["CreatedAt"][:10],
+            "ExpiresAt": client["ExpiresAt"][:10],
+            "State": "expired" if client["Expired"] else "void" if client["Void"] else "valid",
+            "Role": client.get("Role", "admin"),
+            "Stacks": _stacks(client),
+        }
+        for client in app.client.get("/swarmlet/clients") or ()
+    ]
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+
+
+@click.command(epilog=example("swarmlet client rm laptop"))
+@click.argument("name", nargs=-1, required=True, type=CLIENT)
+@pass_app
+def rm(app: App, name: tuple[str, ...]) -> None:
+    """Revoke the certificates of clients. Their connections end within a second."""
+
+    def remove(client_name: str) -> None:
+        app.client.delete(f"/swarmlet/clients/{quote_segment(client_name)}")
+        app.out(client_name)
+
+    for_each_name(app, name, remove)
+
+
+@click.command(
+    epilog=example(
+        "swarmlet client update ci --stack-add blog",
+        "swarmlet client update ann --role viewer --stack shop",
+    )
+)
+@click.option("--role", type=_ROLES, help="What the client may do.")
+@click.option("--stack", metavar="STACK", type=STACK, multiple=True, help="Replace its stacks.")
+@click.option("--stack-add", metavar="STACK", type=STACK, multiple=True, help="Add a stack.")
+@click.option("--stack-rm", metavar="STACK", type=STACK, multiple=True, help="Remove a stack.")
+@click.option("--all-stacks", is_flag=True, help="Let a viewer see all stacks.")
+@click.argument("name", type=CLIENT)
+@pass_app
+def update(  # noqa: PLR0913 - its options
+    app: App,
+    name: str,
+    *,
+    role: str | None,
+    stack: tuple[str, ...],
+    stack_add: tuple[str, ...],
+    stack_rm: tuple[str, ...],
+    all_stacks: bool,
+) -> None:
+    """Change the role or the stacks of a client.
+
+    Its certificate stays valid, and its open connections end within a second.
+    """
+    if all_stacks and (stack or stack_add or stack_rm):
+        raise UsageError(
+            "--all-stacks contradicts the options that name stacks", advice="give only one"
+        )
+    if not (role or stack or stack_add or stack_rm or all_stacks):
+        raise UsageError("there is nothing to change", advice="give --role, or a --stack option")
+    body = {
+        "Role": role or "",
+        "Stacks": stack if stack or all_stacks else None,
+        "AddStacks": stack_add,
+        "RemoveStacks": stack_rm,
+    }
+    try:
+        answer = app.client.post(f"/swarmlet/clients/{quote_segment(name)}/update", body)
+    except RemoteError as error:
+        if error.status == 404 and error.message == "page not found":
+            raise _older_manager() from error
+        raise
+    app.out(name)
+    app.note(f"{name} is now {_rights(answer)}")
+
+
+@click.command(epilog=example("swarmlet client whoami"))
+@FORMAT
+@pass_app
+def whoami(app: App, style: str) -> None:
+    """Show the name, role and stacks with which the daemon serves your commands."""
+    # In releases without roles, every client is an admin.
+    caller = app.client.find("/swarmlet/whoami") or {"Name": "", "Role": "admin", "Stacks": []}
+    if (style := style or app.style) and style != "table":
+        print_object(app, caller, style)
+    else:
+        app.out(f"{caller['Name']}: {_rights(caller)}" if caller["Name"] else _rights(caller))

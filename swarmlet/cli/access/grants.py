@@ -1,0 +1,108 @@
+"""``grant add``, ``rm`` and ``ls``: what the deployers of a stack may use beyond the defaults."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import STACK, list_options
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.errors import BadValue, parse_option
+from swarmlet.client.api import Json, quote_segment
+from swarmlet.model.access.grants import KINDS
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+COLUMNS: Final = (
+    Column("STACK", "Stack"),
+    Column("KIND", "Kind"),
+    Column("VALUE", "Value"),
+    Column("USED", "Used"),
+)
+
+
+def _kind_options(function: _F) -> _F:
+    for kind in reversed(KINDS.values()):
+        name = f"--{kind.name}"
+        if kind.metavar:
+            option = click.option(name, multiple=True, metavar=kind.metavar, help=kind.help)
+        else:
+            option = click.option(name, is_flag=True, help=kind.help)
+        function = option(function)
+    return function
+
+
+def _values(options: Mapping[str, Json]) -> dict[str, list[str]]:
+    """The canonical values of the options that were given, by kind. Raises BadValue."""
+    values = {}
+    for name, kind in KINDS.items():
+        given = options[name.replace("-", "_")]
+        texts = given if kind.metavar else ["true"] * given
+        if kind.is_single and len(texts) > 1:
+            raise BadValue(f"--{name} can be given only once")
+        if texts:
+            values[name] = [parse_option(f"--{name}", kind.canonical, text) for text in texts]
+    return values
+
+
+def _change(app: App, stack: str, body: Mapping[str, Json]) -> None:
+    if not any(body.values()):
+        raise BadValue("no grant is named", advice="add an option such as --port 8080; see --help")
+    reply = app.client.post(f"/swarmlet/stacks/{quote_segment(stack)}/grants", body)
+    app.out(stack)
+    for warning in reply["Warnings"]:
+        app.warn(warning)
+
+
+@click.command(
+    epilog=example(
+        "swarmlet grant add shop --host shop.example.com --backup /srv/backups/shop",
+        "swarmlet grant add shop --port 8000-8099 --cpus 4 --memory 8G",
+    )
+)
+@_kind_options
+@click.argument("stack", type=STACK)
+@pass_app
+def add(app: App, /, stack: str, **options: Json) -> None:
+    """Allow the deployers of STACK more, or set its quota.
+
+    The stack need not exist yet. Options can be repeated; a quota or a priority replaces the last.
+    """
+    _change(app, stack, {"Add": _values(options)})
+
+
+@click.command(
+    epilog=example("swarmlet grant rm shop --port 8000-8099", "swarmlet grant rm shop --all")
+)
+@_kind_options
+@click.option("--all", "remove_all", is_flag=True, help="Remove all grants, and the quota.")
+@click.argument("stack", type=STACK)
+@pass_app
+def rm(app: App, /, stack: str, *, remove_all: bool, **options: Json) -> None:
+    """Withdraw grants of STACK, named as grant ls shows them.
+
+    Services that use them keep running, but deployers can then neither change nor enter them.
+    """
+    _change(app, stack, {"Remove": _values(options), "RemoveAll": remove_all})
+
+
+@click.command(epilog=example("swarmlet grant ls", "swarmlet grant ls shop"))
+@list_options()
+@click.argument("stack", type=STACK, required=False)
+@pass_app
+def ls(app: App, stack: str | None, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List the grants of all stacks, or of STACK, and how much of each quota is used.
+
+    With --quiet, each line has the arguments of grant add or grant rm for one grant.
+    """
+    rows = [
+        row | {"ID": f"{row['Stack']} {_option(row['Kind'], row['Value'])}"}
+        for row in app.client.get("/swarmlet/grants")
+        if stack in {None, row["Stack"]}
+    ]
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+
+
+def _option(kind: str, value: str) -> str:
+    return KINDS[kind].option(value) if kind in KINDS else f"--{kind} {value}"

@@ -1,0 +1,86 @@
+"""``service autoscale``: set a range and targets, or try them on the past hour."""
+
+import json
+import time
+from collections.abc import Sequence
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import services
+from swarmlet.cli.common.options import SERVICE
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.errors import UsageError
+from swarmlet.cli.service import change, edit, flags
+from swarmlet.client.api import Json, quote_segment
+from swarmlet.model import autoscaling as scaling
+from swarmlet.model.prometheus import PROMETHEUS
+from swarmlet.model.quantities import NANOS, format_duration
+from swarmlet.runtime.plain_text import one_line
+
+COLUMNS: Final = (
+    Column("METRIC", "Metric"),
+    Column("FIGURES FOR", "Seconds"),
+    Column("TOTAL MEDIAN", "Median"),
+    Column("TOTAL PEAK", "Peak"),
+    Column("TASK MEDIAN", "TaskMedian"),
+    Column("TASK PEAK", "TaskPeak"),
+)
+
+
+@click.command(
+    params=[flags.label_option(label) for label in (*scaling.GROUP.labels, PROMETHEUS)],
+    epilog=example(
+        "swarmlet service autoscale --dry-run web",
+        "swarmlet service autoscale --dry-run --scale-max 10 --scale-cpu 0.5 web",
+        "swarmlet service autoscale --scale-min 2 --scale-max 10 --scale-cpu 60% web",
+    ),
+)
+@click.argument("service", type=SERVICE)
+@click.option("--dry-run", is_flag=True, help="Only show what it would have done in the past hour.")
+@pass_app
+def autoscale(app: App, /, service: str, *, dry_run: bool, **given: Json) -> None:
+    """Let SERVICE follow its load, or try targets on the load of the past hour."""
+    details = services.get_service(app, service)
+    if not dry_run:
+        if all(value is None for value in given.values()):
+            raise UsageError(
+                "nothing to change", advice="give --scale-max and a target, or --dry-run"
+            )
+        change.edit_service(app, service, given)
+        app.out(service)
+        return
+    report = app.client.post(
+        f"/swarmlet/services/{quote_segment(details['ID'])}/autoscale/dry-run",
+        edit.update_spec(details["Spec"], given),
+    )
+    for note in report["Notes"]:
+        app.warn(note)
+    if app.style == "json":
+        app.out(json.dumps(report))
+        return
+    rows = [row | {"Seconds": format_duration(row["Seconds"] * NANOS)} for row in report["Metrics"]]
+    print_table(app, COLUMNS, rows, style="")
+    if report["Steps"]:
+        _print_replay(app, report["Steps"])
+    elif rows and not report["Notes"]:
+        app.note("To see decisions, give --scale-max and a target for one of these metrics.")
+    elif not rows:
+        app.note("There are no figures yet: a task must run for 20 seconds.")
+
+
+def _print_replay(app: App, steps: Sequence[Json]) -> None:
+    changes = [step for step in steps if step["Replicas"] != step["Before"]]
+    app.out("")
+    for step in changes:
+        clock = time.strftime("%H:%M:%S", time.localtime(step["Time"]))
+        app.out(one_line(f"{clock}  {step['Before']} -> {step['Replicas']}: {step['Reason']}"))
+    replicas = [step["Replicas"] for step in steps]
+    actual = [step["Actual"] for step in steps if step["Actual"]]
+    ran = f" (while it ran, it had {sum(actual) / len(actual):.1f})" if actual else ""
+    average = sum(replicas) / len(steps)
+    overloaded = sum(step["Overloaded"] for step in steps) / len(steps)
+    app.out(f"Changes: {len(changes)}")
+    app.out(f"Replicas: {min(replicas)} to {max(replicas)}, {average:.1f} on average{ran}")
+    app.out(f"Above a target: {overloaded:.0%} of the time")

@@ -1,0 +1,208 @@
+"""``route ls``, and what other commands print about HTTP routes."""
+
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import Final
+
+import click
+import msgspec
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.message_codes import is_unknown_route
+from swarmlet.cli.common.options import FilterValues, list_options
+from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.client.api import RemoteError
+from swarmlet.errors import SwarmletError
+from swarmlet.host.core.checks import OK, PROBLEM, WARNING
+from swarmlet.host.core.network_checks import CheckResult
+from swarmlet.model.https.reports import (
+    NameState,
+    NodeProxyReport,
+    ProxyState,
+    RouteReport,
+    RoutesReport,
+    node_problem_lines,
+)
+from swarmlet.model.https.requests import format_latency
+from swarmlet.model.paths import name_first
+
+#: The names of the checks of ``doctor``.
+PROXY_CHECK: Final = "proxy"
+ROUTES_CHECK: Final = "routes"
+
+#: Timeout in seconds for the report that ends another command.
+_TIMEOUT: Final = 15.0
+
+#: The most URLs that are printed for one service after a change.
+_MAX_URLS: Final = 5
+
+_COLUMNS: Final = (
+    Column("ROUTE", "Name"),
+    Column("SERVICE", "Target", 1),
+    Column("READY", "Ready"),
+    Column("NODES", "Nodes"),
+    Column("REQUESTS", "Requests", 4),
+    Column("CERTIFICATE", "Certificate", 2),
+    Column("POINTS TO", "PointsTo", 3),
+)
+
+_BAD_NAMES: Final = frozenset({NameState.MISSING, NameState.WRONG_NODE})
+_BAD_CERTIFICATES: Final = frozenset({"failed", "warning"})
+
+
+@click.command(epilog=example("swarmlet route ls", "swarmlet route ls -f stack=shop --format json"))
+@list_options("service", "stack")
+@pass_app
+def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List HTTP routes with their tasks and certificates, and where their names point.
+
+    NODES is how many nodes serve a route, of those that should. Problems follow the table.
+    """
+    queries = [
+        {"service": service, "stack": stack}
+        for service in wanted.get("service") or [""]
+        for stack in wanted.get("stack") or [""]
+    ]
+    reports = [fetch_report(app, **query) for query in queries]
+    routes = [route for report in reports for route in report.routes]
+    nodes = max((report.nodes for report in reports), key=len)
+    selected = sum(node.state is not ProxyState.EXCLUDED for node in nodes)
+    rows = [_row(route, selected) for route in routes]
+    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    for line in dict.fromkeys(line for report in reports for line in _warnings(report)):
+        app.warn(line)
+
+
+def fetch_report(app: App, *, service: str = "", stack: str = "") -> RoutesReport:
+    """Fetch the status of all routes, or of those of a service or a stack."""
+    query = {key: name for key, name in (("service", service), ("stack", stack)) if name}
+    return _fetch(app, "/swarmlet/routes", query)
+
+
+def _fetch(app: App, path: str, query: dict[str, str]) -> RoutesReport:
+    with closing(app.client_with_timeout(timeout=_TIMEOUT)) as client:
+        return msgspec.convert(client.get(path, query), RoutesReport)
+
+
+def _row(route: RouteReport, selected_nodes: int) -> TableRow:
+    certificate, dns = route.certificate, route.dns
+    target = f"{route.service}:{route.port}"
+    return {
+        "Name": route.url,
+        "Host": route.host,
+        "Path": route.path,
+        "Service": route.service,
+        "Port": str(route.port),
+        "RedirectTo": route.redirect_to,
+        "Target": f"-> {route.redirect_to}" if route.redirect_to else target,
+        "Ready": "" if route.redirect_to else "asleep" if route.asleep else str(route.ready_tasks),
+        "Nodes": f"{len(route.serving_nodes)}/{selected_nodes}",
+        "Requests": _requests(route),
+        "Certificate": certificate.summary if certificate else "",
+        "CertificateState": certificate.state if certificate else "",
+        "CertificateMessage": certificate.message if certificate else "",
+        "Issuer": certificate.issuer if certificate else "",
+        "ExpiresAt": certificate.expires_at if certificate else "",
+        "PointsTo": dns.summary if dns else "",
+        "Addresses": ", ".join(dns.addresses) if dns else "",
+        "Problems": "; ".join(_problems(route)),
+    }
+
+
+def _requests(route: RouteReport) -> str:
+    if not route.request_rate:
+        return ""
+    errors = f", {route.error_rate:.1%} 5xx" if route.error_rate else ""
+    latency = "" if route.latency is None else f", p95 {format_latency(route.latency)}"
+    return f"{round(route.request_rate, 1):g}/s{errors}{latency}"
+
+
+def _problems(route: RouteReport) -> Iterator[str]:
+    yield from route.problems
+    if route.certificate and route.certificate.state in _BAD_CERTIFICATES:
+        yield f"its certificate: {route.certificate.message}"
+    if route.dns and route.dns.state in _BAD_NAMES:
+        yield f"the name {route.dns.message}"
+
+
+def _route_warnings(report: RoutesReport) -> Iterator[str]:
+    """A line for each problem of routes, with the routes that have it."""
+    urls: dict[str, list[str]] = {}
+    for route in report.routes:
+        for problem in _problems(route):
+            urls.setdefault(problem, []).append(route.url)
+    yield from (f"{name_first(names)}: {problem}" for problem, names in urls.items())
+    yield from report.inactive
+
+
+def _warnings(report: RoutesReport) -> Iterator[str]:
+    yield from _route_warnings(report)
+    yield from node_problem_lines(report.nodes)
+
+
+def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
+    """Print the URLs of a service or a stack after a change, and warn of their problems."""
+    try:
+        report = fetch_report(app, service=service, stack=stack)
+    except SwarmletError as error:
+        if isinstance(error, RemoteError) and is_unknown_route(error):
+            app.warn("the routes are not in effect: this swarmletd is an older release")
+        else:
+            app.warn(f"the routes could not be checked: {error.message}")
+        return
+    urls: dict[str, list[str]] = {}
+    for route in report.routes:
+        urls.setdefault(route.service, []).extend([] if route.redirect_to else [route.url])
+    for name, addresses in sorted(urls.items()):
+        app.note(f"{name} has the route {name_first(addresses, _MAX_URLS)}")
+    pending = {r.host for r in report.routes if r.certificate and r.certificate.state == "pending"}
+    if pending:
+        app.note(f"no certificate yet for {name_first(sorted(pending))}; see swarmlet route ls")
+    for line in _warnings(report):
+        app.warn(line)
+
+
+def route_findings(app: App, *, cluster: bool) -> list[CheckResult]:
+    """The findings of ``doctor`` about routes, and about the proxy of this node or of all nodes."""
+    report = own = RoutesReport()
+    with suppress(SwarmletError):  # an older daemon has neither route, and a worker only the first
+        if not cluster:
+            own = _fetch(app, "/swarmlet/proxy", {})
+        report = fetch_report(app)
+        own = report if cluster else own
+    findings = [finding for node in own.nodes if (finding := _proxy_finding(node))]
+    result = WARNING if all(route.serving_nodes for route in report.routes) else PROBLEM
+    advice = "swarmlet service why SERVICE has the details"
+    problems = [
+        CheckResult("cluster", ROUTES_CHECK, result, line, advice)
+        for line in _route_warnings(report)
+    ]
+    findings += (_route_finding(route) for route in report.routes if not any(_problems(route)))
+    return findings + problems
+
+
+def _route_finding(route: RouteReport) -> CheckResult:
+    """The finding about a route without a fault. It may still lack tasks or a certificate."""
+    has_tasks = bool(route.ready_tasks or route.asleep or route.redirect_to)
+    is_pending = route.certificate is not None and route.certificate.state == "pending"
+    states = [f"it is served on {name_first(route.serving_nodes)}"]
+    states += [] if has_tasks else [f"{route.service} has no ready task"]
+    states += [f"the name {route.dns.message}"] if route.dns else []
+    states += [f"certificate: {route.certificate.summary}"] if route.certificate else []
+    detail = f"{route.url}: {'; '.join(states)}"
+    if has_tasks and not is_pending:
+        return CheckResult("cluster", ROUTES_CHECK, OK, detail)
+    advice = f"see swarmlet service why {route.service}"
+    return CheckResult("cluster", ROUTES_CHECK, WARNING, detail, advice)
+
+
+def _proxy_finding(node: NodeProxyReport) -> CheckResult | None:
+    if node.state in {ProxyState.EXCLUDED, ProxyState.DOWN}:
+        return None
+    if node.state is ProxyState.STARTING:
+        return CheckResult(node.node, PROXY_CHECK, WARNING, "the proxy has not started yet")
+    if detail := node.problem or node.hint:
+        is_certain = node.problem and node.state is not ProxyState.UNKNOWN
+        result = PROBLEM if is_certain else WARNING
+        return CheckResult(node.node, PROXY_CHECK, result, detail, node.advice)
+    return CheckResult(node.node, PROXY_CHECK, OK, f"HAProxy {node.version} serves the routes")

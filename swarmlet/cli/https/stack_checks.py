@@ -1,0 +1,178 @@
+"""Checks a stack's HTTP routes against the cluster before anything is deployed."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common import services
+from swarmlet.cli.common.api_objects import ApiRoute, ApiService
+from swarmlet.cli.common.older_managers import has_older_manager
+from swarmlet.cli.errors import InvalidSpec
+from swarmlet.client.api import Json
+from swarmlet.model.https.routes import (
+    HOSTS,
+    REDIRECT_FROM,
+    TLS,
+    TLS_SECRET,
+    HttpRoute,
+    declared_routes,
+    labels_by_route,
+    published_proxy_port,
+)
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.stack.plan import Stack
+from swarmlet.stack.problems import Diagnostic
+from swarmlet.stack.references import SECRET
+
+_T = TypeVar("_T")
+
+
+class RouteMoves(NamedTuple):
+    """The order of a deployment that moves routes, or exchanges routes and published ports.
+
+    ``port_holders`` maps a service to those that must first free port 80 or 443. ``takers`` get
+    names of other services; written before those, they leave no moment without the route.
+    """
+
+    port_holders: dict[str, list[str]]
+    takers: set[str]
+
+    def with_holders(self, holders: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
+        """Add the holders of ports 80 and 443 to those of other ports."""
+        names = (*holders, *self.port_holders)
+        return {name: [*holders.get(name, ()), *self.port_holders.get(name, ())] for name in names}
+
+    def ordered(self, by_name: Mapping[str, _T]) -> dict[str, _T]:
+        """The services of a deployment, the takers first."""
+        return dict(sorted(by_name.items(), key=lambda item: item[0] not in self.takers))
+
+
+class _Conflict(NamedTuple):
+    service: str
+    other: str
+    message: str
+    is_port: bool
+
+
+def plan_routes(
+    app: App, stack: str, specs: Sequence[Json], existing: Mapping[str, Json], *, prune: bool
+) -> RouteMoves:
+    """Order the changes of routes. Raises InvalidSpec if a name or a port would stay taken."""
+    desired = {spec["Name"]: _routing_spec(spec) for spec in specs}
+    current = {name: _routing_spec(service["Spec"]) for name, service in existing.items()}
+    changed = [
+        spec
+        for name, spec in desired.items()
+        if any(_needs(spec)) and (name not in current or _needs(spec) != _needs(current[name]))
+    ]
+    moves = RouteMoves({}, set())
+    if not changed:
+        return moves
+    if any(map(declared_routes, changed)) and has_older_manager(app, stack):
+        raise InvalidSpec(
+            "a manager with an older release of swarmlet cannot store HTTP routes",
+            why="nothing was deployed",
+            advice="upgrade swarmlet on all managers, then deploy again",
+        )
+    refusals = []
+    for conflict in _conflicts(changed, services.list_services(app)):
+        if conflict.other not in desired and not (prune and conflict.other in existing):
+            hint = ", which --prune would remove" if conflict.other in existing else ""
+            refusals.append(conflict.message + hint)
+        elif conflict.is_port:
+            moves.port_holders.setdefault(conflict.service, []).append(conflict.other)
+        else:
+            moves.takers.add(conflict.service)
+    if refusals:
+        raise InvalidSpec(
+            "; ".join(dict.fromkeys(refusals)),
+            why="nothing was deployed",
+            advice="change the file, or the other service first",
+        )
+    return moves
+
+
+def _routing_spec(spec: Json) -> ServiceSpec:
+    """Reduce a service spec to its name, labels and ports."""
+    keys = ("Name", "Labels", "EndpointSpec")
+    return msgspec.convert({key: spec[key] for key in keys if spec.get(key)}, ServiceSpec)
+
+
+def _needs(spec: ServiceSpec) -> tuple[tuple[HttpRoute, ...], int]:
+    return declared_routes(spec), published_proxy_port(spec)
+
+
+def _conflicts(specs: Sequence[ServiceSpec], deployed: Sequence[ApiService]) -> Iterator[_Conflict]:
+    owners: dict[str, list[tuple[str, ApiRoute]]] = {}
+    routed, publishers = [], []
+    for service in deployed:
+        other, routes = service.spec.name, service.endpoint.routes
+        routed += [other] if routes else []
+        if port := published_proxy_port(service.spec):
+            publishers.append((other, port))
+        for route in routes:
+            for host in (*route.hosts, *route.redirect_from):
+                owners.setdefault(host, []).append((other, route))
+    for spec in specs:
+        name, (declared, own_port) = spec.name, _needs(spec)
+        conflicts = [c for route in declared for c in _name_conflicts(name, route, owners)]
+        for other, port in publishers if declared else ():
+            message = f"port {port}, which the routes of {name} need, is published by {other}"
+            conflicts.append(_Conflict(name, other, message, is_port=True))
+        for other in routed if own_port else ():
+            message = f"port {own_port} of {name} is needed for the routes of {other}"
+            conflicts.append(_Conflict(name, other, message, is_port=True))
+        yield from (conflict for conflict in conflicts if conflict.other != name)
+
+
+def _name_conflicts(
+    name: str, route: HttpRoute, owners: Mapping[str, Sequence[tuple[str, ApiRoute]]]
+) -> Iterator[_Conflict]:
+    for host in route.names:
+        for other, taken in owners.get(host, ()):
+            subject = f"the route {host}{route.path} of {name}"
+            if taken.path == route.path:
+                yield _Conflict(name, other, f"{subject} is taken by {other}", is_port=False)
+            elif taken.tls != route.tls and not _are_secrets(taken.tls, route.tls):
+                message = f"{subject} needs tls {taken.tls}, like {host}{taken.path} of {other}"
+                yield _Conflict(name, other, message, is_port=False)
+
+
+def _are_secrets(*modes: str) -> bool:
+    """Whether all TLS settings name secrets, whose versions in the cluster are not known yet."""
+    return all(mode.startswith(TLS_SECRET) for mode in modes)
+
+
+# --- certificates ---------------------------------------------------------------------------------
+
+
+def certificate_problems(stack: Stack, data: Sequence[bytes]) -> Iterator[Diagnostic]:
+    """The secrets of routes that are no key and certificate for the routes' names.
+
+    The cluster checks the dates, because only a new certificate is refused for them.
+    """
+    hosts_by_tls = defaultdict[str, list[str]](list)
+    for spec in stack.services:
+        for route in labels_by_route(spec.get("Labels") or {}).values():
+            hosts_by_tls[TLS.get(route, "")] += HOSTS.get(route, ()) + REDIRECT_FROM.get(route, ())
+    for file, payload in zip(stack.files, data, strict=True):
+        hosts = hosts_by_tls[TLS_SECRET + file.name] if file.kind == SECRET else ()
+        if hosts and payload and file.origin and (reason := _problem(payload, hosts)):
+            message = f"a route cannot use this secret: {reason}"
+            yield Diagnostic(file.origin.mark, file.origin.path, message)
+
+
+def _problem(data: bytes, hosts: Sequence[str]) -> str:
+    from swarmlet.security.https.pem_bundles import BundleError, read_bundle
+
+    try:
+        bundle = read_bundle(data)
+        for host in hosts:
+            bundle.require_covers(host)
+        bundle.require_chain()
+    except BundleError as error:
+        return str(error)
+    return ""

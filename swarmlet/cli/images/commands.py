@@ -1,0 +1,128 @@
+"""``image push``, ``ls``, ``rm`` and ``login``."""
+
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import ago
+from swarmlet.cli.common.options import FILE, HUSH, FilterValues, ObjectNameType, list_options
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.errors import UsageError
+from swarmlet.cli.images import upload
+from swarmlet.cli.images.local_engine import EngineCli
+from swarmlet.cli.service import registry
+from swarmlet.client.api import Json, quote_segment
+from swarmlet.model.sizes import format_bytes
+
+COLUMNS: Final = (
+    Column("REPOSITORY", "Repository"),
+    Column("TAG", "Tag"),
+    Column("DIGEST", "Digest", 2),
+    Column("SIZE", "Size"),
+    Column("STORED", "Stored", 3),
+    Column("COPIES", "Copies"),
+    Column("NODES", "Nodes", 1),
+    Column("SERVICES", "Services", 1),
+)
+
+
+@click.command(
+    epilog=example("swarmlet image push app:2", "swarmlet image push --input app.tar app:2")
+)
+@click.option(
+    "-i", "--input", "archive", metavar="FILE", type=FILE,
+    help="Read the image from an archive of docker save, or an OCI archive; - is stdin.",
+)  # fmt: skip
+@HUSH
+@click.argument("image")
+@pass_app
+def push(app: App, image: str, archive: str | None) -> None:
+    """Push IMAGE from this machine's engine to the cluster, for all nodes.
+
+    Prints its name with its digest. Only missing layers are sent, and a push that was interrupted
+    continues where it stopped.
+    """
+    reference = upload.parse_target(image)
+    source = (
+        upload.archive_file(archive)
+        if archive is not None
+        else upload.saved_image(app, EngineCli(app), image)
+    )
+    with source as saved:
+        app.out(upload.ImageUpload(app, reference).run(saved))
+    registry.warn_of_platform(app, registry.PinnedImage(image, saved.platforms))
+
+
+@click.command(epilog=example("swarmlet image ls", "swarmlet image ls -f name=shop"))
+@list_options("name")
+@pass_app
+def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List the images of the cluster's store, with their nodes and the services that need them."""
+    prefixes = tuple(wanted.get("name") or [""])
+    images = [i for i in app.client.get("/swarmlet/images") if i["Repository"].startswith(prefixes)]
+    images.sort(key=lambda image: (image["Repository"], image["PushedAt"]))
+    is_short = not no_trunc and (style or app.style or "table") == "table"
+    rows = [
+        _row(image) | {"Tag": tag, "Digest": image["Digest"][7:19] if is_short else image["Digest"]}
+        for image in images
+        for tag in image["Tags"] or ["<none>"]
+    ]
+    if quiet or app.quiet:
+        rows = list({row["ID"]: row for row in rows}.values())
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+
+
+def _row(image: Json) -> dict[str, str]:
+    nodes = image["Nodes"]
+    return {
+        "ID": f"{image['Repository']}@{image['Digest']}",
+        "Repository": image["Repository"],
+        "Size": format_bytes(image["Size"]),
+        "Stored": ago.describe_age(
+            image["PushedAt"], after=" ago (cache)" if image["Cached"] else " ago"
+        ),
+        "Copies": f"{sum(node['Up'] for node in nodes)}/{image['WantedCopies']}",
+        "Nodes": ", ".join(sorted(n["Hostname"] + ("" if n["Up"] else " (down)") for n in nodes)),
+        "Services": ", ".join(image["Services"]),
+        "Platforms": ", ".join(image["Platforms"]),
+    }
+
+
+@click.command(epilog=example("swarmlet image rm app:1"))
+@click.argument("images", nargs=-1, required=True, metavar="IMAGE...", type=ObjectNameType("image"))
+@pass_app
+def rm(app: App, images: tuple[str, ...]) -> None:
+    """Remove tags from the cluster's store, and images with their last tag.
+
+    An image that a service runs or can roll back to stays, without the tag.
+    """
+
+    def remove(name: str) -> None:
+        answer = app.client.delete(f"/swarmlet/images/{quote_segment(name)}") or {}
+        app.out(name)
+        if services := answer.get("KeptFor"):
+            app.note(f"the tag is removed; the image stays for {', '.join(services)}")
+
+    for_each_name(app, images, remove)
+
+
+@click.command(epilog=example("swarmlet image login"))
+@click.option("--show", is_flag=True, help="Print address, user and password, for other tools.")
+@pass_app
+def login(app: App, *, show: bool) -> None:
+    """Log docker in to the store on this node, and print the address for docker push."""
+    engine = EngineCli(app)
+    address, user, password = (engine.login[key] for key in ("Address", "Username", "Password"))
+    if show:
+        app.out(f"{address} {user} {password}")
+        return
+    if not engine.is_on_node:
+        raise UsageError(
+            "only programs on a node can reach its store",
+            advice="use swarmlet image push from here",
+        )
+    plain = ["--tls-verify=false"] if engine.program == "podman" else []
+    words = ("login", *plain, "--username", user, "--password-stdin", address)
+    engine.run(*words, stdin=password.encode())
+    app.out(address)

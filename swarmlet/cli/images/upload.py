@@ -1,0 +1,220 @@
+"""Uploads an image through the daemon's API: only what is missing, in parallel, and resumably."""
+
+import gzip
+import http.client
+import json
+import os
+import shutil
+import sys
+import tempfile
+import threading
+import zlib
+from collections.abc import Generator, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Final, NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.message_codes import split_advice
+from swarmlet.cli.errors import BadValue, CliError
+from swarmlet.cli.images.archive import GZIP_MAGIC, ImageArchive
+from swarmlet.cli.images.local_engine import EngineCli
+from swarmlet.client.api import DaemonUnreachable, RemoteError
+from swarmlet.client.duplex import DuplexStream
+from swarmlet.model.images import manifests
+from swarmlet.model.images.store import MAX_NAME, ImageReference
+from swarmlet.model.sizes import format_bytes, quote_input
+
+#: Layers that are uploaded at once.
+PARALLEL_UPLOADS: Final = 4
+
+#: The pause in seconds before each retry of an interrupted push.
+RETRY_PAUSES: Final = (1, 2, 4, 8, 15)
+
+
+def parse_target(image: str) -> ImageReference:
+    """Parse the name under which an image is pushed. Raises BadValue."""
+    reference = ImageReference.parse(image)
+    if reference.digest or not reference.is_valid:
+        raise BadValue(
+            f"{quote_input(image)} is no name for an image",
+            why=f"NAME[:TAG] is wanted; a name has up to {MAX_NAME} of a-z, 0-9 and . _ - /",
+        )
+    return reference
+
+
+def temporary_file() -> IO[bytes]:
+    """Open a temporary file that has room for an image. Raises CliError."""
+    folder = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108 - /tmp is often in memory
+    try:
+        return tempfile.TemporaryFile(dir=folder)
+    except OSError as exc:
+        raise CliError(
+            f"cannot write a temporary file in {folder}",
+            why=exc.strerror or str(exc),
+            advice="set TMPDIR to a folder with room for the image",
+        ) from exc
+
+
+@contextmanager
+def saved_image(app: App, engine: EngineCli, image: str) -> Generator[ImageArchive]:
+    """Export an image from the user's engine to a temporary file, and yield the archive."""
+    has_tag = image.endswith(f":{parse_target(image).tag}")  # else the engine saves all tags
+    with temporary_file() as file:
+        with app.note_if_slow(f"reading {image} from the engine"):
+            engine.run("save", image if has_tag else f"{image}:latest", stdout=file)
+        yield ImageArchive(file, image)
+
+
+@contextmanager
+def archive_file(path: str) -> Generator[ImageArchive]:
+    """Open an image archive, or stdin for ``-``. A pipe or a gzip file is copied first."""
+    name = "stdin" if path == "-" else path
+    with ExitStack() as files:
+        try:
+            file: IO[bytes] = (
+                sys.stdin.buffer if path == "-" else files.enter_context(Path(path).open("rb"))
+            )
+            if path == "-" or not file.seekable():
+                file = _copy(file, files.enter_context(temporary_file()))
+            if os.pread(file.fileno(), len(GZIP_MAGIC), 0) == GZIP_MAGIC:
+                unpacked = files.enter_context(gzip.open(file))
+                file = _copy(unpacked, files.enter_context(temporary_file()))
+        except (OSError, EOFError, zlib.error) as exc:
+            why = getattr(exc, "strerror", None) or str(exc)
+            raise BadValue(f"cannot read the file {name}", why=why) from exc
+        yield ImageArchive(file, name)
+
+
+def _copy(source: IO[bytes] | gzip.GzipFile, target: IO[bytes]) -> IO[bytes]:
+    shutil.copyfileobj(source, target)
+    target.seek(0)
+    return target
+
+
+class _Response(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+
+class ImageUpload:
+    def __init__(self, app: App, reference: ImageReference) -> None:
+        self.reference = reference
+        self._app = app
+        self._sent: list[int] = []
+        self._stopped = threading.Event()
+
+    def run(self, archive: ImageArchive, *, is_rebuild: bool = False) -> str:
+        """Push the image, wait until it is replicated, and return its name with its digest.
+
+        With ``is_rebuild``, an image that differs only in build attestations keeps the old digest.
+        """
+        digest = ""
+        for pause in (*RETRY_PAUSES, None):
+            try:
+                digest = self._push(archive, is_rebuild=is_rebuild)
+                break
+            except (DaemonUnreachable, RemoteError) as error:
+                is_refusal = isinstance(error, RemoteError) and error.status != 503
+                if pause is None or is_refusal or not self._sent:
+                    raise
+                self._app.warn(f"{error.message}; the push continues in {pause} s")
+                self._app.sleep(pause)
+        name = f"{self.reference.name}:{self.reference.tag}"
+        total = sum(map(len, archive.blobs.values()))
+        self._app.note(f"{name}: sent {format_bytes(sum(self._sent))} of {format_bytes(total)}")
+        return f"{name}@{digest}"
+
+    def _push(self, archive: ImageArchive, *, is_rebuild: bool) -> str:
+        queue = iter(sorted(archive.blobs, key=lambda digest: -len(archive.blobs[digest])))
+
+        def work(_: int) -> None:
+            with self._connect() as stream:
+                for digest in queue:
+                    self._upload(stream, archive, digest)
+
+        self._stopped.clear()
+        with ThreadPoolExecutor(PARALLEL_UPLOADS) as pool:
+            try:
+                list(pool.map(work, range(min(PARALLEL_UPLOADS, len(archive.blobs)))))
+            finally:
+                self._stopped.set()
+        with self._connect() as stream, self._app.note_if_slow("copying it to other nodes"):
+            *parts, top = archive.manifests
+            if is_rebuild and (earlier := self._same_but_attestations(stream, top)):
+                # The store may have lost a part of it, and closes the connection after a refusal.
+                with suppress(RemoteError), self._connect() as other:
+                    return self._put_manifest(other, self.reference.tag, earlier)
+            for data in parts:
+                self._put_manifest(stream, manifests.digest_of(data), data)
+            return self._put_manifest(stream, self.reference.tag, top)
+
+    def _put_manifest(self, stream: DuplexStream, name: str, data: bytes) -> str:
+        headers = {"Content-Length": len(data)}
+        response = self._request(stream, "PUT", f"manifests/{name}", headers, [data])
+        if warning := response.headers["Warning"]:
+            self._app.warn(warning.split('"')[1])
+        return manifests.digest_of(data)
+
+    def _same_but_attestations(self, stream: DuplexStream, index: bytes) -> bytes | None:
+        """Fetch the tag's image index; None unless only attestations differ from ``index``."""
+
+        def outline(data: bytes) -> list[str]:
+            entries = manifests.parse_manifest(data).manifests or ()
+            return sorted("" if entry.is_attestation else entry.digest for entry in entries)
+
+        path = f"manifests/{self.reference.tag}"
+        if "" not in outline(index) or self._request(stream, "HEAD", path).status != 200:
+            return None
+        earlier = self._request(stream, "GET", path).body
+        return earlier if outline(earlier) == outline(index) else None
+
+    def _upload(self, stream: DuplexStream, archive: ImageArchive, digest: str) -> None:
+        if self._request(stream, "HEAD", f"blobs/{digest}").status == 200:
+            return
+        path, span = f"blobs/uploads/{digest}", archive.blobs[digest]
+        if (state := self._request(stream, "GET", path)).status == 201:
+            return
+        offset = min(int(state.headers["Range"].partition("-")[2]), len(span))
+        rest = span[offset:]
+        resumed = f", after the {format_bytes(offset)} that arrived before" if offset else ""
+        self._app.note(f"{digest[7:19]}: sending {format_bytes(len(rest))}{resumed}")
+        headers = {"Content-Length": len(rest), "Content-Range": f"{offset}-{len(span) - 1}"}
+        self._request(stream, "PUT", f"{path}?digest={digest}", headers, self._count(archive, rest))
+
+    def _count(self, archive: ImageArchive, span: range) -> Iterable[bytes]:
+        for piece in archive.pieces(span):
+            if self._stopped.is_set():
+                raise InterruptedError
+            self._sent.append(len(piece))
+            yield piece
+
+    @contextmanager
+    def _connect(self) -> Generator[DuplexStream]:
+        client = self._app.client
+        with client.upgrade("/swarmlet/images/connect", {}) as stream, client.connection_errors():
+            yield stream
+
+    def _request(
+        self,
+        stream: DuplexStream,
+        method: str,
+        path: str,
+        headers: Mapping[str, object] = {},
+        body: Iterable[bytes] = (),
+    ) -> _Response:
+        lines = [f"{method} /v2/{self.reference.repository}/{path} HTTP/1.1"]
+        lines += [f"{name}: {value}" for name, value in headers.items()]
+        with suppress(ConnectionError):  # the answer says why the store takes no more
+            stream.sendall("\r\n".join([*lines, "", ""]).encode())
+            for piece in body:
+                stream.sendall(piece)
+        response = http.client.HTTPResponse(stream, method=method)  # type: ignore[arg-type]
+        response.begin()
+        data = response.read()
+        if response.status >= 400 and method != "HEAD":
+            message, advice = split_advice(json.loads(data)["errors"][0]["message"])
+            raise RemoteError(response.status, message, code="", advice=advice)
+        return _Response(response.status, response.headers, data)

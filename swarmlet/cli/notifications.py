@@ -1,0 +1,237 @@
+"""``notify``: the receivers of messages about problems, and silences."""
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common.ago import describe_age
+from swarmlet.cli.common.options import FILE, NODE, SERVICE, STACK, F, ObjectNameType, list_options
+from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.cli.errors import BadValue
+from swarmlet.cli.secret import read_data
+from swarmlet.client.api import Json
+from swarmlet.errors import NotFound, Unavailable
+from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
+from swarmlet.model.quantities import parse_duration
+from swarmlet.runtime import console
+
+STATUS_PATH: Final = "/swarmlet/notifications"
+
+#: Timeout in seconds for a test; longer than the daemon's.
+_TEST_TIMEOUT: Final = 40.0
+
+_RECEIVER: Final = ObjectNameType("receiver")
+
+_COLUMNS: Final = (
+    Column("NAME", "Name"),
+    Column("FORM", "Form"),
+    Column("ADDRESS", "Address", 1),
+    Column("WAITING", "Waiting"),
+    Column("STATE", "State", 3),
+)
+
+
+class ReceiverFailed(Unavailable):
+    code = "receiver-failed"
+
+
+@click.command(
+    epilog=example(
+        "swarmlet notify add --cluster-name prod https://ntfy.sh/TOPIC",
+        "swarmlet notify add --form slack --file ./webhook-url",
+        "swarmlet notify add --heartbeat < ./monitor-url",
+    )
+)
+@click.argument("url", default="")
+@click.option("--file", default="", type=FILE, metavar="FILE", help="Read the URL from this file.")
+@click.option(
+    "--name", default="", metavar="NAME", help="Name of the receiver; by default its form."
+)
+@click.option(
+    "--form",
+    type=click.Choice(["json", "slack", "ntfy"]),
+    help="Form of the messages; slack is also for Mattermost and Discord.",
+)
+@click.option(
+    "--heartbeat",
+    is_flag=True,
+    help="Send no messages; call the URL each minute while all is well.",
+)
+@click.option("--cluster-name", default="", metavar="TEXT", help="Name of the cluster in messages.")
+@pass_app
+def add(  # noqa: PLR0913 - its options
+    app: App,
+    url: str,
+    *,
+    file: str,
+    name: str,
+    form: str | None,
+    heartbeat: bool,
+    cluster_name: str,
+) -> None:
+    """Add a URL that gets a message when a problem begins or ends.
+
+    Without URL, it is read from stdin, and so stays out of the shell's history. The cluster keeps
+    it as a secret. For a login, write https://USER:PASSWORD@HOST/PATH or https://:TOKEN@HOST/PATH.
+    """
+    if url and file:
+        raise BadValue("a URL and --file cannot be used together", advice="give only one of them")
+    if form and heartbeat:
+        raise BadValue("--form and --heartbeat cannot be used together: a heartbeat has no text")
+    if name:
+        _require_names([name])
+    url = url if url not in {"", "-"} else _read_url(file or "-")
+    try:
+        parsed = parse_receiver_url(url)
+    except ValueError as error:
+        raise BadValue(str(error)) from None
+    chosen = "heartbeat" if heartbeat else form or ""
+    body = {"URL": url, "Name": name, "Form": chosen, "ClusterName": cluster_name}
+    receiver = app.client.post("/swarmlet/receivers/create", body)
+    app.out(receiver["Name"])
+    if not (chosen or parsed.certain_form):
+        app.note("it gets plain JSON; Mattermost needs --form slack, your own ntfy --form ntfy")
+    app.note(f"to try it: swarmlet notify test {receiver['Name']}")
+
+
+def _read_url(file: str) -> str:
+    if file == "-" and sys.stdin.isatty():
+        return console.prompt_hidden("URL").strip()
+    return read_data(file).decode(errors="replace").strip()
+
+
+def _require_names(names: Sequence[str]) -> None:
+    """Refuse other words before they reach a log: a user may have typed the URL."""
+    if not all(map(RECEIVER_NAME.fullmatch, names)):
+        raise BadValue(
+            "the name of a receiver has 1 to 40 letters, digits, - and _",
+            advice="swarmlet notify ls shows the names",
+        )
+
+
+@click.command(epilog=example("swarmlet notify ls", "swarmlet notify ls --format json"))
+@list_options()
+@pass_app
+def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List the receivers, whether deliveries to them fail, and the silences."""
+    status = app.client.get(STATUS_PATH)
+    rows: list[TableRow] = [
+        {key: str(value or "") for key, value in receiver.items()}
+        | {
+            "Waiting": str(receiver["Waiting"]),
+            "State": receiver_fault(status, receiver) or "no failure",
+        }
+        for receiver in status["Receivers"]
+    ]
+    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    for entry in () if quiet else status["Silences"]:
+        app.note(describe_silence(entry))
+
+
+def receiver_fault(status: Json, receiver: Json) -> str:
+    """Why a receiver does not get its requests; "" if nothing has failed."""
+    if receiver["Form"] == "heartbeat" and status["HeartbeatObstacle"]:
+        return f"withheld: {status['HeartbeatObstacle']}"
+    if not receiver["Error"]:
+        return ""
+    dropped = f", {receiver['Dropped']} messages dropped" if receiver["Dropped"] else ""
+    return describe_age(receiver["FailingSince"], "failing for", f"{dropped}: {receiver['Error']}")
+
+
+def describe_silence(entry: Json) -> str:
+    subject = f"{entry['Scope']} {entry['Name']}" if entry["Name"] else "the whole cluster"
+    return f"{subject} is silenced until {entry['Until'][:19].replace('T', ' ')} UTC"
+
+
+@click.command(epilog=example("swarmlet notify rm slack"))
+@click.argument("names", metavar="NAME...", nargs=-1, required=True, type=_RECEIVER)
+@pass_app
+def rm(app: App, names: tuple[str, ...]) -> None:
+    """Remove receivers, and the messages that wait for them."""
+
+    def remove(name: str) -> None:
+        app.client.delete(f"/swarmlet/receivers/{name}")
+        app.out(name)
+
+    _require_names(names)
+    for_each_name(app, names, remove)
+
+
+@click.command("test", epilog=example("swarmlet notify test", "swarmlet notify test slack"))
+@click.argument("names", metavar="[NAME...]", nargs=-1, type=_RECEIVER)
+@pass_app
+def send_test(app: App, names: tuple[str, ...]) -> None:
+    """Let the leader send a test message to receivers (default: all), and show the answers."""
+
+    def send(name: str) -> None:
+        with closing(app.client_with_timeout(timeout=_TEST_TIMEOUT)) as client:
+            result = client.post(f"/swarmlet/receivers/{name}/test")
+        if not result["OK"]:
+            raise ReceiverFailed(f"{name} has not accepted the test: {result['Answer']}")
+        app.out(f"{name} has accepted the test: {result['Answer']}")
+
+    _require_names(names)
+    names = names or tuple(
+        receiver["Name"] for receiver in app.client.get(STATUS_PATH)["Receivers"]
+    )
+    if not names:
+        raise NotFound("the cluster has no receiver", advice="add one: swarmlet notify add")
+    for_each_name(app, names, send)
+
+
+def _scope_options(command: F) -> F:
+    options: list[Callable[[F], F]] = [
+        click.option(f"--{kind.name}", type=kind, metavar=kind.name.upper(), help=text)
+        for kind, text in (
+            (SERVICE, "Only this service, with its volumes and routes."),
+            (STACK, "Only this stack."),
+            (NODE, "Only this node, and what waits for it."),
+        )
+    ]
+    for option in options:
+        command = option(command)
+    return command
+
+
+def _scope(names: dict[str, str | None]) -> Json:
+    given = [{"Scope": scope, "Name": name} for scope, name in names.items() if name is not None]
+    if len(given) > 1:
+        raise BadValue(
+            "only one of --node, --stack and --service can be used",
+            advice="run the command once for each",
+        )
+    return given[0] if given else {"Scope": "cluster"}
+
+
+@click.command(
+    epilog=example(
+        "swarmlet notify silence --for 30m", "swarmlet notify silence --node w1 --for 2h"
+    )
+)
+@click.option("--for", "length", default="1h", metavar="TIME", help="Length, by default 1h.")
+@_scope_options
+@pass_app
+def silence(app: App, /, length: str, **names: str | None) -> None:
+    """Send no messages about new problems for some time.
+
+    A problem that still exists at the end is reported then.
+    """
+    try:
+        duration = parse_duration(length)
+    except ValueError as error:
+        raise BadValue(f"--for: {error}") from None
+    created = app.client.post("/swarmlet/silences/create", _scope(names) | {"Duration": duration})
+    app.out(describe_silence(created))
+
+
+@click.command(epilog=example("swarmlet notify unsilence", "swarmlet notify unsilence --node w1"))
+@_scope_options
+@pass_app
+def unsilence(app: App, /, **names: str | None) -> None:
+    """End a silence before its time."""
+    app.client.post("/swarmlet/silences/end", _scope(names))
+    app.note("the silence has ended")

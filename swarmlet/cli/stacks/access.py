@@ -1,0 +1,113 @@
+"""Has the cluster judge a deployer's whole stack, before anything is built, pushed or created."""
+
+import copy
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.message_codes import is_unknown_route
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.stacks import config, secrets
+from swarmlet.cli.stacks.commands import list_stack_services
+from swarmlet.cli.stacks.config import LoadedStack
+from swarmlet.cli.stacks.history import stack_path
+from swarmlet.client.api import Json, RemoteError
+from swarmlet.client.dial import TlsAddress
+from swarmlet.errors import NotAllowed
+from swarmlet.model.network_policies.labels import HOST, closes_host
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
+
+
+class ConfinedFields(NamedTuple):
+    """What the cluster changes in a deployer's spec. ``aliases`` has a list for each network."""
+
+    labels: Mapping[str, str]
+    constraints: Sequence[str]
+    aliases: Sequence[Sequence[str]]
+
+
+def check_stack(
+    app: App, loaded: LoadedStack, name: str, *, prune: bool
+) -> dict[str, ConfinedFields]:
+    """Return what the cluster changes in each service, by name. Raises NotAllowed."""
+    if not isinstance(app.client.path, TlsAddress):  # the socket and ssh are for admins
+        return {}
+    return _request_check(app, loaded, name, prune=prune)
+
+
+def kept_fields(
+    app: App, loaded: LoadedStack, name: str, existing: Mapping[str, Json]
+) -> dict[str, ConfinedFields]:
+    """Return what the cluster keeps in an admin's services, if the file would open a host."""
+    closed = {key for key, s in existing.items() if closes_host(s["Spec"].get("Labels") or {})}
+    if any(s["Name"] in closed and HOST.name not in s["Labels"] for s in loaded.stack.services):
+        return _request_check(app, loaded, name, prune=False)
+    return {}
+
+
+def _request_check(
+    app: App, loaded: LoadedStack, name: str, *, prune: bool
+) -> dict[str, ConfinedFields]:
+    stack = loaded.stack
+    files = config.desired_files(stack.files, loaded.data)
+    references = {(file.kind, file.stack_key): file.reference("") for file in files}
+    specs = secrets.with_file_references(stack.services, references)
+    existing = {s["Spec"]["Name"] for s in (list_stack_services(app, name) if prune else ())}
+    body: dict[str, list[Json]] = {
+        "Services": specs,
+        "Networks": [network.body for network in stack.networks if network.body],
+        "Images": [tag for image, build in loaded.builds.items() for tag in (image, *build.tags)],
+        "Obsolete": sorted(existing - {spec["Name"] for spec in specs}),
+    }
+    for file in files:
+        if file.body:
+            body.setdefault(f"{file.kind.noun.title()}s", []).append(file.body | {"Data": ""})
+    try:
+        reply = app.client.post(stack_path(name, "check"), body)
+    except RemoteError as error:
+        if is_unknown_route(error):  # an older manager has only admins
+            return {}
+        raise
+    _raise_denials(name, reply["Denials"], reply["DenialCount"])
+    return {
+        sent["Name"]: _confined_fields(sent, stored)
+        for sent, stored in zip(specs, reply["Services"], strict=False)  # an admin may get none
+    }
+
+
+def _raise_denials(stack: str, denials: Sequence[Json], count: int) -> None:
+    """Print each denial with its remedy, then raise NotAllowed if there are any."""
+    for denial in denials:
+        console.echo(one_line(f"{denial['Path']}: {denial['Reason']}"), err=True)
+        console.echo(f"  {one_line(denial['Remedy'])}", err=True)
+    if count:
+        first = f"the first {len(denials)}" if count > len(denials) else "them"
+        raise NotAllowed(
+            f"stack {stack} has {count_of(count, 'setting')} that a deployer may not use, "
+            "nothing was deployed",
+            advice=f"the lines above name {first}",
+        )
+
+
+def _confined_fields(sent: Json, stored: Json) -> ConfinedFields:
+    template = stored["TaskTemplate"]
+    return ConfinedFields(
+        labels={k: v for k, v in stored["Labels"].items() if sent["Labels"].get(k) != v},
+        constraints=template.get("Placement", {}).get("Constraints", []),
+        aliases=[network.get("Aliases", []) for network in template.get("Networks", ())],
+    )
+
+
+def with_confined_fields(specs: Sequence[Json], fields: Mapping[str, ConfinedFields]) -> list[Json]:
+    """Return the specs as the cluster would store them, so that an unchanged service shows so."""
+    confined = copy.deepcopy(list(specs)) if fields else list(specs)
+    for spec in confined if fields else ():
+        labels, constraints, aliases = fields[spec["Name"]]
+        template = spec["TaskTemplate"]
+        spec["Labels"] |= labels
+        if constraints:
+            template.setdefault("Placement", {})["Constraints"] = constraints
+        for network, names in zip(template.get("Networks", ()), aliases, strict=True):
+            network["Aliases"] = names
+    return confined

@@ -1,0 +1,142 @@
+"""``stack deploy --build``: builds the images of a stack, and pushes them to the cluster."""
+
+from collections.abc import Mapping, Sequence
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.images import upload
+from swarmlet.cli.images.local_engine import EngineCli
+from swarmlet.cli.service import registry
+from swarmlet.cli.service.edit import image_of
+from swarmlet.cli.stacks.config import LoadedStack
+from swarmlet.model.images.store import FROM_STORE
+from swarmlet.stack.builds import ImageBuild, builders_of
+
+#: Options that only BuildKit has. Docker 20.10 uses it if asked; newer clients need buildx.
+_BUILDKIT_OPTIONS: Final = ("--secret=", "--ssh=", "--build-context=", "--provenance=", "--sbom=")
+
+_PULL: Final = "--pull=true"
+
+
+def build_images(
+    app: App, loaded: LoadedStack, *, dry: bool
+) -> dict[str, registry.PinnedImage | None]:
+    """Build all images, then push them, so that a failed build changes nothing in the cluster.
+
+    Returns the pushed images by name and tag; in a ``dry`` run, each is None.
+    """
+    builds = loaded.builds
+    bases = {image: build.base_images(_dockerfile(build)) for image, build in builds.items()}
+    names = {
+        image: list(dict.fromkeys(map(registry.full_name, (image, *builds[image].tags))))
+        for image in build_order(app, builds, bases)
+    }
+    if dry or not builds:
+        for image in names:
+            app.out(f"image {image}  would be built and pushed")
+        return {name: None for tags in names.values() for name in tags}
+    app.client.get("/nodes")  # on a worker, fail before the builds
+    app.explained.add(FROM_STORE)
+    builder = _Builder(app, builds)
+    for image in names:
+        builder.build(image, bases[image])
+    pushed: dict[str, registry.PinnedImage | None] = {}
+    for image, tags in names.items():
+        pushed |= _push(app, builder.engine, image, tags, loaded)
+    return pushed
+
+
+def _push(
+    app: App, engine: EngineCli, image: str, tags: Sequence[str], loaded: LoadedStack
+) -> dict[str, registry.PinnedImage]:
+    with upload.saved_image(app, engine, image) as archive:
+        for spec in loaded.stack.services:  # an image that is refused does not get the tag
+            if registry.full_name(image_of(spec)) in tags:
+                unpushed = registry.PinnedImage(image_of(spec), archive.platforms)
+                registry.require_platform(app, spec, unpushed, waits=False)
+        uploads = {tag: upload.ImageUpload(app, upload.parse_target(tag)) for tag in tags}
+        return {
+            tag: registry.PinnedImage(push.run(archive, is_rebuild=True), archive.platforms)
+            for tag, push in uploads.items()
+        }
+
+
+def _dockerfile(build: ImageBuild) -> str | None:
+    """Read a build's Dockerfile; None if it is remote or unreadable, which the builder reports."""
+    if not build.dockerfile:
+        return build.stdin or None
+    path = Path(build.dockerfile)
+    for candidate in (path, path.with_name(path.name.lower()), path.parent / "Containerfile"):
+        if candidate.is_file():
+            try:
+                return candidate.read_text(encoding="utf-8", errors="replace")
+            except OSError:
+                break
+    return None
+
+
+def build_order(
+    app: App, builds: Mapping[str, ImageBuild], bases: Mapping[str, Sequence[str]]
+) -> list[str]:
+    """Order images after their bases; those with a remote Dockerfile as late as possible."""
+    needs = {
+        image: {other for base in bases[image] for other in builders_of(base, builds)} - {image}
+        for image in builds
+    }
+    sorter = TopologicalSorter(needs)
+    try:
+        sorter.prepare()
+    except CycleError as error:
+        app.warn(
+            f"images build on each other in a circle ({', '.join(error.args[1])}), "
+            "so one of them gets an older base; they are built in the order of the file"
+        )
+        return list(builds)
+    rank = {
+        image: (not (build.dockerfile or build.stdin), position)
+        for position, (image, build) in enumerate(builds.items())
+    }
+    order: list[str] = []
+    ready: list[str] = []
+    while ready := sorted([*ready, *sorter.get_ready()], key=rank.__getitem__):
+        order.append(ready.pop(0))
+        sorter.done(order[-1])
+    return order
+
+
+class _Builder:
+    """Runs ``docker build`` reproducibly, and loads the image into the local engine."""
+
+    def __init__(self, app: App, builds: Mapping[str, ImageBuild]) -> None:
+        self.engine = EngineCli(app)
+        self._app = app
+        self._builds = builds
+        # Some builders of buildx keep the image to themselves, and the old one would be pushed.
+        self._load = ["--load"] if "--load" in self.engine.output("build", "--help") else []
+
+    def build(self, image: str, bases: Sequence[str]) -> None:
+        """Build and tag one image. Raises CliError."""
+        self._app.note(f"image {image}  building")
+        build, quiet = self._builds[image], ["--quiet"] if self._app.quiet else []
+        arguments = list(build.arguments)
+        # An attestation has the time of the build, which would give each build a new digest.
+        variables = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", **build.secrets}
+        if any(argument.startswith(_BUILDKIT_OPTIONS) for argument in arguments):
+            variables["DOCKER_BUILDKIT"] = "1"
+        foreign = [base for base in bases if {*builders_of(base, self._builds)} <= {image}]
+        if foreign != list(bases):
+            variables["BUILDX_BUILDER"] = ""  # only the engine's own builder sees its images
+            if _PULL in arguments:  # it would replace the new base with the registry's
+                arguments.remove(_PULL)
+                self._pull(build, foreign)
+        tags = [f"--tag={tag}" for tag in (image, *build.tags)]
+        words = ("build", *tags, *quiet, *self._load, *arguments)
+        self.engine.run(*words, stdin=build.stdin.encode(), variables=variables)
+
+    def _pull(self, build: ImageBuild, bases: Sequence[str]) -> None:
+        platform = [a for a in build.arguments if a.startswith("--platform=") and "," not in a]
+        for base in bases if build.dockerfile or build.stdin else ():
+            if "$" not in base:
+                self.engine.run("pull", "--quiet", *platform, "--", base)

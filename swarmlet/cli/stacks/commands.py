@@ -1,0 +1,181 @@
+"""``stack ls``, ``ps``, ``services`` and ``rm``. A stack is the services that carry its label."""
+
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import polling, tasks
+from swarmlet.cli.common import services as listing
+from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.options import (
+    NO_RESOLVE,
+    STACK,
+    TIMEOUT,
+    YES,
+    FilterValues,
+    filters_query,
+    list_options,
+)
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
+from swarmlet.cli.stacks import idempotent, networks, secrets
+from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.display.cells import ENDED
+from swarmlet.model.naming import STACK_LABEL
+
+COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
+
+
+def list_stack_services(app: App, name: str) -> list[Json]:
+    return listing.fetch_services(app, encode_filters(label=[f"{STACK_LABEL}={name}"]))
+
+
+def require_stack_services(app: App, name: str) -> list[Json]:
+    """Fetch the services of a stack. Raises NoSuchObject if it has none."""
+    stack_services = list_stack_services(app, name)
+    if not stack_services:
+        raise NoSuchObject(f"there is no stack {name}", advice="swarmlet stack ls lists the stacks")
+    return stack_services
+
+
+@click.command(epilog=example("swarmlet stack ls"))
+@list_options()
+@pass_app
+def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List stacks."""
+    rows = [{"Name": name, "Services": str(n)} for name, n in listing.count_by_stack(app)]
+    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+
+
+@click.command(epilog=example("swarmlet stack services shop"))
+@click.argument("stack", type=STACK)
+@list_options(*listing.FILTERS)
+@pass_app
+def services(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
+    """List the services of a stack."""
+    members = decode(require_stack_services(app, stack), list[ApiService])
+    if wanted:
+        fit = {service.id for service in listing.list_services(app, filters_query(wanted))}
+        members = [service for service in members if service.id in fit]
+    listing.print_services(app, members, style=style, **how)
+
+
+@click.command(epilog=example("swarmlet stack ps shop"))
+@click.argument("stack", type=STACK)
+@list_options("id", "name", "node", "desired-state")
+@NO_RESOLVE
+@pass_app
+def ps(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
+    """List the tasks of a stack."""
+    ids = [str(s["ID"]) for s in require_stack_services(app, stack)]
+    stack_tasks = tasks.fetch_tasks(app, encode_filters(**wanted, service=ids))
+    tasks.print_tasks(app, stack_tasks, style=style, **how)
+
+
+@click.command(epilog=example("swarmlet stack rm shop", "swarmlet stack rm --yes --volumes shop"))
+@click.argument("stack", nargs=-1, required=True, type=STACK)
+@YES
+@click.option(
+    "--wait/--detach",
+    " /-d",
+    default=True,
+    help="Whether to wait until all containers have stopped.",
+)
+@click.option(
+    "--volumes",
+    is_flag=True,
+    help="Also remove the volumes with their data, on all nodes. Always waits.",
+)
+@TIMEOUT
+@pass_app
+def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
+    """Remove stacks with all their services, containers and networks."""
+    limit = parse_timeout(timeout)
+
+    def remove_stack(name: str) -> None:
+        nets, files = networks.list_stack_networks(app, name), secrets.list_stack_files(app, name)
+        rest = nets or files or how["volumes"]
+        stack_services = (
+            list_stack_services(app, name) if rest else require_stack_services(app, name)
+        )
+        count = count_of(len(stack_services), "service")
+        data = ", and all their data" if how["volumes"] else ""
+        question = f"This removes the stack {name} with {count} and all containers{data}."
+        secrets.warn_of_backup_secrets(app, files, stack_services)
+        app.confirm(question, assume_yes=how["yes"])
+        for service in stack_services:
+            if idempotent.remove_if_present(
+                app.client, f"/services/{quote_segment(service['ID'])}"
+            ):
+                app.note(f"Removing service {service['Spec']['Name']}")
+        if how["wait"] or how["volumes"]:
+            _wait_for_removal(app, [str(s["ID"]) for s in stack_services], name, limit)
+        history = f"/swarmlet/stacks/{quote_segment(name)}/deployments"
+        idempotent.remove_if_present(app.client, history)
+        secrets.remove_files(app, files)
+        networks.remove_networks(app, nets)
+        if how["volumes"]:
+            remove_volumes(app, name, limit)
+        app.out(name)
+
+    for_each_name(app, stack, remove_stack)
+
+
+def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
+    """Wait until the tasks of removed services have ended, except on nodes that are down."""
+
+    def running() -> int:
+        # the services are gone already, so the API cannot be asked for their tasks by name
+        stack_tasks = [task for task in tasks.fetch_tasks(app) if task.service_id in ids]
+        down = {n["ID"] for n in app.client.get("/nodes") if n["Status"]["State"] == "down"}
+        return sum(t.status.state not in ENDED and t.node_id not in down for t in stack_tasks)
+
+    polling.wait_until_gone(
+        app,
+        running,
+        describe=lambda remaining: (
+            f"stack {name}: {polling.format_task_count(remaining)} still stopping"
+        ),
+        late=lambda remaining: DidNotConverge(
+            f"{name} still has {remaining} tasks", advice="swarmlet task ls"
+        ),
+        limit=limit,
+    )
+
+
+#: The default timeout in seconds for nodes to remove the last containers that use a volume.
+VOLUME_REMOVAL_TIMEOUT: Final = 60.0
+
+#: Seconds between two tries.
+_POLL: Final = 0.5
+
+
+def remove_volumes(app: App, stack: str, limit: float | None) -> None:
+    """Remove a stack's volumes on all nodes. Raises PartialFailure if some remain in the end."""
+    client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
+    start = app.monotonic()
+    while True:
+        failed = []
+        for outcome in client.delete(f"/swarmlet/stacks/{quote_segment(stack)}/volumes"):
+            if outcome["Error"]:
+                failed.append(outcome)
+            else:
+                app.note(f"Removing volume {outcome['Name']} on {outcome['Node']}")
+        in_use = [outcome for outcome in failed if outcome["Name"]]
+        if not in_use or app.monotonic() - start > (
+            VOLUME_REMOVAL_TIMEOUT if limit is None else limit
+        ):
+            break
+        app.sleep(_POLL)
+    if failed:
+        first = failed[0]
+        subject = f"volume {first['Name']} on {first['Node']}" if first["Name"] else first["Node"]
+        raise PartialFailure(
+            f"volumes of {stack} may be left on {len({outcome['Node'] for outcome in failed})} "
+            "nodes",
+            why=f"{subject}: {first['Error']}",
+            advice=f"solve that, then repeat: swarmlet stack rm --yes --volumes {stack}",
+        )

@@ -1,0 +1,247 @@
+"""``stack validate`` and ``stack config``; reads stack files and their data for ``stack deploy``.
+
+Here and nowhere else the command line imports PyYAML and jsonschema: they cost 0.2 s.
+"""
+
+import hashlib
+import json
+import os
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import chain
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.errors import BadValue, InvalidSpec, parse_option
+from swarmlet.cli.https.stack_checks import certificate_problems
+from swarmlet.cli.secret import create_body, read_data
+from swarmlet.cli.stacks.secrets import DesiredFile
+from swarmlet.client.api import Json
+from swarmlet.model.naming import VERSION_LABEL
+from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
+from swarmlet.model.validate.secrets import config_problems, secret_problems
+from swarmlet.runtime import console
+from swarmlet.stack.builds import ImageBuild, extract_builds
+from swarmlet.stack.dump import dump_stack
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.plan import Stack, validate_stack
+from swarmlet.stack.problems import Diagnostic, StackError
+from swarmlet.stack.project import load_project
+from swarmlet.stack.references import SECRET
+from swarmlet.stack.resources import DataSource, StackFileObject
+from swarmlet.stack.values import service_name
+
+#: The name that a stack has while its file is only checked.
+UNNAMED: Final = "stack"
+
+
+class StackInputs(NamedTuple):
+    files: Sequence[str]
+    env_files: Sequence[str] = ()
+    profiles: Sequence[str] = ()
+    build: bool = False
+
+
+class LoadedStack(NamedTuple):
+    """A loaded stack: its objects, its merged YAML, the data of secrets and configs, its builds."""
+
+    stack: Stack
+    root: YamlNode
+    data: list[bytes]
+    builds: Mapping[str, ImageBuild]
+
+
+def load_stack(
+    app: App,
+    sources: StackInputs,
+    name: str,
+    *,
+    after: str,
+    deploys: bool = False,
+    has_name: bool = True,
+) -> LoadedStack:
+    """Load stack files and print their warnings. Prints any errors, then raises InvalidSpec.
+
+    ``after`` is appended to the error message. Unreadable data of a secret or config is an error
+    only with ``deploys``. With ``has_name``, the files can use the stack's name as a variable.
+    """
+    data: list[bytes] = []
+    parse_option("the name of the stack", service_name, name)
+    with report_stack_errors(app, after=after):
+        project = load_project(
+            [*chain.from_iterable(map(_split_file_list, sources.files))],
+            os.environ,
+            name=name if has_name else "",
+            env_files=sources.env_files,
+            profiles=sources.profiles,
+        )
+        project, builds = extract_builds(project, name) if sources.build else (project, {})
+
+        def data_problems(converted: Stack) -> Sequence[Diagnostic]:
+            payloads, problems = read_contents(converted.files, project.variables)
+            problems += certificate_problems(converted, payloads)
+            data.extend(payloads)
+            if deploys:
+                return problems
+            project.findings.warnings.extend(problems)
+            return ()
+
+        stack = validate_stack(project, name, data_problems)
+    for warning in stack.warnings:
+        app.warn(warning.line)
+        app.explained.add(warning.message)
+    return LoadedStack(stack, project.root, data, builds)
+
+
+def _split_file_list(files: str) -> list[str]:
+    """Split ``a.yml,b.yml`` into two files as Docker's client does, unless that file exists."""
+    parts = [file for file in files.split(",") if file]
+    return [files] if not parts or Path(files).exists() else parts
+
+
+@contextmanager
+def report_stack_errors(app: App, *, after: str) -> Generator[None]:
+    """Print each problem of a StackError with its position, then raise InvalidSpec."""
+    try:
+        yield
+    except StackError as error:
+        for problem in error.problems:
+            console.echo(_highlight(app, problem.render()), err=True)
+        raise InvalidSpec(
+            f"{error.message}, {after}", advice="correct the file; the lines above say where"
+        ) from error
+
+
+def _highlight(app: App, text: str) -> str:
+    head, newline, rest = text.partition("\n")
+    return console.join(app.colorize(head, "red", err=True), newline, rest)
+
+
+@click.command(epilog=example("swarmlet stack validate shop.yml"))
+@click.argument("file", nargs=-1, type=FILE)
+@click.option(
+    "-c", "--compose-file", "more", multiple=True, metavar="FILE", type=FILE,
+    help="Stack file, as in stack deploy.",
+)  # fmt: skip
+@ENV_FILE
+@click.option("--build", is_flag=True, help="Check build: too, as stack deploy --build does.")
+@PROFILE
+@pass_app
+def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: Json) -> None:
+    """Check stack files without a cluster. Several files are merged into one stack."""
+    if not (files := (*file, *more)):
+        raise click.UsageError("Missing argument 'FILE...'.")
+    loaded = load_stack(app, StackInputs(files, **how), UNNAMED, after="nothing would be deployed")
+    app.note(f"valid: {count_of(len(loaded.stack.services), 'service')}")
+
+
+@click.command(
+    epilog=example(
+        "swarmlet stack config -c shop.yml",
+        "swarmlet --format json stack config -c shop.yml -c production.yml shop",
+    )
+)
+@click.option(
+    "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
+    help="Stack file, or - for stdin. Several files are merged.",
+)  # fmt: skip
+@ENV_FILE
+@PROFILE
+@click.argument("name", default="")
+@pass_app
+def config(app: App, /, name: str, **given: Json) -> None:
+    """Show the merged stack file, with variables filled in and profiles applied.
+
+    With --format json: the services of the stack NAME, in the form of the API.
+    """
+    loaded = load_stack(
+        app, StackInputs(**given), name or UNNAMED, after="nothing to show", has_name=bool(name)
+    )
+    if app.style == "json":
+        app.out_document(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
+    else:
+        app.out_document(dump_stack(loaded.root).rstrip())
+
+
+# --- data of secrets and configs ----------------------------------------------------------------
+# The client reads this data before it creates anything. Data is immutable in the cluster, so each
+# content gets its own object, whose name ends with a digest. Services switch to it by an update.
+
+#: The length of that digest in bytes. It only has to distinguish the versions of one file.
+_DIGEST: Final = 5
+
+
+def read_contents(
+    files: Sequence[StackFileObject], variables: Mapping[str, str]
+) -> tuple[list[bytes], list[Diagnostic]]:
+    """Read the data of secrets and configs (b"" for external ones); also return all problems."""
+    payloads, problems = [], []
+    for file in files:
+        data = b""
+        if file.origin is not None:
+            try:
+                data = _data(file.origin, variables)
+            except BadValue as error:
+                messages = [": ".join(filter(None, (error.message, error.why)))]
+            else:
+                messages = _refusals(file, data)
+            problems += [Diagnostic(file.origin.mark, file.origin.path, text) for text in messages]
+        payloads.append(data)
+    return payloads, problems
+
+
+def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> list[DesiredFile]:
+    return [
+        _desired_object(file, payload)
+        if file.origin
+        else DesiredFile(file.kind, file.name, file.name)
+        for file, payload in zip(files, data, strict=True)
+    ]
+
+
+def _data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
+    """Read inline content, a file or an environment variable. Raises BadValue."""
+    if origin.source == "content":
+        return origin.text.encode()
+    if origin.source == "file":
+        return read_data(origin.text)
+    if origin.text not in variables:
+        raise BadValue(f"the variable {origin.text} is not set")
+    return os.fsencode(variables[origin.text])  # the environment's own bytes
+
+
+def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
+    name, labels = file.name, dict(file.labels)
+    if not file.fixed:
+        name = f"{name}.{content_digest(file, data)}"
+        labels[VERSION_LABEL] = file.name
+    body = create_body(name, data, labels, file.driver)
+    return DesiredFile(file.kind, file.name, name, body, fixed=file.fixed)
+
+
+def content_digest(file: StackFileObject, data: bytes) -> str:
+    """Hash the data of a secret or config, for the version suffix of its name.
+
+    Names are visible to many, so a secret's digest uses scrypt: each guess costs an attacker 40 ms.
+    """
+    metadata = json.dumps([sorted(file.labels.items()), file.driver]).encode() + data
+    if file.kind != SECRET:
+        return hashlib.sha256(metadata).hexdigest()[: 2 * _DIGEST]
+    salt = file.name.encode()
+    return hashlib.scrypt(metadata, salt=salt, n=2**14, r=8, p=1, dklen=_DIGEST).hex()
+
+
+def _refusals(file: StackFileObject, data: bytes) -> list[str]:
+    """Validate a secret or config as the cluster would, and return the problems."""
+    name = file.name if file.fixed else f"{file.name}.{'0' * 2 * _DIGEST}"
+    driver = Driver(name=file.driver) if file.driver else None
+    if file.kind == SECRET:
+        problems = secret_problems(SecretSpec(name=name, templating=driver), data)
+    else:
+        problems = config_problems(ConfigSpec(name=name, templating=driver), data)
+    return [str(problem) for problem in problems]

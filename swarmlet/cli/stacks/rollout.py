@@ -1,0 +1,164 @@
+"""Creates and updates the services of a stack, in the order of their dependencies."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import retry_on_conflict
+from swarmlet.cli.common.services import get_service
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.service import registry
+from swarmlet.cli.service.change import print_warnings
+from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.cli.service.wait import wait_for_convergence
+from swarmlet.cli.stacks import idempotent
+from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.cli.stacks.commands import list_stack_services
+from swarmlet.cli.stacks.deployment import RecordedDeployment
+from swarmlet.client.api import Json, quote_segment
+from swarmlet.model.sidecars import main_name_in
+from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
+
+#: The conditions of ``depends_on``, the strictest last.
+_ORDER: Final = (
+    DependencyCondition.STARTED,
+    DependencyCondition.HEALTHY,
+    DependencyCondition.COMPLETED,
+)
+
+
+class Rollout:
+    """Creates and updates services in dependency order, within ``limit`` seconds in total."""
+
+    def __init__(
+        self,
+        app: App,
+        record: RecordedDeployment,
+        changes: Mapping[str, DesiredService],
+        after: Mapping[str, Sequence[Dependency]],
+        limit: float | None,
+        *,
+        is_default_timeout: bool,
+    ) -> None:
+        self._app = app
+        self._record = record
+        self._stack = record.stack
+        self._changes = changes
+        self._dependencies = after
+        self._ends = None if limit is None else app.monotonic() + limit
+        self._is_default_timeout = is_default_timeout
+        self._unchanged_ids: set[str] = set()
+
+    def wait(
+        self, ids: list[str], *, follow: str, until: Callable[[ServiceProgress], bool] | None = None
+    ) -> list[ServiceProgress]:
+        """Wait for services within the remaining time, as :func:`wait_for_convergence` does."""
+        return wait_for_convergence(
+            self._app,
+            ids,
+            timeout=None if self._ends is None else max(0.0, self._ends - self._app.monotonic()),
+            follow=follow,
+            until=until,
+            unchanged=self._unchanged_ids,
+            is_default_timeout=self._is_default_timeout,
+            check=self._record.check,
+        )
+
+    def run(self) -> list[str]:
+        """Create or update all services, and return their IDs. Raises DidNotConverge.
+
+        A service that others depend on is waited for; if it fails, its dependents stay unchanged.
+        """
+        ids: dict[str, str] = {}
+        for wave in deployment_stages([*self._changes], self._dependencies):
+            # Sidecars come first, so that their main tasks are placed with room for them.
+            wave.sort(key=lambda name: not main_name_in(self._changes[name].spec["Labels"]))
+            ids |= {name: self._apply(name) for name in wave}
+            for name in wave:
+                self._await(name, ids[name])
+        return [ids[name] for name in self._changes]
+
+    def _await(self, name: str, service_id: str) -> None:
+        """Wait until a service meets the strictest condition of its dependents."""
+        needs = [
+            dependency
+            for waits in self._dependencies.values()
+            for dependency in waits
+            if dependency.service == name
+        ]
+        if not needs:
+            return
+        strictest = max((dependency.condition for dependency in needs), key=_ORDER.index)
+
+        def is_satisfied(status: ServiceProgress) -> bool:
+            return status.started if strictest == DependencyCondition.STARTED else status.converged
+
+        try:
+            # No command to follow it with: the deployment does not continue without this client.
+            self.wait([service_id], follow="", until=is_satisfied)
+        except DidNotConverge as error:
+            waiting = sorted(
+                other
+                for other, waits in self._dependencies.items()
+                if name in {w.service for w in waits}
+            )
+            if self._record.atomic:
+                raise
+            if any(dependency.required for dependency in needs):
+                effect = "depends on it and was" if len(waiting) == 1 else "depend on it and were"
+                raise DidNotConverge(
+                    f"{error.message}; {', '.join(waiting)} {effect} not changed",
+                    why=error.why,
+                    advice=f"{error.advice}; then repeat the command, which continues from there",
+                ) from error
+            self._app.warn(f"{error.message}; started without it: {', '.join(waiting)}")
+
+    def _find_service(self, name: str) -> Json:
+        stack_services = list_stack_services(self._app, self._stack)
+        return next(
+            (service for service in stack_services if service["Spec"]["Name"] == name), None
+        )
+
+    def _apply(self, name: str) -> str:
+        """Create or update one service; returns its identifier."""
+        app, change = self._app, self._changes[name]
+        if change.existing is None:
+            registry.pin_image(change.spec, change.digest)
+            lookup = partial(self._find_service, name)
+            created, existing = idempotent.create_or_get(
+                app.client,
+                "/services/create",
+                change.spec,
+                lookup,
+                query=self._record.query,
+                headers=change.headers,
+            )
+            if created is not None:
+                print_warnings(app, created)
+                app.note(f"service {name}  created")
+                return str(created["ID"])
+            change = change._replace(existing=existing)
+        service_id, unused = str(change.existing["ID"]), [change.existing]
+
+        def update() -> None:
+            service = unused.pop() if unused else get_service(app, service_id)  # after a conflict
+            self._update(name, change._replace(existing=service))
+
+        retry_on_conflict(update)
+        return service_id
+
+    def _update(self, name: str, change: DesiredService) -> None:
+        app, service = self._app, change.existing
+        if (desired := change.changed) is None:
+            renewed = registry.renew_login(app, service, change.headers)
+            app.note(f"service {name}  unchanged{', login renewed' if renewed else ''}")
+            self._unchanged_ids.add(service["ID"])
+            return
+        version = str(service["Version"]["Index"])
+        query = {"version": version, "registryAuthFrom": "spec", **self._record.query}
+        path = f"/services/{quote_segment(service['ID'])}/update"
+        print_warnings(app, app.client.post(path, desired, query, change.headers))
+        if "JobStatus" not in service:
+            self._record.updated.append(name)
+        app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")

@@ -1,0 +1,108 @@
+"""Validates the rights of API clients, and keeps the names of their stacks apart."""
+
+from collections.abc import Iterable
+from itertools import chain
+from typing import Final
+
+from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.ids import is_service_name
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import ApiClient, Service
+from swarmlet.model.sizes import quote_input
+from swarmlet.model.stacks import stack_of
+from swarmlet.state import formats
+from swarmlet.state.store import StoreView
+
+#: The most stacks of one client.
+MAX_STACKS: Final = 100
+
+#: What a message calls a service that its reader must not see.
+FOREIGN_SERVICE: Final = "a service outside this stack"
+
+
+def parse_rights(role: str, stacks: Iterable[str]) -> tuple[ClientRole, tuple[str, ...]]:
+    """A client's role and its sorted stacks. Raises InvalidInput."""
+    if role not in set(ClientRole):
+        raise InvalidInput(f"invalid role {quote_input(role)}: use viewer, deployer or admin")
+    names = tuple(sorted(set(stacks)))
+    if len(names) > MAX_STACKS:
+        raise InvalidInput(f"a client can have at most {MAX_STACKS} stacks")
+    for name in names:
+        if not is_service_name(name):
+            raise InvalidInput(
+                f"invalid stack name {quote_input(name)}",
+                advice="use at most 63 letters, digits, - and _; there are no patterns",
+            )
+    if role == ClientRole.ADMIN and names:
+        raise InvalidInput(
+            "an admin cannot be limited to stacks", advice="add --role deployer or --role viewer"
+        )
+    if role == ClientRole.DEPLOYER and not names:
+        raise InvalidInput("a deployer needs at least one stack", advice="name it with --stack")
+    return ClientRole(role), names
+
+
+def require_enforceable(view: StoreView, client: ApiClient) -> None:
+    """Raise FailedPrecondition if the cluster cannot keep a client within its rights."""
+    if client.role is not ClientRole.ADMIN and view.format < formats.V0_3:
+        raise FailedPrecondition(
+            f"a manager with an older release of swarmlet would take a {client.role} for an admin",
+            advice="upgrade swarmlet on all managers, and start those that are down",
+        )
+    if client.role is not ClientRole.DEPLOYER:
+        return
+    others = (other for other in _deployers(view) if other.name != client.name)
+    for other in others:
+        for stack in client.stacks:
+            require_distinct(other, stack)
+    for stack in sorted(_existing_stacks(view)):
+        require_distinct(client, stack)
+
+
+def require_no_overlap(view: StoreView, stack: str) -> None:
+    """Refuse a stack whose names could be taken for those of a deployer's stack."""
+    for deployer in _deployers(view):
+        require_distinct(deployer, stack)
+
+
+def require_distinct(deployer: ApiClient, stack: str) -> None:
+    """Raise FailedPrecondition if a stack that is not a deployer's overlaps one that is."""
+    for own in () if stack in deployer.stacks else deployer.stacks:
+        shorter, longer = sorted((own, stack), key=len)
+        if longer.startswith(f"{shorter}_"):
+            raise FailedPrecondition(
+                f"stack {own} of deployer {deployer.name} overlaps stack {stack}: a volume named "
+                f"{longer}_data could belong to either",
+                advice="name one of them differently, for example with - in place of _",
+            )
+
+
+def has_deployer(view: StoreView, stack: str) -> bool:
+    return any(stack in deployer.stacks for deployer in _deployers(view))
+
+
+def _deployers(view: StoreView) -> Iterable[ApiClient]:
+    clients = view.cluster.api_clients if view.cluster else ()
+    return (client for client in clients if client.role is ClientRole.DEPLOYER)
+
+
+def _existing_stacks(view: StoreView) -> set[str]:
+    specs = chain(
+        (service.spec.labels for service in view.services()),
+        (network.spec.labels for network in view.networks()),
+        (secret.spec.labels for secret in view.secrets.all()),
+        (config.spec.labels for config in view.configs.all()),
+    )
+    return {labels[STACK_LABEL] for labels in specs if STACK_LABEL in labels}
+
+
+def is_hidden_from(view: StoreView, service: Service | None, other: Service | None) -> bool:
+    """Whether a stored message about ``service`` must not name ``other``.
+
+    That is so if a client sees the first service's stack, but not the second one's.
+    """
+    if service is None or other is None or view.cluster is None:
+        return False
+    stack, other_stack = stack_of(service.spec), stack_of(other.spec)
+    return any(stack in c.stacks and other_stack not in c.stacks for c in view.cluster.api_clients)

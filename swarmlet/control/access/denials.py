@@ -1,0 +1,85 @@
+"""The reasons for refusing a deployer's request, and the facts that each rule gets."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from swarmlet.control.access import ownership
+from swarmlet.model.access.grants import GrantKind
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state.access import grants_of
+from swarmlet.state.store import StoreView
+
+#: A message lists this many denials, and counts the others.
+MAX_LISTED: Final = 30
+
+_MAX_TEXT: Final = 200
+
+ADMIN_ONLY: Final = "only an admin can deploy this"
+
+
+class Denial(NamedTuple):
+    """Why a deployer may not ask for a field. ``path`` is spelled as in the API.
+
+    ``remedy`` is the command that would grant it, or another way out.
+    """
+
+    path: str
+    reason: str
+    remedy: str = ADMIN_ONLY
+
+    def of(self, name: str) -> "Denial":
+        """The denial with the name of its object before its path."""
+        return self._replace(path=f"{name}: {self.path}")
+
+    def __str__(self) -> str:
+        return f"{shorten(self.path)}: {self.reason} ({self.remedy})"
+
+
+Denials = Iterator[Denial]
+
+
+def shorten(text: str) -> str:
+    return text if len(text) <= _MAX_TEXT else f"{text[: _MAX_TEXT - 1]}…"
+
+
+def describe(denials: Sequence[Denial]) -> str:
+    rest = len(denials) - MAX_LISTED
+    return "; ".join([*map(str, denials[:MAX_LISTED]), *([f"and {rest} more"] * (rest > 0))])
+
+
+def grant_remedy(stack: str, kind: GrantKind, value: str) -> str:
+    """The command that grants a value, for a denial; or why no grant can cover it."""
+    try:
+        option = kind.option(kind.canonical(value))
+    except ValueError:
+        return ADMIN_ONLY
+    return f"an admin can allow it: swarmlet grant add {shlex.quote(stack)} {option}"
+
+
+class StackScope:
+    """A stack with its grants and the whole state, and the service that is judged, if any."""
+
+    def __init__(self, view: StoreView, stack: str, spec: ServiceSpec | None = None) -> None:
+        self.view = view
+        self.stack = stack
+        self.spec = spec or ServiceSpec()
+        self.grants = grants_of(view, stack)
+
+    @cached_property
+    def stacks(self) -> set[str]:
+        return ownership.known_stacks(self.view)
+
+    @cached_property
+    def _longer_stacks(self) -> set[str]:
+        return {other for other in self.stacks if other.startswith(f"{self.stack}_")}
+
+    def owns_name(self, name: str) -> bool:
+        """Whether a name begins with ``STACK_``, and fits no other stack."""
+        return ownership.owns_name(self.stack, self._longer_stacks, name)
+
+    def require(self, kind: GrantKind, value: str, path: str, reason: str) -> Denials:
+        """Yield a denial unless a grant covers the value."""
+        if not self.grants.allows(kind, value):
+            yield Denial(path, reason, grant_remedy(self.stack, kind, value))

@@ -1,0 +1,212 @@
+"""The verdict on each label of a deployer's objects. A new label needs a line in ``RULES``."""
+
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from swarmlet.control.access import references
+from swarmlet.control.access.denials import Denial, Denials, StackScope, grant_remedy, shorten
+from swarmlet.model import host_access, placement, sidecars
+from swarmlet.model.access import grants as kinds
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.https import routes as http_routes
+from swarmlet.model.labels import Label, Place
+from swarmlet.model.naming import IMAGE_LABEL, STACK_LABEL, VERSION_LABEL
+from swarmlet.model.network_policies import labels as network_policy
+from swarmlet.model.service_labels import PREFIX
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes import labels as volume_labels
+
+#: Judges the text of a label; the second argument is its path.
+LabelRule = Callable[[StackScope, str, str], Denials]
+
+#: Labels that describe an object and instruct no tool: names without a namespace, and these.
+_DESCRIPTIVE_PREFIXES: Final = ("org.opencontainers.", "org.label-schema.", "com.example.")
+_PLAIN_NAME: Final = re.compile(r"(?!caddy)[a-z0-9_-]+")  # Caddy's plugin reads caddy and caddy_1
+
+
+def _allowed(_scope: StackScope, _path: str, _text: str) -> Denials:
+    yield from ()
+
+
+def _own_stack(scope: StackScope, path: str, text: str) -> Denials:
+    if text != scope.stack:
+        yield Denial(path, f'"{shorten(text)}" is another stack', f"write {scope.stack}")
+
+
+def _host_access(label: Label[Any], _scope: StackScope, path: str, text: str) -> Denials:
+    labels = {label.name: text}
+    if label.problem(labels) or host_access.parse_host_access(labels).privileged_labels:
+        yield Denial(path, f'"{shorten(text)}" gives access to the host')
+
+
+def _viewer_socket(_scope: StackScope, path: str, text: str) -> Denials:
+    if viewer_socket.is_requested({viewer_socket.LABEL.name: text}):
+        yield Denial(path, "this socket shows the services and logs of all stacks")
+
+
+def _publishing(name: str, scope: StackScope, path: str, _text: str) -> Denials:
+    return scope.require(kinds.LABEL, name, path, "it changes how the nodes publish ports")
+
+
+def _open_host(scope: StackScope, path: str, text: str) -> Denials:
+    if text != network_policy.CLOSED:
+        reason = "tasks could reach the programs of the nodes and a cloud's metadata address"
+        yield from scope.require(kinds.OPEN_HOST, "true", path, reason)
+
+
+def _prometheus(scope: StackScope, path: str, text: str) -> Denials:
+    reason = "the leader would query this server from its host"
+    return scope.require(kinds.PROMETHEUS, text, path, reason)
+
+
+def _priority(scope: StackScope, path: str, text: str) -> Denials:
+    if placement.PRIORITY.get({placement.PRIORITY.name: text}, 1) > 0:
+        reason = "a priority above 0 stops the tasks of other stacks"
+        yield from scope.require(kinds.PRIORITY, text, path, reason)
+
+
+def foreign_partners(scope: StackScope, names: tuple[str, ...]) -> list[str]:
+    """The names in an affinity label that mean a service of another stack, or may come to."""
+
+    def is_own(name: str) -> bool:
+        own = f"{scope.stack}_{name}"
+        partner = scope.view.service_by_name(own) or scope.view.service_by_name(name)
+        if partner is not None:
+            return stack_of(partner.spec) == scope.stack
+        return scope.owns_name(name if name.startswith(f"{scope.stack}_") else own)
+
+    return [name for name in names if not is_own(name)]
+
+
+def _affinity(scope: StackScope, path: str, text: str) -> Denials:
+    for name in foreign_partners(scope, tuple(part.strip() for part in text.split(","))):
+        yield Denial(path, f"service {shorten(name)} does not belong to stack {scope.stack}")
+
+
+def _main_service(scope: StackScope, path: str, text: str) -> Denials:
+    name = sidecars.main_name_in({sidecars.OF.name: text, STACK_LABEL: scope.stack})
+    main = scope.view.service_by_name(name)
+    if not (stack_of(main.spec) == scope.stack if main else scope.owns_name(name)):
+        yield Denial(path, f"service {shorten(name)} does not belong to stack {scope.stack}")
+
+
+def _own_volumes(scope: StackScope, path: str, _text: str) -> Denials:
+    """The labels for volumes act on all that tasks mount together, and on all their services."""
+    groups = references.volume_groups(scope)
+    names = [*references.volume_patterns(scope), *(n for group in groups for n in group.names)]
+    owners = filter(None, (scope.view.service(ident) for g in groups for ident, _ in g.owners))
+    if not all(map(scope.owns_name, names)) or any(stack_of(s.spec) != scope.stack for s in owners):
+        yield Denial(path, f"it would act on volumes or services outside of stack {scope.stack}")
+
+
+def _volume_policy(scope: StackScope, path: str, text: str) -> Denials:
+    if text == "move":
+        yield from _own_volumes(scope, path, text)
+
+
+def _backup_place(scope: StackScope, path: str, text: str) -> Denials:
+    yield from scope.require(kinds.BACKUP, text, path, "the nodes would write there as root")
+    yield from _own_volumes(scope, path, text)
+
+
+def _backup_secret(scope: StackScope, path: str, text: str) -> Denials:
+    yield from references.own_secret_denials(scope, path, text)
+    yield from _own_volumes(scope, path, text)
+
+
+def _hosts(scope: StackScope, path: str, text: str) -> Denials:
+    for host in http_routes.HOSTS.get({http_routes.HOSTS.name: text}, ()):
+        remedy = grant_remedy(scope.stack, kinds.HOST, host)
+        if not scope.grants.allows(kinds.HOST, host):
+            yield Denial(path, f"the name {host} is not granted", remedy)
+        elif host not in scope.grants.of(kinds.HOST) and _is_foreign_host(scope, host):
+            yield Denial(path, f"another stack has the name {host}, despite the wildcard", remedy)
+
+
+def _is_foreign_host(scope: StackScope, host: str) -> bool:
+    view = scope.view
+    owners = filter(None, (view.service(ident) for ident, _ in view.routes.of_host(host).values()))
+    return any(stack_of(owner.spec) != scope.stack for owner in owners) or any(
+        host in grants.of(kinds.HOST) for grants in view.grants.values()
+    )
+
+
+def _certificate(scope: StackScope, path: str, text: str) -> Denials:
+    for name in http_routes.tls_secrets({http_routes.TLS.name: text}).values():
+        yield from references.own_secret_denials(scope, path, name)
+
+
+def _each(rule: LabelRule, prefix: str, names: str) -> dict[str, LabelRule]:
+    return {prefix + name: rule for name in names.split()}
+
+
+#: The rule for each label that swarmlet reads from a service or its containers, or writes there.
+RULES: Final[Mapping[str, LabelRule]] = {
+    STACK_LABEL: _own_stack,
+    IMAGE_LABEL: _allowed,
+    **_each(_allowed, "swarmlet.", "shm-size job.rerun schedule"),
+    **_each(_allowed, "swarmlet.lb.", "sticky weight drain shutdown-delay"),
+    **_each(_allowed, "swarmlet.schedule.", "zone missed overlap suspend timeout"),
+    **_each(_allowed, "swarm.cronjob.", "enable schedule replicas skip-running"),
+    **_each(_allowed, "swarmlet.scale.", "min max current cpu memory connections rate tolerance"),
+    **_each(_allowed, "swarmlet.scale.", "interval warmup up-window down-window hold idle paused"),
+    **_each(_allowed, "swarmlet.scale.", "up-limit down-limit requests query query-target"),
+    **_each(_allowed, "swarmlet.update.", "steps max-errors max-latency query query-max promote"),
+    **_each(_allowed, "swarmlet.placement.", "strategy prefer resources rebalance"),
+    **_each(_allowed, "swarmlet.http.", "port path strip-path protocol canary-header"),
+    **_each(_hosts, "swarmlet.http.", "hosts redirect-from"),
+    # These only take away what a service could do without them.
+    **_each(_allowed, "swarmlet.policy.", "from to mode"),
+    network_policy.HOST.name: _open_host,
+    http_routes.TLS.name: _certificate,
+    sidecars.OF.name: _main_service,
+    sidecars.START.name: _allowed,
+    placement.PRIORITY.name: _priority,
+    **{label.name: _affinity for label in placement.AFFINITY_LABELS},
+    "swarmlet.prometheus": _prometheus,
+    volume_labels.POLICY.name: _volume_policy,
+    **_each(_own_volumes, "swarmlet.volumes.", "copies every failover-after max-age max-pause"),
+    **_each(_own_volumes, "swarmlet.backup.", "schedule command pause keep verify verify-command"),
+    volume_labels.REPOSITORY.name: _backup_place,
+    volume_labels.SECRET.name: _backup_secret,
+    viewer_socket.LABEL.name: _viewer_socket,
+    host_access.PRIVILEGED.name: partial(_host_access, host_access.PRIVILEGED),
+    host_access.DEVICES.name: partial(_host_access, host_access.DEVICES),
+    host_access.GPUS.name: partial(_host_access, host_access.GPUS),
+    host_access.SECURITY.name: partial(_host_access, host_access.SECURITY),
+    **{
+        f"swarmlet.publish.{key}": partial(_publishing, f"swarmlet.publish.{key}")
+        for key in ("address", "override", "ipv6", "allow")
+    },
+}
+
+_FILE_RULES: Final[Mapping[str, LabelRule]] = {STACK_LABEL: _own_stack, VERSION_LABEL: _allowed}
+_RULES_BY_PLACE: Final[Mapping[Place, Mapping[str, LabelRule]]] = {
+    Place.SERVICE: RULES,
+    Place.CONTAINER: RULES,
+    Place.SECRET: _FILE_RULES,
+    Place.CONFIG: _FILE_RULES,
+    Place.NETWORK: {STACK_LABEL: _own_stack},
+    Place.VOLUME: {STACK_LABEL: _own_stack},
+}
+
+
+def _is_descriptive(name: str) -> bool:
+    return bool(_PLAIN_NAME.fullmatch(name)) or name.startswith(_DESCRIPTIVE_PREFIXES)
+
+
+def label_denials(place: Place, scope: StackScope, path: str, labels: Mapping[str, str]) -> Denials:
+    for name, text in labels.items():
+        lower = name.lower()
+        if rule := _RULES_BY_PLACE[place].get(http_routes.unnumbered(name)):
+            yield from rule(scope, f"{path}.{name}", text)
+        elif lower.startswith(PREFIX):
+            yield Denial(f"{path}.{name}", f"deployers have no such label for {place.value}")
+        elif not (_is_descriptive(lower) or scope.grants.allows(kinds.LABEL, name)):
+            # One grant covers the many labels of a proxy.
+            family = re.match(r"traefik\.|caddy", lower)
+            wanted = f"{family[0]}*" if family else name
+            reason = "another tool may act on this label"
+            yield from scope.require(kinds.LABEL, wanted, f"{path}.{name}", reason)

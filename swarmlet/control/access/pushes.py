@@ -1,0 +1,31 @@
+"""The verdict on a deployer's push to the cluster's image store."""
+
+from swarmlet.control.access import verdict
+from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
+from swarmlet.control.access.ownership import may_push
+from swarmlet.model.access.grants import IMAGE
+from swarmlet.model.images.store import ImageReference
+from swarmlet.model.stacks import stack_of
+
+
+def push_denials(scope: StackScope, repository: str) -> Denials:
+    """A push must go to one of the stack's repositories, or to a granted one.
+
+    It must not replace the image of a service that the deployer may not change: without a digest,
+    that service's next task would run what was pushed.
+    """
+    name = repository.replace("__", ":")
+    if not may_push(scope.stack, scope.stacks, scope.grants, repository):
+        reason = f"{shorten(name)} is not one of the repositories {scope.stack.lower()}_*"
+        yield from scope.require(IMAGE, name, "Image", reason)
+        return
+    for service in scope.view.services():
+        image = service.spec.task_template.container.image
+        if "@" in image or ImageReference.parse(image).repository != repository:
+            continue
+        if stack_of(service.spec) != scope.stack:
+            reason = f"a service outside of stack {scope.stack} runs {name} without a digest"
+            yield from scope.require(IMAGE, name, "Image", reason)
+        elif verdict.judge_stored(scope.view, service):
+            reason = f"{service.spec.name} exceeds the grants, and runs {name} without a digest"
+            yield Denial("Image", reason, "an admin can deploy that service with a digest")

@@ -1,0 +1,219 @@
+"""Judges a deployer's service: the spec that it writes, and the one that it changes or enters."""
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.control.access import quota, references
+from swarmlet.control.access.denials import Denial, Denials, StackScope
+from swarmlet.control.access.fields import spec_denials
+from swarmlet.control.access.labels import foreign_partners
+from swarmlet.model import placement, sidecars
+from swarmlet.model.access.grants import ALIAS, MANAGERS, OPEN_HOST
+from swarmlet.model.constraints import node_matches, parse_constraint
+from swarmlet.model.network_policies import labels as network_policy
+from swarmlet.model.objects import Node, Service, Task
+from swarmlet.model.paths import name_some
+from swarmlet.model.specs import NetworkAttachment, Role, ServiceSpec
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes.labels import has_local_data
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.store import StoreView
+
+#: The constraint that keeps a deployer's tasks off the managers.
+WORKERS_ONLY: Final = "node.role==worker"
+
+_NO_MANAGERS: Final = tuple(map(parse_constraint, (WORKERS_ONLY, "node.role!=manager")))
+
+_CONSTRAINTS: Final = "TaskTemplate.Placement.Constraints"
+
+
+def _scope(view: StoreView, spec: ServiceSpec) -> StackScope:
+    return StackScope(view, stack_of(spec), spec)
+
+
+# --- what is added to a deployer's spec ---------------------------------------------------------
+
+
+def confine(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
+    """A deployer's spec without the defaults that reach beyond its stack.
+
+    Its tasks stay off the managers and cannot reach their hosts, its affinities get the stack's
+    prefix, and it loses the short name that ``stack deploy`` adds as an alias in foreign networks.
+    """
+    scope, template = _scope(view, spec), spec.task_template
+    rules = template.effective_placement
+    if avoids_managers(scope) and not _excludes_managers(rules.constraints):
+        rules = replace(rules, constraints=(*rules.constraints, WORKERS_ONLY))
+        template = replace(template, placement=rules)
+    return replace(
+        spec,
+        labels=_closed_host(scope) | spec.labels | _full_affinities(scope),
+        networks=_without_short_name(scope, spec.networks),
+        task_template=replace(template, networks=_without_short_name(scope, template.networks)),
+    )
+
+
+def _closed_host(scope: StackScope) -> dict[str, str]:
+    return {} if scope.grants.of(OPEN_HOST) else {network_policy.HOST.name: network_policy.CLOSED}
+
+
+def _is_manager(node: Node | None) -> bool:
+    return node is not None and node.role is Role.MANAGER
+
+
+def avoids_managers(scope: StackScope) -> bool:
+    """Whether a deployer's tasks must stay off the managers: there are workers, and no grant."""
+    return not scope.grants.of(MANAGERS) and not all(map(_is_manager, scope.view.nodes()))
+
+
+def _excludes_managers(constraints: Iterable[str]) -> bool:
+    return any(parse_constraint(text) in _NO_MANAGERS for text in constraints)
+
+
+def _full_affinities(scope: StackScope) -> dict[str, str]:
+    """A short name would mean a service outside the stack whenever the stack's own is missing."""
+    prefix, labels = f"{scope.stack}_", dict[str, str]()
+    for label in placement.AFFINITY_LABELS:
+        if (names := label.read(scope.spec.labels)) and not foreign_partners(scope, names):
+            full = (name if name.startswith(prefix) else prefix + name for name in names)
+            labels[label.name] = ",".join(full)
+    return labels
+
+
+def _without_short_name(
+    scope: StackScope, attachments: tuple[NetworkAttachment, ...]
+) -> tuple[NetworkAttachment, ...]:
+    short_name = scope.spec.name.removeprefix(f"{scope.stack}_")
+    if scope.grants.allows(ALIAS, short_name):
+        return attachments
+    return tuple(
+        attachment
+        if references.is_own_network(scope, attachment.target)
+        else replace(attachment, aliases=tuple(a for a in attachment.aliases if a != short_name))
+        for attachment in attachments
+    )
+
+
+# --- verdicts -----------------------------------------------------------------------------------
+
+
+def judge_spec(view: StoreView, spec: ServiceSpec) -> list[Denial]:
+    """Why a deployer of a spec's stack may not run it; empty if it may.
+
+    The labels of the service and of its containers are judged apart, so their merge needs no rule.
+    """
+    scope = _scope(view, spec)
+    denials = (*spec_denials(scope, "", spec), *_manager_denials(scope), *_main_denials(scope))
+    return list(dict.fromkeys(denials))
+
+
+def _main_denials(scope: StackScope) -> Denials:
+    """A sidecar reaches all that its main task reaches, so that must be within the grants too."""
+    main = main_of(scope.view, Service(id="", spec=scope.spec))
+    if main is not None and (denials := judge_stored(scope.view, main)):
+        reason = f"service {main.spec.name} exceeds the grants of its stack: {denials[0].reason}"
+        yield Denial(f"Labels.{sidecars.OF.name}", reason, denials[0].remedy)
+
+
+def judge_write(view: StoreView, service: Service) -> list[Denial]:
+    """Why a deployer may not store a service, apart from the totals of the stack's quota."""
+    scope = _scope(view, service.spec)
+    _, *earlier = quota.specs_in_use(service)
+    return list(
+        dict.fromkeys(
+            (
+                *judge_spec(view, service.spec),
+                *(denial for spec in earlier for denial in judge_spec(view, confine(view, spec))),
+                *_data_on_manager_denials(scope, view.service(service.id)),
+                *_older_node_denials(scope),
+                *quota.limit_denials(scope),
+            )
+        )
+    )
+
+
+def judge_writes(view: StoreView, stack: str, services: Sequence[Service]) -> list[Denial]:
+    """Why a deployer may not store these services together. Paths begin with a service's name."""
+    denials: list[Denial] = []
+    for service in services:
+        old = view.service(service.id)
+        if stack_of(service.spec) != stack:
+            denials.append(Denial(service.spec.name, f"it would not belong to stack {stack}"))
+            continue
+        own = dict.fromkeys(
+            (*judge_write(view, service), *(judge_stored(view, old) if old else ()))
+        )
+        denials += (denial.of(service.spec.name) for denial in own)
+    return [*denials, *quota.quota_denials(StackScope(view, stack), services)]
+
+
+def judge_removals(view: StoreView, services: Iterable[Service]) -> list[Denial]:
+    """Why a deployer may not remove these services. Paths begin with a service's name."""
+    return [d.of(service.spec.name) for service in services for d in judge_stored(view, service)]
+
+
+def judge_stored(view: StoreView, service: Service, task: Task | None = None) -> list[Denial]:
+    """How a stored service exceeds its stack's grants, so that deployers cannot change or enter it.
+
+    The specs of its tasks that have not ended count too, and that of ``task``.
+    """
+    specs = list(quota.specs_in_use(service))
+    tasks = (
+        *view.active_tasks(service.id),
+        *view.stopping_tasks(service.id),
+        *filter(None, [task]),
+    )
+    templates = [spec.template for spec in specs]
+    for template in {id(task.spec): task.spec for task in tasks}.values():
+        if template not in templates:
+            templates.append(template)
+            specs.append(replace(service.spec, task_template=template, networks=()))
+    return list(dict.fromkeys(d for spec in specs for d in judge_spec(view, confine(view, spec))))
+
+
+def _manager_denials(scope: StackScope) -> Denials:
+    """Refuse constraints that only managers meet; :func:`confine` handles all others."""
+    constraints = scope.spec.task_template.effective_placement.constraints
+    chosen = tuple(text for text in constraints if text != WORKERS_ONLY)
+    if chosen and avoids_managers(scope):
+        nodes = [node for node in scope.view.nodes() if node_matches(chosen, node)]
+        if nodes and all(map(_is_manager, nodes)):
+            yield from scope.require(MANAGERS, "true", _CONSTRAINTS, "only managers meet them")
+
+
+def _data_on_manager_denials(scope: StackScope, old: Service | None) -> Denials:
+    """Refuse to move a service off the managers if its data would stay behind."""
+    spec, view = scope.spec, scope.view
+    if spec.is_global or not avoids_managers(scope):
+        return
+    nodes = [group.primary for group in references.volume_groups(scope)]
+    if old and not _excludes_managers(old.spec.task_template.effective_placement.constraints):
+        ran = [task for task in view.tasks_of_service(old.id) if task.running_at]
+        latest = {task.slot_key: task for task in sorted(ran, key=lambda task: task.running_at)}
+        nodes += (task.node_id for task in latest.values())
+    if has_local_data(spec.task_template, spec.labels) and any(
+        _is_manager(view.node(node_id)) for node_id in nodes
+    ):
+        reason = (
+            "a deployer's tasks run on workers, but the service's data is on a manager; "
+            "swarmlet volume move takes it to a worker"
+        )
+        yield from scope.require(MANAGERS, "true", _CONSTRAINTS, reason)
+
+
+def _older_node_denials(scope: StackScope) -> Denials:
+    """An older agent would mount an existing volume without checking its options."""
+    constraints = scope.spec.task_template.effective_placement.constraints
+    older = [
+        node.display_name
+        for node in (scope.view.nodes() if references.volume_patterns(scope) else ())
+        if node.is_older and node_matches(constraints, node)
+    ]
+    if older:
+        yield Denial(
+            "TaskTemplate.ContainerSpec.Mounts",
+            f"nodes with an older release cannot check a deployer's volumes: {name_some(older)}",
+            "upgrade swarmlet there, or exclude them with a constraint",
+        )

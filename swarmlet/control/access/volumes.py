@@ -1,0 +1,52 @@
+"""The verdict on a deployer's request to move, back up, restore or verify volumes."""
+
+from swarmlet.control.access import references, verdict
+from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
+from swarmlet.control.volumes.settings import services_of
+from swarmlet.model.access import grants as kinds
+from swarmlet.model.specs import Role
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes.records import OperationKind, VolumeGroup, VolumeOperation
+
+
+def volume_denials(scope: StackScope, path: str, name: str) -> Denials:
+    """A volume, those mounted with it and their services must be within the stack's grants.
+
+    A request stops or pauses those services, replaces their data, or runs a command in them.
+    """
+    group = scope.view.volumes.get(name) or VolumeGroup(names=(name,))
+    if not all(map(scope.owns_name, group.names)):
+        subject = "is mounted with a volume that " * scope.owns_name(name)
+        yield Denial(
+            path, f"volume {shorten(name)} {subject}does not belong to stack {scope.stack}"
+        )
+        return
+    for service in services_of(scope.view, group):
+        if stack_of(service.spec) != scope.stack:
+            yield Denial(path, f"a service outside of stack {scope.stack} mounts volume {name}")
+        else:
+            denials = verdict.judge_stored(scope.view, service)
+            yield from (denial.of(service.spec.name) for denial in denials)
+
+
+def backup_denials(scope: StackScope, repository: str, secret: str) -> Denials:
+    """The place and the secret that a request names; "" for those of the volume's services."""
+    if repository:
+        reason = "the nodes would read and write there as root"
+        yield from scope.require(kinds.BACKUP, repository, "Repository", reason)
+    if secret:
+        yield from references.own_secret_denials(scope, "Secret", secret)
+
+
+def operation_denials(scope: StackScope, operation: VolumeOperation) -> Denials:
+    """Judge the final operation: a backup may have brought further volumes into it."""
+    backup = operation.backup
+    is_copy = backup is not None and not backup.repository  # its sources are volumes of the node
+    for name in (*operation.names, *(backup.sources.values() if backup and is_copy else ())):
+        yield from volume_denials(scope, "Volume", name)
+    if backup is not None:
+        yield from backup_denials(scope, backup.repository, "")
+    node = scope.view.node(operation.target)
+    takes_data = operation.kind is not OperationKind.BACKUP  # a backup runs where the data is
+    if node and node.role is Role.MANAGER and takes_data and verdict.avoids_managers(scope):
+        yield from scope.require(kinds.MANAGERS, "true", "Node", f"{node.hostname} is a manager")

@@ -1,0 +1,1 @@
+"""Autoscaling and sleeping services (docs/autoscaling.md)."""

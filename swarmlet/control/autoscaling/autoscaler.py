@@ -1,0 +1,461 @@
+"""How many replicas an autoscaled service needs, by the rules of Kubernetes' autoscaler.
+
+All windows count in seconds of the leader's monotonic clock. They are not replicated: a new leader
+fills them with the current number, so it shrinks a service later than the old leader, never
+earlier.
+"""
+
+import math
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.control.autoscaling.task_load import TRAFFIC_METRICS, MetricReading
+from swarmlet.control.placement.preferences import PolicyIndex
+from swarmlet.control.restart import runs_once
+from swarmlet.control.traffic import TrafficTable
+from swarmlet.model.autoscaling import (
+    MAX_REPLICAS,
+    MetricSummary,
+    ReplayStep,
+    ScalingLimit,
+    ScalingPolicy,
+    ScalingTarget,
+    is_load_balanced,
+    scaling_policy,
+)
+from swarmlet.model.dashboard import PAST_STEP
+from swarmlet.model.objects import ScalingStatus, Service
+from swarmlet.model.quantities import format_duration
+from swarmlet.model.sizes import format_bytes
+from swarmlet.model.volumes.records import OperationKind
+from swarmlet.runtime.clock import SECOND, Instant, format_time
+from swarmlet.state import formats
+from swarmlet.state.commands import ScaleService
+from swarmlet.state.sidecars import sidecars_of
+from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import related_groups
+
+#: A problem, or its end, is recorded after this many decisions in a row. The service's next problem
+#: is recorded this many seconds later at the earliest.
+PROBLEM_DECISIONS: Final = 3
+PROBLEM_SPACING: Final = 60.0
+
+#: If a decision is this many seconds late, the leader was stalled, and the windows restart.
+_MAX_GAP: Final = 15.0
+
+#: A service is not idle if its tasks use this fraction of their CPU target. Autoscaling keeps them
+#: between this fraction and the target.
+_AT_WORK: Final = 0.5
+
+#: Rounding errors must not add a task.
+_EPSILON: Final = 1e-9
+
+
+# --- one metric ---------------------------------------------------------------------------------
+
+
+def needed_replicas(
+    target: ScalingTarget, reading: MetricReading, replicas: int, tolerance: float
+) -> int:
+    """The replicas needed to meet one metric's target. Tasks that still start are kept."""
+    if not reading.tasks:
+        return replicas
+    ratio = reading.total / reading.tasks / target.value
+    # The extra tasks of an update share the load, but each adds its own memory.
+    tasks = min(reading.tasks, replicas) if target.metric == "memory" else reading.tasks
+    load = min(ratio * tasks, 2 * MAX_REPLICAS) - _EPSILON
+    if load > replicas * (1 + tolerance):
+        return math.ceil(load)
+    if ratio + _EPSILON < 1 - tolerance and not reading.error:
+        return min(replicas, math.ceil(load) + reading.starting)
+    return replicas
+
+
+def format_figure(metric: str, value: float, base: float = 0) -> str:
+    """Format a metric's value as in its label; with ``base``, as a percentage of it."""
+    if base:
+        return f"{value / base:.0%}"
+    if metric == "memory":
+        return format_bytes(value)
+    number = round(value / SECOND, 3) if metric == "cpu" else value
+    return f"{number:.0f}" if 100 <= number < 1e12 else f"{number:.3g}"
+
+
+def _is_at_work(target: ScalingTarget, reading: MetricReading) -> bool:
+    """Whether a metric is high enough for the tasks to count as busy, even without clients."""
+    threshold = {"cpu": _AT_WORK * target.value, "memory": target.value}.get(target.metric, 0)
+    return reading.total > threshold * reading.tasks
+
+
+def _describe(target: ScalingTarget, load: "ServiceLoad", replicas: int) -> str:
+    metric, value, base = target
+    reading = load.readings[metric]
+    if not reading.tasks:
+        why = reading.error or ("tasks are starting" if reading.starting else "no task runs")
+        return f"{metric} unknown ({why})"
+    average = format_figure(metric, reading.total / reading.tasks, base)
+    remark = f", {reading.starting} starting" if reading.starting else ""
+    if metric != "memory" and 0 < replicas < reading.tasks:
+        remark += f", {reading.tasks} tasks share the load"
+    if load.serving is not None and load.serving < replicas:
+        average = format_figure(metric, reading.total / min(reading.tasks, load.serving or 1), base)
+        remark += f", {load.serving} of {replicas} tasks run"
+    remark += f", {reading.error}" if reading.error else ""
+    return f"{metric} {average} per task (target {format_figure(metric, value, base)}{remark})"
+
+
+# --- one service --------------------------------------------------------------------------------
+
+
+class ServiceLoad(NamedTuple):
+    """The measured load of a service. ``idle`` is the seconds without traffic; None if unknown."""
+
+    readings: Mapping[str, MetricReading]
+    idle: float | None = None
+    sleep_problem: str = ""
+    #: Why the service stays awake without traffic.
+    needed_for: str = ""
+    #: The number of serving tasks, and the IDs of tasks that are above a target.
+    serving: int | None = None
+    busy: tuple[str, ...] = ()
+    #: Replicas that keep failing until a user acts.
+    failing: int = 0
+    #: See :class:`ScalingStatus`; None if unchanged.
+    data_nodes: tuple[str, ...] | None = None
+
+
+class Recommendation(NamedTuple):
+    """A recommended number of replicas, its reason, and any problem that hinders autoscaling."""
+
+    replicas: int
+    reason: str
+    problem: str = ""
+
+
+class _SlidingMaximum:
+    """The highest value of the last ``length`` seconds."""
+
+    def __init__(self, length: float) -> None:
+        self._length = length
+        self._values: deque[tuple[float, int]] = deque()
+
+    def add(self, value: int, now: float) -> int:
+        """Add a value, and return the highest."""
+        while self._values and self._values[0][0] <= now - self._length:
+            self._values.popleft()
+        while self._values and self._values[-1][1] <= value:
+            self._values.pop()
+        self._values.append((now, value))
+        return self._values[0][1]
+
+
+class ServiceScaler:
+    """The autoscaler of one service. It lives while the policy and the leader stay the same."""
+
+    def __init__(self, policy: ScalingPolicy) -> None:
+        self.policy = policy
+        #: The last load, and the recommendation for it.
+        self.load = ServiceLoad({})
+        self.latest: Recommendation | None = None
+        self._highest = _SlidingMaximum(policy.down_window)
+        self._negated_lowest = _SlidingMaximum(policy.up_window)
+        #: The time of each change, and the replicas before it.
+        self._changes: deque[tuple[float, int]] = deque()
+        self._started_at = self._decided_at = self._busy_at = self._problem_at = -math.inf
+        self._hold: tuple[Instant, float] | None = None
+        self._unrecorded = self._failed_queries = 0
+
+    def decide(
+        self, service: Service, load: ServiceLoad, now: float, timestamp: Instant
+    ) -> ScaleService | None:
+        """The command for a service under this load; None if there is nothing to record."""
+        replicas, before = service.spec.replicas, service.scaling or ScalingStatus()
+        manual = self._manual(before, now)
+        result = self.recommend(
+            replicas, load, now, manual=manual, held=_reason_to_hold(service, load)
+        )
+        status = replace(before, manual=manual, problem=self._problem(before, result, now))
+        if load.data_nodes is not None:
+            status = replace(status, data_nodes=load.data_nodes)
+        if self.policy.paused:  # it still wakes
+            is_needed = result.replicas and not replicas
+            result = result._replace(replicas=self.policy.clamp(1) if is_needed else replicas)
+        if result.replicas != replicas:
+            status = replace(status, busy=load.busy if 0 < result.replicas < replicas else ())
+            return _scale_command(replace(service, scaling=status), result, timestamp)
+        if status == before:
+            return None
+        return ScaleService(id=service.id, expect=service.version, replicas=replicas, status=status)
+
+    def recommend(
+        self,
+        replicas: int,
+        load: ServiceLoad,
+        now: float,
+        *,
+        manual: int = 0,
+        held: str = "",
+    ) -> Recommendation:
+        """Recommend the next number of replicas for this load.
+
+        ``manual``: see :class:`ScalingStatus`. ``held`` says why the service must not shrink.
+        """
+        policy = self.policy
+        if now - self._decided_at > policy.interval + _MAX_GAP or not replicas:
+            self._highest.add(replicas, now)
+            self._negated_lowest.add(-replicas, now)
+            self._started_at = self._busy_at = now
+        self._decided_at, self.load = now, load
+        usable = max(0, replicas - load.failing)
+        needs = (
+            needed_replicas(t, load.readings[t.metric], usable, policy.tolerance)
+            + replicas
+            - usable
+            for t in policy.targets
+        )
+        needed = max(needs, default=policy.maximum)
+        wanted, remark = self._stabilize(replicas, needed, now)
+        query = load.readings.get("query", MetricReading())
+        self._failed_queries = self._failed_queries + 1 if query.error else 0
+        own_work = (t for t in policy.targets if t.metric not in TRAFFIC_METRICS)
+        is_at_work = any(_is_at_work(t, load.readings[t.metric]) for t in own_work)
+        if query.error or is_at_work or load.busy:
+            self._busy_at = now
+        figures = [_describe(target, load, replicas) for target in policy.targets]
+        if not replicas:
+            # While the query fails, work may be waiting.
+            wakes = query.total > 0 or self._failed_queries >= PROBLEM_DECISIONS
+            wanted, remark = wanted if policy.sleeps and wakes else 0, ""
+        elif load.needed_for and self._is_idle(load, now):
+            remark = f"stays awake, because {load.needed_for}"
+        elif self._is_idle(load, now):
+            wanted, figures, remark = 0, [], f"idle for {_duration(policy.idle)}"
+        if replicas and (wanted - replicas) * manual < 0:
+            wanted, remark = replicas, "held, because it was scaled by hand"
+        elif wanted < replicas and held:
+            wanted, remark = replicas, held
+        if wanted != replicas:
+            self._changes.append((now, replicas))
+        problems = [f"{metric}: {r.error}" for metric, r in load.readings.items() if r.error]
+        problems += filter(None, [load.sleep_problem])
+        if needed > policy.maximum == replicas:
+            problems.append(f"the load needs more than the maximum of {replicas} replicas")
+        reason = "; ".join(filter(None, (*figures, remark)))
+        self.latest = Recommendation(wanted, reason, "; ".join(problems))
+        return self.latest
+
+    def _is_idle(self, load: ServiceLoad, now: float) -> bool:
+        """Whether the service has had neither clients nor work. Missing figures count as both."""
+        cpu, requests = (load.readings.get(name, MetricReading()) for name in ("cpu", "requests"))
+        if cpu.error or cpu.starting or requests.error or requests.total:
+            return False
+        sees_work = load.readings.keys() - TRAFFIC_METRICS
+        quiet = now - self._busy_at if sees_work else math.inf
+        return self.policy.sleeps and min(load.idle or 0, quiet) >= self.policy.idle
+
+    def _stabilize(self, replicas: int, needed: int, now: float) -> tuple[int, str]:
+        """Apply min, max, windows and rate limits to ``needed``; also returns why it was cut."""
+        policy = self.policy
+        needed = policy.clamp(needed)
+        lowest, highest = -self._negated_lowest.add(-needed, now), self._highest.add(needed, now)
+        stable = min(max(replicas, lowest), highest)
+        periods = [limit.period for limit in policy.up_limits + policy.down_limits]
+        while self._changes and self._changes[0][0] <= now - max(periods):
+            self._changes.popleft()
+        direction = "up" if needed > replicas else "down"
+        limits = policy.up_limits if needed > replicas else policy.down_limits
+        sign = 1 if needed > replicas else -1
+        step = abs(stable - replicas)
+        allowed = max((self._allowance(x, replicas, sign, now) for x in limits), default=step)
+        wanted = policy.clamp(replicas + sign * min(step, allowed))
+        rule = f"{direction}-{'limit' if allowed < step else 'window'}"
+        return wanted, "" if wanted == needed else f"needs {needed}, but waits for the {rule}"
+
+    def _allowance(self, limit: ScalingLimit, replicas: int, sign: int, now: float) -> int:
+        """How many tasks a rate limit allows to add (``sign`` 1) or to remove (-1) now."""
+        since = now - limit.period
+        if sign < 0 and self._started_at > since:  # the previous leader may have used it up
+            return 0
+        earlier = [replicas, *(before for at, before in self._changes if at > since)]
+        start = min(earlier) if sign > 0 else max(earlier)
+        step = limit.tasks or max(1, math.ceil(start * limit.share - _EPSILON))
+        return max(0, step - abs(replicas - start))
+
+    def _manual(self, status: ScalingStatus, now: float) -> int:
+        """1 or -1 if a user scaled up or down within the policy's hold time; otherwise 0."""
+        if not status.manual:
+            self._hold = None
+            return 0
+        if self._hold is None or self._hold[0] != status.manual_at:
+            self._hold = status.manual_at, now + self.policy.hold
+        return status.manual if now < self._hold[1] else 0
+
+    def _problem(self, status: ScalingStatus, result: Recommendation, now: float) -> str:
+        """The problem to record, debounced so that a flapping one does not fill the Raft log."""
+        self._unrecorded = self._unrecorded + 1 if result.problem != status.problem else 0
+        is_early = result.problem and now < self._problem_at + PROBLEM_SPACING
+        if self._unrecorded < PROBLEM_DECISIONS or is_early:
+            return status.problem
+        self._unrecorded = 0
+        if result.problem:
+            self._problem_at = now
+        return result.problem
+
+
+def _reason_to_hold(service: Service, load: ServiceLoad) -> str:
+    """Why the autoscaler must not scale a service down now (as during an update), or ""."""
+    if load.serving and runs_once(service.spec):
+        return "held, because its tasks are not started again"
+    if service.is_paused:
+        return "held while the update is paused"
+    return "held until the update ends" if service.is_updating else ""
+
+
+def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> str:
+    """A message that names a service which needs this one beside it, and so keeps it awake."""
+    dependents = policies.affinities(view, service_id).required_by - {service_id}
+    for other in filter(None, map(view.service, sorted(dependents))):
+        if other.spec.replicas or view.active_tasks(other.id):
+            return f"service {other.spec.name} has an affinity with it"
+    return ""
+
+
+def sidecar_reason(view: StoreView, service: Service) -> str:
+    """A message that names a sidecar whose update needs tasks of this service, or ""."""
+    sidecar = next((s for s in sidecars_of(view, service) if s.is_updating), None)
+    return f"its sidecar {sidecar.spec.name} is being updated" if sidecar else ""
+
+
+def backup_reason(view: StoreView, service_id: str) -> str:
+    """A message that names a running backup, which keeps a service awake, or ""."""
+    for group in related_groups(view, service_id):
+        if any(op.kind is OperationKind.BACKUP for op in group.operations):
+            return f"{group.title} is being backed up"
+    return ""
+
+
+def wake_command(
+    view: StoreView,
+    service: Service,
+    traffic: TrafficTable,
+    policies: PolicyIndex,
+    timestamp: Instant,
+) -> ScaleService | None:
+    """The command that wakes a sleeping service, if needed, even while autoscaling is paused."""
+    policy = None if service.spec.replicas else scaling_policy(service.spec)
+    if policy is None or not policy.sleeps:
+        return None
+    if client := traffic.waiting_client(service.id):
+        reason = f"a client at {client} waits"
+    elif traffic.sleep_blockers and is_load_balanced(service.spec):
+        reason = "a node would not notice its clients"
+    elif not (
+        reason := affinity_reason(view, policies, service.id) or sidecar_reason(view, service)
+    ):
+        return None
+    return _scale_command(service, Recommendation(policy.clamp(1), reason), timestamp)
+
+
+def _scale_command(service: Service, result: Recommendation, timestamp: Instant) -> ScaleService:
+    message = f"{service.spec.replicas} -> {result.replicas}: {result.reason}"
+    status = replace(service.scaling or ScalingStatus(), at=timestamp, message=message)
+    return ScaleService(
+        id=service.id, expect=service.version, replicas=result.replicas, status=status
+    )
+
+
+# --- explanation --------------------------------------------------------------------------------
+
+
+def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The lines about autoscaling in ``service why`` that follow from the replicated state."""
+    policy, status = scaling_policy(service.spec), service.scaling or ScalingStatus()
+    if policy is None:
+        return
+    targets = (f"{t.metric} {format_figure(*t)} per task" for t in policy.targets)
+    sleep = [f"sleeps after {_duration(policy.idle)} idle"] if policy.sleeps else []
+    yield ", ".join((f"{policy.minimum} to {policy.maximum} replicas", *targets, *sleep))
+    if view.format < formats.V0_2:
+        yield "autoscaling waits until all managers run this release of swarmlet"
+    elif not service.spec.replicas and policy.sleeps:
+        yield "asleep until it is needed"
+    elif not service.spec.replicas:
+        command = f"swarmlet service scale {service.spec.name}={policy.minimum}"
+        yield f"stopped by hand; to resume: {command}"
+    elif policy.paused:
+        yield f"paused; to resume: swarmlet service update --no-scale-paused {service.spec.name}"
+    elif status.manual:
+        verb = "shrink" if status.manual > 0 else "grow"
+        since, hold = format_time(status.manual_at), _duration(policy.hold)
+        yield f"scaled by hand at {since}, so it does not {verb} for {hold}"
+    if status.message:
+        yield f"last change at {format_time(status.at)}, {status.message}"
+    if status.problem:
+        yield f"problem: {status.problem}"
+
+
+def _duration(seconds: float) -> str:
+    return format_duration(round(seconds * SECOND))
+
+
+# --- scaling replay -------------------------------------------------------------------------------
+
+# It assumes that the total load does not depend on the number of tasks, and that tasks start at
+# once.
+
+#: For each metric, the total of a service at multiples of PAST_STEP. "tasks" is how many ran, and
+#: "idle" the seconds without traffic.
+LoadHistory = Mapping[str, Mapping[Instant, float]]
+
+
+def summarize(history: LoadHistory) -> Iterator[MetricSummary]:
+    """The median and the peak of each metric."""
+    tasks = history.get("tasks", {})
+    for metric, series in history.items():
+        if metric in {"tasks", "idle"} or not series:
+            continue
+        totals = sorted(series.values())
+        shares = sorted(total / (tasks.get(at) or 1) for at, total in series.items())
+        middle = len(totals) // 2
+        figures = (totals[middle], totals[-1], shares[middle], shares[-1])
+        median, peak, task_median, task_peak = (format_figure(metric, value) for value in figures)
+        seconds = len(totals) * PAST_STEP // SECOND
+        yield MetricSummary(metric, seconds, median, peak, task_median, task_peak)
+
+
+def replay(policy: ScalingPolicy, history: LoadHistory) -> Iterator[ReplayStep]:
+    """Run a policy over the load history, and yield its replicas for each PAST_STEP."""
+    metrics = [target.metric for target in policy.targets]
+    times = [at for metric in metrics or ["idle"] for at in history.get(metric, ())]
+    if not times:
+        return
+    tasks, scaler, due = history.get("tasks", {}), ServiceScaler(policy), 0.0
+    replicas = policy.clamp(int(tasks.get(min(times), 0)))
+    for at in map(Instant, range(min(times), max(times) + 1, PAST_STEP)):
+        before, reason, now = replicas, "", at // SECOND
+        totals = {metric: history.get(metric, {}).get(at) for metric in metrics}
+        idle = history.get("idle", {}).get(at)
+        if not replicas and idle is not None and idle < policy.idle:
+            replicas, reason = policy.clamp(1), "a client waits"
+        elif now >= due:
+            readings = {
+                metric: MetricReading(error="no figures")
+                if total is None or total < 0
+                else MetricReading(total, replicas or 1)
+                for metric, total in totals.items()
+            }
+            replicas, reason, _ = scaler.recommend(replicas, ServiceLoad(readings, idle), now)
+            due = now + policy.interval
+        capacity = replicas * (1 + policy.tolerance)
+        yield ReplayStep(
+            time=now,
+            before=before,
+            replicas=replicas,
+            actual=int(tasks.get(at, 0)),
+            overloaded=replicas > 0
+            and any((totals[t.metric] or 0) > t.value * capacity for t in policy.targets),
+            reason=reason if replicas != before else "",
+        )

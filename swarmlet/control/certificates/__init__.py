@@ -1,1 +1,0 @@
-"""Decisions about the certificates of routes (docs/design/certificates.md)."""

@@ -1,0 +1,113 @@
+"""What users see of a certificate: in the API, ``service why`` and the dashboard. No keys."""
+
+import enum
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from swarmlet.control.https import certificate_orders as orders
+from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate, is_acme
+from swarmlet.model.objects import Service
+from swarmlet.runtime.clock import Instant, format_time
+from swarmlet.state.store import StoreView
+
+
+class CertificateState(enum.StrEnum):
+    """Whether a name has the certificate that its routes ask for."""
+
+    #: It has not yet, and nothing has failed.
+    PENDING = "pending"
+    READY = "ready"
+    #: It has, but a renewal fails or the certificate expires.
+    WARNING = "warning"
+    #: It has not and the last attempt failed, or its certificate has expired.
+    FAILED = "failed"
+    #: The name has no route with TLS.
+    UNUSED = "unused"
+
+
+class CertificateStatus(NamedTuple):
+    """The state of a name's certificate. ``message`` explains a state other than ``ready``.
+
+    ``source`` is the one that the routes ask for. The last fields describe the served certificate.
+    """
+
+    state: CertificateState
+    message: str = ""
+    source: str = ""
+    issuer: str = ""
+    fingerprint: str = ""
+    expires_at: Instant = Instant(0)
+    #: 0 if the cluster does not renew the certificate.
+    renew_at: Instant = Instant(0)
+
+    @property
+    def summary(self) -> str:
+        if self.state is CertificateState.READY:
+            return f"from {self.issuer}, valid until {format_time(self.expires_at)}"
+        return self.message
+
+
+def certificate_status(view: StoreView, host: str) -> CertificateStatus:
+    row = view.certificates.get(host)
+    if row is None:
+        return CertificateStatus(CertificateState.PENDING, "the leader has not made it yet")
+    status = CertificateStatus(*_state(view, row), row.source)
+    if (served := row.served) is None:
+        return status
+    return status._replace(
+        issuer=served.issuer,
+        fingerprint=served.fingerprint,
+        expires_at=served.not_after,
+        renew_at=Instant(0) if served.secret_id or not row.source else served.renew_at,
+    )
+
+
+def _state(view: StoreView, row: HostCertificate) -> tuple[CertificateState, str]:
+    if not row.source:
+        return CertificateState.UNUSED, f"no route since {format_time(row.unused_since)}"
+    problem = "; ".join(filter(None, (row.warning, _failure(view, row))))
+    if row.is_expired:
+        return CertificateState.FAILED, problem
+    if row.served is not None and row.served.source == row.source:
+        return (CertificateState.WARNING if problem else CertificateState.READY), problem
+    meanwhile = f"; meanwhile a certificate from {row.served.issuer} serves" if row.served else ""
+    if problem:
+        return CertificateState.FAILED, problem + meanwhile
+    return CertificateState.PENDING, _progress(view, row) + meanwhile
+
+
+def _failure(view: StoreView, row: HostCertificate) -> str:
+    failure = row.failure
+    if failure is None or failure.directory != row.source:
+        return ""
+    issuers = view.certificate_issuers.get(THE_ISSUERS)
+    limit = orders.limited_until(row, issuers) if issuers else failure.limited_until
+    retry_at = format_time(max(failure.retry_at, limit))
+    if failure.misdirected:
+        return (
+            f"{failure.message}; {failure.misdirected}; next attempt when the name reaches the "
+            f"cluster, at the latest at {retry_at}"
+        )
+    return f"{failure.message}; next attempt at {retry_at}"
+
+
+def _progress(view: StoreView, row: HostCertificate) -> str:
+    issuers = view.certificate_issuers.get(THE_ISSUERS)
+    if not is_acme(row.source):
+        return "the leader has not made it yet"
+    if issuers is not None and issuers.directory == row.source and issuers.pause_reason:
+        return f"all orders wait until {format_time(issuers.paused_until)}: {issuers.pause_reason}"
+    if row.order is not None:
+        return f"ordered from {row.source}"
+    return (
+        f"waits until the proxies answer challenges and the budget allows an order at {row.source}"
+    )
+
+
+def service_lines(view: StoreView, service: Service) -> Iterator[str]:
+    """The lines of ``service why`` for the service's names whose certificates are not ready."""
+    routes = (route for route in view.routes.of(service.id) if not route.plain)
+    hosts = dict.fromkeys(host for route in routes for host in route.names)
+    for host in hosts:
+        if (status := certificate_status(view, host)).state is not CertificateState.READY:
+            yield f"{host}: {status.message}"

@@ -1,0 +1,145 @@
+"""Decisions of the image store: what a task pulls, how many copies exist, what is deleted."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.images.store import INDEX_TYPES, ImageReference, ImageSettings, read_settings
+from swarmlet.model.objects import ImageSource, Service, StoredImage, TaskState
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state import formats
+from swarmlet.state.commands import ImageChange
+from swarmlet.state.history import spec_changes
+from swarmlet.state.stacks import earlier_specs
+from swarmlet.state.store import StoreView
+
+
+def settings(view: StoreView) -> ImageSettings:
+    return read_settings(view.cluster_labels)
+
+
+def image_source(view: StoreView, image: str) -> ImageSource | None:
+    """The stored image that a task pulls; None if its engine pulls from elsewhere."""
+    stored = view.images.resolve(image) if view.images else None
+    if stored is not None and not stored.cached:
+        return ImageSource(stored.id)
+    if "@" in image and view.format >= formats.V0_2 and (cache := settings(view).cache):
+        reference = ImageReference.parse(image)
+        if reference.registry in cache and reference.is_valid:
+            return ImageSource(f"{reference.repository}@{reference.digest}", cached=True)
+    return None
+
+
+# --- copies -------------------------------------------------------------------------------------
+
+
+def live_holders(view: StoreView, image: StoredImage) -> list[str]:
+    return [node for node in image.holders if view.node(node) and node not in view.down_nodes()]
+
+
+def wanted_copies(view: StoreView) -> int:
+    return max(1, min(settings(view).copies, len(view.nodes()) - len(view.down_nodes())))
+
+
+def count_short_of_copies(view: StoreView) -> int:
+    wanted = wanted_copies(view)
+    return sum(len(live_holders(view, image)) < wanted for image in view.images.ordered())
+
+
+def check_copies(view: StoreView, spec: ServiceSpec, old: Service | None) -> list[str]:
+    """Warnings for a pushed image that no node can send.
+
+    Raises FailedPrecondition if it has no copy at all, and would replace tasks that run.
+    """
+    name = spec.task_template.container.image
+    image = view.images.resolve(name) if view.images else None
+    if image is None or image.cached or live_holders(view, image):
+        return []
+    title = f"image {name.partition('@')[0]}"
+    if any(map(view.node, image.holders)):
+        return [f"{title}: all nodes that hold it are down, so tasks may not start"]
+    tasks = view.active_tasks(old.id) if old else ()
+    is_running = any(task.status.state is TaskState.RUNNING for task in tasks)
+    if is_running and all(task.spec.container.image != name for task in tasks):
+        raise FailedPrecondition(f"{title} has no copy on any node", advice="push it again")
+    return [f"{title} has no copy on any node; push it again"]
+
+
+def service_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The line of ``service why`` that names the nodes which hold the service's stored image."""
+    image = view.images.resolve(service.spec.task_template.container.image) if view.images else None
+    if image is None:
+        return
+    names = [node.hostname for node in map(view.node, live_holders(view, image)) if node]
+    if names:
+        yield f"in the cluster's store, on {', '.join(sorted(names))}"
+    elif not image.cached:
+        yield "no node that holds it is up; start one (swarmlet image ls), or push it again"
+
+
+# --- garbage collection -------------------------------------------------------------------------
+
+
+def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
+    """Pairs of an image ID and a service that runs the image or can roll back to it.
+
+    Yields None between short steps, where the state may change.
+    """
+    for service in list(view.services()) if view.images else ():
+        earlier = (change.before for change in spec_changes(view, service))
+        specs = (service.spec, service.previous_spec, *earlier)
+        names = {spec.task_template.container.image for spec in specs if spec}
+        for task in list(view.active_tasks(service.id)):
+            names.add(task.spec.container.image)
+            yield None
+        for image in map(view.images.resolve, names):
+            yield (image.id, service.spec.name) if image else None
+    for stack in list(view.deployments) if view.images else ():
+        for spec in earlier_specs(view, stack):
+            image = view.images.resolve(spec.task_template.container.image)
+            yield (image.id, spec.name) if image else None
+
+
+def index_parts(images: Iterable[StoredImage]) -> set[str]:
+    """The image IDs of the per-platform manifests that these multi-platform images list."""
+    indexes = (image for image in images if image.media_type in INDEX_TYPES)
+    return {f"{i.repository}@{blob}" for i in indexes for blob in i.blobs if blob != i.digest}
+
+
+def with_parts(images: Collection[StoredImage], ids: Iterable[str]) -> set[str]:
+    """These image IDs, plus their per-platform manifests and OCI referrers (attestations)."""
+    kept = set(ids)
+    kept |= index_parts(image for image in images if image.id in kept)
+    return {i.id for i in images if i.id in kept or f"{i.repository}@{i.subject}" in kept}
+
+
+def age_images(
+    images: Collection[StoredImage], used: Iterable[str], *, elapsed: int, keep: int
+) -> tuple[list[ImageChange], list[str]]:
+    """Age unused images by ``elapsed`` seconds. Returns the changes, and the images to delete.
+
+    The leader counts seconds and compares no dates, so a jump of the clock deletes nothing.
+    """
+    needed = with_parts(images, used)
+    kept = with_parts(images, needed | {i.id for i in images if i.unused_for < keep})
+    ages = {i.id: 0 if i.id in needed else i.unused_for + elapsed for i in images}
+    changes = [
+        ImageChange(id=image.id, expect=image.version, unused_for=ages[image.id])
+        for image in images
+        if image.id in kept and ages[image.id] != image.unused_for
+    ]
+    return changes, [image.id for image in images if image.id not in kept]
+
+
+def prunable(images: Collection[StoredImage], used: Iterable[str], *, tagged: bool) -> list[str]:
+    """The unused images without a tag; with ``tagged``, all unused ones."""
+    kept = with_parts(images, {*used, *(i.id for i in images if i.tags and not tagged)})
+    return [image.id for image in images if image.id not in kept]
+
+
+def held_blobs(images: Iterable[StoredImage], node_id: str) -> Mapping[str, int]:
+    """The sizes of the blobs that a node must keep, by digest."""
+    blobs: dict[str, int] = {}
+    for image in images:
+        if node_id in image.holders:
+            blobs |= image.blobs
+    return blobs

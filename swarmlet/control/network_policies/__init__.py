@@ -1,0 +1,1 @@
+"""Who may connect to whom (docs/policies.md)."""

@@ -1,0 +1,206 @@
+"""Network policies in the cluster's state: their records, and what users learn about them."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from swarmlet.control.access.client_rights import has_deployer
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.access.grants import OPEN_HOST
+from swarmlet.model.forwarding import NetworkPolicy, PublishedPort, ServiceRecord
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.network_policies.labels import (
+    FROM,
+    HOST,
+    MODE,
+    TO,
+    PolicyPeer,
+    PolicyRule,
+    closes_host,
+    has_policy,
+    needs_address,
+    with_closed_host,
+)
+from swarmlet.model.objects import Service
+from swarmlet.model.paths import name_some
+from swarmlet.model.sidecars import main_name
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import DeploymentState, stack_of
+from swarmlet.state import formats
+from swarmlet.state.access import grants_of
+from swarmlet.state.lookup import older_node_names
+from swarmlet.state.stacks import latest
+from swarmlet.state.store import StoreView
+
+_ADVICE: Final = "upgrade swarmlet on all nodes, or remove those that will not return"
+
+
+def named_service(view: StoreView, labels: Mapping[str, str], name: str) -> str:
+    """The full name of a service in a policy. A service of the policy's own stack comes first."""
+    stack = labels.get(STACK_LABEL, "")
+    own = f"{stack}_{name}" if stack else name
+    service = view.service_by_name(own) or view.service_by_name(name)
+    if service is None:
+        return name if name.startswith(f"{stack}_") else own
+    return main_name(service.spec) or service.spec.name  # a sidecar has its main task's addresses
+
+
+def policy_of(view: StoreView, labels: Mapping[str, str]) -> NetworkPolicy | None:
+    """The policy in a service's labels. A malformed list, of an older release, allows nothing."""
+    if not has_policy(labels):
+        return None
+
+    def resolved(rules: tuple[PolicyRule, ...]) -> tuple[PolicyRule, ...]:
+        return tuple(
+            rule._replace(name=named_service(view, labels, rule.name))
+            if rule.peer is PolicyPeer.SERVICE
+            else rule
+            for rule in rules
+        )
+
+    return NetworkPolicy(
+        sources=resolved(FROM.get(labels, ())) if FROM.name in labels else None,
+        destinations=resolved(TO.get(labels, ())) if TO.name in labels else None,
+        counts_only=MODE.read(labels) == "count",
+        closes_host=closes_host(labels),
+    )
+
+
+def policy_record(view: StoreView, ident: str) -> ServiceRecord | None:
+    """The parts of a service's record that all nodes need for policies; None if there are none.
+
+    A removed service keeps its policy until its tasks have ended.
+    """
+    if (service := view.service(ident)) is None:
+        policy = policy_of(view, view.removed_labels(ident) or {})
+        tasks = (task for task in view.tasks_of_service(ident) if not task.status.state.ended)
+        task = next(tasks, None) if policy else None
+        return ServiceRecord(id=ident, name=task.service_name, policy=policy) if task else None
+    policy = policy_of(view, service.spec.labels)
+    host_ports = tuple(
+        PublishedPort(*port.key, port.target_port)
+        for port in service.ports
+        if port.publish_mode == "host" and port.published_port
+    )
+    if policy or (host_ports and any(has_policy(s.spec.labels) for s in view.services())):
+        return ServiceRecord(id=ident, name=service.spec.name, policy=policy, host_ports=host_ports)
+    return None
+
+
+class PolicyDependants:
+    """Finds the services whose :func:`policy_record` may change with other services."""
+
+    def __init__(self) -> None:
+        self._known: set[str] = set()
+        self._with_policy: set[str] = set()
+        self._with_names: set[str] = set()
+
+    def update(self, view: StoreView, changed: Iterable[str]) -> set[str]:
+        """Note the changed services; return the IDs of those whose records may have changed."""
+        had_policies, dependants = bool(self._with_policy), set[str]()
+        for ident in changed:
+            service = view.service(ident)
+            labels = service.spec.labels if service else {}
+            self._with_policy.discard(ident)
+            self._with_names.discard(ident)
+            if has_policy(labels):
+                self._with_policy.add(ident)
+            if FROM.name in labels or TO.name in labels:
+                self._with_names.add(ident)
+            # A short name means another service when one is created or removed.
+            if (service is None) == (ident in self._known):
+                self._known ^= {ident}
+                dependants = self._with_names
+        if had_policies != bool(self._with_policy):
+            return dependants | {service.id for service in view.services() if service.ports}
+        return dependants
+
+
+def keep_closed_host(view: StoreView, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
+    """An admin's spec with the closed host of a deployer's stack, unless the service is open now.
+
+    The stack's file lacks that label, so an admin's deployment of it would open the host.
+    """
+    stack, is_open = stack_of(spec), old is not None and not closes_host(old.spec.labels)
+    if is_open or not has_deployer(view, stack):
+        return spec
+    return spec if grants_of(view, stack).of(OPEN_HOST) else with_closed_host(spec)
+
+
+def require_enforceable(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> None:
+    """Raise FailedPrecondition for a new or changed policy while a node has an older release."""
+    before = old.labels if old else {}
+    changed = [
+        label.name
+        for label in (FROM, TO, MODE, HOST)
+        if label.name in spec.labels and spec.labels[label.name] != before.get(label.name)
+    ]
+    if not changed or not has_policy(spec.labels):
+        return
+    if view.format < formats.V0_3:
+        reason = "a manager with an older release of swarmlet cannot enforce a policy"
+    elif older := older_node_names(view):
+        reason = f"nodes with an older release cannot enforce a policy: {name_some(older)}"
+    else:
+        return
+    raise FailedPrecondition(f"{changed[0]}: {reason}", advice=_ADVICE)
+
+
+def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """Warnings about rules that match nothing, and about nodes that cannot enforce them.
+
+    ``view`` has only what the caller sees.
+    """
+    if has_policy(spec.labels):  # a rollback or a deployer's default is not refused
+        yield from _older_release_gaps(view, spec.name)
+    deployment = latest(view, stack_of(spec))
+    is_applying = deployment is not None and deployment.state is DeploymentState.APPLYING
+    planned = deployment.services if deployment and is_applying else ()
+    for label in (FROM, TO):
+        rules = label.get(spec.labels, ())
+        for name in dict.fromkeys(r.name for r in rules if r.peer is PolicyPeer.SERVICE):
+            full = named_service(view, spec.labels, name)
+            other = view.service_by_name(full)
+            if other is None and full != spec.name and full not in planned:
+                yield f"{label.name}: service {full} is not found; its rule applies once it exists"
+            elif other and label is FROM and not other.attachments:
+                yield (
+                    f"{label.name}: service {full} is in no overlay network, so its tasks count "
+                    "as clients from outside; give it a network"
+                )
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The lines of ``service why`` about a service's policy, and about where it does not hold."""
+    labels = service.spec.labels
+    if not has_policy(labels):
+        return
+    suffix = " (only counted, not enforced)" if MODE.read(labels) == "count" else ""
+    for label, noun in ((FROM, "clients"), (TO, "destinations")):
+        if label.name in labels:
+            yield f"{noun}: {', '.join(map(str, label.get(labels, ()))) or 'none'}{suffix}"
+    if closes_host(labels):
+        yield "the nodes and the metadata address are closed"
+    yield from gaps(view, service)
+
+
+def gaps(view: StoreView, service: Service) -> Iterator[str]:
+    """Where a service's policy does not hold yet."""
+    if not has_policy(service.spec.labels):
+        return
+    name, tasks = service.spec.name, view.active_tasks(service.id)
+    if needs_address(service.spec) and (count := sum(not task.attachments for task in tasks)):
+        yield (
+            f"the policy does not hold for {count} of the tasks of {name}, which are in no overlay "
+            f"network, until an update replaces them (swarmlet service update --force {name})"
+        )
+    yield from _older_release_gaps(view, name)
+
+
+def _older_release_gaps(view: StoreView, name: str) -> Iterator[str]:
+    if view.format < formats.V0_3:
+        yield f"a manager runs an older release, so the policy may not hold; {_ADVICE}"
+    elif older := older_node_names(view):
+        yield (
+            f"nodes with an older release ({name_some(older)}) enforce no policy and get no new "
+            f"tasks of {name}; {_ADVICE}"
+        )

@@ -1,0 +1,238 @@
+"""The texts of ``network why``, and those of ``service why`` about refused connections."""
+
+import ipaddress
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
+from swarmlet.control.network_policies.records import gaps, policy_of
+from swarmlet.errors import InvalidInput
+from swarmlet.model.forwarding import RefusalCount
+from swarmlet.model.network_policies.decision import (
+    NODE,
+    Party,
+    PartyKind,
+    PolicyCheck,
+    PolicySide,
+    decide,
+)
+from swarmlet.model.network_policies.labels import METADATA_RANGES, MODE, PolicyPeer, PolicyRule
+from swarmlet.model.networks import NODE_POOL
+from swarmlet.model.objects import NodeState, Service
+from swarmlet.model.paths import name_some
+from swarmlet.state.store import StoreView
+
+#: A service; or an address, ``nodes`` or ``metadata``.
+ConnectionEnd = Service | str
+
+#: The most peers that ``service why`` lists for one side of a policy.
+_LISTED: Final = 5
+
+
+class ConnectionReport(NamedTuple):
+    """Whether a connection is allowed: in one line, and with a line for each reason."""
+
+    allowed: bool
+    summary: str
+    reasons: list[str]
+
+
+def explain(
+    view: StoreView,
+    visible: StoreView,
+    source: ConnectionEnd,
+    target: ConnectionEnd,
+    port: tuple[str, int] | None,
+) -> ConnectionReport:
+    """Explain the connections to a port, or to any port. ``visible`` is the caller's view.
+
+    Only rules that cover the other end are quoted, so no third service is named. Raises
+    InvalidInput for an address inside an overlay network.
+    """
+    found = _publisher(view, target, port) if port and isinstance(source, Service) else None
+    if not (port and found):
+        return _explain_ends(view, visible, source, target, port)
+    service, target_port = found
+    report = _explain_ends(view, visible, source, service, (port[0], target_port))
+    reasons = [f"{FOREIGN_SERVICE} publishes this port"]
+    if visible.service(service.id):
+        reasons = [f"this port leads to {_name(service)}'s port {target_port}", *report.reasons]
+    verb = "may" if report.allowed else "may not"
+    summary = f"{_name(source)} {verb} reach {_name(target)} at port {_port_text(*port)}"
+    return ConnectionReport(report.allowed, summary, reasons)
+
+
+def _explain_ends(
+    view: StoreView,
+    visible: StoreView,
+    source: ConnectionEnd,
+    target: ConnectionEnd,
+    port: tuple[str, int] | None,
+) -> ConnectionReport:
+    client, server = _party(view, source), _party(view, target)
+    reasons: list[str] = []
+    if isinstance(source, Service) and not source.attachments:
+        client = Party(PartyKind.ADDRESS, "172.17.0.2")
+        reasons.append(f"{_name(source)} is in no overlay network: it is a client from outside")
+    verdict = decide(client, server)
+    ports = [port] if port else _candidate_ports(verdict.checks)
+    allowed = [candidate for candidate in ports if verdict.allows(*candidate)]
+    reasons += (_reason(check, source, target, port) for check in verdict.checks)
+    if not verdict.checks:
+        reasons.append("no policy limits these connections")
+    if client is NODE:
+        reasons.append("programs of the nodes may always connect")
+    if isinstance(source, Service) and isinstance(target, Service):
+        if allowed and (obstacle := _obstacle(view, source, target, allowed)):
+            reasons.append(obstacle[1])
+            allowed = allowed if obstacle[0] else []
+    elif isinstance(source, Service) and _is_isolated(view, source):
+        reasons.append(f"{_name(source)} is in internal networks only, which have no way out")
+        allowed = []
+    elif isinstance(target, Service) and client is not NODE and not _entrances(view, target):
+        reasons.append(f"{_name(target)} has no published port and no route")
+        allowed = []
+    for end in (source, target):
+        reasons += gaps(visible, end) if isinstance(end, Service) else ()
+    where = f" at port {_port_text(*port)}" if port else ""
+    if allowed and not port and len(allowed) < len(ports):
+        where = " at some ports"
+    summary = f"{_name(source)} may {'' if allowed else 'not '}reach {_name(target)}{where}"
+    return ConnectionReport(bool(allowed), summary, list(dict.fromkeys(reasons)))
+
+
+def _publisher(
+    view: StoreView, end: ConnectionEnd, port: tuple[str, int]
+) -> tuple[Service, int] | None:
+    """The service and target port behind a port of the routing mesh at a node's address."""
+    if not isinstance(end, str) or end not in _node_addresses(view):
+        return None
+    matches = (
+        (service, p.target_port)
+        for service in view.services()
+        for p in service.ports
+        if p.publish_mode != "host" and p.key == port
+    )
+    return next(matches, None)
+
+
+def _name(end: ConnectionEnd) -> str:
+    return end if isinstance(end, str) else end.spec.name
+
+
+def _port_text(protocol: str, port: int) -> str:
+    return f"{port}/{protocol}".removesuffix("/tcp")
+
+
+def _party(view: StoreView, end: ConnectionEnd) -> Party:
+    if isinstance(end, Service):
+        if end.spec.is_in_host_network:
+            return NODE
+        return Party(PartyKind.CONTAINER, end.spec.name, policy_of(view, end.spec.labels))
+    if end == PolicyPeer.METADATA:
+        return Party(PartyKind.ADDRESS, METADATA_RANGES[0].partition("/")[0])
+    if end == PolicyPeer.NODES or end in _node_addresses(view) or _is_in(end, NODE_POOL):
+        return NODE
+    if any(_is_in(end, network.subnet) for network in view.networks()):
+        raise InvalidInput(f"{end} is an address of an overlay network; name its service")
+    return Party(PartyKind.ADDRESS, end)
+
+
+def _node_addresses(view: StoreView) -> set[str]:
+    nodes = (node for node in view.nodes() if not node.behind_nat)
+    return {(n.description and n.description.data_addr) or n.status.addr for n in nodes}
+
+
+def _is_in(address: str, subnet: str) -> bool:
+    return ipaddress.ip_address(address) in ipaddress.ip_network(subnet)
+
+
+def _candidate_ports(checks: Sequence[PolicyCheck]) -> list[tuple[str, int]]:
+    """A port that no rule lists, and one of each stretch that several rules can share."""
+    return [("", 0), *((r.protocol, r.first_port) for c in checks for r in c.rules if r.protocol)]
+
+
+def _reason(
+    check: PolicyCheck, source: ConnectionEnd, target: ConnectionEnd, port: tuple[str, int] | None
+) -> str:
+    owner, other = (target, source) if check.side is PolicySide.FROM else (source, target)
+    label = f"swarmlet.policy.{check.side} of {_name(owner)}"
+    if check.side is PolicySide.HOST:
+        return f"{label} is closed"
+    allowing: Sequence[PolicyRule | None] = [check.allowing(*port)] if port else check.rules
+    if any(allowing):
+        return f"{label} allows it by the rule {', '.join(map(str, allowing))}"
+    missing = f"allows only {', '.join(map(str, check.rules))}" if check.rules else ""
+    suffix = "" if check.is_enforced else ", but the policy only counts"
+    return f"{label} {missing or f'has no rule for {_name(other)}'}{suffix}"
+
+
+def _entrances(view: StoreView, service: Service) -> list[tuple[str, int]]:
+    """The ports of a service's tasks that are published or routed."""
+    published = [port.target_key for port in service.ports]
+    return [*published, *(("tcp", route.port) for route in view.routes.of(service.id))]
+
+
+def _is_isolated(view: StoreView, service: Service) -> bool:
+    networks = [view.network(attachment.network_id) for attachment in service.attachments]
+    return bool(networks) and all(network and network.spec.internal for network in networks)
+
+
+def _obstacle(
+    view: StoreView, source: Service, target: Service, allowed: Sequence[tuple[str, int]]
+) -> tuple[bool, str] | None:
+    """For services without a common network: whether a port or route connects them, and a line."""
+    networks = [{a.network_id for a in service.attachments} for service in (source, target)]
+    client, server = _party(view, source), _party(view, target)
+    if networks[0] & networks[1] or NODE in (client, server):
+        return None
+    verdict = decide(client, server)
+    ports = [
+        port
+        for port in _entrances(view, target)
+        if port in allowed or (allowed[0] == ("", 0) and verdict.allows(*port))
+    ]
+    line = f"{_name(source)} and {_name(target)} share no network"
+    if ports and not _is_isolated(view, source):
+        return True, f"{line}: only a published port or a route leads there"
+    return False, f"{line}, and no published port or route leads there"
+
+
+# --- refusals -----------------------------------------------------------------------------------
+
+
+def refusal_notes(
+    view: StoreView, service: Service, counts: Mapping[str, Sequence[RefusalCount]]
+) -> Iterator[str]:
+    """The lines about a policy's refusals, from the counts of each node that has answered."""
+    only_counts = MODE.read(service.spec.labels) == "count"
+    totals = {side: Counter[str]() for side in PolicySide}
+    for count in (count for node_counts in counts.values() for count in node_counts):
+        totals[PolicySide(count.side)][_peer_text(view, service, count)] += count.count
+    for side, peers in totals.items():
+        if total := peers.total():
+            verb = (
+                "would have refused" if only_counts and side is not PolicySide.HOST else "refused"
+            )
+            way = "incoming" if side is PolicySide.FROM else "outgoing"
+            listed = [f"{peer} ({n})" for peer, n in peers.most_common(_LISTED + 1) if peer and n]
+            more = ["..."] * (len(peers) > min(len(listed), _LISTED) and bool(listed))
+            details = ", ".join(listed[:_LISTED] + more)
+            noun = "attempt" if total == 1 else "attempts"
+            yield f"{verb} {total} {way} {noun}" + (f": {details}" if details else "")
+    up = (node for node in view.nodes() if node.status.state is not NodeState.DOWN)
+    if silent := [node.display_name for node in up if node.id not in counts]:
+        yield f"the refusals on {name_some(silent)} are not known"
+    elif not any(peers.total() for peers in totals.values()):
+        yield "no refusal is counted"
+
+
+def _peer_text(view: StoreView, service: Service, count: RefusalCount) -> str:
+    other = view.service(count.peer)
+    name = other.spec.name if other else count.peer
+    if view.container(count.peer):
+        name = "a plain container"
+    elif is_hidden_from(view, service, other):
+        name = FOREIGN_SERVICE
+    return f"{name} at {count.port}" if name and count.port else name

@@ -1,0 +1,1 @@
+"""Preferences, priorities and rebalancing (docs/placement.md)."""

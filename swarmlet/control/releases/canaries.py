@@ -1,0 +1,110 @@
+"""The canary tasks of a release: how many run, their share of traffic, and their failures.
+
+A canary is an extra task in the slot of a stable task. Only this module raises the traffic share or
+ends the release's steps, and it does neither if a canary has failed.
+"""
+
+from itertools import chain, islice
+from math import ceil
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.control import restart, updater
+from swarmlet.control.base_reconciler import BaseReconciler
+from swarmlet.control.releases import status as release
+from swarmlet.control.slot_index import SlotPosition
+from swarmlet.control.slot_status import SlotCondition, SlotStatus
+from swarmlet.model.objects import Task
+from swarmlet.state.commands import AnyCommand
+from swarmlet.state.task_claims import may_run
+
+#: Slots that are examined for room for a stable task, or for its failures.
+_MAX_CANDIDATES: Final = 20
+
+
+def check_failures(plan: BaseReconciler) -> AnyCommand | None:
+    """Roll a canary release back if a canary task has exited, or did not start in time."""
+    slot = next(plan.index.slots(SlotCondition.CANARY_FAILED), None)
+    if slot is None:
+        return None
+    task = _canary(slot)
+    reason = task.status.reason or "it ended with exit code 0"
+    if updater.missed_deadline(task, plan.now):
+        reason = updater.late_reason(task)
+    return updater.abort_release(plan.view, plan.service, f"task {task.id} failed: {reason}")
+
+
+def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> AnyCommand | None:
+    """Add or remove canary tasks for the release's step. Returns any status update command."""
+    service, index = plan.service, plan.index
+    state, step = service.release, release.current_step(service)
+    if state is None or step is None:
+        return release.status_command(service, None)
+    present = index.count(SlotCondition.CANARY, cutoff)
+    slots = present + index.count(SlotCondition.CANARY_VACANT, cutoff) + new_slots
+    wanted = min(slots, max(1, ceil(slots * step.share / 100)))
+    kept = min(present, wanted)
+    surplus = index.positions(SlotCondition.CANARY)[kept : kept + plan.limit]
+    for position in surplus:
+        plan.remove_task(_canary(index.at(position)))
+    vacant = index.slots(SlotCondition.CANARY_VACANT, cutoff)
+    for slot in islice(vacant, min(wanted - kept, plan.limit)):
+        plan.add_canary(slot.key)
+    if surplus or (min(state.share, step.share) < 100 and _make_room(plan)):
+        return None
+    # Healthy canaries are better than refused connections, unless the step gives them no traffic.
+    target = 100 if step.share and _old_version_fails(plan) else step.share
+    waiting = _waiting_for(plan, wanted, target)
+    share = min(state.share, target) if waiting else target
+    return release.status_command(service, replace(state, waiting=waiting, share=share))
+
+
+def _old_version_fails(plan: BaseReconciler) -> bool:
+    """Whether the service's stable version is down because its tasks exit or fail."""
+    index, stable = plan.index, plan.service.stable.spec_version
+    if index.count(SlotCondition.RUNNING):
+        return False
+    slots = chain(index.slots(SlotCondition.STARTING), index.slots(SlotCondition.EMPTY))
+    for slot in islice(slots, _MAX_CANDIDATES):
+        tasks = plan.view.tasks_in_slot(slot.key)
+        ended = (t for t in tasks if t.spec_version <= stable and t.status.state.ended)
+        if (last := restart.newest_attempt(ended)) and restart.ended_by_itself(last):
+            return True
+    return False
+
+
+def _make_room(plan: BaseReconciler) -> bool:
+    """Remove a canary to free resources for a pending stable task. Returns whether it did."""
+    view = plan.view
+    pending = next((slot.task for slot in plan.index.slots(SlotCondition.STABLE_PENDING)), None)
+    if pending is None or any(may_run(view, t) for t in view.stopping_tasks(plan.service.id)):
+        return False
+    if pending.node_id:
+        candidates = [t for t in view.tasks_in_slot(pending.slot_key) if plan.service.is_canary(t)]
+    else:
+        slots = islice(plan.index.slots(SlotCondition.CANARY), _MAX_CANDIDATES)
+        candidates = [_canary(slot) for slot in slots]
+    for canary in candidates:
+        if may_run(view, canary) and updater.fits_instead(view, pending, canary):
+            plan.remove_task(canary)
+            return True
+    return False
+
+
+def _waiting_for(plan: BaseReconciler, wanted: int, share: int) -> str:
+    index = plan.index
+    if not wanted:
+        return "a node that fits both versions" if plan.service.spec.is_global else "a replica"
+    if slot := next(index.slots(SlotCondition.CANARY_PENDING), None):
+        return f"room for an extra task: {_canary(slot).status.err}"
+    if index.count(SlotCondition.CANARY_SERVING) < wanted:
+        return release.STARTING
+    if share < 100 and not index.count(SlotCondition.RUNNING):
+        return "a task of the old version to run"  # until then the canaries get no connections
+    return ""
+
+
+def _canary(slot: SlotStatus) -> Task:
+    assert slot.canary is not None
+    return slot.canary

@@ -1,0 +1,1 @@
+"""HTTP routes, their certificates and the proxy (docs/https.md)."""

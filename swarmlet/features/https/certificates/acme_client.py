@@ -1,0 +1,315 @@
+"""The requests to an ACME CA (RFC 8555), through the ``acme`` library. They block.
+
+Only a thread imports this module, when the cluster first needs the CA. The library signs requests,
+keeps nonces and reads renewal windows. Its own flow of an order cannot be continued by another
+process, so each step of an order is one method here.
+"""
+
+import datetime as dt
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
+from typing import Any, Final, TypeVar
+
+import msgspec
+import requests
+from acme import challenges, client, errors, messages
+from josepy.errors import Error as JoseError
+from josepy.interfaces import JSONDeSerializable
+from josepy.jwa import ES256
+from josepy.jwk import JWKEC
+
+from swarmlet import __version__
+from swarmlet.control.https.certificate_orders import AcmeProblem
+from swarmlet.features.https.certificates.acme_types import AcmeAccount, AcmeFailed, RemoteOrder
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.plain_text import one_line
+from swarmlet.security.https.host_certificates import acme_request
+
+_T = TypeVar("_T")
+
+#: Seconds for a connection, and for each read.
+TIMEOUT: Final = 15
+MAX_MESSAGE: Final = 600
+
+_NONCE_TRIES: Final = 5
+#: The pages of an account's orders that are read, and how many of the last orders are fetched.
+_ORDER_PAGES: Final = 200
+_RECENT_ORDERS: Final = 30
+
+
+class _Problem(msgspec.Struct):
+    type: str = ""
+    detail: str = ""
+    subproblems: list["_Problem"] = []
+
+    @property
+    def code(self) -> str:
+        return self.type.rpartition(":")[2]
+
+    def __str__(self) -> str:
+        details = dict.fromkeys(problem.detail for problem in (self, *self.subproblems))
+        return f"{'; '.join(filter(None, details))} ({self.code or 'no type'})"
+
+
+class _Challenge(msgspec.Struct):
+    type: str
+    url: str
+    status: str = "pending"
+    error: _Problem | None = None
+
+
+class _Authorization(msgspec.Struct):
+    status: str
+    challenges: list[_Challenge] = []
+
+
+class _Order(msgspec.Struct):
+    status: str
+    identifiers: list[dict[str, str]] = []
+    authorizations: list[str] = []
+    finalize: str = ""
+    certificate: str = ""
+    error: _Problem | None = None
+
+
+class _Account(msgspec.Struct):
+    contact: list[str] | None = None
+    orders: str = ""
+
+
+class _OrderList(msgspec.Struct):
+    orders: list[str] | None = None
+
+
+class AcmeSession:
+    """A connection to a CA, for one thread at a time. Its methods raise :class:`AcmeFailed`."""
+
+    def __init__(self, account: AcmeAccount) -> None:
+        self._account = account
+        self._key = JWKEC.load(account.key.encode())
+        verify: Any = account.ca_file or True  # the library passes it on to ``requests``
+        self._network = client.ClientNetwork(
+            self._key,
+            alg=ES256,
+            verify_ssl=verify,
+            user_agent=f"swarmlet/{__version__}",
+            timeout=TIMEOUT,
+        )
+        # The library's errors have neither the status nor the headers of their response.
+        self._network.session.hooks["response"].append(self._keep_response)
+        self._response: requests.Response | None = None
+        self._directory = messages.Directory({})
+        self._orders_url = ""
+
+    def _keep_response(self, response: requests.Response, **_options: object) -> None:
+        self._response = response
+
+    def read_directory(self) -> Instant | None:
+        """Read the CA's directory. Returns the time of the CA's clock, if the reply has it."""
+        with self._errors():
+            response = self._network.get(self._account.directory)
+            self._directory = messages.Directory.from_json(response.json())
+            if "newOrder" not in response.json():
+                raise ValueError("it is no ACME directory")
+        return _http_time(response.headers.get("Date", ""))
+
+    def log_in(self) -> None:
+        """Find or create the account, and bring its contact address up to date."""
+        account, binding = self._account, None
+        with self._errors():
+            if account.binding is not None:
+                binding = messages.ExternalAccountBinding.from_data(
+                    self._key.public_key(), *account.binding, self._directory
+                )
+            request = messages.NewRegistration.from_data(
+                email=account.email or None,
+                terms_of_service_agreed=True,
+                external_account_binding=binding,
+            )
+            response = self._post(self._directory["newAccount"], request)
+            url, stored = response.headers["Location"], _decode(response, _Account)
+            self._network.account = messages.RegistrationResource(
+                uri=url, body=messages.Registration()
+            )
+            self._orders_url = stored.orders
+            is_new = response.status_code == HTTPStatus.CREATED
+            if not is_new and tuple(stored.contact or ()) != request.contact:
+                with suppress(messages.Error):  # a refused address must not stop renewals
+                    self._post(url, messages.UpdateRegistration(contact=request.contact))
+
+    def find_order(self, host: str) -> str:
+        """The URL of the account's open order for a name; "" for none, or if the CA has no list."""
+        urls: list[str] = []
+        page = self._orders_url
+        with self._errors():
+            with suppress(messages.Error, errors.ClientError, msgspec.DecodeError):
+                for _ in range(_ORDER_PAGES):
+                    if page:
+                        response = self._post(page)
+                        urls += _decode(response, _OrderList).orders or ()
+                        page = response.links.get("next", {}).get("url", "")
+            # The standard does not say which end of the list is the newest.
+            for url in dict.fromkeys(urls[: -_RECENT_ORDERS - 1 : -1] + urls[:_RECENT_ORDERS]):
+                with suppress(messages.Error):
+                    order = _decode(self._post(url), _Order)
+                    names = [identifier.get("value") for identifier in order.identifiers]
+                    if names == [host] and order.status in {"pending", "ready"}:
+                        return url
+        return ""
+
+    def new_order(self, host: str) -> str:
+        """Place an order for a name, and return its URL."""
+        name = messages.Identifier(typ=messages.IDENTIFIER_FQDN, value=host)
+        with self._errors():
+            request = messages.NewOrder(identifiers=[name])
+            return self._post(self._directory["newOrder"], request).headers["Location"]
+
+    def advance(self, url: str, host: str, key: str) -> RemoteOrder:
+        """Read an order and take its next step: answer its challenge, finalize, or download."""
+        with self._errors(ends_order=True):
+            order = _decode(self._post(url), _Order)
+        with self._errors():
+            match order.status:
+                case "pending":
+                    self._answer_challenges(order)
+                case "ready":
+                    self._finalize(order, host, key)
+                case "valid":
+                    return RemoteOrder(chain=self._post(order.certificate).text)
+                case "processing":
+                    pass
+                case _:
+                    raise self._invalid(order)
+        return RemoteOrder(retry_after=self._retry_after())
+
+    def renewal_window(self, chain: str) -> tuple[Instant | None, int]:
+        """A time in the CA's renewal window (ARI), if it has one, and its ``Retry-After``."""
+        suggested = None
+        with suppress(AcmeFailed), self._errors():
+            suggested, _ = client.ClientV2(self._directory, self._network).renewal_time(
+                chain.encode()
+            )
+        if suggested is None or self._response is None:  # the latter: expired by the local clock
+            return None, self._retry_after()
+        return Instant(int(suggested.timestamp()) * SECOND), self._retry_after()
+
+    def _answer_challenges(self, order: _Order) -> None:
+        for url in order.authorizations:
+            authorization = _decode(self._post(url), _Authorization)
+            if authorization.status != "pending":
+                continue
+            challenge = next((c for c in authorization.challenges if c.type == "http-01"), None)
+            if challenge is None:
+                message = "the CA offers no http-01 challenge; take the certificate from a secret"
+                raise AcmeFailed(AcmeProblem(message, is_refusal=True, ends_order=True))
+            if challenge.status == "pending":
+                # The CA may have begun on another leader's request, and refuse a second one.
+                with self._unless("malformed"):
+                    self._post(challenge.url, challenges.HTTP01Response())
+
+    def _finalize(self, order: _Order, host: str, key: str) -> None:
+        with self._unless("orderNotReady"):
+            self._post(order.finalize, messages.CertificateRequest(csr=acme_request(key, host)))
+
+    def _invalid(self, order: _Order) -> AcmeFailed:
+        problem = order.error
+        for url in order.authorizations:
+            with suppress(messages.Error):
+                attempts = _decode(self._post(url), _Authorization).challenges
+                problem = next((attempt.error for attempt in attempts if attempt.error), problem)
+        message = _text(f"the CA says: {problem or f'the order is {order.status}'}")
+        return AcmeFailed(AcmeProblem(message, is_refusal=True, ends_order=True))
+
+    def _post(self, url: str, body: JSONDeSerializable | None = None) -> requests.Response:
+        """Send a signed request; without a body it reads a resource."""
+        payload: Any = body
+        for _ in range(_NONCE_TRIES - 1):
+            with self._unless("badNonce"):
+                return self._network.post(url, payload, new_nonce_url=self._directory["newNonce"])
+        return self._network.post(url, payload, new_nonce_url=self._directory["newNonce"])
+
+    @contextmanager
+    def _unless(self, code: str) -> Iterator[None]:
+        """Suppress one type of the CA's errors."""
+        try:
+            yield
+        except messages.Error as error:
+            if error.code != code:
+                raise
+
+    @contextmanager
+    def _errors(self, *, ends_order: bool = False) -> Iterator[None]:
+        """Raise all failures as AcmeFailed. With ``ends_order``, a refusal ends the order."""
+        self._response = None
+        directory = self._account.directory
+        try:
+            yield
+        except requests.exceptions.SSLError as error:
+            message = (
+                f"the server of {directory} is not trusted: {_cause(error)}; for a private CA, "
+                "run swarmlet update --acme-ca-bundle FILE"
+            )
+            raise AcmeFailed(AcmeProblem(_text(message))) from error
+        except (errors.Error, JoseError, ValueError, LookupError, TypeError) as error:
+            raise AcmeFailed(self._reply_problem(error, ends_order=ends_order)) from error
+        except OSError as error:
+            message = f"{directory} does not answer: {_cause(error)}"
+            raise AcmeFailed(AcmeProblem(_text(message))) from error
+
+    def _reply_problem(self, error: Exception, *, ends_order: bool) -> AcmeProblem:
+        response = self._response
+        if response is None or response.ok:
+            message = f"the reply of {self._account.directory} cannot be used: {error}"
+            return AcmeProblem(_text(message))
+        try:
+            problem = _decode(response, _Problem)
+        except msgspec.DecodeError:
+            problem = _Problem()
+        status = response.status_code
+        words = str(problem) if problem.type or problem.detail else f"HTTP status {status}"
+        is_rate_limit = status == HTTPStatus.TOO_MANY_REQUESTS or problem.code == "rateLimited"
+        is_busy = is_rate_limit or status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        # Without a problem document, the reply may be that of a firewall in between.
+        is_verdict = bool(problem.type) or status == HTTPStatus.NOT_FOUND
+        is_refusal = is_verdict and not is_busy and problem.code != "badNonce"
+        return AcmeProblem(
+            _text(f"the CA says: {words}"),
+            is_refusal=is_refusal,
+            ends_order=ends_order and is_refusal,
+            is_rate_limit=is_rate_limit,
+            retry_after=self._retry_after(),
+        )
+
+    def _retry_after(self) -> int:
+        """The last reply's ``Retry-After`` in nanoseconds, by the CA's clock; 0 for none."""
+        headers: Any = {} if self._response is None else self._response.headers
+        text = headers.get("Retry-After", "").strip()
+        if text.isascii() and text.isdigit():
+            return int(text[:9]) * SECOND
+        until, now = _http_time(text), _http_time(headers.get("Date", ""))
+        return max(until - now, 0) if until and now else 0
+
+
+def _decode(response: requests.Response, kind: type[_T]) -> _T:
+    return msgspec.json.decode(response.content, type=kind)
+
+
+def _http_time(text: str) -> Instant | None:
+    try:
+        time = parsedate_to_datetime(text)
+    except ValueError:
+        return None
+    return Instant(int(time.replace(tzinfo=time.tzinfo or dt.UTC).timestamp()) * SECOND)
+
+
+def _cause(error: BaseException) -> str:
+    """The innermost reason of an error of ``requests``, whose own message nests several."""
+    while inner := error.__cause__ or error.__context__:
+        error = inner
+    return getattr(error, "verify_message", "") or getattr(error, "strerror", "") or str(error)
+
+
+def _text(message: str) -> str:
+    return one_line(message[:MAX_MESSAGE])

@@ -1,0 +1,155 @@
+"""Brings the served certificates from the leader to the nodes that run the proxy.
+
+A request names all certificates by their digests, and carries only those that the node may lack.
+The node replies with the names that it does lack, as after a restart of its daemon.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+import trio
+
+from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.features.https.certificates.node import DELIVER, DeliverCertificates
+from swarmlet.features.https.certificates.rows import CertificateRows
+from swarmlet.model.https.settings import runs_proxy
+from swarmlet.rpc.nodes import NodeCalls
+from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.wakeup import Wakeup
+from swarmlet.state import formats
+
+log = structlog.get_logger()
+
+#: In seconds: the timeout of one delivery, the longest pause after a failed one, and the time
+#: between two deliveries of the same certificates, which repair what a former leader overwrote.
+TIMEOUT: Final = 60.0
+MAX_PAUSE: Final = 5.0
+REPEAT_AFTER: Final = 300.0
+#: Seconds for which orders wait for a proxy that does not confirm its certificates.
+PATIENCE = 15.0
+#: The most bytes of keys and chains in one request.
+MAX_REQUEST: Final = 4 << 20
+
+
+class _Recipient:
+    """The deliveries to one node. A node without a proxy gets none, and so deletes its keys."""
+
+    def __init__(self, *, is_proxy: bool) -> None:
+        self.is_proxy = is_proxy
+        self.scope = trio.CancelScope()
+        self.changed = Wakeup()
+        #: The digests that the node confirmed last; None before the first confirmation.
+        self.confirmed: dict[str, str] | None = None
+        #: Since when the node has lacked a certificate, and why its last delivery failed.
+        self.behind_since = trio.current_time()
+        self.error = ""
+
+
+class CertificateCourier:
+    """Keeps the certificates of each live proxy node current, each in a task of its own."""
+
+    def __init__(
+        self, rows: CertificateRows, nodes: NodeCalls, format_of: Callable[[str], int]
+    ) -> None:
+        self.changed = Wakeup()
+        #: Called after each attempt to deliver.
+        self.on_progress: Callable[[], None] = lambda: None
+        self._rows = rows
+        self._nodes = nodes
+        self._format_of = format_of
+        self._digests: dict[str, str] = {}
+        self._pems: dict[str, str] = {}
+        self._recipients: dict[str, _Recipient] = {}
+
+    def is_answered(self, host: str) -> bool:
+        """Whether all proxies serve a name, and so its challenges, apart from long-failing ones."""
+        recipients = [r for r in self._recipients.values() if r.is_proxy]
+        lacking = [r for r in recipients if host not in (r.confirmed or ())]
+        deadline = trio.current_time() - PATIENCE
+        return len(lacking) < len(recipients) and all(r.behind_since <= deadline for r in lacking)
+
+    def errors(self) -> dict[str, str]:
+        """Why the last delivery failed, by the ID of the node."""
+        return {node_id: r.error for node_id, r in self._recipients.items() if r.error}
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._follow(nursery)
+                await self.changed.take()
+
+    def _follow(self, nursery: trio.Nursery) -> None:
+        view = self._rows.view
+        served = {
+            host: row.served for host, row in view.certificates.items() if row.source and row.served
+        }
+        # A secret with the same certificate may have another chain.
+        digests = {host: cert.fingerprint + cert.secret_id for host, cert in served.items()}
+        if digests != self._digests:
+            for recipient in (r for r in self._recipients.values() if r.is_proxy):
+                if recipient.confirmed == self._digests:
+                    recipient.behind_since = trio.current_time()
+                recipient.changed.set()
+            self._digests = digests
+            self._pems = {host: cert.key + cert.chain for host, cert in served.items()}
+        labels = view.cluster.spec.labels if view.cluster else {}
+        live = (node for node in view.nodes() if node.id not in view.down_nodes())
+        roles = {node.id: runs_proxy(labels, node) for node in live} if view.certificates else {}
+        for node_id, recipient in list(self._recipients.items()):
+            if roles.get(node_id) != recipient.is_proxy:
+                self._recipients.pop(node_id).scope.cancel()
+                self.on_progress()
+        for node_id in sorted(roles.keys() - self._recipients.keys()):
+            recipient = self._recipients[node_id] = _Recipient(is_proxy=roles[node_id])
+            nursery.start_soon(self._supply, node_id, recipient)
+
+    async def _supply(self, node_id: str, recipient: _Recipient) -> None:
+        backoff = Backoff(0.1, MAX_PAUSE)
+        with recipient.scope:
+            while True:
+                recipient.changed.clear()
+                try:
+                    await self._deliver(node_id, recipient)
+                except SwarmletError as error:
+                    if error.message != recipient.error:
+                        log.warning(
+                            "certificates-not-delivered", node=node_id, reason=error.message
+                        )
+                    recipient.error, seconds = error.message, float(backoff.delay())
+                else:
+                    recipient.error = ""
+                    seconds = REPEAT_AFTER if recipient.confirmed else math.inf
+                    backoff.reset()
+                self.on_progress()
+                await recipient.changed.wait_until(trio.current_time() + seconds)
+
+    async def _deliver(self, node_id: str, recipient: _Recipient) -> None:
+        digests = self._digests if recipient.is_proxy else {}
+        if 0 < self._format_of(node_id) < formats.V0_3:
+            if digests:
+                raise Unavailable("the node runs a version of swarmlet without routes")
+            return
+        pems, confirmed = self._pems, recipient.confirmed
+        thumbprint = self._rows.issuers.thumbprint
+        missing = (
+            [] if confirmed is None else [h for h in digests if confirmed.get(h) != digests[h]]
+        )
+        with trio.move_on_after(TIMEOUT):
+            while True:
+                part = _first_part({host: pems[host] for host in missing if host in pems})
+                request = DeliverCertificates(thumbprint=thumbprint, digests=digests, pems=part)
+                if not (missing := await self._nodes.call(node_id, DELIVER, request)):
+                    recipient.confirmed = digests
+                    return
+        raise Unavailable(f"the node did not confirm within {TIMEOUT:.0f} s")
+
+
+def _first_part(pems: dict[str, str]) -> dict[str, str]:
+    part, size = {}, 0
+    for host, pem in pems.items():
+        if (size := size + len(pem)) > MAX_REQUEST:
+            break
+        part[host] = pem
+    return part

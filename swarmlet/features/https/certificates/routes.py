@@ -1,0 +1,103 @@
+"""``/swarmlet/certificates``: the certificates of routes, without their keys."""
+
+from collections.abc import Callable
+
+from swarmlet.api import streaming
+from swarmlet.api.core import json_stream
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.control.https import certificate_orders as orders
+from swarmlet.control.https.certificate_status import certificate_status
+from swarmlet.control.https.certificate_upkeep import put_command
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
+from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate
+from swarmlet.model.https.names import parse_host
+from swarmlet.model.https.routes import TLS_SECRET
+from swarmlet.runtime.backoff import retry_on_conflict
+from swarmlet.runtime.clock import format_time
+from swarmlet.state.store import StoreView
+
+
+async def list_certificates(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/certificates``: the state of each route's certificate, without keys."""
+    view = await fresh_view(call)
+    entries = (_certificate_to_json(view, host) for host in sorted(view.certificates))
+    return await streaming.respond_json(call, json_stream.json_array(entries))
+
+
+def _certificate_to_json(view: StoreView, host: str) -> Json:
+    status = certificate_status(view, host)
+    return {
+        "Host": host,
+        "State": status.state,
+        "Message": status.message,
+        "Source": status.source,
+        "Issuer": status.issuer,
+        "Fingerprint": status.fingerprint,
+        "ExpiresAt": rfc3339(status.expires_at) if status.expires_at else None,
+        "RenewAt": rfc3339(status.renew_at) if status.renew_at else None,
+    }
+
+
+async def root_certificate(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/certificates/root``: the certificate of the cluster's own CA for routes."""
+    issuers = (await fresh_view(call)).certificate_issuers.get(THE_ISSUERS)
+    if issuers is None:
+        raise NotFound(
+            "the cluster has no CA for routes yet",
+            advice="it is made with the first route: swarmlet service update --http-hosts NAME",
+        )
+    return ApiResponse({"Certificate": issuers.root.cert})
+
+
+async def retry_order(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/certificates/{host}/retry``: end the back-off of a failed order."""
+
+    def edit(view: StoreView, host: str, row: HostCertificate) -> HostCertificate:
+        if row.failure is None or row.failure.directory != row.source:
+            summary = certificate_status(view, host).summary
+            raise FailedPrecondition(f"{host} has no failed order; its certificate: {summary}")
+        return orders.retried(row)
+
+    return await _change(call, edit)
+
+
+async def renew_certificate(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/certificates/{host}/renew``: replace a certificate and its key now."""
+
+    def edit(_view: StoreView, host: str, row: HostCertificate) -> HostCertificate:
+        if row.source.startswith(TLS_SECRET):
+            raise FailedPrecondition(
+                f"the certificate of {host} comes from {row.source}",
+                advice="give its route a secret with a new certificate",
+            )
+        return orders.renewed_early(row)
+
+    return await _change(call, edit)
+
+
+async def _change(
+    call: ApiCall, edit: Callable[[StoreView, str, HostCertificate], HostCertificate]
+) -> ApiResponse:
+    """Store an edit that makes a name's next attempt due, unless the CA has set a limit."""
+    try:
+        host = parse_host(call.params["host"])
+    except ValueError as error:
+        raise InvalidInput(str(error)) from None
+
+    async def attempt() -> None:
+        view = await fresh_view(call)
+        row = view.certificates.get(host)
+        if row is None or not row.source:
+            raise NotFound(f"no route with TLS has the name {host}", advice="see swarmlet route ls")
+        new = edit(view, host, row)
+        until = orders.present_limit(row, view.certificate_issuers[THE_ISSUERS], call.backend.now())
+        if until > call.backend.now():
+            raise FailedPrecondition(
+                f"the CA accepts no order for {host} before {format_time(until)}",
+                advice="swarmlet certificate ls has the reason; failed orders are repeated then",
+            )
+        await call.backend.propose(put_command(view, host, new))
+
+    await retry_on_conflict(attempt)
+    return ApiResponse()

@@ -1,0 +1,378 @@
+"""Keeps this node's HAProxy in step with the forwarding records and the certificates.
+
+Tasks and shares change through HAProxy's control socket, within milliseconds. Routes and
+certificates change by a reload. Whatever fails leads to a reload, which sets the whole state.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import structlog
+import trio
+
+from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.features.https.proxy import access_keeper
+from swarmlet.features.https.proxy.certificate_file import CertificateFile
+from swarmlet.features.https.proxy.core import access, slots
+from swarmlet.features.https.proxy.core.config import ProxyHost, ProxyLayout, config_files
+from swarmlet.features.https.proxy.core.messages import ProxyCertificates, ProxyStatus
+from swarmlet.features.https.proxy.core.plan import (
+    PlannedRoute,
+    ServiceTargets,
+    plan_routes,
+    plan_targets,
+)
+from swarmlet.features.https.proxy.core.request_meter import ProxyNames
+from swarmlet.features.https.proxy.core.slots import RouteState
+from swarmlet.features.https.proxy.haproxy import HaProxy, ProxyFailed, RunningProxy, wait_ended
+from swarmlet.features.https.proxy.port_probes import PortProbes
+from swarmlet.features.https.proxy.request_reader import RequestReader, proxy_names
+from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.net.plan.topology import Topology
+from swarmlet.rpc.core.messages import RequestReport
+from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.wakeup import Wakeup
+
+log = structlog.get_logger(__name__)
+
+#: Seconds between reloads, each of which may leave a process behind that still has connections.
+#: A few need no pause, so that a new route's certificate follows at once.
+RELOAD_PAUSE: Final = 1.0
+RELOAD_BURST: Final = 3
+
+#: The first and the longest pause in seconds after HAProxy failed to start.
+FIRST_PAUSE: Final = 0.1
+LONGEST_PAUSE: Final = 3.0
+
+#: Seconds between checks that HAProxy answers.
+CHECK_EVERY: Final = 5.0
+
+#: Seconds after which the proxy is looked after, although the kernel lacks the newest records.
+KERNEL_TIMEOUT: Final = 0.5
+
+#: Seconds for which a daemon's first load waits for the tasks to accept a connection.
+FIRST_PROBES: Final = 0.3
+
+#: Timeout in seconds for new certificates to take effect.
+CERTIFICATES_TIMEOUT: Final = 30.0
+
+#: Returns the records that the kernel has applied, once it has caught up.
+AppliedRecords = Callable[[], Awaitable[tuple[Topology | None, ForwardingTables]]]
+
+
+class LoadedProxy(NamedTuple):
+    """What the running HAProxy holds. ``states`` has the slots of each route, by its name."""
+
+    layout: ProxyLayout
+    states: dict[str, RouteState]
+
+
+class ProxyController:
+    """Runs HAProxy while this node has routes to serve. Cancelling leaves HAProxy running."""
+
+    def __init__(
+        self,
+        directory: Path,
+        records: AppliedRecords,
+        host: ProxyHost,
+        report: Callable[[RequestReport], None],
+    ) -> None:
+        self.haproxy = HaProxy(directory / "haproxy")
+        self.requests = RequestReader(self.haproxy, self._names, report)
+        self.loaded: LoadedProxy | None = None
+        #: None until a network policy concerns a route.
+        self.access: access_keeper.AccessKeeper | None = None
+        #: The peers whose connections the last reload's policies may forbid; port 0 for clients.
+        self._tightened: set[tuple[str, int]] = set()
+        self._enforced: access.ProxyAccess | None = None
+        #: The services of this node's tasks by address: as wanted, and as HAProxy has them.
+        self._clients: dict[str, str] = {}
+        self._loaded_clients = self._clients
+        self._records = records
+        self._last_records: tuple[Topology | None, ForwardingTables] = None, ForwardingTables()
+        self._host = host
+        self._certificates = CertificateFile(directory / "certificates")
+        self._certificates_lock = trio.Lock()
+        self._loading = trio.Lock()
+        self._has_read_certificates = False
+        self._targets: Mapping[str, ServiceTargets] = {}
+        self._probes: PortProbes | None = None
+        self._changed = Wakeup()
+        self._progress = Wakeup()
+        #: Counts the changes of the records, and those of them that HAProxy's slots have.
+        self._version, self._applied = 1, 0
+        self._wanted = ProxyLayout()
+        self._problem = ""
+        self._backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
+        self._next_load = self._next_check = -math.inf
+        self._is_retired = False
+        self._restarts = self._reloads = 0
+
+    def mark_changed(self) -> None:
+        self._version += 1
+        self._changed.set()
+
+    async def wait_applied(self) -> None:
+        """Wait until HAProxy sends no more requests to the tasks that were withdrawn so far."""
+        version = self._version
+        while self._applied < version:
+            await self._progress.wait()
+
+    async def wait_policies(self) -> None:
+        """Wait until any running proxy enforces the policies of the records so far."""
+        await self.wait_applied()
+        while self._wanted.policies and self.haproxy.running:
+            if self.loaded and self.loaded.layout.policies == self._wanted.policies:
+                return
+            await self._progress.wait()
+
+    async def set_certificates(self, certificates: ProxyCertificates) -> None:
+        """Store certificates, and wait until any running proxy has them. Raises SwarmletError."""
+        await self._read_certificates()
+        try:
+            async with self._certificates_lock:
+                await trio.to_thread.run_sync(self._certificates.save, certificates)
+        finally:
+            self.mark_changed()
+        with trio.move_on_after(CERTIFICATES_TIMEOUT):
+            await self.wait_applied()
+            while self._wanted.routes and not self._has_certificates():
+                if self._problem:
+                    raise Unavailable(self._problem)
+                await self._progress.wait()
+            return
+        raise Unavailable("the proxy has not loaded the certificates in time")
+
+    def _has_certificates(self) -> bool:
+        loaded = self.loaded
+        return loaded is not None and loaded.layout.certificates == self._certificates.usable
+
+    async def _read_certificates(self) -> None:
+        async with self._certificates_lock:
+            if not self._has_read_certificates:
+                await trio.to_thread.run_sync(self._certificates.load)
+                self._has_read_certificates = True
+
+    def status(self) -> ProxyStatus:
+        running, layout = self.haproxy.running, self.loaded.layout if self.loaded else ProxyLayout()
+        ports = defaultdict[str, list[int]](list)
+        for address, port in sorted(self._probes.closed() if self._probes else ()):
+            ports[address].append(port)
+        tasks = (task for targets in self._targets.values() for task in targets.tasks)
+        return ProxyStatus(
+            version=running.version if running else "",
+            problem=self._problem,
+            routes=tuple(route.name for route in layout.routes),
+            certificates=tuple(layout.certificates.pems),
+            refused_certificates=self._certificates.refused,
+            closed_ports={t.task_id: tuple(ports[t.address]) for t in tasks if t.address in ports},
+            restarts=self._restarts,
+            reloads=self._reloads,
+        )
+
+    def _names(self) -> ProxyNames | None:
+        running, loaded = self.haproxy.running, self.loaded
+        if running is None or loaded is None:
+            return None
+        return proxy_names(running.pid, loaded.layout.routes, loaded.states, self._releasing())
+
+    def _releasing(self) -> set[str]:
+        return {route.service_id for route in self._wanted.routes if route.has_canaries}
+
+    async def run(self) -> None:
+        await self._read_certificates()
+        async with trio.open_nursery() as nursery:
+            self._probes = probes = PortProbes(nursery, self._changed.set)
+            nursery.start_soon(self.requests.run)
+            while True:
+                self._changed.clear()
+                running = self.haproxy.running
+                deadline = await self._step(probes)
+                if self.haproxy.running not in (None, running):
+                    nursery.start_soon(self._watch, self.haproxy.running)
+                if self.access and self._tightened:
+                    nursery.start_soon(self.access.end_old_requests, self._tightened)
+                    self._tightened = set()
+                self._progress.notify()
+                await self._changed.wait_until(deadline)
+
+    async def _watch(self, running: RunningProxy) -> None:
+        await wait_ended(running.pid)
+        async with self._loading:  # a reload may end the process before its successor is known
+            has_died = self.haproxy.running == running
+        if has_died:
+            log.warning("proxy-ended", pid=running.pid)
+            self.haproxy.running = self.loaded = None
+            self._restarts += 1
+            self._next_load = min(self._next_load, trio.current_time() + FIRST_PAUSE)
+            self._changed.set()
+
+    async def _step(self, probes: PortProbes) -> float:
+        """Apply the present records; return the time at which to do so again."""
+        version = self._applied
+        with trio.move_on_after(KERNEL_TIMEOUT) as scope:
+            awaited = self._version
+            self._last_records, version = await self._records(), awaited
+        if scope.cancelled_caught:
+            self._changed.set()
+        topology, tables = self._last_records
+        # Until it has its records, a daemon leaves the proxy of its predecessor alone.
+        if topology is not None and (own := tables.own_peer) is not None:
+            routes = plan_routes(tables)
+            policies = self._policies(tables, routes)
+            self._clients = access.client_names(topology, tables) if policies else self._clients
+            if self._wanted == ProxyLayout():  # the saved records, as the last daemon loaded them
+                self._enforced = policies
+            self._wanted = ProxyLayout(
+                routes, own.trusted_proxies, self._certificates.usable, policies
+            )
+            # Until the next reload, removed routes keep their tasks.
+            both = (*routes, *(self.loaded.layout.routes if self.loaded else ()))
+            self._targets = plan_targets(topology, tables, {route.service_id for route in both})
+            probes.watch(
+                {
+                    (task.address, route.record.port)
+                    for route in both
+                    for task in self._targets[route.service_id].tasks
+                    if task.weight
+                }
+            )
+            if await self._change_slots(probes) and not self._removed():
+                self._applied = version
+                self._progress.notify()
+            deadline = await self._keep_loaded(probes)
+        else:
+            deadline = math.inf
+        if not self._removed():
+            self._applied = version
+        return deadline
+
+    def _policies(
+        self, tables: ForwardingTables, routes: tuple[PlannedRoute, ...]
+    ) -> access.ProxyAccess | None:
+        if not routes or not any(service.policy for service in tables.services.values()):
+            return None
+        self.access = self.access or access_keeper.AccessKeeper(
+            self.haproxy, lambda: self._last_records[1]
+        )
+        return access.plan_access(tables, routes)
+
+    def _removed(self) -> set[str]:
+        """Removed services keep their tasks until the reload, since their names may have moved."""
+        if self.loaded is None or self._problem:
+            return set()
+        services = self._last_records[1].services
+        return {r.service_id for r in self.loaded.layout.routes if r.service_id not in services}
+
+    def _usable(self, service_id: str, port: int, probes: PortProbes) -> ServiceTargets:
+        return slots.disable_until_listening(self._targets[service_id], port, probes.listening)
+
+    async def _change_slots(self, probes: PortProbes) -> bool:
+        """Bring the loaded routes up to date; return whether HAProxy runs and has the changes."""
+        loaded = self.loaded
+        if loaded is None:
+            return False
+        commands: list[str] = []
+        changed: set[str] = set()
+        removed = self._removed()
+        for route in (r for r in loaded.layout.routes if r.service_id not in removed):
+            old = loaded.states[route.name]
+            targets = self._usable(route.service_id, route.record.port, probes)
+            if targets != old.targets:
+                loaded.states[route.name] = slots.next_state(route, old, targets)
+                commands += slots.change_commands(old, loaded.states[route.name])
+                changed.add(route.service_id)
+        if loaded.layout.policies:
+            commands += access.map_commands(self._loaded_clients, self._clients)
+            self._loaded_clients = self._clients
+        if commands and changed & self._releasing():
+            # Then a slot's new task is counted from its first request on.
+            await self.requests.read()
+        try:
+            await self.haproxy.change(commands)
+            if trio.current_time() >= self._next_check:
+                self._next_check = trio.current_time() + CHECK_EVERY
+                if not await self.haproxy.is_unchanged():
+                    raise ProxyFailed("HAProxy hung, or another program replaced it")  # noqa: TRY301
+        except ProxyFailed as exc:
+            log.warning("proxy-not-updated", reason=exc.message)
+            self.loaded = None
+        return self.loaded is not None
+
+    async def _keep_loaded(self, probes: PortProbes) -> float:
+        """Start, reload or stop HAProxy if that is needed; return the time of the next check."""
+        if self._is_current():
+            self._problem = ""
+            self.requests.set_serving(is_serving=self.loaded is not None)
+            return self._next_check if self.loaded else math.inf
+        if trio.current_time() < self._next_load:
+            return self._next_load
+        try:
+            async with self._loading:
+                await (self._load(probes) if self._wanted.routes else self._retire())
+        except SwarmletError as exc:
+            problem = "; ".join(filter(None, (exc.message, exc.advice)))
+            if problem != self._problem:
+                log.warning("proxy-not-loaded", reason=problem)
+            self._problem, self._next_load = problem, trio.current_time() + self._backoff.delay()
+            self.requests.set_serving(is_serving=await self.haproxy.has_process())
+            return self._next_load
+        self._backoff.reset()
+        return trio.current_time()
+
+    def _is_current(self) -> bool:
+        loaded, wanted = self.loaded, self._wanted
+        if loaded is None:
+            return not wanted.routes and self._is_retired
+        # The backend of a finished release does no harm.
+        spare = {route.name for route in loaded.layout.routes if route.has_canaries}
+        routes = tuple(
+            r._replace(has_canaries=True) if r.name in spare else r for r in wanted.routes
+        )
+        return loaded.layout == wanted._replace(routes=routes) and all(
+            slots.has_room(route, loaded.states[route.name], self._targets[route.service_id])
+            for route in routes
+        )
+
+    async def _load(self, probes: PortProbes) -> None:
+        layout, is_reload = self._wanted, self.haproxy.running is not None
+        if self._next_load == -math.inf:
+            with suppress(trio.TooSlowError), trio.fail_after(FIRST_PROBES):
+                while probes.is_probing():  # noqa: ASYNC110 - a short wait, once
+                    await trio.sleep(FIRST_PROBES / 30)
+        states = {
+            route.name: slots.new_state(
+                route, self._usable(route.service_id, route.record.port, probes)
+            )
+            for route in layout.routes
+        }
+        self._is_retired = False
+        files = config_files(layout, states, self._host, self._clients)
+        await self.requests.read()
+        began = trio.current_time()
+        load = partial(self.haproxy.load, files)
+        running = await (self.access.around_load(load) if self.access else load())
+        if layout.policies:
+            routes, services = access.tightened(self._enforced, layout.policies)
+            self._tightened = {
+                (task.address, route.record.port)
+                for route in layout.routes
+                if route.name in routes
+                for task in self._targets[route.service_id].tasks
+            } | {(address, 0) for address, name in self._clients.items() if name in services}
+        self.loaded, self._enforced = LoadedProxy(layout, states), layout.policies
+        self._loaded_clients = self._clients
+        self.requests.on_loaded()
+        self._reloads += is_reload
+        pause = RELOAD_PAUSE + 2 * (trio.current_time() - began)  # tasks wait during a load
+        self._next_load = max(self._next_load, began - (RELOAD_BURST - 1) * RELOAD_PAUSE) + pause
+        log.info("proxy-loaded", pid=running.pid, routes=len(layout.routes))
+
+    async def _retire(self) -> None:
+        await self.haproxy.retire()
+        self.loaded, self._is_retired = None, True

@@ -1,0 +1,319 @@
+"""Writes HAProxy's configuration, for versions 2.4 and later.
+
+Paths and header values of users are never part of a directive's text: paths are keys of map files,
+and values are written in hexadecimal. :mod:`.plan` has checked the characters of everything else.
+"""
+
+import hashlib
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from swarmlet.features.https.proxy.core import access
+from swarmlet.features.https.proxy.core.messages import ProxyCertificates
+from swarmlet.features.https.proxy.core.plan import CANARIES, REDIRECT, WAITING, PlannedRoute
+from swarmlet.features.https.proxy.core.slots import (
+    SHARES_MAP,
+    RouteState,
+    ServerSlot,
+    server_name,
+    sticky_map,
+)
+from swarmlet.net.plan.balancing import SLOTS
+
+#: The main file. It names the others relative to their common folder.
+CONFIG_FILE: Final = "haproxy.cfg"
+
+#: The folder that HAProxy is confined to once it runs, and the socket in it that gets its log.
+JAIL: Final = "jail"
+LOG_SOCKET: Final = "requests.sock"
+
+#: About how many requests a second of each backend are logged, picked at random.
+LOGGED_PER_SECOND: Final = 30
+
+#: Seconds that a request waits for a service's first task, and for that of a sleeping service.
+TASK_WAIT: Final = 30
+WAKE_WAIT: Final = 120
+
+#: Milliseconds between the connection attempts of a waiting request.
+_WAIT_STEP: Final = 300
+
+#: The most requests that wait for one route.
+MAX_WAITING: Final = 4000
+
+#: How many trusted proxies in a row are skipped in ``X-Forwarded-For``.
+_TRUSTED_HOPS: Final = 3
+
+_CHALLENGES: Final = "/.well-known/acme-challenge/"
+
+# Many frameworks read "_" in a header's name as "-".
+_ADDRESS_HEADERS: Final = "x.real.ip$|forwarded$|proxy$"
+
+_ROUTE: Final = "var(txn.route)"
+_IS_REDIRECT: Final = f"{{ {_ROUTE} -m end {REDIRECT} }}"
+
+
+class ProxyHost(NamedTuple):
+    """The facts of a machine that its proxy's configuration depends on."""
+
+    uid: int
+    gid: int
+    max_connections: int
+    has_ipv6: bool
+    http_port: int = 80
+    https_port: int = 443
+
+
+class ProxyLayout(NamedTuple):
+    """Everything that HAProxy can change only by a reload, except the number of slots."""
+
+    routes: tuple[PlannedRoute, ...] = ()
+    trusted_proxies: tuple[str, ...] = ()
+    certificates: ProxyCertificates = ProxyCertificates()
+    #: None unless a network policy forbids some requests.
+    policies: "access.ProxyAccess | None" = None
+
+
+def config_files(
+    layout: ProxyLayout,
+    states: Mapping[str, RouteState],
+    host: ProxyHost,
+    clients: Mapping[str, str] | None = None,
+) -> dict[str, bytes]:
+    """All files of a configuration, by their names. Policies need the map of ``clients``."""
+    lines = [
+        _preamble(host),
+        *_frontend("http", layout, host.http_port, host),
+        *_frontend("https", layout, host.https_port, host),
+        *(line for route in layout.routes for line in _backends(route, states[route.name])),
+    ]
+    files = {CONFIG_FILE: lines, **_lookup_files(layout, states.values())}
+    if layout.policies:
+        lines.append(access.counter_backend())
+        files |= access.access_files(layout.policies, clients or {})
+    pems: dict[str, bytes] = {}
+    files["certificates.list"] = []
+    for name, pem in sorted(layout.certificates.pems.items()):
+        file = f"{hashlib.sha256(pem).hexdigest()[:32]}.pem"
+        pems[file] = pem
+        files["certificates.list"].append(f"{file} {name}")
+    return pems | {name: "\n".join([*text, ""]).encode() for name, text in files.items()}
+
+
+def _lookup_files(layout: ProxyLayout, states: Iterable[RouteState]) -> dict[str, list[str]]:
+    files = defaultdict[str, list[str]](list)
+    files["hosts.map"], files["plain.list"] = [], []
+    files["trusted.list"] = list(layout.trusted_proxies)
+    files["certified.list"] = sorted(layout.certificates.pems)
+    for route in layout.routes:
+        record = route.record
+        for backend, hosts in (
+            (route.name, record.hosts),
+            (route.name + REDIRECT, record.redirect_from),
+        ):
+            for host in hosts:
+                file = "wildcards.map" if host.startswith("*.") else "hosts.map"
+                for path in _spellings(record.path):
+                    files[file].append(f"{host.removeprefix('*.')}{path}/ {backend}")
+            if record.plain:
+                files["plain.list"].append(backend)
+    for state in states:
+        for name, entries in state.maps.items():
+            files[name] += (f"{key} {value}" for key, value in entries.items())
+    return files
+
+
+def _spellings(path: str) -> list[str]:
+    """A path as browsers encode it, and with escapes in lower case, as curl encodes it."""
+    return sorted({path, re.sub("%..", lambda escape: escape[0].lower(), path)})
+
+
+def _preamble(host: ProxyHost) -> str:
+    return f"""\
+# Written by swarmletd, which replaces this file at each reload.
+global
+  chroot {JAIL}
+  uid {host.uid}
+  gid {host.gid}
+  maxconn {host.max_connections}
+  # Otherwise another program could listen at the same port, and get some of the clients.
+  noreuseport
+  stats socket "unix@$SWARMLET_CONTROL" mode 600 level admin expose-fd listeners
+  # After a reload, the old process serves its open connections for this long.
+  hard-stop-after 24h
+  ssl-load-extra-files none
+  ssl-default-bind-options ssl-min-ver TLSv1.2
+  ssl-default-bind-ciphers ECDHE+AESGCM:ECDHE+CHACHA20
+
+defaults
+  mode http
+  balance roundrobin
+  timeout http-request 30s
+  timeout http-keep-alive 5m
+  timeout client 10m
+  timeout client-fin 1m
+  timeout server 1h
+  timeout tunnel 24h
+  timeout connect 1s
+  option tcpka
+  clitcpka-idle 60s
+  option abortonclose
+  retries 4
+  option redispatch 1
+  default-server pool-purge-delay 2s
+.if version_atleast(2.4.11)
+  # An idle connection is not closed at a reload: a request may already be on its way.
+  option idle-close-on-response
+.endif
+"""
+
+
+def _frontend(scheme: str, layout: ProxyLayout, port: int, host: ProxyHost) -> Iterator[str]:
+    tls = " ssl crt-list certificates.list strict-sni alpn h2,http/1.1" * (scheme == "https")
+    yield f"frontend {scheme}"
+    # With one socket for both families, IPv4 clients would have addresses such as ::ffff:192.0.2.1.
+    ipv6 = f",:::{port} v6only" * host.has_ipv6
+    yield f"  bind 0.0.0.0:{port}{ipv6}{tls}"
+    yield f"  bind unix@{JAIL}/{scheme}.sock uid {host.uid} mode 600 accept-proxy"
+    yield f"  log unix@/{LOG_SOCKET} format raw local0 notice"
+    yield '  log-format "%pid %b %s %Tr %Ta"'
+    for rule in (
+        "set-log-level silent",
+        "allow if { stopping }",
+        *_client_rules(scheme, has_trusted=bool(layout.trusted_proxies)),
+        *_routing_rules(scheme, layout),
+    ):
+        yield f"  http-request {rule}"
+    yield f"  use_backend next-{scheme} unless {{ {_ROUTE} -m found }}"
+    for route in layout.routes:
+        if route.has_canaries:
+            yield from _canary_rules(route)
+    yield f"  use_backend %[{_ROUTE}] if {{ {_ROUTE},nbsrv gt 0 }} || {_IS_REDIRECT}"
+    yield f"  use_backend %[{_ROUTE}]{WAITING}"
+    yield f"""
+# A process that a reload has replaced gets no more changes, so its successor routes its requests.
+backend next-{scheme}
+  option http-server-close
+  server successor unix@/{scheme}.sock send-proxy-v2
+"""
+
+
+def _client_rules(scheme: str, *, has_trusted: bool) -> Iterator[str]:
+    """Rules that find the client's address, and replace the headers that a client could forge."""
+    forged = f"del-header '^(x.forwarded.|{_ADDRESS_HEADERS})' -m reg"
+    yield "set-var(txn.client) src"
+    if has_trusted:
+        trusted = "{ src -f trusted.list }"
+        for hop in range(1, _TRUSTED_HOPS + 1):
+            yield (
+                f"set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop})"
+                " if { var(txn.client) -m ip -f trusted.list }"
+            )
+        yield f"set-var(txn.proto) str({scheme})"
+        yield (
+            f"set-var(txn.proto) req.hdr(x-forwarded-proto),lower if {trusted}"
+            " { req.hdr(x-forwarded-proto) -i http https }"
+        )
+        yield f"{forged} unless {trusted}"
+        yield f"del-header '^({_ADDRESS_HEADERS}|x.forwarded.(for|proto)$)' -m reg"
+    else:
+        yield forged
+    # A proxy inside a task would remove the headers that "Connection" names.
+    yield "del-header connection if { req.fhdr(connection) -i -m sub forwarded x-real-ip }"
+    # After this upgrade, the client's further requests would pass without these rules.
+    yield "del-header upgrade if { req.fhdr(upgrade) -i -m sub h2c }"
+    yield "add-header x-forwarded-for %[var(txn.client)]"
+    yield "add-header x-real-ip %[var(txn.client)]"
+    yield f"add-header x-forwarded-proto {'%[var(txn.proto)]' if has_trusted else scheme}"
+
+
+def _routing_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
+    """Rules that find a request's route, or answer it. The longest prefix of a map wins."""
+    found, prefix = f"{{ {_ROUTE} -m found }}", "concat(,txn.path,/),map_beg"
+    plain = f"{{ {_ROUTE} -m str -f plain.list }}"
+    yield "set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower"
+    yield "set-var(txn.path) path"
+    yield f"set-var(txn.route) var(txn.host),{prefix}(hosts.map)"
+    records = [route.record for route in layout.routes]
+    if any(host.startswith("*.") for r in records for host in (*r.hosts, *r.redirect_from)):
+        domain = "var(txn.host),field(2,.,0)"
+        yield f"set-var(txn.route) {domain},{prefix}(wildcards.map) unless {found}"
+    if thumbprint := layout.certificates.thumbprint:
+        # Also over HTTPS, to which a CDN may redirect the CA. A name with a certificate may have
+        # routes only for some paths, and leave the others to a wildcard without TLS.
+        token = f"{{ path_beg {_CHALLENGES} }} {{ path,field(4,/,0) -m reg '^[A-Za-z0-9_-]+$' }}"
+        yield (
+            f'return status 200 content-type text/plain lf-string "%[path,field(4,/)].{thumbprint}"'
+            f" if {token} !{plain} || {token} {{ var(txn.host) -m str -f certified.list }}"
+        )
+    yield (
+        "return status 404 content-type text/plain"
+        f' string "No route has this host name and path.\\n" unless {found}'
+    )
+    if layout.policies:
+        yield from access.access_rules(layout.policies)
+    if scheme == "http":
+        was_secure = " || { var(txn.proto) -m str https }" * bool(layout.trusted_proxies)
+        yield (
+            "redirect location https://%[var(txn.host)]%[pathq] code 308"
+            f" unless {plain} || {_IS_REDIRECT}{was_secure}"
+        )
+    if any(route.has_canaries for route in layout.routes):
+        yield f"set-var(txn.share) {_ROUTE},map_str_int({SHARES_MAP})"
+
+
+def _canary_rules(route: PlannedRoute) -> Iterator[str]:
+    backend = route.name + CANARIES
+    rule = (
+        f"  use_backend {backend} if {{ {_ROUTE} -m str {route.name} }} {{ nbsrv({backend}) gt 0 }}"
+    )
+    draw = f"var(txn.client),crc32(1),div({SLOTS}),mod(100)" if route.sticky else "rand(100)"
+    yield f"{rule} {{ {draw},sub(txn.share) lt 0 }}"
+    if route.canary_header:
+        name, value = route.canary_header
+        yield f"{rule} {{ req.fhdr({name}) -m bin {value.encode().hex()} }}"
+
+
+def _backends(route: PlannedRoute, state: RouteState) -> Iterator[str]:
+    record = route.record
+    for name, slots in state.backends.items():
+        yield f"backend {name}"
+        yield "  http-request set-var(txn.rate) be_sess_rate,add(1)"
+        yield (
+            "  http-request set-log-level notice"
+            f" if {{ rand(1000000000),mod(txn.rate) lt {LOGGED_PER_SECOND} }}"
+        )
+        if record.strip_path and record.path:
+            length = len(record.path)
+            yield f"  http-request set-header x-forwarded-prefix %[path,bytes(0,{length})]"
+            yield f"  http-request set-path /%[path,field({record.path.count('/') + 2},/,0)]"
+        yield from _waiting_rules(route) if name.endswith(WAITING) else _task_rules(route, name)
+        yield from _servers(slots, f"{record.port}{' proto h2' * record.h2c}")
+    if record.redirect_from:
+        scheme = "http" if record.plain else "https"
+        yield f"backend {route.name}{REDIRECT}"
+        yield f"  http-request redirect prefix {scheme}://{record.hosts[0]} code 308"
+
+
+def _task_rules(route: PlannedRoute, backend: str) -> Iterator[str]:
+    """A request goes to another task if it was not sent, or if it is safe to repeat."""
+    yield "  retry-on conn-failure empty-response"
+    yield "  http-request disable-l7-retry unless METH_GET"
+    if route.sticky:
+        bucket = f"var(txn.client),crc32(1),mod({SLOTS})"
+        yield f"  use-server %[{bucket},map_int({sticky_map(backend)})] if TRUE"
+
+
+def _waiting_rules(route: PlannedRoute) -> Iterator[str]:
+    """Only the connection is repeated, to the virtual address. That wakes a sleeping service."""
+    yield f"  http-request deny deny_status 503 if {{ be_conn gt {MAX_WAITING} }}"
+    yield f"  timeout connect {_WAIT_STEP}ms"
+    yield f"  retries {(WAKE_WAIT if route.on_demand else TASK_WAIT) * 1000 // _WAIT_STEP}"
+    yield "  option http-server-close"
+
+
+def _servers(slots: Sequence[ServerSlot], ending: str) -> Iterator[str]:
+    for index, slot in enumerate(slots):
+        state = f"weight {slot.weight}" if slot.weight else "disabled"
+        yield f"  server {server_name(index)} {slot.address}:{ending} {state}"

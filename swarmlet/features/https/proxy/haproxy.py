@@ -1,0 +1,312 @@
+"""Starts, reloads, commands and stops the HAProxy of this node.
+
+HAProxy detaches itself, so it outlives the daemon. A reload starts a new process, which takes the
+listening sockets from the old one; the old one ends with its last connection. Two names of the
+control socket take turns, so that no command reaches a process that is being replaced.
+"""
+
+import ctypes
+import errno
+import os
+import pwd
+import resource
+import shutil
+import signal
+import socket
+import subprocess
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.errors import DiskFailed, FailedPrecondition, Unavailable
+from swarmlet.features.https.proxy.core.config import CONFIG_FILE, JAIL, ProxyHost
+from swarmlet.model.https.routes import PROXY_PORTS
+from swarmlet.net.detached.files import short_socket_path
+from swarmlet.runtime import durable, fallback, packages
+
+#: Timeouts in seconds for an answer to commands, and for loading a configuration.
+ANSWER_TIMEOUT: Final = 10.0
+LOAD_TIMEOUT: Final = 60.0
+
+#: The most client connections. Each takes two file descriptors, and 35 kB while data moves.
+MAX_CONNECTIONS: Final = 30_000
+_SPARE_DESCRIPTORS: Final = 1000
+
+#: Commands in one line, which must fit HAProxy's buffer of 16 kB.
+_COMMANDS_PER_LINE: Final = 100
+
+#: The beginnings of HAProxy's answers to ``set`` commands that worked. Most have none.
+_CONFIRMATIONS: Final = ("IP changed from", "no need to change", "nothing changed")
+
+_CONTROL_SOCKETS: Final = ("control-a.sock", "control-b.sock")
+#: The number of this system call, on all architectures.
+_PIDFD_GETFD: Final = 438
+_PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
+
+
+class ProxyFailed(Unavailable):
+    """HAProxy did not start, did not answer, or refused a command."""
+
+
+class RunningProxy(NamedTuple):
+    """The HAProxy process that accepts new clients, and the name of its control socket."""
+
+    pid: int
+    version: str
+    control: str
+
+
+def find_haproxy() -> str | None:
+    return shutil.which("haproxy") or shutil.which("haproxy", path=_PATH)
+
+
+def this_host() -> ProxyHost:
+    """The user, the limit of connections and the address families for this machine's proxy."""
+    uid = gid = 65534  # nobody
+    with suppress(KeyError):
+        _, _, uid, gid, *_ = pwd.getpwnam("haproxy")
+    descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    connections = min(MAX_CONNECTIONS, max(descriptors - _SPARE_DESCRIPTORS, descriptors // 2) // 2)
+    try:
+        socket.socket(socket.AF_INET6).close()
+    except OSError:
+        return ProxyHost(uid, gid, connections, has_ipv6=False)
+    return ProxyHost(uid, gid, connections, has_ipv6=True)
+
+
+def _batches(commands: Sequence[str]) -> Iterator[str]:
+    for start in range(0, len(commands), _COMMANDS_PER_LINE):
+        yield ";".join(commands[start : start + _COMMANDS_PER_LINE])
+
+
+class HaProxy:
+    """The HAProxy whose files are in ``directory``. ``running`` is the process loaded last."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.running: RunningProxy | None = None
+        self._written: dict[str, bytes] = {}
+
+    @property
+    def jail(self) -> Path:
+        """The root folder of the processes. It stays in memory once it had to be made there."""
+        return fallback.locate(self.directory / JAIL)
+
+    async def load(self, files: Mapping[str, bytes]) -> RunningProxy:
+        """Start a process with these files, in place of any running one. Raises SwarmletError.
+
+        After a failure, the running process continues.
+        """
+        program = find_haproxy()
+        if program is None:
+            advice = packages.install_command(["haproxy"], packages.detect_package_manager())
+            raise FailedPrecondition("HAProxy is not installed", advice=advice)
+        with ExitStack() as cleanup:
+            old = await self._find()
+            control = next(name for name in _CONTROL_SOCKETS if old is None or name != old.control)
+            command = [program, "-D", "-f", CONFIG_FILE]
+            with durable.write_errors(self.directory):
+                if old is not None:
+                    old_socket = cleanup.enter_context(self._control_path(old.control))
+                    command += ["-x", old_socket, "-sf", str(old.pid)]
+                elif self.jail.parent == self.directory:
+                    await trio.to_thread.run_sync(fallback.write, self.jail, _make_jail)
+                folder = await trio.to_thread.run_sync(self._write_anywhere, files, cleanup)
+                path = await trio.to_thread.run_sync(fallback.socket_path, self.directory / control)
+                new_socket = cleanup.enter_context(short_socket_path(path))
+            await self._run(command, folder, new_socket)
+        self.running = await self._identify(control)
+        return self.running
+
+    async def _run(self, command: Sequence[str], folder: Path, control: str) -> None:
+        try:
+            with trio.fail_after(LOAD_TIMEOUT):
+                result = await trio.run_process(
+                    command,
+                    stdin=subprocess.DEVNULL,
+                    capture_stdout=True,
+                    stderr=subprocess.STDOUT,
+                    check=False,
+                    cwd=folder,
+                    env={"SWARMLET_CONTROL": control},
+                    start_new_session=True,
+                )
+        except (OSError, trio.TooSlowError) as exc:
+            raise ProxyFailed(f"HAProxy does not start: {str(exc) or 'it hangs'}") from exc
+        if result.returncode:
+            raise _start_failure(result.stdout.decode(errors="replace"), result.returncode)
+
+    def _write_anywhere(self, files: Mapping[str, bytes], cleanup: ExitStack) -> Path:
+        """Write the files and return their folder, on the disk or in memory. Raises OSError."""
+        if self.jail.parent == self.directory:
+            with suppress(DiskFailed):
+                self._write(files)
+                return self.directory
+        memory = fallback.mirror(self.directory)
+        durable.make_directory(memory)
+        folder = Path(cleanup.enter_context(TemporaryDirectory(dir=memory)))
+        (folder / JAIL).symlink_to(self.jail.absolute())
+        for name, data in files.items():
+            (folder / name).write_bytes(data)
+        return folder
+
+    def _write(self, files: Mapping[str, bytes]) -> None:
+        """Replace the files. They are not synced, since each daemon writes all of them anew."""
+        durable.make_directory(self.directory)
+        with durable.write_errors(self.directory):
+            written, self._written = self._written, {}
+            present = {path.name for path in self.directory.iterdir() if path.is_file()}
+            for name in present - files.keys():
+                (self.directory / name).unlink()
+            for name, data in files.items():
+                if name not in present or written.get(name) != data:
+                    (self.directory / name).touch(durable.OWNER_ONLY)
+                    (self.directory / name).write_bytes(data)
+            self._written = dict(files)
+
+    async def _find(self) -> RunningProxy | None:
+        """The process that accepts clients, also one of an earlier daemon. Kills one that hangs."""
+        for control in _CONTROL_SOCKETS:
+            try:
+                return await self._identify(control)
+            except ProxyFailed as exc:
+                if isinstance(exc.__cause__, trio.TooSlowError):
+                    await self.kill()
+        return None
+
+    async def _identify(self, control: str) -> RunningProxy:
+        lines = (await self._exchange(control, "show info")).splitlines()
+        info = {key: value for key, _, value in (line.partition(": ") for line in lines)}
+        if not info.get("Pid", "").isdigit():
+            raise ProxyFailed("HAProxy ended while it answered")
+        return RunningProxy(int(info["Pid"]), info.get("Version", ""), control)
+
+    async def is_unchanged(self) -> bool:
+        """Whether the process loaded last still answers, and nobody has replaced it."""
+        return self.running is not None and await self._find() == self.running
+
+    async def ask(self, command: str) -> str:
+        """Send a command to the running process and return its answer. Raises ProxyFailed."""
+        if self.running is None:
+            raise ProxyFailed("HAProxy does not run")
+        return await self._exchange(self.running.control, command)
+
+    async def change(self, commands: Sequence[str]) -> None:
+        """Run ``set`` commands in their order. Raises ProxyFailed if one is refused."""
+        for batch in _batches(commands):
+            for line in (await self.ask(batch)).splitlines():
+                if line and not line.startswith(_CONFIRMATIONS):
+                    raise ProxyFailed(f"HAProxy refused a change: {line}")
+
+    async def query(self, commands: Sequence[str]) -> str:
+        """Run ``show`` commands, and return all their answers. Raises ProxyFailed."""
+        return "".join([await self.ask(batch) for batch in _batches(commands)])
+
+    async def has_process(self) -> bool:
+        """Whether a process accepts clients, also one of an earlier daemon."""
+        return await self._find() is not None
+
+    def _control_path(self, control: str) -> AbstractContextManager[str]:
+        return short_socket_path(fallback.locate(self.directory / control))
+
+    async def _exchange(self, control: str, line: str) -> str:
+        try:
+            with trio.fail_after(ANSWER_TIMEOUT), self._control_path(control) as path:
+                async with await trio.open_unix_socket(path) as stream:
+                    await stream.send_all(f"{line}\n".encode())
+                    return b"".join([data async for data in stream]).decode(errors="replace")
+        except (OSError, trio.BrokenResourceError, trio.TooSlowError) as exc:
+            raise ProxyFailed(f"HAProxy does not answer: {str(exc) or 'timeout'}") from exc
+
+    async def retire(self) -> None:
+        """Close the ports and delete the files. Open connections are served to their end."""
+        if running := await self._find():
+            with suppress(ProcessLookupError):
+                os.kill(running.pid, signal.SIGUSR1)
+        self.running = None
+        await trio.to_thread.run_sync(self._write, {})
+
+    async def close_replaced(self, peers: Collection[tuple[str, int]]) -> None:
+        """Shut down the connections of replaced processes with these peers. Raises OSError.
+
+        A peer with port 0 is a client.
+        """
+        for pid in await trio.to_thread.run_sync(_jailed_processes, self.jail):
+            if self.running and pid != self.running.pid:
+                await trio.to_thread.run_sync(_shut_down, pid, peers)
+
+    async def kill(self) -> None:
+        """End all processes at once, also those that a reload has replaced."""
+        self.running = None
+        for pid in await trio.to_thread.run_sync(_jailed_processes, self.jail):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+            with trio.move_on_after(ANSWER_TIMEOUT):
+                await wait_ended(pid)
+
+
+async def wait_ended(pid: int) -> None:
+    with suppress(ProcessLookupError), _pidfd(pid) as descriptor:
+        await trio.lowlevel.wait_readable(descriptor)
+
+
+@contextmanager
+def _pidfd(pid: int) -> Iterator[int]:
+    descriptor = os.pidfd_open(pid)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _shut_down(pid: int, peers: Collection[tuple[str, int]]) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    with suppress(ProcessLookupError, FileNotFoundError), _pidfd(pid) as process:
+        for entry in list(Path(f"/proc/{pid}/fd").iterdir()):
+            copy = libc.syscall(_PIDFD_GETFD, process, int(entry.name), 0)
+            if copy < 0:
+                if (code := ctypes.get_errno()) == errno.EBADF:
+                    continue
+                raise OSError(code, os.strerror(code))
+            with ExitStack() as cleanup, suppress(OSError):  # no socket, or not connected
+                cleanup.callback(os.close, copy)
+                sock = socket.socket(fileno=copy)
+                cleanup.callback(sock.detach)
+                address, port = sock.getpeername()[:2] if sock.family == socket.AF_INET else ("", 0)
+                is_client = (
+                    address and (address, 0) in peers and sock.getsockname()[1] in PROXY_PORTS
+                )
+                if is_client or (address, port) in peers:
+                    sock.shutdown(socket.SHUT_RDWR)
+
+
+def _make_jail(path: Path) -> None:
+    """Make a folder in which HAProxy can bind sockets. Raises OSError."""
+    path.mkdir(exist_ok=True)
+    path.chmod(0o711)
+    fallback.require_writable(path / "probe")
+
+
+def _jailed_processes(jail: Path) -> list[int]:
+    """The processes whose root folder is ``jail``."""
+    pids: list[int] = []
+    for root in Path("/proc").glob("[0-9]*/root") if jail.exists() else ():
+        with suppress(OSError):
+            if root.samefile(jail):
+                pids.append(int(root.parent.name))
+    return pids
+
+
+def _start_failure(output: str, status: int) -> ProxyFailed:
+    alerts = [line.partition(" : ")[2] for line in output.splitlines() if line.startswith("[ALERT")]
+    if taken := next((alert for alert in alerts if "Address already in use" in alert), None):
+        port = taken.rpartition(":")[2].strip("]. ")
+        return ProxyFailed(
+            f"another program listens at port {port}",
+            advice=f"stop that program; sudo ss -ltnp 'sport = {port}' names it",
+        )
+    return ProxyFailed(f"HAProxy does not start: {next(iter(alerts), f'exit status {status}')}")

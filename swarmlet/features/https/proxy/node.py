@@ -1,0 +1,123 @@
+"""Starts this node's proxy with the cluster's first route. Until then nothing of it is loaded."""
+
+import os
+import shutil
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.https.proxy.core.messages import ProxyCertificates, ProxyStatus
+from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.obs.metrics import MetricSample
+from swarmlet.rpc.nodes import NodeMethod
+from swarmlet.runtime import fallback
+from swarmlet.runtime.lazy import LazyModule, RestartNeeded
+from swarmlet.runtime.pacing import run_steps
+
+if TYPE_CHECKING:
+    from swarmlet.features.https.proxy import controller, haproxy, metrics
+    from swarmlet.features.https.proxy.controller import ProxyController
+else:
+    controller = LazyModule("swarmlet.features.https.proxy.controller")
+    haproxy = LazyModule("swarmlet.features.https.proxy.haproxy")
+    metrics = LazyModule("swarmlet.features.https.proxy.metrics")
+
+PROXY_STATUS: Final = NodeMethod[None, ProxyStatus]("proxy-status", None, ProxyStatus)
+
+#: Timeout in seconds for the proxy to stop using withdrawn tasks. The leader waits for ten.
+APPLY_TIMEOUT: Final = 5.0
+
+
+class ProxyNode(NodePart):
+    """This node's HTTP proxy. ``controller`` is None until the proxy is first needed."""
+
+    def __init__(self, context: FeatureContext) -> None:
+        self.controller: ProxyController | None = None
+        self._networking = context.agent.networking
+        self._session = context.agent.session
+        self._directory = context.directory / "proxy"
+        self._services: object = None
+        self._problem = ""
+        self._needed = trio.Event()
+        self._scope = trio.CancelScope()
+        self._running = trio.Lock()
+        self._networking.follower = self
+        context.nodes.handle(PROXY_STATUS, self._report)
+
+    async def run(self) -> None:
+        """Keep the proxy up to date from the first route on, or if this node ran it before."""
+        with self._scope:
+            if self._has_files():
+                self._start()
+            await self._needed.wait()
+            async with self._running:
+                await self._load().run()
+
+    def _has_files(self) -> bool:
+        return any(map(os.path.exists, (self._directory, fallback.mirror(self._directory))))
+
+    def _start(self) -> None:
+        try:
+            self._load()
+        except RestartNeeded as exc:
+            self._problem = exc.message
+
+    def _load(self) -> "ProxyController":
+        if self.controller is None:
+            self.controller = controller.ProxyController(
+                self._directory,
+                self._networking.applied_records,
+                haproxy.this_host(),
+                self._session.report_requests,
+            )
+            self._needed.set()
+        return self.controller
+
+    def set_tables(self, tables: ForwardingTables) -> None:
+        if self.controller is not None:
+            self.controller.mark_changed()
+        elif tables.services is not self._services:
+            self._services = tables.services
+            if any(service.routes for service in tables.services.values()):
+                self._start()
+
+    async def wait_applied(self) -> None:
+        """Wait with a timeout until the proxy sends no requests to withdrawn tasks."""
+        if self.controller is not None:
+            with trio.move_on_after(APPLY_TIMEOUT):
+                await self.controller.wait_applied()
+
+    async def wait_policies(self) -> None:
+        """Wait until any running proxy enforces the network policies of the records so far."""
+        if self.controller is not None:
+            await self.controller.wait_policies()
+
+    async def stop(self) -> None:
+        """End the proxy for good, and delete its files and keys."""
+        self._scope.cancel()
+        async with self._running:
+            if self._has_files():
+                await self._load().haproxy.kill()
+                shutil.rmtree(self._directory, ignore_errors=True)
+
+    async def set_certificates(self, certificates: ProxyCertificates) -> None:
+        """Replace all certificates, and wait until they are in effect. Raises SwarmletError."""
+        if not self._scope.cancel_called:
+            await self._load().set_certificates(certificates)
+
+    def status(self) -> ProxyStatus:
+        return self.controller.status() if self.controller else ProxyStatus(problem=self._problem)
+
+    async def metrics(self) -> list[MetricSample]:
+        """The state of the proxy, and the requests of each route on this node."""
+        if self.controller is None:
+            return []
+        routes = metrics.route_metrics(
+            self.controller.requests.meter, self._networking.tables.services
+        )
+        return [*metrics.proxy_metrics(self.status()), *await run_steps(routes)]
+
+    async def _report(self, _request: None, _caller: str) -> ProxyStatus:
+        await trio.lowlevel.checkpoint()
+        return self.status()

@@ -1,0 +1,179 @@
+"""Combines the state, the checks of nodes and DNS lookups into the report about each route."""
+
+import ipaddress
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.control.forwarding import is_serving
+from swarmlet.control.https.certificate_status import CertificateState, certificate_status
+from swarmlet.features.https.proxy.core.messages import ProxyCheck
+from swarmlet.features.https.status.core.names import name_report
+from swarmlet.features.https.status.core.proxies import node_report
+from swarmlet.model.autoscaling import is_asleep
+from swarmlet.model.forwarding import RouteRecord
+from swarmlet.model.https.reports import (
+    CertificateReport,
+    NameReport,
+    NodeProxyReport,
+    ProxyState,
+    RouteReport,
+    node_problem_lines,
+)
+from swarmlet.model.https.requests import RouteLoads, route_name
+from swarmlet.model.objects import Node, Service
+from swarmlet.model.paths import name_first, name_some
+from swarmlet.state.store import StoreView
+
+_NO_PROXY: Final = frozenset({ProxyState.FAILED, ProxyState.DOWN, ProxyState.EXCLUDED})
+
+
+class RouteSurvey:
+    """The findings about all nodes and some host names at one moment.
+
+    ``checks`` has each node's check or the error of the call, by node ID. ``addresses`` has the
+    addresses of each name whose lookup ended.
+    """
+
+    def __init__(
+        self,
+        view: StoreView,
+        checks: Mapping[str, ProxyCheck | str],
+        addresses: Mapping[str, Sequence[str]],
+    ) -> None:
+        labels = view.cluster.spec.labels if view.cluster else {}
+        self._addresses = addresses
+        self._nodes_by_address = defaultdict[str, list[str]](list)
+        self._loaded = defaultdict[str, list[str]](list)
+        self._closed = defaultdict[tuple[str, int], list[str]](list)
+        self._refused = defaultdict[str, dict[str, list[str]]](dict)
+        self.nodes: list[NodeProxyReport] = []
+        for node in sorted(view.nodes(), key=lambda node: (node.hostname, node.id)):
+            check = checks.get(node.id, "it was not checked")
+            report = node_report(node, labels, check)
+            self.nodes.append(report)
+            for address in _node_addresses(node, check):
+                self._nodes_by_address[address].append(report.node)
+            if isinstance(check, ProxyCheck) and report.state is ProxyState.RUNNING:
+                self._add_status(report.node, check)
+        self._failing = {report.node for report in self.nodes if report.state in _NO_PROXY}
+        self._running = [report.node for report in self.nodes if report.state is ProxyState.RUNNING]
+
+    def _add_status(self, name: str, check: ProxyCheck) -> None:
+        for route in check.status.routes:
+            self._loaded[route].append(name)
+        for host, reason in check.status.refused_certificates.items():
+            self._refused[host].setdefault(reason, []).append(name)
+        for task_id, ports in check.status.closed_ports.items():
+            for port in ports:
+                self._closed[task_id, port].append(name)
+
+    def routes_of(
+        self, view: StoreView, service: Service, loads: RouteLoads | None = None
+    ) -> Iterator[RouteReport]:
+        """A report for each host name of each route of a service."""
+        running = [task for task in view.active_tasks(service.id) if is_serving(task)]
+        # A task that began before the service's first route may be in no network.
+        tasks = [task for task in running if task.attachments]
+        for position, route in enumerate(view.routes.of(service.id)):
+            serving = self._loaded.get(f"{service.id}.{position}", [])
+            closed = {task.id: self._closed.get((task.id, route.port), []) for task in tasks}
+            deaf = sum(len(nodes) >= max(1, len(serving)) for nodes in closed.values())
+            node_problems = tuple(self._node_problems(serving))
+            task_problems = tuple(_task_problems(route, closed, deaf, len(running) - len(tasks)))
+            load = loads.of(service.id, route_name(route)) if loads else None
+            for host in route.names:
+                is_redirect = host not in route.hosts
+                has_load = load is not None and host == route.hosts[0]
+                yield RouteReport(
+                    url=route.url(host),
+                    host=host,
+                    path=route.path,
+                    service=service.spec.name,
+                    service_id=service.id,
+                    port=route.port,
+                    redirect_to=route.url(route.hosts[0]) if is_redirect else "",
+                    ready_tasks=len(tasks) - deaf,
+                    asleep=is_asleep(service.spec),
+                    serving_nodes=tuple(serving),
+                    problems=(
+                        *node_problems,
+                        *(() if is_redirect else task_problems),
+                        *self._certificate_problems(host),
+                    ),
+                    certificate=None if route.plain else _certificate(view, host),
+                    dns=self.name_report(host),
+                    request_rate=load.rate if load and has_load else None,
+                    error_rate=load.counts.error_rate if load and has_load else None,
+                    latency=load.counts.percentile(0.95) if load and has_load else None,
+                )
+
+    def name_report(self, host: str) -> NameReport:
+        return name_report(host, self._addresses.get(host), self._nodes_by_address, self._failing)
+
+    def _node_problems(self, serving: Sequence[str]) -> Iterator[str]:
+        if all(report.state is ProxyState.EXCLUDED for report in self.nodes):
+            yield "no node serves it: none matches swarmlet update --http-nodes"
+        elif not serving:
+            is_certain = all(report.state is not ProxyState.UNKNOWN for report in self.nodes)
+            yield "no node serves it" if is_certain else "no node that answered serves it"
+        elif late := set(self._running) - set(serving):
+            yield f"it is not loaded yet on {name_some(late)}"
+
+    def _certificate_problems(self, host: str) -> Iterator[str]:
+        for reason, nodes in self._refused.get(host, {}).items():
+            yield f"the proxy on {name_some(nodes)} refuses its certificate: {reason}"
+
+
+def _task_problems(
+    route: RouteRecord, closed: Mapping[str, Sequence[str]], deaf: int, detached: int
+) -> Iterator[str]:
+    if detached:
+        yield f"{detached} of its tasks are in no network, and get no requests until an update"
+    if deaf:
+        tasks = "no task accepts" if deaf == len(closed) else f"{deaf} of its tasks accept no"
+        yield (
+            f"{tasks} connections on port {route.port}; the program must listen there, at 0.0.0.0 "
+            "and not only at 127.0.0.1"
+        )
+    elif nodes := {name for names in closed.values() for name in names}:
+        yield f"{name_some(nodes)} cannot connect to port {route.port} of some tasks"
+
+
+def _certificate(view: StoreView, host: str) -> CertificateReport:
+    status = certificate_status(view, host)
+    expires_at = rfc3339(status.expires_at) if status.expires_at else ""
+    summary = status.state.value
+    if status.state is CertificateState.READY:
+        summary = f"{status.issuer}, until {expires_at[:10]}"
+    return CertificateReport(status.state, summary, status.issuer, expires_at, status.message)
+
+
+def _node_addresses(node: Node, check: ProxyCheck | str) -> set[str]:
+    """The addresses at which clients may reach a node."""
+    own = check.addresses if isinstance(check, ProxyCheck) else ()
+    return {node.status.addr, *(a for a in own if not ipaddress.ip_address(a).is_loopback)}
+
+
+def service_notes(
+    routes: Iterable[RouteReport], nodes: Sequence[NodeProxyReport]
+) -> Iterator[tuple[str, str]]:
+    """The lines of ``service why`` about routes; names with the same finding share a line.
+
+    The lines of the topic ``http`` are faults.
+    """
+    subjects = defaultdict[tuple[str, str], dict[str, None]](dict)
+    for route in routes:
+        target = f" redirects to {route.redirect_to}" if route.redirect_to else ""
+        target = target or f" goes to port {route.port} of the tasks"
+        served = f", on {name_some(route.serving_nodes)}" if route.serving_nodes else ""
+        subjects["route", target + served][route.url] = None
+        for problem in route.problems:
+            subjects["http", f": {problem}"][route.url] = None
+        if route.dns:
+            subjects["name", f" {route.dns.message}"][route.host] = None
+    for (topic, text), names in subjects.items():
+        yield topic, name_first([*names]) + text
+    yield from (("http", line) for line in node_problem_lines(nodes))
+    yield from (("route", f"on {node.node}, {node.hint}") for node in nodes if node.hint)

@@ -1,0 +1,54 @@
+"""The route that explains whether a client may connect to a server."""
+
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Final
+
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routing import VIEW, routes
+from swarmlet.control.network_policies.reports import ConnectionEnd, explain
+from swarmlet.errors import InvalidInput
+from swarmlet.features.base import Feature
+from swarmlet.features.network_policies.node import RefusalCounter
+from swarmlet.model.network_policies.labels import PolicyPeer, parse_ports
+from swarmlet.model.sizes import quote_input
+from swarmlet.state.lookup import find_service
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.store import StoreView
+
+
+async def explain_connection(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/network/why?from=&to=&port=``: whether policies allow a connection."""
+    view = await fresh_view(call)
+    source, target = (_find_end(view, call.query.get(key, "")) for key in ("from", "to"))
+    if isinstance(source, str) and isinstance(target, str):
+        raise InvalidInput("policies belong to services; name a service as one of the two ends")
+    port = _parse_port(call.query["port"]) if call.query.get("port") else None
+    answer = explain(call.unfiltered.view(), view, source, target, port)
+    return ApiResponse(
+        {"Allowed": answer.allowed, "Summary": answer.summary, "Reasons": answer.reasons}
+    )
+
+
+def _find_end(view: StoreView, text: str) -> ConnectionEnd:
+    if not text:
+        raise InvalidInput("both ends are wanted: services, addresses, nodes or metadata")
+    if text in {PolicyPeer.NODES, PolicyPeer.METADATA}:
+        return text
+    with suppress(ValueError):
+        return str(ip_address(text))
+    service = find_service(view, text)
+    return main_of(view, service) or service
+
+
+def _parse_port(text: str) -> tuple[str, int]:
+    with suppress(ValueError):
+        protocol, first, last = parse_ports(text)
+        if first == last:
+            return protocol, first
+    raise InvalidInput(f"one port is wanted, such as 5432 or 53/udp, not {quote_input(text)}")
+
+
+ROUTES: Final = routes(("GET", "/swarmlet/network/why", VIEW, explain_connection))
+
+NETWORK_POLICIES: Final = Feature(routes=ROUTES, parts=(RefusalCounter,))

@@ -1,1 +1,0 @@
-"""The rates, errors and latency of HTTP routes in the whole cluster."""

@@ -1,0 +1,385 @@
+"""The labels that declare the HTTP routes of a service (docs/https.md).
+
+The first route has labels such as ``swarmlet.http.hosts``; further routes have a number, as in
+``swarmlet.http.2.hosts``. The state machine stores the routes that are in effect in
+``Service.routes`` (:mod:`swarmlet.state.https.routes`).
+"""
+
+import enum
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple, Protocol
+
+from swarmlet.model.https.names import is_local_host, is_wildcard_host, parse_host, parse_path
+from swarmlet.model.labels import Label, LabelGroup, one_of
+from swarmlet.model.networks import NODE_LOCAL
+from swarmlet.model.sizes import quote_input
+from swarmlet.model.specs import ServiceSpec
+
+PREFIX: Final = "swarmlet.http."
+
+#: The TCP ports on which the proxy listens.
+PROXY_PORTS: Final = (80, 443)
+
+#: The most routes of one service.
+MAX_SERVICE_ROUTES: Final = 20
+#: The most pairs of a host name and a path, redirecting names included.
+MAX_SERVICE_NAMES: Final = 100
+MAX_CLUSTER_NAMES: Final = 1000
+
+#: The values of the label ``tls``. The last one is followed by the name of a secret.
+TLS_AUTO: Final = "auto"
+TLS_OFF: Final = "off"
+TLS_INTERNAL: Final = "internal"
+TLS_SECRET: Final = "secret:"  # noqa: S105 - no password
+
+
+def _parse_hosts(text: str) -> tuple[str, ...]:
+    entries = list(dict.fromkeys(name for item in text.split(",") for name in _split_names(item)))
+    if not entries:
+        raise ValueError("a host name is wanted, such as shop.example.com")
+    if len(entries) > MAX_SERVICE_NAMES:
+        raise ValueError(f"a service has at most {MAX_SERVICE_NAMES} names, not {len(entries)}")
+    return tuple(dict.fromkeys(map(parse_host, entries)))
+
+
+def _split_names(text: str) -> list[str]:
+    """Split names at spaces, unless a part has no dot: then the space is a mistake in one name."""
+    words = text.split()
+    return words if all("." in word.strip(".") for word in words) else [text.strip()]
+
+
+def _parse_port(text: str) -> int:
+    match = re.fullmatch(r"([0-9]{1,5})(?:/tcp)?", text.strip())
+    if match is None or not 1 <= int(match[1]) <= 65_535:
+        raise ValueError(
+            f"the port on which the tasks listen is wanted (1 to 65535), not {quote_input(text)}"
+        )
+    return int(match[1])
+
+
+def _parse_tls(text: str) -> str:
+    value = text.strip()
+    if match := re.fullmatch(r"(?i:secret):\s*([A-Za-z0-9][A-Za-z0-9_.-]{0,254})", value):
+        return TLS_SECRET + match[1]
+    # YAML reads a bare off as false.
+    word = {"false": TLS_OFF, "true": TLS_AUTO, "on": TLS_AUTO}.get(value.lower(), value.lower())
+    if word not in {TLS_AUTO, TLS_OFF, TLS_INTERNAL}:
+        raise ValueError(f"auto, off, internal or secret:NAME is wanted, not {quote_input(text)}")
+    return word
+
+
+def _parse_switch(text: str) -> bool:
+    return one_of("true", "false")(text.strip().lower()) == "true"
+
+
+def _parse_protocol(text: str) -> str:
+    word = text.strip().lower()
+    return one_of("http", "h2c")("h2c" if word == "grpc" else word)
+
+
+def _parse_header(text: str) -> tuple[str, str]:
+    match = re.fullmatch(
+        r"([A-Za-z0-9_-]{1,64})\s*[:=]\s*([A-Za-z0-9_.~+/=-]{1,128})", text.strip()
+    )
+    if match is None:
+        raise ValueError(
+            "a header's name and value are wanted, such as X-Canary=yes, with letters, digits and "
+            f"_.~+/=- in the value, not {quote_input(text)}"
+        )
+    return match[1].lower(), match[2]
+
+
+HOSTS: Final = Label(
+    "swarmlet.http.hosts",
+    _parse_hosts,
+    "--http-hosts",
+    "NAME,...",
+    "Host names whose HTTPS requests go to the service.",
+    is_list=True,
+)
+PORT: Final = Label(
+    "swarmlet.http.port", _parse_port, "--http-port", "PORT", "Port on which the tasks answer HTTP."
+)
+PATH: Final = Label(
+    "swarmlet.http.path",
+    parse_path,
+    "--http-path",
+    "PATH",
+    "Route only the requests below this path.",
+)
+STRIP_PATH: Final = Label(
+    "swarmlet.http.strip-path",
+    _parse_switch,
+    "--http-strip-path",
+    help="Remove the route's path from requests.",
+)
+TLS: Final = Label(
+    "swarmlet.http.tls",
+    _parse_tls,
+    "--http-tls",
+    "MODE",
+    "Certificate of the route: auto (default), internal, secret:NAME or off.",
+)
+REDIRECT_FROM: Final = Label(
+    "swarmlet.http.redirect-from",
+    _parse_hosts,
+    "--http-redirect-from",
+    "NAME,...",
+    "Host names that redirect to the route's first name.",
+    is_list=True,
+)
+PROTOCOL: Final = Label(
+    "swarmlet.http.protocol",
+    _parse_protocol,
+    "--http-protocol",
+    "http|h2c",
+    "Protocol of the tasks; h2c for gRPC.",
+)
+CANARY_HEADER: Final = Label(
+    "swarmlet.http.canary-header",
+    _parse_header,
+    "--http-canary-header",
+    "NAME=VALUE",
+    "Request header that selects the new version of a release in steps.",
+)
+
+#: The labels that each route has, by their key.
+ROUTE_LABELS: Final[dict[str, Label[Any]]] = {
+    label.name.removeprefix(PREFIX): label
+    for label in (HOSTS, PORT, PATH, STRIP_PATH, TLS, REDIRECT_FROM, PROTOCOL)
+}
+
+_ROUTE_LABEL: Final = re.compile(
+    rf"{re.escape(PREFIX)}(?:([1-9][0-9]{{0,3}})\.)?({'|'.join(ROUTE_LABELS)})"
+)
+
+
+class HttpRoute(NamedTuple):
+    """A route as its labels declare it. ``number`` is 0 for the labels without a number.
+
+    ``port`` is 0 if no label gives it and the service has not exactly one target port.
+    """
+
+    number: int
+    hosts: tuple[str, ...]
+    port: int
+    path: str = ""
+    strip_path: bool = False
+    tls: str = TLS_AUTO
+    redirect_from: tuple[str, ...] = ()
+    h2c: bool = False
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """All host names of the route, the redirecting ones included."""
+        return self.hosts + self.redirect_from
+
+    def label_of(self, name: str) -> str:
+        """The label that declares one of the route's names."""
+        return label_name(REDIRECT_FROM if name in self.redirect_from else HOSTS, self.number)
+
+
+class Conflict(enum.StrEnum):
+    """A rule that two routes of one host name break."""
+
+    PATH = "each path of a name has one route"
+    TLS = "all routes of a name need the same"
+
+
+class _Route(Protocol):
+    """A declared route, or one that is in effect."""
+
+    @property
+    def path(self) -> str: ...
+    @property
+    def tls(self) -> str: ...
+
+
+def conflict(route: _Route, other: _Route) -> Conflict | None:
+    """Why two routes cannot share a host name: in a service, in a stack file or in the cluster."""
+    if route.path == other.path:
+        return Conflict.PATH
+    return Conflict.TLS if route.tls != other.tls else None
+
+
+def label_name(label: Label[Any], number: int) -> str:
+    return f"{PREFIX}{number}.{label.name.removeprefix(PREFIX)}" if number else label.name
+
+
+def unnumbered(name: str) -> str:
+    """The name of a route's label without the route's number; any other name is unchanged."""
+    match = _ROUTE_LABEL.fullmatch(name)
+    return PREFIX + match[2] if match else name
+
+
+def labels_by_route(labels: Mapping[str, str]) -> dict[int, dict[str, str]]:
+    """The labels of each route under their unnumbered names, in the order of the numbers."""
+    routes: dict[int, dict[str, str]] = {}
+    for name, text in labels.items():
+        if name.startswith(PREFIX) and (match := _ROUTE_LABEL.fullmatch(name)):
+            routes.setdefault(int(match[1] or 0), {})[PREFIX + match[2]] = text
+    return dict(sorted(routes.items()))
+
+
+def declared_routes(spec: "ServiceSpec") -> tuple[HttpRoute, ...]:
+    """The routes that a service's labels declare. A malformed label counts as absent."""
+    return tuple(
+        HttpRoute(
+            number,
+            HOSTS.get(labels, ()),
+            PORT.read(labels) or _only_target_port(spec),
+            PATH.get(labels, ""),
+            STRIP_PATH.get(labels, default=False),
+            TLS.get(labels, TLS_AUTO),
+            REDIRECT_FROM.get(labels, ()),
+            PROTOCOL.read(labels) == "h2c",
+        )
+        for number, labels in labels_by_route(spec.labels).items()
+    )
+
+
+def has_routes(spec: "ServiceSpec") -> bool:
+    return any(name.startswith(PREFIX) and _ROUTE_LABEL.fullmatch(name) for name in spec.labels)
+
+
+def with_routes_of(labels: Mapping[str, str], source: Mapping[str, str]) -> dict[str, str]:
+    """The labels with their route labels replaced by those of ``source``."""
+    others = {name: text for name, text in labels.items() if not _ROUTE_LABEL.fullmatch(name)}
+    return others | {name: text for name, text in source.items() if _ROUTE_LABEL.fullmatch(name)}
+
+
+def changed_ports(old: "ServiceSpec", new: "ServiceSpec") -> list[tuple[int, int]]:
+    """The old and the new port of each route that an update sends to another port."""
+    ports = {(host, r.path): r.port for r in declared_routes(old) for host in r.hosts}
+    pairs = ((ports.get((host, r.path)), r.port) for r in declared_routes(new) for host in r.hosts)
+    return sorted({(before, after) for before, after in pairs if before and before != after})
+
+
+def tls_secrets(labels: Mapping[str, str]) -> dict[str, str]:
+    """The names of the secrets that hold the certificates of routes, by the name of their label."""
+    modes = {number: TLS.get(route, "") for number, route in labels_by_route(labels).items()}
+    return {
+        label_name(TLS, number): mode.removeprefix(TLS_SECRET)
+        for number, mode in modes.items()
+        if mode.startswith(TLS_SECRET)
+    }
+
+
+def published_proxy_port(spec: "ServiceSpec") -> int:
+    """The port of the proxy that a service publishes, in any mode; 0 for none."""
+    numbers = (port.published_port for port in spec.ports if port.protocol in {"", "tcp"})
+    return next((number for number in numbers if number in PROXY_PORTS), 0)
+
+
+def _only_target_port(spec: "ServiceSpec") -> int:
+    targets = {port.target_port for port in spec.ports if port.protocol in {"", "tcp"}}
+    return targets.pop() if len(targets) == 1 else 0
+
+
+def route_problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    """Why a service cannot have the routes that it declares, as (label, reason)."""
+    by_route = labels_by_route(spec.labels)
+    if len(by_route) > MAX_SERVICE_ROUTES:
+        number, labels = list(by_route.items())[MAX_SERVICE_ROUTES]
+        first = next(label for label in ROUTE_LABELS.values() if label.name in labels)
+        reason = f"a service has at most {MAX_SERVICE_ROUTES} routes, not {len(by_route)}"
+        yield label_name(first, number), reason
+        return
+    incomplete = [
+        problem for number, labels in by_route.items() for problem in _malformed(number, labels)
+    ]
+    if incomplete or not by_route:
+        yield from incomplete
+        return
+    routes = declared_routes(spec)
+    if reason := _service_problem(spec):
+        yield label_name(HOSTS, routes[0].number), reason
+        return
+    for route in routes:
+        for label, reason in _problems_of_route(route):
+            yield label_name(label, route.number), reason
+    yield from _problems_between_routes(routes)
+
+
+def _malformed(number: int, labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    present = [label for label in ROUTE_LABELS.values() if label.name in labels]
+    for label in present:
+        if reason := label.problem(labels):
+            yield label_name(label, number), reason
+    if HOSTS.name not in labels:
+        reason = (
+            f"the route has no host name; set {label_name(HOSTS, number)}, or remove all labels "
+            "of the route"
+        )
+        yield label_name(present[0], number), reason
+
+
+def _service_problem(spec: "ServiceSpec") -> str:
+    if spec.is_job:
+        return "a job cannot have a route; use a replicated or a global service"
+    if spec.is_dnsrr:
+        return "a route needs the service's virtual address; use endpoint mode vip, not dnsrr"
+    for network in spec.effective_networks:
+        if network.target in NODE_LOCAL:
+            return (
+                f"a route cannot reach tasks in the network {network.target}, which is local to "
+                "each node; use an overlay network, or name no network"
+            )
+    if port := published_proxy_port(spec):
+        return (
+            f"the service also publishes port {port}, on which the nodes serve routes; remove that "
+            "published port, which a route does not need"
+        )
+    return ""
+
+
+def _problems_of_route(route: HttpRoute) -> Iterator[tuple[Label[Any], str]]:
+    if not route.port:
+        missing = label_name(PORT, route.number)
+        yield HOSTS, f"the port on which the tasks answer HTTP is missing; set {missing}"
+    if route.redirect_from and is_wildcard_host(route.hosts[0]):
+        yield REDIRECT_FROM, f"cannot redirect to {route.hosts[0]}; put a full name first in hosts"
+    for label, names in ((HOSTS, route.hosts), (REDIRECT_FROM, route.redirect_from)):
+        for name in names if route.tls == TLS_AUTO else ():
+            if (is_wildcard_host(name) or "_" in name) and not is_local_host(name):
+                reason = (
+                    f"no certificate can be ordered for {name}; list the full names, without _, "
+                    f"or set {label_name(TLS, route.number)} to secret:NAME, internal or off"
+                )
+                yield label, reason
+                break
+
+
+def _problems_between_routes(routes: tuple[HttpRoute, ...]) -> Iterator[tuple[str, str]]:
+    earlier: dict[str, list[HttpRoute]] = {}
+    for count, (name, route) in enumerate(((n, r) for r in routes for n in r.names), start=1):
+        conflicts = {conflict(route, other): other for other in earlier.get(name, ())}
+        earlier.setdefault(name, []).append(route)
+        if Conflict.PATH in conflicts:
+            reason = f"the service has {name}{route.path} twice; keep one of them"
+        elif other := conflicts.get(Conflict.TLS):
+            reason = f"{name} has tls {other.tls} and {route.tls}; {Conflict.TLS}"
+        elif count > MAX_SERVICE_NAMES:
+            reason = f"a service has at most {MAX_SERVICE_NAMES} names in all its routes"
+        else:
+            continue
+        yield route.label_of(name), reason
+        return
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    routes = declared_routes(spec)
+    for route in routes:
+        if route.strip_path and not route.path:
+            yield label_name(STRIP_PATH, route.number), "has no effect: the route has no path"
+    if CANARY_HEADER.name in spec.labels and not routes:
+        yield CANARY_HEADER.name, "has no effect: the service has no route"
+
+
+GROUP: Final = LabelGroup(
+    (*ROUTE_LABELS.values(), CANARY_HEADER),
+    problems=route_problems,
+    warnings=_warnings,
+    applies=has_routes,
+)

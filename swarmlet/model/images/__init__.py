@@ -1,0 +1,1 @@
+"""The cluster's image store (docs/images.md)."""

@@ -1,0 +1,1 @@
+"""The logs of tasks (docs/logs.md)."""

@@ -1,0 +1,1 @@
+"""Messages about problems (docs/notifications.md)."""

@@ -1,0 +1,1 @@
+"""Scheduled jobs (docs/jobs.md)."""

@@ -1,0 +1,1 @@
+"""Managed volumes, their copies and backups (docs/volumes.md)."""

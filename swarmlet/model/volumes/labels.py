@@ -1,0 +1,325 @@
+"""The service labels for local volumes and their backups, and which mounts are local."""
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Final
+
+from swarmlet.model.cron import CronSchedule, parse_cron
+from swarmlet.model.labels import Label, LabelGroup, one_of
+from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
+from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
+from swarmlet.model.volumes.retention import parse_retention
+from swarmlet.runtime.clock import SECOND
+
+DEFAULT_EVERY: Final = 600 * SECOND
+DEFAULT_FAILOVER_AFTER: Final = 300 * SECOND
+DEFAULT_MAX_PAUSE: Final = 60 * SECOND
+MAX_COPIES: Final = 5
+
+#: The default of ``max-age`` is three times ``every`` plus this time.
+_AGE_SLACK: Final = 30 * SECOND
+
+#: The names that engines accept, with room for the suffix of data that is set aside.
+VOLUME_NAME: Final = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,219}"
+
+#: The templates that give a slot the same name on every node and for every task.
+STABLE_TEMPLATE: Final = r"\{\{ *\.(Service\.ID|Service\.Name|Task\.Slot) *\}\}"
+
+_SECRET_KEYS: Final = (
+    "RESTIC_PASSWORD",
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_DEFAULT_REGION",
+)
+
+_NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs"})
+
+
+def _parse_copies(text: str) -> int:
+    if not 1 <= (count := parse_count(text)) <= MAX_COPIES:
+        raise ValueError(f"a number from 1 to {MAX_COPIES} is wanted; the volume itself counts")
+    return count
+
+
+def _parse_period(text: str) -> int:
+    if not SECOND <= (period := parse_duration(text)) <= 365 * 86_400 * SECOND:
+        raise ValueError("a duration from 1s to 8760h is wanted")
+    return period
+
+
+def _parse_verify(text: str) -> CronSchedule | bool:
+    with suppress(ValueError):
+        return parse_bool(text)
+    try:
+        return parse_cron(text)
+    except ValueError as exc:
+        raise ValueError(
+            f"true, false or a cron expression such as @weekly is wanted; {exc}"
+        ) from exc
+
+
+def parse_repository(text: str) -> str:
+    """Validate a backup location. Errors omit the text, which may contain a password."""
+    if len(text) > 1000 or not text.isprintable() or not text.startswith(("/", "s3:")):
+        raise ValueError("an absolute path or s3:https://HOST/BUCKET is wanted")
+    if text.startswith("s3:") and "@" in text:
+        raise ValueError("the address must not hold credentials; put them into a secret")
+    return text
+
+
+def parse_backup_secret(data: bytes, repository: str) -> dict[str, str]:
+    """Parse a secret's ``NAME=VALUE`` lines as restic's environment. Errors quote no value."""
+    values: dict[str, str] = {}
+    for number, line in enumerate(data.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
+        name, _, value = line.decode(errors="surrogateescape").partition("=")
+        if name in _SECRET_KEYS and "\0" not in value:
+            values[name] = value
+        elif line.strip() and not line.startswith(b"#"):
+            names = ", ".join(_SECRET_KEYS)
+            raise ValueError(f"line {number} of the secret must be NAME=VALUE with one of {names}")
+    for name in _SECRET_KEYS[: 3 if repository.startswith("s3:") else 1]:
+        if not values.get(name):
+            raise ValueError(f"the secret needs a line {name}=…")
+    return values
+
+
+def is_archive(repository: str) -> bool:
+    """Whether a backup location is a tar file rather than a restic repository."""
+    return repository.startswith("/") and repository.endswith(".tar")
+
+
+POLICY: Final = Label(
+    "swarmlet.volumes.policy",
+    one_of("stay", "move", "none"),
+    "--volume-policy",
+    "POLICY",
+    "Keep tasks with their local volumes (stay), also move these in a drain (move), or not (none).",
+)
+COPIES: Final = Label(
+    "swarmlet.volumes.copies",
+    _parse_copies,
+    "--volume-copies",
+    "N",
+    "Keep the data of local volumes on so many nodes.",
+)
+EVERY: Final = Label(
+    "swarmlet.volumes.every",
+    _parse_period,
+    "--volume-copy-every",
+    "DURATION",
+    "Refresh the copies so often (default 10m).",
+)
+FAILOVER_AFTER: Final = Label(
+    "swarmlet.volumes.failover-after",
+    _parse_period,
+    "--volume-failover-after",
+    "DURATION",
+    "Start from a copy when the node has been down for so long (default 5m).",
+)
+MAX_AGE: Final = Label(
+    "swarmlet.volumes.max-age",
+    _parse_period,
+    "--volume-max-age",
+    "DURATION",
+    "Start from a copy only if it lacks at most so much (default: three rounds and 30s).",
+)
+MAX_PAUSE: Final = Label(
+    "swarmlet.volumes.max-pause",
+    _parse_period,
+    "--volume-max-pause",
+    "DURATION",
+    "Give up a copy or a backup that pauses tasks for longer (default 1m).",
+)
+REPOSITORY: Final = Label(
+    "swarmlet.backup.to",
+    parse_repository,
+    "--backup-to",
+    "PLACE",
+    "Back up local volumes to this folder or s3: address.",
+)
+SCHEDULE: Final = Label(
+    "swarmlet.backup.schedule", parse_cron, "--backup-schedule", "CRON", "Back up at these times."
+)
+SECRET: Final = Label(
+    "swarmlet.backup.secret",
+    str,
+    "--backup-secret",
+    "SECRET",
+    "The secret with RESTIC_PASSWORD and the keys of the store.",
+)
+COMMAND: Final = Label(
+    "swarmlet.backup.command",
+    str,
+    "--backup-command",
+    "COMMAND",
+    "Run this shell command in a task before each backup.",
+)
+PAUSE: Final = Label(
+    "swarmlet.backup.pause",
+    parse_bool,
+    "--backup-pause",
+    help="Pause tasks at the end of a backup (default).",
+)
+KEEP: Final = Label(
+    "swarmlet.backup.keep",
+    parse_retention,
+    "--backup-keep",
+    "N",
+    "Keep only the last N backups, or one for each day, week and month: 7d,4w,12m.",
+)
+VERIFY: Final = Label(
+    "swarmlet.backup.verify",
+    _parse_verify,
+    "--backup-verify",
+    "WHEN",
+    "Start the service on its latest backup: after each (true), or by a cron expression.",
+)
+VERIFY_COMMAND: Final = Label(
+    "swarmlet.backup.verify-command",
+    str,
+    "--backup-verify-command",
+    "COMMAND",
+    "Run this shell command on the restored backup, after the health check.",
+)
+
+#: Labels that have no effect without another one.
+_REQUIRES: Final = (
+    (EVERY, COPIES),
+    (FAILOVER_AFTER, COPIES),
+    (MAX_AGE, COPIES),
+    (SCHEDULE, REPOSITORY),
+    (KEEP, REPOSITORY),
+    (VERIFY, REPOSITORY),
+    (VERIFY_COMMAND, REPOSITORY),
+)
+
+
+def max_age(labels: Mapping[str, str]) -> int:
+    """The maximum age of a volume copy for an automatic failover, in nanoseconds."""
+    return MAX_AGE.get(labels, 3 * EVERY.get(labels, DEFAULT_EVERY) + _AGE_SLACK)
+
+
+def is_opted_out(labels: Mapping[str, str]) -> bool:
+    """Whether a service's volume policy is ``none``: each node may have its own volume."""
+    return labels.get(POLICY.name) == "none"
+
+
+def is_managed(spec: "ServiceSpec") -> bool:
+    """Whether a service's tasks must stay with their volumes. Any volume label implies this."""
+    is_unlabelled = spec.labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
+    return not (is_unlabelled or is_opted_out(spec.labels) or spec.is_global)
+
+
+def is_local_volume(mount: "Mount") -> bool:
+    """Whether a mount names a volume that is a plain folder of the engine."""
+    driver = mount.volume_options.driver_config if mount.volume_options else None
+    is_plain = driver is None or (driver.name in {"", "local"} and not driver.options)
+    return mount.type == "volume" and bool(mount.source) and is_plain
+
+
+def has_local_data(spec: "TaskSpec", labels: Mapping[str, str]) -> bool:
+    """Whether a task would leave data behind on its node. ``labels`` are its service's."""
+    return not is_opted_out(labels) and any(map(_holds_local_data, spec.container.mounts))
+
+
+def _holds_local_data(mount: "Mount") -> bool:
+    if mount.type in {"", "bind"}:
+        return not mount.read_only and not mount.source.endswith(".sock")
+    driver = mount.volume_options.driver_config if mount.volume_options else None
+    if driver is None:
+        return mount.type == "volume"
+    kind = driver.options.get("type")
+    return driver.name in {"", "local"} and kind != "tmpfs" and kind not in _NETWORK_FILE_SYSTEMS
+
+
+def _local_sources(spec: "ServiceSpec") -> list[str]:
+    return [m.source for m in spec.task_template.container.mounts if is_local_volume(m)]
+
+
+def exclusive_sources(spec: "ServiceSpec") -> list[str]:
+    """The names of a service's writable local volumes that its replicas do not share."""
+    return [
+        mount.source
+        for mount in spec.task_template.container.mounts
+        if is_local_volume(mount)
+        and not mount.read_only
+        and (spec.replicas <= 1 or "Task.Slot" in mount.source)
+    ]
+
+
+def contested_sources(owner: "ServiceSpec", other: "ServiceSpec") -> list[str]:
+    """The managed volumes of ``owner`` that ``other`` can write to, and does not follow."""
+    if not (is_managed(owner) and (other.is_global or is_opted_out(other.labels))):
+        return []
+    names = [
+        "[0-9]+".join(map(re.escape, re.split(r"\{\{ *\.Task\.Slot *\}\}", source)))
+        for source in _local_sources(owner)
+    ]
+    mounts = filter(is_local_volume, other.task_template.container.mounts)
+    written = {mount.source for mount in mounts if not mount.read_only}
+    return sorted(source for source in written if any(re.fullmatch(n, source) for n in names))
+
+
+def _is_stable(source: str) -> bool:
+    return bool(re.fullmatch(VOLUME_NAME, re.sub(STABLE_TEMPLATE, "x", source)))
+
+
+def unmanaged_warnings(spec: "ServiceSpec") -> Iterator[str]:
+    """Warn if a task may start on another node with an empty volume."""
+    rules = (rule.replace(" ", "") for rule in spec.task_template.effective_placement.constraints)
+    is_pinned = any(rule.startswith(("node.hostname==", "node.id==")) for rule in rules)
+    sources = dict.fromkeys(filter(_is_stable, _local_sources(spec)))
+    if sources and not is_pinned and not spec.is_global and _NAMES.isdisjoint(spec.labels):
+        yield (
+            f"a task that starts on another node finds local volume {', '.join(sources)} empty; "
+            f"set the service label {POLICY.name} to stay, or to none if that is fine"
+        )
+
+
+def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    labels = spec.labels
+    given = [label.name for label in GROUP.labels if label.name in labels]
+    if is_opted_out(labels):
+        yield from ((name, f"conflicts with {POLICY.name}=none") for name in given[1:])
+        return
+    if spec.is_global:
+        yield given[0], "a global service has a volume on each node; use a replicated service"
+    for source in _local_sources(spec):
+        if not _is_stable(source):
+            templates = "{{.Service.Name}}, {{.Service.ID}} and {{.Task.Slot}}"
+            yield given[0], f"volume {source} needs a name with no other templates than {templates}"
+    for label, required in _REQUIRES:
+        if label.name in labels and required.name not in labels:
+            yield label.name, f"needs {required.name}"
+    if max_age(labels) < EVERY.get(labels, DEFAULT_EVERY):
+        yield MAX_AGE.name, f"must not be less than {EVERY.name}, the time between two copies"
+    repository = REPOSITORY.get(labels, "")
+    if is_archive(repository):
+        yield REPOSITORY.name, "a tar file holds one backup; name a folder or an s3: address"
+    elif repository and not labels.get(SECRET.name):
+        yield REPOSITORY.name, f"needs {SECRET.name}, a secret with a line RESTIC_PASSWORD=…"
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    first = next(label.name for label in GROUP.labels if label.name in spec.labels)
+    if not is_managed(spec):
+        return
+    if not _local_sources(spec):
+        yield first, "has no effect: the service has no named local volume"
+    elif spec.update_config and spec.update_config.order == "start-first":
+        if exclusive_sources(spec):
+            yield first, "updates stop first: start-first would run two tasks on one volume"
+        else:
+            yield first, "start-first runs two tasks on one volume, which damages a database"
+
+
+GROUP: Final = LabelGroup(
+    (
+        *(POLICY, COPIES, EVERY, FAILOVER_AFTER, MAX_AGE, MAX_PAUSE),
+        *(REPOSITORY, SCHEDULE, SECRET, COMMAND, PAUSE, KEEP, VERIFY, VERIFY_COMMAND),
+    ),
+    _problems,
+    _warnings,
+)
+_NAMES: Final = frozenset(label.name for label in GROUP.labels)

@@ -1,0 +1,243 @@
+"""The cluster's records of local volumes, their copies and backups (docs/design/volumes.md)."""
+
+import enum
+import posixpath
+import re
+
+import msgspec
+
+from swarmlet.model.objects import Task
+from swarmlet.model.specs import TaskSpec
+from swarmlet.model.volumes.labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
+from swarmlet.model.volumes.retention import Retention
+from swarmlet.runtime.clock import Instant
+
+
+class OperationKind(enum.StrEnum):
+    MOVE = "move"
+    COPY = "copy"
+    FAILOVER = "failover"
+    BACKUP = "backup"
+    RESTORE = "restore"
+    #: Restores the latest backup beside production, and checks that the service starts on it.
+    VERIFY = "verify"
+    #: Stamps the volumes on the primary node, and excludes them from prunes.
+    PROTECT = "protect"
+    #: Removes or sets aside the data that a node no longer needs.
+    CLEANUP = "cleanup"
+
+
+class OperationPhase(enum.StrEnum):
+    #: The bulk of the work, while tasks keep running.
+    PREPARE = "prepare"
+    #: Tasks are paused or stopped, and the last changes complete a snapshot on the target.
+    SNAPSHOT = "snapshot"
+    #: The service is started on the snapshot, to verify the backup that it is from.
+    TRIAL = "trial"
+    #: The snapshot becomes the volumes of the target.
+    INSTALL = "install"
+
+
+class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The location and settings of a backup. ``command`` runs in a task of ``service_id``.
+
+    Without a ``repository``, a restore takes the ``sources`` from the volumes of its node.
+    """
+
+    repository: str
+    secret_id: str = ""
+    service_id: str = ""
+    command: str = ""
+    pause: bool = True
+    keep: int = 0
+    #: The backup to restore; "" is the latest.
+    backup_id: str = ""
+    #: Replaces ``keep`` if that is more than a number; an older node then deletes no backup.
+    retention: Retention | None = None
+    #: For a restore: the name in the backup, for each volume that has another one.
+    sources: dict[str, str] = {}
+    #: A user has confirmed that the repository may differ from the last one.
+    is_new: bool = False
+
+
+class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The latest backup of a group in one repository of restic."""
+
+    repository: str
+    #: restic's ID of the repository; "" if an older version of swarmlet made the backup.
+    repository_id: str = ""
+    backup_id: str = ""
+    #: Backups before this time are of another volume with the same name, and never expire.
+    since: Instant = Instant(0)
+
+
+def repository_key(repository: str) -> str:
+    """A canonical key for a backup location, equal for all its usual spellings."""
+    place = re.sub("^s3:(https?://|//)?", "s3:", repository)
+    return f"repository {posixpath.normpath(re.sub('/+', '/', place))}"
+
+
+class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An operation on a volume group. ``request_id`` is "" unless a user requested it."""
+
+    kind: OperationKind
+    target: str
+    names: tuple[str, ...]
+    request_id: str = ""
+    phase: OperationPhase = OperationPhase.PREPARE
+    #: A fencing token: it grows with each try of a phase, and nodes refuse lower ones.
+    attempt: int = 0
+    #: An attempt to install the snapshot has failed.
+    failed: bool = False
+    #: The snapshot to install, by the attempt that made it, and the time of its data.
+    snapshot: int = 0
+    data_at: Instant = Instant(0)
+    backup: BackupSpec | None = None
+    #: Whether this is the group's ``background`` operation.
+    is_background: bool = False
+    #: Warnings of earlier phases, for the result.
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def repository(self) -> str:
+        """The :func:`repository_key` of the repository that the operation locks; "" for none."""
+        backup = self.backup if self.phase is OperationPhase.PREPARE else None
+        return repository_key(backup.repository) if backup and backup.repository else ""
+
+    @property
+    def blocks_tasks(self) -> bool:
+        """Whether no task may start on the volumes."""
+        is_last_pass = self.kind is OperationKind.MOVE and self.phase is OperationPhase.SNAPSHOT
+        return is_last_pass or self.phase is OperationPhase.INSTALL
+
+
+class OperationResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How the last operation of a kind ended. ``failures`` counts consecutive failures."""
+
+    kind: OperationKind
+    target: str
+    at: Instant
+    message: str
+    request_id: str = ""
+    failures: int = 0
+
+
+class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A complete snapshot that is on the disk of another node."""
+
+    node_id: str
+    names: tuple[str, ...]
+    snapshot: int
+    data_at: Instant
+    #: Why that node cannot get the images of the tasks; "" if it can.
+    image_error: str = ""
+    #: A plain container that writes to a volume of the same name on that node; "" for none.
+    writer: str = ""
+
+    @property
+    def obstacle(self) -> str:
+        """Why no task could start from this copy; "" if one could."""
+        if self.writer:
+            return f"container {self.writer} writes to a volume of this name on its node; stop it"
+        return self.image_error and f"its node cannot get the image: {self.image_error}"
+
+
+class StaleData(msgspec.Struct, frozen=True):
+    """Data to clean up on a node: unneeded snapshots, and the outdated ``volumes``.
+
+    ``moved_as`` is the snapshot that moved them away; if 0, they are set aside, not deleted.
+    """
+
+    node_id: str
+    volumes: tuple[str, ...] = ()
+    moved_as: int = 0
+
+
+class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Volumes that tasks mount together. They are on one node, and are copied at one instant."""
+
+    names: tuple[str, ...]
+    version: int = 0
+    #: The node with the data. Empty until a task is placed, or a user picks a candidate.
+    primary: str = ""
+    candidates: tuple[str, ...] = ()
+    #: The volumes are on shared storage, so swarmlet does not manage them.
+    shared: bool = False
+    #: A restore has begun to replace the primary's data.
+    incomplete: bool = False
+    protected: bool = False
+    #: The services whose labels apply, each with a slot number that mounts the volumes.
+    owners: tuple[tuple[str, int], ...] = ()
+    requested: VolumeOperation | None = None
+    operation: VolumeOperation | None = None
+    copies: tuple[VolumeCopy, ...] = ()
+    #: The snapshot of the last restore. Older copies are refreshed at once.
+    restored_as: int = 0
+    stale: tuple[StaleData, ...] = ()
+    results: tuple[OperationResult, ...] = ()
+    backed_up_at: Instant = Instant(0)
+    #: The next scheduled backup is the first one after this time.
+    scheduled_at: Instant = Instant(0)
+    #: Work on a repository. It runs in parallel with ``operation``, so that it cannot delay copies.
+    background: VolumeOperation | None = None
+    #: The primary's volumes have at least this stamp; same-named volumes elsewhere a lower one.
+    stamp: int = 0
+    #: The primary has found its volumes missing, or with a lower stamp.
+    outdated: bool = False
+    #: No node had these volumes, and none has reported a container yet. The primary may have one.
+    empty: bool = False
+    #: The index since which no task was placed, or 0. A later copy has all writes.
+    idle_since: int = 0
+    #: The time of the last contact with the primary, if it is lost.
+    lost_at: Instant = Instant(0)
+    #: The primary was not drained when it was lost.
+    lost_in_service: bool = False
+    backups: tuple[BackupRecord, ...] = ()
+    #: The last backup that the service has started on, and when that was.
+    verified_id: str = ""
+    verified_at: Instant = Instant(0)
+    #: The latest backup, if it failed a manual verification; a scheduled one cannot pass it.
+    refuted_id: str = ""
+
+    @property
+    def id(self) -> str:
+        """The group's ID: the name of its first volume."""
+        return self.names[0]
+
+    @property
+    def title(self) -> str:
+        return f"volume {' + '.join(self.names)}"
+
+    @property
+    def operations(self) -> list[VolumeOperation]:
+        return [op for op in (self.operation, self.background) if op]
+
+    def backup_record(self, repository: str) -> BackupRecord | None:
+        key = repository_key(repository)
+        return next((r for r in self.backups if repository_key(r.repository) == key), None)
+
+    def is_latest(self, backup_id: str) -> bool:
+        """Whether a backup is the latest one in its repository."""
+        return bool(backup_id) and any(record.backup_id == backup_id for record in self.backups)
+
+    def result(self, kind: OperationKind) -> OperationResult | None:
+        return next((result for result in self.results if result.kind is kind), None)
+
+
+def slot_volumes(spec: TaskSpec, service_id: str, service_name: str, number: int) -> list[str]:
+    """The names of a slot's local volumes. Names that depend on node or task are omitted."""
+    values = {"Service.ID": service_id, "Service.Name": service_name, "Task.Slot": str(number)}
+    names = {
+        re.sub(STABLE_TEMPLATE, lambda match: values[match[1]], mount.source)
+        for mount in spec.container.mounts
+        if is_local_volume(mount)
+    }
+    return sorted(name for name in names if re.fullmatch(VOLUME_NAME, name))
+
+
+def task_volumes(task: Task) -> list[str]:
+    """The local volumes of a task and its sidecars. None if global: those belong to the node."""
+    if not task.slot or not task.has_mounts:
+        return []
+    own = slot_volumes(task.spec, task.service_id, task.service_name, task.number)
+    return sorted({*own, *task.sidecar_volumes})

@@ -1,0 +1,192 @@
+"""The requests that managers send to a node about its volumes, and the replies."""
+
+from typing import Annotated, Final
+
+import msgspec
+
+from swarmlet.model.volumes.labels import VOLUME_NAME
+from swarmlet.model.volumes.records import BackupRecord, BackupSpec
+from swarmlet.runtime.clock import Instant
+
+#: Label of a volume that was set aside: its former name.
+ASIDE_LABEL: Final = "swarmlet.set-aside-from"
+
+#: Labels of a volume that was restored under another name: its name in the backup, and the ID of
+#: the restore request.
+RESTORED_LABEL: Final = "swarmlet.restored-from"
+RESTORE_ID_LABEL: Final = "swarmlet.restore-id"
+
+#: Label of the container and the volumes that verify a backup.
+VERIFY_LABEL: Final = "swarmlet.verifies"
+
+#: The folder of snapshots. An engine lists it as a volume if it is in the engine's volume folder.
+SNAPSHOTS: Final = "swarmlet-snapshots"
+
+#: Names become paths, so they are checked when a request is decoded.
+VolumeName = Annotated[str, msgspec.Meta(pattern=rf"\A{VOLUME_NAME}\Z")]
+
+
+class ListVolumes(msgspec.Struct, frozen=True, tag=True):
+    name: str = ""
+    sizes: bool = False
+
+
+class ListBackups(msgspec.Struct, frozen=True, tag=True):
+    name: VolumeName
+    backup: BackupSpec
+    secret: bytes
+
+
+class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A volume request with a fencing token: the node cancels and refuses earlier attempts.
+
+    Background requests count separately. The primary refuses volumes older than version ``stamp``.
+    """
+
+    names: tuple[VolumeName, ...]
+    attempt: int
+    is_background: bool = False
+    stamp: int = 0
+
+
+class ProtectVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Mark these volumes with their data version, and exclude them from ``volume prune``."""
+
+
+class ReceiveVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Accept a transfer from node ``source``. Snapshots that are not in ``keep`` may be deleted."""
+
+    source: str
+    keep: tuple[int, ...]
+    #: The received data will replace the volumes with these names.
+    installs: bool
+
+
+class SendVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Send the volumes' changes to node ``target``; with ``final``, complete a snapshot there.
+
+    For that, containers are paused for up to ``max_pause`` seconds. If that is 0, none may run.
+    """
+
+    target: str
+    addr: str
+    final: bool
+    max_pause: float
+
+
+class InstallVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Replace the volumes' contents with a snapshot. Their previous data is set aside."""
+
+    snapshot: int
+    labels: dict[str, dict[str, str]]
+
+
+class CleanVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Remove a node's unneeded snapshots and outdated volumes (:class:`.volumes.StaleData`)."""
+
+    volumes: tuple[VolumeName, ...]
+    moved_as: int
+    keep: tuple[int, ...]
+
+
+class RemoveVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Remove volumes and their snapshots, at a user's request."""
+
+    snapshots_only: bool
+
+
+class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Back up volumes. The backup's command, if any, runs in ``container``.
+
+    ``last`` is the previous backup. If None, backups already in the repository belong to other
+    volumes, unless the cluster is too old to keep records (``inherits``).
+    """
+
+    backup: BackupSpec
+    secret: bytes
+    container: str
+    max_pause: float
+    last: BackupRecord | None = None
+    inherits: bool = True
+    is_scheduled: bool = False
+    #: The last backup that was verified. It does not expire.
+    verified_id: str = ""
+
+
+class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Download a backup into a snapshot. The backup must contain the first volume in ``names``."""
+
+    backup: BackupSpec
+    secret: bytes
+    #: The snapshot will replace the volumes with these names.
+    installs: bool = True
+
+
+class TryVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Verify a backup: start the service on its snapshot, run ``command``, then clean up."""
+
+    snapshot: int
+    command: str
+
+
+VolumeRequest = (
+    ListVolumes
+    | ListBackups
+    | ProtectVolumes
+    | ReceiveVolumes
+    | SendVolumes
+    | InstallVolumes
+    | CleanVolumes
+    | RemoveVolumes
+    | BackUpVolumes
+    | FetchVolumes
+)
+
+
+class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A volume of one engine, or the snapshots that a node has of one."""
+
+    name: str
+    driver: str = "local"
+    #: The storage backend ("nfs", a plugin); "" for a plain folder of the engine.
+    storage: str = ""
+    labels: dict[str, str] = {}
+    created_at: Instant = Instant(0)
+    is_snapshot: bool = False
+    #: The complete snapshots, and when each was completed.
+    snapshots: dict[int, Instant] = {}
+    stamp: int = 0
+    #: The plain containers that can write to it, and whether each runs.
+    writers: dict[str, bool] = {}
+    #: None if it was not measured. A volume without any entry has 0 in either case.
+    size: int | None = None
+    modified_at: Instant = Instant(0)
+
+
+class ListedBackup(msgspec.Struct, frozen=True):
+    """A complete backup. ``id`` is empty for a tar file."""
+
+    id: str
+    data_at: Instant
+    names: tuple[str, ...]
+
+
+class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node's reply to a volume request. ``names`` and ``data_at`` describe a fetched backup."""
+
+    error: str = ""
+    message: str = ""
+    warnings: tuple[str, ...] = ()
+    volumes: tuple[NodeVolume, ...] = ()
+    names: tuple[str, ...] = ()
+    data_at: Instant = Instant(0)
+    #: That backup's date in its repository, if it is not ``data_at``.
+    postdated_to: Instant = Instant(0)
+    #: In a transfer between nodes: identifies the state of the receiver's files.
+    token: str = ""
+    #: The volumes' current stamp. ``outdated`` comes with an error if it is too low.
+    stamp: int = 0
+    outdated: bool = False
+    #: The backup that was made or fetched, and the result of :class:`ListBackups`.
+    record: BackupRecord | None = None
+    backups: tuple[ListedBackup, ...] = ()

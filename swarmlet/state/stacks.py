@@ -1,0 +1,296 @@
+"""Records the deployments of stacks. Only the newest deployment of a stack can be open.
+
+A deployment keeps the specs that it replaced. So an earlier version of the stack is the present one
+with all later deployments undone (:mod:`swarmlet.control.stacks.rollback`).
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.forwarding import RouteRecord
+from swarmlet.model.https.routes import with_routes_of
+from swarmlet.model.objects import THE_CLUSTER, Author, Service, UpdateState
+from swarmlet.model.sidecars import main_name
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import (
+    DEFAULT_TIMEOUT,
+    Deployment,
+    DeploymentState,
+    ServiceChange,
+    decode_spec,
+    stack_of,
+)
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
+from swarmlet.state.commands import (
+    STALE,
+    BeginDeployment,
+    DeleteDeployments,
+    DeleteService,
+    Outcome,
+    PutService,
+    Refusal,
+    SetDeploymentState,
+)
+from swarmlet.state.https.routes import is_leftover, settle_routes
+from swarmlet.state.store import Store, StoreView, applies
+
+#: How many versions of a stack are kept, and how many bytes of specs. The last two always stay.
+KEPT: Final = 20
+SPEC_BYTES: Final = 2 * 1024 * 1024
+#: The limit on all entries, including failed atomic deployments and their rollbacks.
+MAX_ENTRIES: Final = 100
+
+#: Writes of one client process outside a deployment form one if they follow within this time.
+SAME_DEPLOYMENT: Final = 30 * SECOND
+
+_UNFINISHED_UPDATES: Final = frozenset({UpdateState.UPDATING, UpdateState.PAUSED})
+
+
+def latest(view: StoreView, stack: str) -> Deployment | None:
+    history = view.deployments.get(stack)
+    return history[-1] if history else None
+
+
+def stack_services(view: StoreView, stack: str) -> Iterator[Service]:
+    return (service for service in view.services() if stack_of(service.spec) == stack)
+
+
+def earlier_specs(view: StoreView, stack: str) -> Iterator[ServiceSpec]:
+    """All specs that a rollback of the stack can bring back."""
+    history = () if is_removed(view, stack) else view.deployments.get(stack, ())
+    for deployment in history[1:]:
+        yield from filter(None, (decode_spec(c.before) for c in deployment.changes.values()))
+
+
+def earlier_networks(view: StoreView) -> set[str]:
+    """The IDs of the networks that a rollback of any existing stack may need."""
+    stacks = {stack_of(service.spec) for service in view.services()} if view.deployments else ()
+    later = (deployment for stack in stacks for deployment in view.deployments.get(stack, ())[1:])
+    return {
+        ident for deployment in later for c in deployment.changes.values() for ident in c.networks
+    }
+
+
+def is_removed(view: StoreView, stack: str) -> bool:
+    """Whether a client has removed all services of a stack that still has a history."""
+    last = latest(view, stack)
+    return last is not None and last.inferred and not any(stack_services(view, stack))
+
+
+# --- commands -----------------------------------------------------------------------------------
+
+
+@applies
+def _begin(store: Store, command: BeginDeployment, now: Instant) -> Outcome:
+    last = latest(store, command.stack)
+    if store.effective_format < formats.V0_3:
+        return Refusal(FailedPrecondition.code, f"deployments need format {formats.V0_3}")
+    if command.expect not in {None, last.version if last else 0}:
+        return STALE
+    existed = any(stack_services(store, command.stack))
+    _append(store, command.stack, command.deployment, now, existed=existed)
+    return None
+
+
+@applies
+def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcome:
+    last = latest(store, command.stack)
+    if last is None or last.id != command.id or command.expect not in {None, last.version}:
+        return STALE
+    if last.needs_rollback:
+        return STALE
+    ended_at = Instant(0) if command.state.is_open else now
+    new = replace(last, state=command.state, message=command.message, ended_at=ended_at)
+    earlier = store.deployments[command.stack][:-1]
+    is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
+    if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
+        _put(store, command.stack, earlier)  # repeated deployments must not push out real versions
+    else:
+        _replace_latest(store, command.stack, new)
+    if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
+        _announce_failure(store, command.stack, new)
+    return None
+
+
+@applies
+def _delete(store: Store, command: DeleteDeployments, _now: Instant) -> Outcome:
+    last = latest(store, command.stack)
+    if command.expect not in {None, last.version if last else 0}:
+        return STALE
+    _put(store, command.stack, ())
+    return None
+
+
+def _announce_failure(store: Store, stack: str, deployment: Deployment) -> None:
+    services = filter(None, map(store.service_by_name, (*deployment.changes, *deployment.services)))
+    if service := next(services, None):
+        message = f"version {deployment.number} of stack {stack} failed: {deployment.message}"
+        store.announce(service, "deployment", message, warning=True)
+
+
+def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed: bool) -> None:
+    """Add a deployment, and end the previous one. ``existed``: the stack has services already."""
+    history = list(store.deployments.get(stack, ()))
+    if history and history[-1].inferred and not existed:
+        history = []  # that stack was removed; this is a new one of the same name
+    elif not history and existed:
+        history.append(Deployment(id="", number=1, state=DeploymentState.UNRECORDED))
+    elif history and history[-1].state.is_open:
+        ran = history[-1].state is DeploymentState.MONITORING and not history[-1].obsolete
+        state = DeploymentState.SUCCEEDED if ran else DeploymentState.SUPERSEDED
+        history[-1] = replace(history[-1], state=state, ended_at=now)
+    number = history[-1].number + 1 if history else 1
+    new = replace(new, number=number, version=store.index, started_at=now, written_at=now)
+    _put(store, stack, (*_newest(history, new.returns_to), new))
+
+
+def _newest(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
+    """Trim a stack's history to its limits, but keep what a rollback to ``returns_to`` needs."""
+    kept, size, versions = 2, 0, 0
+    for count, deployment in enumerate(reversed(history), 1):
+        size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
+        is_needed = returns_to is not None and deployment.number >= returns_to
+        versions += not (deployment.needs_rollback or deployment.author == THE_CLUSTER)
+        if is_needed or (versions <= KEPT and count <= MAX_ENTRIES and size <= SPEC_BYTES):
+            kept = max(kept, count)
+    return history[-kept:]
+
+
+def _replace_latest(store: Store, stack: str, new: Deployment) -> None:
+    _put(store, stack, (*store.deployments[stack][:-1], replace(new, version=store.index)))
+
+
+def _put(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
+    before = latest(store, stack)
+    if history:
+        store.put(store.deployments, stack, history)
+    else:
+        store.delete(store.deployments, stack)
+    if before is not None and before.state is DeploymentState.APPLYING:
+        after = latest(store, stack)
+        if after is None or (after.id, after.state) != (before.id, before.state):
+            settle_routes(store, stack)
+
+
+# --- writes of services -------------------------------------------------------------------------
+
+
+def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal | None:
+    """Refuse a service change that arrives after its stack deployment has ended.
+
+    Only if that or a later deployment is atomic or a rollback: others may overlap, as in Docker.
+    """
+    for stack, history in store.deployments.items() if command.deployment else ():
+        for index, own in enumerate(history):
+            if own.id != command.deployment or own.state.is_open:
+                continue
+            if any(d.atomic or d.returns_to is not None for d in history[index:]):
+                reason = own.message or f"version {history[-1].number} has begun"
+                message = f"version {own.number} of stack {stack} has ended already: {reason}"
+                return Refusal(FailedPrecondition.code, message)
+    return None
+
+
+def applying_deployment(view: StoreView, command: PutService) -> Deployment | None:
+    """The deployment that a write belongs to, if that is still writing its stack's services."""
+    last = latest(view, stack_of(command.service.spec))
+    if last is None or last.id != command.deployment:
+        return None
+    return last if last.state is DeploymentState.APPLYING else None
+
+
+def may_displace(view: StoreView, command: PutService, owner: Service, route: RouteRecord) -> bool:
+    """Whether a deployment's write may take a route of another service of its stack."""
+    deployment = applying_deployment(view, command)
+    if deployment is None or stack_of(owner.spec) != stack_of(command.service.spec):
+        return False
+    return owner.spec.name not in deployment.changes or is_leftover(owner, route)
+
+
+def record_write(
+    store: Store, command: PutService | DeleteService, old: Service | None, new: ServiceSpec | None
+) -> None:
+    """Add a write of a service, which has just been applied, to the history of its stack."""
+    before = old.spec if old else None
+    stack = stack_of(new) or stack_of(before)
+    if not stack or store.effective_format < formats.V0_3:
+        return
+    last = latest(store, stack)
+    if last is not None and command.deployment and command.deployment == last.id:
+        _add_change(store, stack, old, new)
+    elif command.author and command.author != THE_CLUSTER:
+        is_rollback = isinstance(command, PutService) and bool(command.reason)
+        if not (is_rollback and last and last.state.is_open and _name(old, new) in last.changes):
+            _record_unannounced(store, stack, command.author, old, new)
+
+
+def _record_unannounced(
+    store: Store, stack: str, author: Author, old: Service | None, new: ServiceSpec | None
+) -> None:
+    """Record a change made outside a deployment, grouped with the same client's recent ones."""
+    last, name = latest(store, stack), _name(old, new)
+    if old and new and is_same_version(old.spec, new):
+        return
+    joins = (
+        last is not None
+        and last.inferred
+        and last.author == author
+        and name not in last.changes
+        and 0 <= store.at - last.written_at <= SAME_DEPLOYMENT
+    )
+    if not joins:
+        existed = old is not None or any(s.spec.name != name for s in stack_services(store, stack))
+        deployment = Deployment(
+            id=f"{store.index}-{name}", author=author, inferred=True, timeout=DEFAULT_TIMEOUT
+        )
+        _append(store, stack, deployment, store.at, existed=existed)
+    _add_change(store, stack, old, new)
+
+
+def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec | None) -> None:
+    last, name = store.deployments[stack][-1], _name(old, new)
+    change = last.changes.get(name) or _initial_change(store, old)
+    if decode_spec(change.before) != new:
+        change = replace(change, after=msgspec.msgpack.encode(new) if new else b"")
+    else:
+        change = replace(change, after=change.before)
+    last = replace(last, changes=last.changes | {name: change}, written_at=store.at)
+    if last.inferred:
+        last = replace(last, state=DeploymentState.CONVERGING, message="", ended_at=Instant(0))
+    _replace_latest(store, stack, last)
+
+
+def _initial_change(view: StoreView, old: Service | None) -> ServiceChange:
+    if old is None:
+        return ServiceChange()
+    networks = (view.network(network.target) for network in old.spec.effective_networks)
+    return ServiceChange(
+        networks={network.id: network.spec.name for network in networks if network},
+        before=msgspec.msgpack.encode(old.spec),
+        registry_auth=old.registry_auth,
+        was_updating=bool(old.update_status and old.update_status.state in _UNFINISHED_UPDATES),
+    )
+
+
+def _name(old: Service | None, new: ServiceSpec | None) -> str:
+    return new.name if new else old.spec.name if old else ""
+
+
+def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether two specs differ only in what operators adjust between deployments.
+
+    These are the replicas, a forced restart, the settings of updates, and swarmlet's labels
+    except those of routes and of a sidecar's main service.
+    """
+    return _versioned_fields(old) == _versioned_fields(new)
+
+
+def _versioned_fields(spec: ServiceSpec) -> object:
+    labels = {key: value for key, value in spec.labels.items() if not key.startswith("swarmlet.")}
+    template = replace(spec.template, force_update=0)
+    return template, spec.ports, with_routes_of(labels, spec.labels), main_name(spec)

@@ -1,0 +1,384 @@
+"""Orders, renewals, back-off and limits, against a CA in memory and in virtual time."""
+
+import errno
+import itertools
+from unittest import mock
+
+import pytest
+import trio
+from msgspec.structs import replace
+from swarmlet.control.https import certificate_orders as orders
+from swarmlet.control.https.certificate_orders import AcmeProblem
+from swarmlet.control.https.certificate_upkeep import put_command
+from swarmlet.features.https.certificates import delivery, orderer
+from swarmlet.features.https.certificates import orderer as name_check
+from swarmlet.model.https.certificates import DAY, HOUR
+from swarmlet.runtime.clock import SECOND, format_time
+
+from tests.fakes.acme import DIRECTORY
+from tests.waiting import eventually
+
+HOST = "shop.example.com"
+HOURS, DAYS = 3600, 86_400
+
+
+@pytest.fixture
+async def acme(rig):
+    await rig.configure(directory=DIRECTORY)
+    return rig
+
+
+@pytest.fixture
+def misdirection(monkeypatch):
+    """A list whose only item is the result of the leader's check of a name."""
+    result = [""]
+
+    async def check(*_):
+        await trio.lowlevel.checkpoint()
+        return result[0]
+
+    monkeypatch.setattr(name_check, "misdirection", check)
+    return result
+
+
+def rate_limit(message, hours):
+    return AcmeProblem(message, is_rate_limit=True, retry_after=hours * HOUR)
+
+
+async def test_cluster_signs_an_interim_certificate_until_the_acme_order_is_done(
+    acme, autojump_clock
+):
+    acme.ca.problems["read_directory"] = AcmeProblem("the CA does not answer")
+    await acme.route(HOST)
+    status = await acme.wait_state(HOST, "failed")
+    assert "the CA does not answer; next attempt at" in status.message
+    assert acme.served(HOST).source == "internal"
+    assert acme.is_delivered(HOST)
+    acme.ca.problems.clear()
+    assert (await acme.wait_state(HOST)).issuer == "Memory CA"
+    await eventually(lambda: acme.is_delivered(HOST))
+
+
+@pytest.mark.parametrize("obstacle", [{"error": "no HAProxy"}, {"has_routes": False}])
+async def test_order_waits_for_all_proxies_and_then_goes_on_without_a_failing_one(
+    acme, autojump_clock, obstacle
+):
+    for node in acme.proxies.values():
+        vars(node).update(obstacle)
+    await acme.route(HOST)
+    await trio.sleep(HOURS)
+    assert not acme.ca.orders
+    vars(acme.proxies["m1"]).update(error="", has_routes=True)
+    await acme.wait_state(HOST)
+    acme.elect()
+    await acme.route("b.example.com", "other")
+    await trio.sleep(delivery.PATIENCE - 1)
+    assert len(acme.ca.orders) == 1
+    await acme.wait_state("b.example.com")
+
+
+async def test_leader_that_was_replaced_places_no_order(acme, autojump_clock, monkeypatch):
+    spend = orders.spend_budget
+
+    async def barrier():
+        acme.elect()
+        await trio.lowlevel.checkpoint()
+
+    def spend_and_lose_quorum(*arguments):
+        monkeypatch.setattr(acme.proposer, "barrier", barrier)
+        return spend(*arguments)
+
+    monkeypatch.setattr(orders, "spend_budget", spend_and_lose_quorum)
+    await acme.route(HOST)
+    await trio.sleep(60)
+    assert acme.view.certificates[HOST].order
+    assert not acme.ca.orders
+
+
+async def test_renewal_comes_after_two_thirds_and_the_old_certificate_serves_meanwhile(
+    acme, autojump_clock
+):
+    await acme.route(HOST)
+    first = await acme.wait_state(HOST)
+    await trio.sleep(59 * DAYS)
+    assert len(acme.ca.orders) == 1
+    acme.ca.problems["new_order"] = AcmeProblem("the CA says: no (unauthorized)", is_refusal=True)
+    await trio.sleep(17 * DAYS)
+    status = acme.status(HOST)
+    assert (status.state, status.fingerprint) == ("warning", first.fingerprint)
+    assert "the certificate expires at" in status.message
+    assert "the CA says: no" in status.message
+    samples = {sample.metric.name[27:]: sample.value for sample in acme.leader.metrics()}
+    assert samples["failures"] == acme.ca.requests["new_order"] - 1
+    assert samples["expiry_timestamp_seconds"] == first.expires_at / SECOND
+    acme.ca.problems.clear()
+    await trio.sleep(7 * HOURS)
+    assert (acme.status(HOST).state, acme.ca.issued()) == ("ready", {HOST: 2})
+
+
+async def test_expired_certificate_counts_as_failed_until_it_is_renewed(acme, autojump_clock):
+    acme.ca.lifetime = 3 * DAY
+    await acme.route(HOST)
+    await acme.wait_state(HOST)
+    acme.ca.problems["read_directory"] = AcmeProblem("the CA does not answer")
+    await trio.sleep(4 * DAYS)
+    samples = {sample.metric.name[27:]: sample.value for sample in acme.leader.metrics()}
+    assert (acme.status(HOST).state, samples["ready"]) == ("failed", 0)
+    acme.ca.problems.clear()
+    await trio.sleep(HOURS)
+    assert acme.status(HOST).state == "ready"
+
+
+async def test_order_is_replaced_after_the_second_refusal_of_a_later_step(acme, autojump_clock):
+    acme.ca.problems["advance"] = AcmeProblem("the CA says: bad key (badCSR)", is_refusal=True)
+    await acme.route(HOST)
+    await acme.wait_state(HOST, "failed")
+    refused = acme.view.certificates[HOST].order
+    await trio.sleep(300)
+    acme.ca.problems.clear()
+    await trio.sleep(HOURS)
+    assert (acme.status(HOST).state, len(acme.ca.orders)) == ("ready", 2)
+    assert acme.served(HOST).key != refused.key
+
+
+async def test_early_renewal_replaces_an_order_that_the_ca_never_finishes(acme, autojump_clock):
+    acme.ca.problems["advance"] = AcmeProblem("the CA has not finished the order yet")
+    await acme.route(HOST)
+    await trio.sleep(HOURS)
+    row = orders.renewed_early(acme.view.certificates[HOST])
+    await acme.proposer.propose(put_command(acme.view, HOST, row))
+    await trio.sleep(60)
+    assert len(acme.ca.orders) == 2
+
+
+async def test_next_attempt_is_not_announced_before_the_accounts_limit_ends(acme, autojump_clock):
+    acme.ca.problems["new_order"] = AcmeProblem("the CA says: no (caa)", is_refusal=True)
+    await acme.route(HOST)
+    await acme.wait_state(HOST, "failed")
+    acme.ca.problems["new_order"] = rate_limit("too many orders from this account", 3)
+    await acme.route("b.example.com", "other")
+    await acme.wait_state("b.example.com", "failed")
+    assert f"next attempt at {format_time(acme.issuers.paused_until)}" in acme.status(HOST).message
+
+
+async def test_renewal_window_decides_but_causes_no_loop(acme, autojump_clock):
+    await acme.route(HOST)
+    acme.ca.window = acme.now() + 70 * DAY
+    await trio.sleep(65 * DAYS)
+    assert len(acme.ca.orders) == 1
+    assert acme.ca.requests["renewal_window"] <= 65 * 4 + 1
+    acme.ca.window = acme.now() - DAY
+    await trio.sleep(8 * HOURS)
+    assert 2 <= len(acme.ca.orders) <= 10
+
+
+@pytest.mark.parametrize(("skew", "days", "count"), [(80, 1, 1), (400, 1, 1), (-80, 61, 2)])
+async def test_renewal_uses_the_acme_server_clock_if_the_leader_clock_is_wrong(
+    acme, autojump_clock, skew, days, count
+):
+    await acme.route(HOST)
+    await trio.sleep(60)
+    acme.skew = skew * DAY
+    acme.elect()
+    await trio.sleep(days * DAYS)
+    assert acme.ca.issued() == {HOST: count}
+
+
+async def test_renewal_that_failed_under_a_wrong_clock_is_forgotten(acme, autojump_clock):
+    await acme.route(HOST)
+    ready = await acme.wait_state(HOST)
+    acme.ca.problems["read_directory"] = AcmeProblem("the CA's own certificate has expired")
+    acme.skew = 400 * DAY
+    acme.elect()
+    await eventually(lambda: "CA's own certificate" in acme.status(HOST).message)
+    acme.skew, acme.ca.problems = 0, {}
+    await trio.sleep(2 * DAYS)
+    assert (acme.status(HOST), acme.ca.issued()) == (ready, {HOST: 1})
+
+
+@pytest.mark.parametrize("message", [f"too many for {HOST}", "too many for the account"])
+async def test_limit_that_a_wrong_clock_dated_ends_with_its_correction(
+    acme, autojump_clock, message
+):
+    acme.ca.problems["read_directory"] = rate_limit(message, 48)
+    acme.skew = 400 * DAY
+    await acme.route(HOST)
+    await acme.wait_state(HOST, "failed")
+    acme.skew, acme.ca.problems = 0, {}
+    await trio.sleep(2 * DAYS)
+    assert (acme.status(HOST).state, acme.issuers.paused_until) == ("ready", 0)
+
+
+@pytest.mark.parametrize("field", ["renew_at", "check_at"])
+async def test_times_of_a_certificate_that_a_wrong_clock_set_are_corrected(
+    acme, autojump_clock, field
+):
+    await acme.route(HOST)
+    await acme.wait_state(HOST)
+    await trio.sleep(60)
+    row = acme.view.certificates[HOST]
+    served = replace(row.served, **{field: acme.now() + 400 * DAY})
+    await acme.proposer.propose(put_command(acme.view, HOST, replace(row, served=served)))
+    await trio.sleep(60)
+    assert getattr(acme.served(HOST), field) < acme.now() + 61 * DAY
+
+
+async def test_failed_validations_stay_below_the_limit_through_leaders_and_removals(
+    acme, autojump_clock, misdirection
+):
+    acme.ca.validates = lambda _: False
+    for _ in range(60):
+        await acme.route(HOST)
+        await trio.sleep(55)
+        acme.elect()
+        await acme.remove()
+        await trio.sleep(5)
+    assert len(acme.ca.orders) == 4
+    assert sum(f"{HOST} did not answer" in event for event in acme.events()) == 4
+
+
+async def test_misdirected_name_is_tried_rarely_and_ordered_once_it_points_here(
+    acme, autojump_clock, misdirection
+):
+    acme.ca.validates, misdirection[0] = lambda _: False, f"{HOST} points to 192.0.2.9"
+    await acme.route(HOST)
+    await trio.sleep(HOURS)
+    assert len(acme.ca.orders) == 2
+    assert "did not answer (connection); shop.example.com points to" in acme.status(HOST).message
+    acme.ca.validates, misdirection[0] = lambda _: True, ""
+    await trio.sleep(120)
+    assert acme.status(HOST).state == "ready"
+
+
+async def test_wrong_check_of_the_leader_does_not_block_a_name(acme, autojump_clock, misdirection):
+    acme.ca.validates, misdirection[0] = lambda _: len(acme.ca.orders) > 2, "no hairpin NAT"
+    await acme.route(HOST)
+    await trio.sleep(3 * HOURS)
+    assert acme.status(HOST).state == "ready"
+
+
+async def test_limit_of_a_name_outlasts_leaders_removal_retry_and_settings(acme, autojump_clock):
+    acme.ca.problems["new_order"] = rate_limit('too many certificates for "example.com"', 34)
+    await acme.route(HOST)
+    await acme.wait_state(HOST, "failed")
+    acme.ca.problems.clear()
+    await acme.remove()
+    await acme.route("shop.example.org", "other")
+    await acme.wait_state("shop.example.org")
+    acme.elect()
+    await acme.route(HOST)
+    await acme.configure(email="ann@example.com")
+    await acme.wait_state(HOST, "failed")
+    retried = orders.retried(acme.view.certificates[HOST])
+    await acme.proposer.propose(put_command(acme.view, HOST, retried))
+    await trio.sleep(33 * HOURS)
+    assert HOST not in acme.ca.issued()
+    await trio.sleep(HOURS + 60)
+    assert acme.status(HOST).state == "ready"
+
+
+async def test_limit_of_the_account_pauses_all_names_also_under_a_new_leader(acme, autojump_clock):
+    acme.ca.problems["new_order"] = rate_limit("too many new orders from this account", 2)
+    await acme.route(HOST)
+    await acme.wait_state(HOST, "failed")
+    acme.ca.problems.clear()
+    acme.ca.requests.clear()
+    acme.elect()
+    await acme.route("shop.example.org", "other")
+    await trio.sleep(2 * HOURS - 60)
+    assert not acme.ca.requests
+    assert "too many new orders" in acme.status("shop.example.org").message
+    await trio.sleep(120)
+    assert len(acme.ca.issued()) == 2
+
+
+async def test_many_names_keep_to_the_budget_and_the_concurrency(acme, autojump_clock, monkeypatch):
+    monkeypatch.setattr(orders, "ORDER_BURST", 20)
+    open_orders = []
+    acme.ca.on_step = lambda _: open_orders.append(sum(not o.chain for o in acme.ca.orders))
+    await acme.route(",".join(f"n{number}.example.com" for number in range(40)))
+    await trio.sleep(30)
+    assert len(acme.ca.orders) == 20
+    acme.elect()
+    await trio.sleep(HOURS)
+    assert list(acme.ca.issued().values()) == [1] * 40
+    assert max(open_orders) <= orderer.PARALLEL_ORDERS
+    times = [order.placed_at for order in acme.ca.orders[20:]]
+    assert min(b - a for a, b in itertools.pairwise(times)) > 39 * SECOND
+
+
+async def test_new_directory_replaces_certificates_and_the_way_back_needs_no_order(
+    acme, autojump_clock
+):
+    await acme.route(HOST)
+    first = await acme.wait_state(HOST)
+    await acme.configure(directory="https://other.invalid/directory")
+    await trio.sleep(60)
+    assert acme.served(HOST).source == "https://other.invalid/directory"
+    for directory in (DIRECTORY, "internal", DIRECTORY):
+        await acme.configure(directory=directory)
+        await trio.sleep(60)
+        assert acme.served(HOST).source == directory
+    assert (acme.status(HOST).fingerprint, len(acme.ca.orders)) == (first.fingerprint, 2)
+
+
+async def test_ordered_certificate_outlives_its_service_for_a_month(acme, autojump_clock):
+    await acme.route(HOST)
+    await acme.wait_state(HOST)
+    await acme.remove()
+    await trio.sleep(29 * DAYS)
+    await acme.route(HOST)
+    await acme.wait_state(HOST)
+    await acme.remove()
+    await trio.sleep(31 * DAYS)
+    assert (len(acme.ca.orders), dict(acme.view.certificates)) == (1, {})
+
+
+async def test_corrected_settings_end_the_back_off(acme, autojump_clock):
+    acme.ca.problems["log_in"] = AcmeProblem("the CA says: bad address", is_refusal=True)
+    await acme.route(HOST)
+    await trio.sleep(5 * HOURS)
+    acme.ca.problems.clear()
+    await acme.configure(email="ann@example.com")
+    await acme.wait_state(HOST)
+
+
+@pytest.mark.parametrize("tls", ["auto", "internal"])
+async def test_early_renewal_gives_one_new_certificate_and_key(acme, autojump_clock, tls):
+    await acme.route(HOST, tls=tls)
+    await trio.sleep(60)
+    row = acme.view.certificates[HOST]
+    await acme.proposer.propose(put_command(acme.view, HOST, orders.renewed_early(row)))
+    await trio.sleep(60)
+    assert acme.served(HOST).key != row.served.key
+    assert len(acme.ca.orders) == (2 if tls == "auto" else 0)
+
+
+async def test_stalled_leader_does_not_finalize_its_late_order(acme, autojump_clock, monkeypatch):
+    new_order = orderer.CertificateOrderer._new_order
+
+    async def stall_once(*arguments):
+        monkeypatch.setattr(orderer.CertificateOrderer, "_new_order", new_order)
+        acme.elect(stop_previous=False)
+        await trio.sleep(30)
+        return await new_order(*arguments)
+
+    monkeypatch.setattr(orderer.CertificateOrderer, "_new_order", stall_once)
+    await acme.route(HOST)
+    await trio.sleep(60)
+    assert [order.status for order in acme.ca.orders] == ["valid", "pending"]
+
+
+async def test_a_leader_without_ipv6_does_not_judge_an_ipv6_address(addresses):
+    no_route = OSError(errno.ENETUNREACH, "Network is unreachable")
+    trio.socket.set_custom_socket_factory(mock.Mock(socket=mock.Mock(side_effect=no_route)))
+    addresses[HOST] = ["::1"]
+    assert await name_check.misdirection(HOST, "thumbprint") == ""
+    addresses[HOST] = ["127.0.0.1"]
+    assert "does not answer the leader" in await name_check.misdirection(HOST, "thumbprint")
+
+
+async def test_check_of_a_name_sends_nothing_to_a_link_local_address(addresses, monkeypatch):
+    monkeypatch.setattr(trio, "open_tcp_stream", lambda *_: pytest.fail("it connects"))
+    addresses[HOST] = ["169.254.0.7"]
+    assert "no CA can reach" in await name_check.misdirection(HOST, "thumbprint")

@@ -1,0 +1,155 @@
+"""What a node reports of the requests that a real HAProxy serves."""
+
+import os
+import signal
+from contextlib import suppress
+
+import h11
+import pytest
+import trio
+from prometheus_client.parser import text_string_to_metric_families
+from swarmlet.features.https.proxy import controller, haproxy, metrics, request_reader
+from swarmlet.features.https.proxy.core import request_meter
+from swarmlet.obs import exposition
+from swarmlet.rpc.core.messages import RequestReport
+
+from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
+from tests.waiting import eventually
+
+pytestmark = NEEDS_HAPROXY
+
+CANARY = [("x-try", "yes")]
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch):
+    monkeypatch.setattr(controller, "RELOAD_PAUSE", 0.05)
+    monkeypatch.setattr(request_reader, "READ_EVERY", 0.05)
+    monkeypatch.setattr(request_meter, "MIN_MEASURED", 0.05)
+
+
+async def start_release(rig):
+    await rig.add_service("web", rig.route("a.test"), release=2, canary_header=CANARY[0])
+    await rig.add_task("web.2", weight=0, canary_weight=1)
+    await rig.settle()
+
+
+async def figures(rig):
+    """The started, finished and failed requests of each task, and of the route as "route"."""
+    reader = rig.controller.requests
+    await reader.read()
+    await reader.read()
+    report = reader.meter.report(trio.current_time())
+    counts = report.tasks | {"route": report.routes["web"]["a.test"].counts}
+    return {name: (c.started, c.finished, c.errors) for name, c in counts.items()}
+
+
+async def test_answers_are_counted_and_timed_by_task_and_by_route(rig):
+    await start_release(rig)
+    async with rig.connect() as client:
+        for target, headers in (("/", ()), ("/", ()), ("/", CANARY), ("/fail", CANARY)):
+            await client.send("a.test", target, headers)
+    assert await rig.served_by("other.test") == 404
+    assert await figures(rig) == {"web.1": (2, 2, 0), "web.2": (2, 2, 1), "route": (4, 4, 1)}
+    await eventually(lambda: [c.timed for c in rig.reports[-1].tasks.values()] == [2, 2])
+    assert not rig.reports[-1].incomplete
+
+    samples = metrics.route_metrics(rig.controller.requests.meter, rig.tables.services)
+    text = b"".join(exposition.render(samples)).decode()
+    values = {
+        sample.name: sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+        if sample.labels == {"service": "web", "route": "a.test"}
+    }
+    assert values["swarmlet_route_requests_total"] == 4
+    assert values["swarmlet_route_errors_total"] == 1
+    assert values["swarmlet_route_latency_seconds_count"] == 4
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize("is_reused", [False, True])
+async def test_a_request_that_a_task_closes_is_one_error(rig, method, is_reused):
+    await start_release(rig)
+    async with rig.connect() as client:
+        if is_reused:
+            await client.send("a.test")
+        with suppress(h11.RemoteProtocolError, trio.BrokenResourceError):
+            await client.send("a.test", "/crash/web.2", CANARY, method)
+    counts = await figures(rig)
+    assert counts["web.2"][1:] == (1, 1)
+    assert counts["route"] == (1 + is_reused, 1 + is_reused, 1)
+
+
+@pytest.mark.parametrize("fault", ["refuses", "closes"])
+async def test_a_request_that_another_task_answers_instead_is_no_error(rig, fault):
+    await start_release(rig)
+    await rig.add_task("web.3", weight=0, canary_weight=1)
+    await rig.settle()
+    if fault == "refuses":
+        rig.close("web.2")
+    for _ in range(4):
+        assert await rig.served_by("a.test", "/crash/web.2", headers=CANARY) == "web.3"
+    assert await figures(rig) == {"web.3": (4, 4, 0), "route": (4, 4, 0)}
+
+
+async def test_clients_that_give_up_and_websockets_are_no_errors(rig):
+    await start_release(rig)
+    async with rig.tunnel("a.test") as tunnel, rig.connect() as client:
+        await client.stream.send_all(b"GET /hang HTTP/1.1\r\nhost: a.test\r\nx-try: yes\r\n\r\n")
+        await eventually(lambda: "web.2" in rig.received)
+        assert await tunnel.echoes()
+        assert (await figures(rig))["web.1"] == (1, 1, 0), "an open WebSocket is evidence"
+    meter = rig.controller.requests.meter
+    await eventually(lambda: meter.totals["web", "a.test"].finished == 2)
+    assert await figures(rig) == {"web.1": (1, 1, 0), "web.2": (1, 0, 0), "route": (2, 2, 0)}
+
+
+async def test_totals_continue_over_a_reload_and_the_death_of_the_proxy(rig, monkeypatch):
+    monkeypatch.setattr(request_reader, "READ_EVERY", 3600)
+    await start_release(rig)
+    await rig.get("a.test", "/fail", headers=CANARY)
+    rig.set_service(
+        "web", rig.route("b.test"), rig.route("a.test"), release=2, canary_header=CANARY[0]
+    )
+    await rig.settle()
+    await rig.get("a.test", "/fail", headers=CANARY)
+    assert await figures(rig) == {"web.2": (2, 2, 2), "route": (2, 2, 2)}
+    assert (rig.controller.status().reloads, rig.controller.status().restarts) == (1, 0)
+    os.kill(rig.controller.haproxy.running.pid, signal.SIGKILL)
+    await eventually(lambda: rig.controller.status().restarts and rig.controller.loaded)
+    await rig.get("a.test", headers=CANARY)
+    assert await figures(rig) == {"web.2": (3, 3, 2), "route": (3, 3, 2)}
+
+
+async def test_a_canary_in_a_reused_slot_has_all_its_requests_and_no_others(rig, monkeypatch):
+    monkeypatch.setattr(request_reader, "READ_EVERY", 3600)
+    await start_release(rig)
+    await rig.get("a.test", "/fail", headers=CANARY)
+    await figures(rig)
+    await rig.get("a.test", "/fail", headers=CANARY)
+    rig.remove("web.2")
+    rig.set_service("web", rig.route("a.test"), release=3, canary_header=CANARY[0])
+    await rig.add_task("web.3", weight=0, canary_weight=1)
+    await rig.settle()
+    assert await rig.served_by("a.test", headers=CANARY) == "web.3"
+    assert await figures(rig) == {"web.3": (1, 1, 0), "route": (3, 3, 2)}
+    assert rig.controller.status().reloads == 0
+
+
+async def test_a_node_without_a_proxy_reports_no_requests(rig):
+    rig.set_peer(no_proxy=True)
+    await rig.add_service("web", rig.route("a.test"))
+    await eventually(lambda: rig.reports)
+    assert all(report == RequestReport() for report in rig.reports)
+
+
+async def test_a_proxy_that_the_daemon_cannot_replace_has_unknown_requests(rig, monkeypatch):
+    await start_release(rig)
+    monkeypatch.setattr(haproxy, "find_haproxy", lambda: None)
+    rig.start_daemon()
+    rig.reports.clear()
+    await eventually(lambda: rig.controller.status().problem and rig.reports)
+    assert all(report.incomplete for report in rig.reports)
+    await rig.controller.haproxy.kill()
+    await eventually(lambda: rig.reports[-1] == RequestReport())

@@ -1,0 +1,213 @@
+"""The state machine gives each host name and path to one service."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import forwarding
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.forwarding import RouteRecord
+from swarmlet.model.https.routes import MAX_CLUSTER_NAMES
+from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.model.specs import EndpointSpec, PortConfig, UpdateConfig
+from swarmlet.state import formats, snapshot
+from swarmlet.state.commands import DeleteService, PutService, Refusal, decode, encode
+from swarmlet.state.fsm import apply
+from swarmlet.state.https.routes import resolve_routes
+
+from tests.fakes.routes import route_labels, routed, routing_world
+from tests.fakes.world import World, a_network, a_service
+
+SHOP = "shop.example.com"
+
+
+def refusal_of(world, service):
+    old = world.store.service(service.id)
+    (refusal,) = world.do(PutService(service=service, expect=old.version if old else 0))
+    assert refusal is not None
+    assert world.store.service(service.id) == old
+    return refusal.message
+
+
+def test_routed_service_joins_the_ingress_network_and_reaches_every_node():
+    world = routing_world()
+    world.service(routed("web", SHOP, path="/api/", protocol="h2c"))
+    record = forwarding.find_record(world.store, "web")
+    assert record.routes == (RouteRecord(hosts=(SHOP,), port=8080, path="/api", h2c=True),)
+    assert [a.network_id for a in record.attachments] == [world.store.ingress_networks()[0].id]
+    assert forwarding.topics(world.store, record) == (forwarding.PUBLISHED,)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "labels", "stopped"),
+    [
+        (0, {}, True),
+        (1, {}, False),
+        (None, {}, False),
+        (0, {"swarmlet.scale.min": "0", "swarmlet.scale.max": "2"}, False),
+    ],
+)
+def test_record_is_stopped_only_if_no_request_can_start_a_task(replicas, labels, stopped):
+    world = routing_world()
+    world.service(a_service(replicas=replicas, labels=route_labels(SHOP) | labels))
+    assert forwarding.find_record(world.store, "web").stopped is stopped
+
+
+@pytest.mark.parametrize(
+    "other",
+    [routed("api", "SHOP.example.com."), routed("api", "a.example.com", redirect_from=SHOP)],
+)
+def test_conflict_names_both_services(other):
+    world = routing_world()
+    world.service(routed("web", SHOP))
+    assert refusal_of(world, other).startswith(
+        f"service name-api cannot have the route {SHOP}: it is used by service name-web"
+    )
+
+
+def test_services_share_a_host_on_different_paths_if_they_agree_on_tls():
+    world = routing_world()
+    world.service(routed("web", SHOP))
+    world.service(routed("api", SHOP, path="/api"))
+    message = refusal_of(world, routed("docs", SHOP, path="/docs", tls="off"))
+    assert f"{SHOP} is used by service name-web with tls auto" in message
+
+
+def test_name_is_free_after_its_service_is_removed_or_changed():
+    world = routing_world()
+    world.service(routed("web", SHOP))
+    world.service(routed("web", "new.example.com"))
+    world.service(routed("api", SHOP))
+    world.ok(DeleteService(id="api"))
+    assert list(world.store.routes.hosts()) == ["new.example.com"]
+    assert world.store.routes.name_count == 1
+
+
+@pytest.mark.parametrize("mode", ["ingress", "host"])
+@pytest.mark.parametrize("number", [80, 443])
+def test_routes_and_published_web_ports_exclude_each_other(mode, number):
+    port = PortConfig(target_port=80, published_port=number, publish_mode=mode)
+    traefik = a_service("traefik", ports=(port,))
+    world = routing_world()
+    world.service(traefik)
+    assert "used by service name-traefik" in refusal_of(world, routed("web", SHOP))
+    world.ok(DeleteService(id="traefik"))
+    world.service(routed("web", SHOP))
+    assert "used by service name-web" in refusal_of(world, traefik)
+    world.service(a_service("quic", ports=(replace(port, protocol="udp"),)))
+
+
+def test_service_exchanges_its_published_port_for_a_route_in_one_update():
+    world = routing_world()
+    published = a_service(ports=(PortConfig(target_port=8080, published_port=80),))
+    world.service(published)
+    world.service(routed("web", SHOP))
+    world.service(published)
+    assert not world.store.routes
+
+
+def test_names_keep_their_owners_through_a_snapshot():
+    world = routing_world()
+    world.service(routed("web", SHOP, redirect_from="www.example.com"))
+    world.store = snapshot.restore_store(snapshot.snapshot_store(world.store)())
+    assert "used by service name-web" in refusal_of(world, routed("api", "www.example.com"))
+    assert world.store.routes.name_count == 2
+
+
+def test_cluster_has_a_limit_of_names():
+    world = routing_world()
+    for service in range(MAX_CLUSTER_NAMES // 100):
+        world.service(routed(f"s{service}", ",".join(f"n{n}.s{service}.test" for n in range(100))))
+    assert f"the limit is {MAX_CLUSTER_NAMES}" in refusal_of(world, routed("web", SHOP))
+    world.service(routed("s0", ",".join(f"other{n}.test" for n in range(100))))
+
+
+def test_adding_and_removing_a_route_restarts_no_task():
+    world = routing_world()
+    world.networks(a_network("back"))
+    world.service(a_service(networks=("back",)))
+    world.run()
+    tasks = world.running()
+    for labels in (route_labels(SHOP), {}):
+        world.update(a_service(networks=("back",), labels=labels))
+        world.run()
+        assert world.running() == tasks
+
+
+def test_service_without_a_network_gets_one_by_a_rolling_update_and_keeps_it():
+    world = routing_world()
+    world.service(a_service())
+    world.run()
+    world.update(a_service(labels=route_labels(SHOP)))
+    assert world.found().update_status.state is UpdateState.UPDATING
+    assert world.finish().state is UpdateState.COMPLETED
+    tasks = world.running()
+    assert [bool(task.attachments[0].address) for task in tasks] == [True] * 3
+    world.update(a_service())
+    world.run()
+    assert world.running() == tasks
+    world.update(a_service(image="app:2"))
+    assert world.found().attachments == ()
+
+
+def an_upgraded_world(*services):
+    world = routing_world()
+    world.store.format = formats.V0_2
+    for service in services:
+        batch = decode(encode([PutService(service=service, expect=0)], world.now, formats.V0_2))
+        assert apply(world.store, batch, world.store.index + 1) == [None]
+    world.history_limit(5)
+    return world
+
+
+def test_labels_of_an_older_version_take_effect_at_the_next_update():
+    world = an_upgraded_world(routed("web", SHOP))
+    assert (list(world.store.routes), world.found().attachments) == ([], ())
+    world.update(routed("web", SHOP))
+    assert list(world.store.routes) == ["web"]
+
+
+@pytest.mark.parametrize("hosts", [SHOP, "not a valid name!"])
+def test_unusable_labels_of_an_older_version_block_no_update(hosts):
+    world = an_upgraded_world(routed("web", SHOP), routed("api", hosts))
+    world.update(routed("web", SHOP))
+    world.update(a_service("api", image="app:2", labels=route_labels(hosts)))
+    assert list(world.store.routes) == ["web"]
+
+
+def test_service_without_an_ingress_network_is_refused():
+    assert "no ingress network, which routes need" in refusal_of(World(), routed("web", SHOP))
+
+
+def test_automatic_rollback_keeps_the_present_routes_if_an_old_name_was_taken():
+    world = routing_world()
+    world.fates = {"bad": TaskState.FAILED}
+    policy = UpdateConfig(parallelism=1, failure_action="rollback")
+    world.service(a_service(labels=route_labels(SHOP), update=policy))
+    world.run()
+    world.update(a_service(image="bad", labels=route_labels("new.test"), update=policy))
+    world.service(routed("api", SHOP))
+    assert world.finish().state is UpdateState.ROLLBACK_COMPLETED
+    assert {task.spec.container.image for task in world.running()} == {"app:1"}
+    assert world.store.routes.of("web")[0].hosts == ("new.test",)
+    assert "its routes were not rolled back" in world.store.history("web")[-1].reason
+
+
+@pytest.mark.parametrize("before", [{}, route_labels(SHOP, port="80")])
+def test_release_in_steps_cannot_change_how_requests_reach_the_old_tasks(before):
+    world = routing_world()
+    world.service(a_service(labels=before))
+    world.run()
+    labels = route_labels(SHOP) | {"swarmlet.update.steps": "10%:1m,100%"}
+    with pytest.raises(FailedPrecondition, match="need the same ports and networks"):
+        world.update(a_service(image="app:2", labels=labels))
+
+
+@pytest.mark.parametrize(("level", "is_refused"), [(formats.V0_3, False), (formats.V0_4, True)])
+def test_service_that_has_lost_one_name_cannot_publish_port_80_beside_the_other(level, is_refused):
+    world = routing_world()
+    world.service(routed("web", f"{SHOP},lost.example.com"))
+    world.store.put_routes("web", (RouteRecord(hosts=(SHOP,), port=8080),))
+    web = world.found()
+    endpoint = EndpointSpec(ports=(PortConfig(target_port=8080, published_port=80),))
+    changed = replace(web, spec=replace(web.spec, endpoint_spec=endpoint))
+    world.store.effective_format = level
+    assert isinstance(resolve_routes(world.store, changed, web), Refusal) is is_refused
