@@ -6,15 +6,25 @@ import trio
 
 from swarmlet.api.handler import ApiCall
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model.field_errors import FieldProblem
 from swarmlet.model.https.acme_settings import EAB_SECRET
-from swarmlet.model.https.routes import TLS, TLS_SECRET, declared_routes, label_name
-from swarmlet.model.objects import Secret
+from swarmlet.model.https.routes import (
+    PREFIX,
+    TLS,
+    TLS_SECRET,
+    declared_routes,
+    has_routes,
+    label_name,
+)
+from swarmlet.model.objects import Secret, Service
 from swarmlet.model.specs import ClusterSpec, ServiceSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.security import ca
 from swarmlet.security.dates import TOLERANCE
 from swarmlet.security.https import pem_bundles
+from swarmlet.state import formats
+from swarmlet.state.https.routes import has_inactive_routes
 from swarmlet.state.store import StoreView
 
 
@@ -76,3 +86,24 @@ def require_no_binding(view: StoreView, secret: Secret) -> None:
             f"secret '{secret.spec.name}' is the cluster's {EAB_SECRET.flag}",
             advice=f"name another one, or none: swarmlet update {EAB_SECRET.flag} ''",
         )
+
+
+# --- service routes -------------------------------------------------------------------------------
+
+
+def require_supported(view: StoreView, spec: ServiceSpec, old: Service | None) -> None:
+    """Raise FailedPrecondition for new routes while a manager runs an older version."""
+    if view.format >= formats.V0_3 or not has_routes(spec):
+        return
+    if old is None or not has_inactive_routes(view, old, spec):
+        subject = f"service {spec.name} cannot have a route"
+        raise formats.older_manager("cannot store it", subject=subject)
+
+
+def without_old_problems(
+    problems: list[FieldProblem], view: StoreView, old: Service, new: ServiceSpec
+) -> list[FieldProblem]:
+    """Drop the problems of route labels that an older version stored and the update leaves."""
+    if view.routes.of(old.id) or not has_inactive_routes(view, old, new):
+        return problems
+    return [problem for problem in problems if not problem.path.startswith(f"Labels.{PREFIX}")]

@@ -8,12 +8,14 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.api import https as service_routes
 from swarmlet.api.access import policy
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.https import check_route_secrets
-from swarmlet.api.routes import port_conflicts, service_images, service_routes
+from swarmlet.api.routes import images as service_images
+from swarmlet.api.routes import port_conflicts
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
 from swarmlet.control import admission
 from swarmlet.control import allowed_clients as client_limits

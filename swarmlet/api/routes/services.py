@@ -16,11 +16,8 @@ from swarmlet.api.routes import (
     admission,
     service_history,
 )
-from swarmlet.control import (
-    fallback,
-    logins,
-    service_notes,
-)
+from swarmlet.control import fallback, service_notes
+from swarmlet.control.images import logins
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
     previous_spec,

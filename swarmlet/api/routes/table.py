@@ -16,10 +16,10 @@ if TYPE_CHECKING:
         pruning,
         secrets,
         service_history,
-        service_images,
         services,
         tasks,
     )
+    from swarmlet.api.routes import images as service_images
 else:
     clients = LazyHandlers("swarmlet.api.access.clients")
     containers = LazyHandlers("swarmlet.api.routes.containers")
@@ -30,7 +30,7 @@ else:
     pruning = LazyHandlers("swarmlet.api.routes.pruning")
     secrets = LazyHandlers("swarmlet.api.routes.secrets", on_managers=True)
     service_history = LazyHandlers("swarmlet.api.routes.service_history", on_managers=True)
-    service_images = LazyHandlers("swarmlet.api.routes.service_images", on_managers=True)
+    service_images = LazyHandlers("swarmlet.api.routes.images", on_managers=True)
     services = LazyHandlers("swarmlet.api.routes.services", on_managers=True)
     tasks = LazyHandlers("swarmlet.api.routes.tasks", on_managers=True)
 

@@ -14,7 +14,7 @@ from swarmlet.control.access import verdict
 from swarmlet.control.access.denials import Denial
 from swarmlet.control.autoscaling.edits import initial_spec, keep_replicas
 from swarmlet.control.decision import without_rpc_prefix
-from swarmlet.control.logins import login_for
+from swarmlet.control.images.logins import login_for
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.defaults import update_policy

@@ -17,7 +17,7 @@ from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.routes import nodes
-from swarmlet.api.routes.service_images import ask_registry
+from swarmlet.api.routes.images import ask_registry
 from swarmlet.control.images import holders as image_holders
 from swarmlet.control.images import store as decisions
 from swarmlet.engine.connection import splice

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
-from swarmlet.control import logins
+from swarmlet.control.images import logins
 from swarmlet.control.images import store as images
 from swarmlet.control.platforms import check_platform
 from swarmlet.engine.core.dialect import EngineRequest
