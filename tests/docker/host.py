@@ -46,7 +46,9 @@ class EngineHost:
 
     def start(self) -> None:
         d = self.directory
+        # A namespace inherits the machine's setting, and Docker's firewall depends on it.
         script = (
+            "sysctl -qw net.ipv4.ip_forward=0; "
             f"ip link set lo up; mount --bind {d}/resolv.conf /etc/resolv.conf; "
             f"exec dockerd --data-root {d}/data --exec-root {d}/exec -H unix://{self.socket} "
             f"-p {d}/pid --label rack=r1"

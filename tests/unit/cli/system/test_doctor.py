@@ -88,7 +88,8 @@ def test_doctor_fix_repairs_only_failed_checks_and_reports_each(api, cli, monkey
         api.on("GET /swarmlet/host", shaped(HERE))
         return "it is on now"
 
-    monkeypatch.setattr(repair, "FIXES", {"ip-forward": mend, "clock": pytest.fail})
+    monkeypatch.setitem(repair.FIXES, "ip-forward", mend)
+    monkeypatch.setitem(repair.FIXES, "clock", pytest.fail)
     api.on("GET /swarmlet/host", shaped(replace(HERE, ip_forward=False)))
     done = cli("doctor", "--fix", "ip-forward", "--fix", "clock")
     assert done.status == 0
