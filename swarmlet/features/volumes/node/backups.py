@@ -260,5 +260,7 @@ def expired(
     kept = set({name: backup.id for backup in backups for name in backup.names}.values())
     for name in names:
         series = [backup for backup in own if name in backup.names]
-        kept.update(series[i].id for i in retention.kept([backup.data_at for backup in series]))
+        # If the two dates of a backup differ, a clock was wrong, and either may be the true one.
+        for dates in [b.data_at for b in series], [b.rank for b in series]:
+            kept.update(series[i].id for i in retention.kept(dates))
     return {backup.id for backup in own} - kept

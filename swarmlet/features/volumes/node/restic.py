@@ -100,8 +100,8 @@ def time_options(latest: Instant, now: Instant) -> tuple[str, ...]:
     """
     if latest < now:
         return ()
-    local = dt.datetime.fromtimestamp(latest // SECOND + 1, dt.UTC).astimezone()
-    return (f"--time={local:%Y-%m-%d %H:%M:%S}",)
+    date = dt.datetime.fromtimestamp(latest // SECOND + 1, dt.UTC)
+    return (f"--time={date:%Y-%m-%d %H:%M:%S}",)
 
 
 class Repository:
@@ -114,7 +114,8 @@ class Repository:
         except ValueError as exc:
             raise FailedPrecondition(str(exc)) from None
         settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
-        self._env = {**os.environ, **credentials, **settings}
+        # restic reads --time as local time, in which one hour of the year comes twice.
+        self._env = {**os.environ, **credentials, **settings, "TZ": "UTC"}
         self._snapshots: list[_Snapshot] = []
         #: The tag with the true time of the snapshot that was saved last, if that is postdated.
         self._time_tags: list[str] = []

@@ -4,6 +4,7 @@ import mmap
 import os
 import shutil
 import socket
+import time
 from itertools import count
 from unittest import mock
 
@@ -165,6 +166,22 @@ def test_backups_after_one_that_is_dated_in_the_future_are_kept_by_their_true_da
     since = earlier_volume.rank + 1
     own = [restic.Backup(str(n), n * day, ("a",), None, since + n) for n in range(1, 5)]
     assert backups.expired([earlier_volume, *own], ["a"], Retention(days=3), since) == {"1"}
+
+
+def test_a_clock_that_is_behind_does_not_displace_the_backup_of_an_earlier_month():
+    day = 86_400 * SECOND
+    january, february = (restic.Backup(str(n), n * day, ("a",), None) for n in (30, 58))
+    misdated = restic.Backup("misdated", 18 * day, ("a",), None, february.rank + SECOND)
+    assert backups.expired([january, february, misdated], ["a"], Retention(months=2), 0) == set()
+
+
+def test_the_time_for_restic_does_not_depend_on_the_time_zone(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "EST5EDT")
+        time.tzset()
+        options = restic.time_options(latest=86_400 * SECOND, now=0)
+    time.tzset()
+    assert options == ("--time=1970-01-02 00:00:01",)
 
 
 def test_a_backup_that_is_the_last_one_of_another_volume_does_not_expire():
