@@ -27,6 +27,12 @@ async def write_stamp(folder: Path, stamp: int) -> None:
     await trio.to_thread.run_sync(durable.replace_file, folder.with_name(FILE), b"%d\n" % stamp)
 
 
+async def remove_stamp(folder: Path) -> None:
+    """Remove the stamp durably, also from a full disk. Raises OSError."""
+    await trio.Path(folder.with_name(FILE)).unlink(missing_ok=True)
+    await trio.to_thread.run_sync(durable.sync_directory, folder.parent)
+
+
 def wrong_volume(name: str, stamp: int) -> str:
     """The error message for a volume that was recreated or reverted outside of swarmlet."""
     if stamp:

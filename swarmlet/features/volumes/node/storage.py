@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.volumes.ledger import VolumeLedger
-from swarmlet.agent.volumes.stamps import read_stamp, write_stamp, wrong_volume
+from swarmlet.agent.volumes.stamps import read_stamp, remove_stamp, write_stamp, wrong_volume
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.volumes import parse_volume
@@ -159,7 +159,7 @@ class VolumeStorage:
     async def empty(self, name: str) -> None:
         """Remove a volume's files and its stamp."""
         folder = await self.folder(name)
-        await write_stamp(folder, 0)
+        await remove_stamp(folder)
         await files.remove(*await _entries(folder))
 
     async def describe(self, name: str, *, sizes: bool) -> list[NodeVolume]:

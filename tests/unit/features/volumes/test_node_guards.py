@@ -13,11 +13,13 @@ import trio
 from msgspec.structs import replace
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.pause import ContainerPauser, PauseExpired
+from swarmlet.agent.volumes.stamps import read_stamp, write_stamp
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep
 from swarmlet.features.volumes.node import backups, files, quiesce, restic
+from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.retention import Retention
 from swarmlet.model.volumes import BackupSpec
@@ -25,6 +27,7 @@ from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 
 from tests.fakes.nodes import NodeNetwork
+from tests.small_disk import small_disk
 from tests.unit.features.volumes.test_server import FolderEngine, needs_root, pair, put, server_of
 
 __all__ = ["pair"]
@@ -157,6 +160,16 @@ async def test_a_cleanup_leaves_a_reader_an_empty_volume_without_a_stamp(node, s
     assert (aside / "file").read_text() == "precious"
     with pytest.raises(FailedPrecondition, match="container user uses the volume"):
         await node.remove()
+
+
+async def test_a_volume_on_a_full_disk_can_be_emptied(tmp_path):
+    with small_disk(tmp_path / "disk") as disk:
+        put(file := disk.path / "_data/file", "moved")
+        await write_stamp(file.parent, 7)
+        disk.fail("full")
+        storage = mock.Mock(folder=mock.AsyncMock(return_value=file.parent))
+        await VolumeStorage.empty(storage, "data")
+        assert (file.exists(), await read_stamp(file.parent)) == (False, 0)
 
 
 @needs_rsync
