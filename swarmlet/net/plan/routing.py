@@ -150,8 +150,7 @@ def next_hops(topology: Topology) -> dict[str, dict[int, NextHop | None]]:
     return by_network
 
 
-#: Connection tracking forgets a silent half-closed connection after a minute by default. An hour
-#: does not endanger its table: when that is nearly full, the kernel evicts such entries.
+#: Connection tracking forgets a silent half-closed connection after a minute by default.
 MINIMUM_SYSCTLS: Final = {"net/netfilter/nf_conntrack_tcp_timeout_close_wait": "3600"}
 
 
