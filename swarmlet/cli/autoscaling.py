@@ -14,7 +14,7 @@ from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import UsageError
 from swarmlet.cli.service import change, edit, flags
 from swarmlet.client.api import Json, quote_segment
-from swarmlet.model import autoscaling as scaling
+from swarmlet.model import autoscaling
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.model.quantities import NANOS, format_duration
 from swarmlet.runtime.plain_text import one_line
@@ -30,7 +30,7 @@ COLUMNS: Final = (
 
 
 @click.command(
-    params=[flags.label_option(label) for label in (*scaling.GROUP.labels, PROMETHEUS)],
+    params=[flags.label_option(label) for label in (*autoscaling.GROUP.labels, PROMETHEUS)],
     epilog=example(
         "swarmlet service autoscale --dry-run web",
         "swarmlet service autoscale --dry-run --scale-max 10 --scale-cpu 0.5 web",

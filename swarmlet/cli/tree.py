@@ -120,46 +120,52 @@ ROOT: Final[CommandTree] = {
             "endpoints": _entry(
                 "service.endpoints:endpoints", "Show the addresses of a service and of its tasks"
             ),
-            "autoscale": _entry("service.autoscale:autoscale", "Let a service follow its load"),
+            "autoscale": _entry("autoscaling:autoscale", "Let a service follow its load"),
             "why": _entry("service.why:service", "Explain why a service does not run as asked"),
             "history": _entry(
-                "service.history:history", "Show the changes of a service, and who made them"
+                "service.show:history", "Show the changes of a service, and who made them"
             ),
         },
     ),
     "certificate": GroupEntry(
         "Manage the certificates of routes",
         {
-            "ls": _entry("certificate:ls", "List the certificates of routes"),
-            "root": _entry("certificate:root", "Print the root of the cluster's own CA for routes"),
-            "retry": _entry("certificate:retry", "Order certificates again after a failure"),
-            "renew": _entry("certificate:renew", "Replace certificates and their keys now"),
+            "ls": _entry("https.certificate:ls", "List the certificates of routes"),
+            "root": _entry(
+                "https.certificate:root", "Print the root of the cluster's own CA for routes"
+            ),
+            "retry": _entry("https.certificate:retry", "Order certificates again after a failure"),
+            "renew": _entry("https.certificate:renew", "Replace certificates and their keys now"),
         },
     ),
     "route": GroupEntry(
         "Show the HTTP routes of services",
-        {"ls": _entry("route:ls", "List routes, their certificates, and where their names point")},
+        {
+            "ls": _entry(
+                "https.route:ls", "List routes, their certificates, and where their names point"
+            )
+        },
     ),
     "notify": GroupEntry(
         "Send messages about problems",
         {
-            "add": _entry("notify:add", "Add a URL that gets messages or heartbeats"),
-            "ls": _entry("notify:ls", "List receivers, failing deliveries and silences"),
-            "rm": _entry("notify:rm", "Remove receivers"),
-            "test": _entry("notify:send_test", "Send a test message"),
-            "silence": _entry("notify:silence", "Defer messages during planned work"),
-            "unsilence": _entry("notify:unsilence", "End a silence early"),
+            "add": _entry("notifications:add", "Add a URL that gets messages or heartbeats"),
+            "ls": _entry("notifications:ls", "List receivers, failing deliveries and silences"),
+            "rm": _entry("notifications:rm", "Remove receivers"),
+            "test": _entry("notifications:send_test", "Send a test message"),
+            "silence": _entry("notifications:silence", "Defer messages during planned work"),
+            "unsilence": _entry("notifications:unsilence", "End a silence early"),
         },
     ),
     "job": GroupEntry(
         "Manage scheduled jobs",
         {
-            "ls": _entry("job:ls", "List scheduled jobs"),
-            "history": _entry("job:history", "Show the latest runs of a job"),
-            "run": _entry("job:run", "Run a scheduled job now"),
-            "stop": _entry("job:stop", "Stop the current runs of jobs"),
-            "suspend": _entry("job:suspend", "Start no more scheduled runs of jobs"),
-            "resume": _entry("job:resume", "Continue suspended jobs"),
+            "ls": _entry("schedules:ls", "List scheduled jobs"),
+            "history": _entry("schedules:history", "Show the latest runs of a job"),
+            "run": _entry("schedules:run", "Run a scheduled job now"),
+            "stop": _entry("schedules:stop", "Stop the current runs of jobs"),
+            "suspend": _entry("schedules:suspend", "Start no more scheduled runs of jobs"),
+            "resume": _entry("schedules:resume", "Continue suspended jobs"),
         },
     ),
     "task": GroupEntry(
@@ -177,18 +183,18 @@ ROOT: Final[CommandTree] = {
         "Deploy and manage stack files",
         {
             "deploy": _entry(
-                "stack.deploy:deploy", "Create or update a stack, and wait until it runs"
+                "stacks.deploy:deploy", "Create or update a stack, and wait until it runs"
             ),
-            "history": _entry("stack.history:history", "Show the deployments of a stack"),
-            "rollback": _entry("stack.rollback:rollback", "Return a stack to an earlier version"),
-            "ls": _entry("stack.commands:ls", "List stacks"),
-            "ps": _entry("stack.commands:ps", "List the tasks of a stack"),
+            "history": _entry("stacks.history:history", "Show the deployments of a stack"),
+            "rollback": _entry("stacks.rollback:rollback", "Return a stack to an earlier version"),
+            "ls": _entry("stacks.commands:ls", "List stacks"),
+            "ps": _entry("stacks.commands:ps", "List the tasks of a stack"),
             "logs": _entry("logs:stack", "Show the logs of all tasks of a stack"),
-            "services": _entry("stack.commands:services", "List the services of a stack"),
-            "rm": _entry("stack.commands:rm", "Remove stacks"),
-            "validate": _entry("stack.config:validate", "Check stack files without a cluster"),
+            "services": _entry("stacks.commands:services", "List the services of a stack"),
+            "rm": _entry("stacks.commands:rm", "Remove stacks"),
+            "validate": _entry("stacks.config:validate", "Check stack files without a cluster"),
             "config": _entry(
-                "stack.config:config", "Show the merged stack file, with variables filled in"
+                "stacks.config:config", "Show the merged stack file, with variables filled in"
             ),
         },
     ),
@@ -200,34 +206,34 @@ ROOT: Final[CommandTree] = {
             "inspect": _entry("network.commands:inspect", "Show details of networks"),
             "rm": _entry("network.commands:rm", "Remove networks"),
             "prune": _entry("network.commands:prune", "Remove all unused networks"),
-            "why": _entry("network.why:why", "Show whether policies allow a connection"),
-            "plan": _entry("network.doctor:plan", "Show the forwarding plan of this node"),
+            "why": _entry("network_policies:why", "Show whether policies allow a connection"),
+            "plan": _entry("diagnostics:plan", "Show the forwarding plan of this node"),
             "doctor": _entry(
-                "network.doctor:doctor", "Check the networks and connections of all nodes"
+                "diagnostics:doctor", "Check the networks and connections of all nodes"
             ),
         },
     ),
     "volume": GroupEntry(
         "Manage the volumes of all nodes",
         {
-            "ls": _entry("volume:ls", "List volumes and their copies"),
-            "inspect": _entry("volume:inspect", "Show details of volumes"),
-            "move": _entry("volume:move", "Move a volume and its tasks to another node"),
-            "backup": _entry("volume:backup", "Back up a volume"),
-            "backups": _entry("volume:backups", "List the backups of a volume"),
-            "verify": _entry("volume:verify", "Check that a service starts on its backup"),
-            "restore": _entry("volume:restore", "Restore a volume from a backup"),
-            "cancel": _entry("volume:cancel", "Cancel a move, a backup or a restore"),
-            "rm": _entry("volume:rm", "Remove volumes with their data"),
+            "ls": _entry("volumes:ls", "List volumes and their copies"),
+            "inspect": _entry("volumes:inspect", "Show details of volumes"),
+            "move": _entry("volumes:move", "Move a volume and its tasks to another node"),
+            "backup": _entry("volumes:backup", "Back up a volume"),
+            "backups": _entry("volumes:backups", "List the backups of a volume"),
+            "verify": _entry("volumes:verify", "Check that a service starts on its backup"),
+            "restore": _entry("volumes:restore", "Restore a volume from a backup"),
+            "cancel": _entry("volumes:cancel", "Cancel a move, a backup or a restore"),
+            "rm": _entry("volumes:rm", "Remove volumes with their data"),
         },
     ),
     "image": GroupEntry(
         "Manage the images that the cluster stores",
         {
-            "push": _entry("image.commands:push", "Push an image to the cluster, for all nodes"),
-            "ls": _entry("image.commands:ls", "List the cluster's images"),
-            "rm": _entry("image.commands:rm", "Remove images from the cluster"),
-            "login": _entry("image.commands:login", "Let docker push to the cluster on this node"),
+            "push": _entry("images.commands:push", "Push an image to the cluster, for all nodes"),
+            "ls": _entry("images.commands:ls", "List the cluster's images"),
+            "rm": _entry("images.commands:rm", "Remove images from the cluster"),
+            "login": _entry("images.commands:login", "Let docker push to the cluster on this node"),
         },
     ),
     "secret": _files("secret", "Manage secrets: files that only tasks can read"),
@@ -236,43 +242,43 @@ ROOT: Final[CommandTree] = {
     "client": GroupEntry(
         "Manage access to the API from other machines",
         {
-            "create": _entry("cluster.clients:create", "Create the certificate of a client"),
-            "ls": _entry("cluster.clients:ls", "List clients"),
-            "rm": _entry("cluster.clients:rm", "Revoke the certificates of clients"),
-            "update": _entry("cluster.clients:update", "Change the role or stacks of a client"),
-            "whoami": _entry("cluster.clients:whoami", "Show your own role and stacks"),
+            "create": _entry("access.clients:create", "Create the certificate of a client"),
+            "ls": _entry("access.clients:ls", "List clients"),
+            "rm": _entry("access.clients:rm", "Revoke the certificates of clients"),
+            "update": _entry("access.clients:update", "Change the role or stacks of a client"),
+            "whoami": _entry("access.clients:whoami", "Show your own role and stacks"),
         },
     ),
     "grant": GroupEntry(
         "Allow the deployers of a stack more",
         {
-            "add": _entry("cluster.grants:add", "Grant ports, host names or more; set a quota"),
-            "ls": _entry("cluster.grants:ls", "List grants"),
-            "rm": _entry("cluster.grants:rm", "Withdraw grants"),
+            "add": _entry("access.grants:add", "Grant ports, host names or more; set a quota"),
+            "ls": _entry("access.grants:ls", "List grants"),
+            "rm": _entry("access.grants:rm", "Withdraw grants"),
         },
     ),
     "system": GroupEntry("Manage disk space and backups", SYSTEM),
     "context": GroupEntry(
         "Choose the cluster for your commands",
         {
-            "create": _entry("context:create", "Create a context: a name for a cluster"),
-            "use": _entry("context:use", "Set the current context"),
-            "ls": _entry("context:ls", "List contexts, and show which one is used"),
-            "inspect": _entry("context:inspect", "Show details of contexts"),
-            "rm": _entry("context:rm", "Remove contexts; their clusters continue"),
+            "create": _entry("context_commands:create", "Create a context: a name for a cluster"),
+            "use": _entry("context_commands:use", "Set the current context"),
+            "ls": _entry("context_commands:ls", "List contexts, and show which one is used"),
+            "inspect": _entry("context_commands:inspect", "Show details of contexts"),
+            "rm": _entry("context_commands:rm", "Remove contexts; their clusters continue"),
         },
     ),
     "import": _entry(
         "swarm_import.command:import_swarm", "Take over a Docker Swarm with its secrets and data"
     ),
     "rebalance": _entry(
-        "cluster.rebalance:rebalance", "Move tasks to where a new deployment would put them"
+        "placement:rebalance", "Move tasks to where a new deployment would put them"
     ),
     "top": CommandEntry("swarmlet.tui.command:top", "Show the live dashboard"),
     "web": _entry("web:web", "Turn on the web page, and print a link that logs in"),
     "doctor": _entry("system.doctor:doctor", "Check this machine or all nodes, and fix problems"),
     "events": _entry("system.events:events", "Show events as they happen"),
-    "audit": _entry("system.audit:audit", "Show who changed what, and what was refused"),
+    "audit": _entry("audit:audit", "Show who changed what, and what was refused"),
     "stats": _entry("task.stats:stats", "Show the resource usage of all tasks"),
     "info": _entry("system.info:info", "Show the state of this node and its cluster"),
     "version": _entry("system.info:version", "Show the versions of command line and daemon"),

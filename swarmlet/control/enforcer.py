@@ -34,8 +34,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volumes.labels import is_managed
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
-from swarmlet.state import formats, volumes
-from swarmlet.state import task_claims as placement
+from swarmlet.state import formats, task_claims, volumes
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.store import StoreView
 
@@ -166,7 +165,7 @@ def _has_misplaced_sidecar(
 def _overcommitted_tasks(view: StoreView, node: Node) -> set[str]:
     """Tasks that hold generic resources which their node no longer has, the youngest first."""
     claimants = [task for task in _active_tasks(view, node.id) if task.generic_resources]
-    inventory = placement.node_inventory(node)
+    inventory = task_claims.node_inventory(node)
     return {
         task.id
         for task in sorted(claimants, key=lambda task: (task.created_at, task.id))

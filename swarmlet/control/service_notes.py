@@ -3,9 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import allowed_clients as client_limits
-from swarmlet.control import connectivity, fallback
-from swarmlet.control import external_proxies as shutdown_delay
+from swarmlet.control import allowed_clients, connectivity, external_proxies, fallback
 from swarmlet.control.autoscaling.autoscaler import scaling_notes
 from swarmlet.control.https import certificate_status, route_notes
 from swarmlet.control.images import store as images
@@ -47,8 +45,8 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "sidecar": sidecar_status.notes,
     "placing": placement_notes.policy_notes,
     "eviction": placement_notes.eviction_notes,
-    "stopping": shutdown_delay.notes,
-    "clients": client_limits.notes,
+    "stopping": external_proxies.notes,
+    "clients": allowed_clients.notes,
     "policy": network_policies.notes,
 }
 

@@ -26,7 +26,7 @@ _DNS: Final = 53
 _RELAY: Final = "swarmlet.net.relay"
 
 #: The HTTP proxy has the ports of routes. It runs in this folder of the daemon's state directory.
-_HTTP_PROXY: Final = "swarmlet.features.proxy"
+_HTTP_PROXY: Final = "swarmlet.features.https.proxy"
 _HTTP_PROXY_ROOT: Final = "/proxy/haproxy/jail"
 
 #: The owner of a port without a process: WireGuard, NFS. VXLAN devices share theirs.

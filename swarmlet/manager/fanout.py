@@ -14,8 +14,7 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from swarmlet.control import external_proxies as shutdown_delay
-from swarmlet.control import forwarding
+from swarmlet.control import external_proxies, forwarding
 from swarmlet.control.network_policies.records import PolicyDependants
 from swarmlet.manager.core.drain import DrainTracker
 from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, RecordTable
@@ -369,11 +368,11 @@ class Fanout:
         current, service_id = view.task(task.id), (view.task(task.main_task) or task).service_id
         if current is None or not forwarding.is_stopping(current):
             self._had_delay.discard(task.id)
-        elif task.id not in self._had_delay and (delay := shutdown_delay.delay_of(view, current)):
+        elif task.id not in self._had_delay and (delay := external_proxies.delay_of(view, current)):
             self._had_delay.add(task.id)
             self._withdrawals.delay(service_id, task.id, trio.current_time() + delay / SECOND)
             self._expiry.deadline = self._withdrawals.wake_at
-        if self._withdrawals.has_delays(service_id) and not shutdown_delay.is_served(
+        if self._withdrawals.has_delays(service_id) and not external_proxies.is_served(
             view, service_id
         ):
             for task_id in self._withdrawals.end_delays(service_id):

@@ -7,8 +7,7 @@ after the API stops listing it: the shutdown delay. Traefik's labels enable the 
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.model import autoscaling as scaling
-from swarmlet.model import releases as release
+from swarmlet.model import autoscaling, releases
 from swarmlet.model.basic_labels import STICKY, WEIGHT
 from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.quantities import NANOS, format_duration, parse_bool, parse_duration
@@ -128,14 +127,14 @@ def _task_address_warnings(
     if spec.is_dnsrr:
         remedy += " and endpoint mode vip"
     bypass = "Traefik sends requests to the tasks directly"
-    if scaling.MIN.read(spec.labels) == 0:
+    if autoscaling.MIN.read(spec.labels) == 0:
         yield (
-            scaling.MIN.name,
+            autoscaling.MIN.name,
             f"Traefik answers 404 while the service sleeps, and does not wake it; {remedy}",
         )
-    if release.STEPS.name in spec.labels:
+    if releases.STEPS.name in spec.labels:
         yield (
-            release.STEPS.name,
+            releases.STEPS.name,
             f"{bypass}, so a new task gets as many as an old one in every step; {remedy}",
         )
     if WEIGHT.name in spec.task_template.container.labels:

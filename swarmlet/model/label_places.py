@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from difflib import get_close_matches
 from typing import Final
 
-from swarmlet.model import autoscaling as scaling
+from swarmlet.model import autoscaling
 from swarmlet.model.external_proxies import traefik_labels
 from swarmlet.model.https.routes import unnumbered
 from swarmlet.model.labels import Place
@@ -16,7 +16,7 @@ from swarmlet.model.volumes import requests as volume_requests
 
 #: The labels that swarmlet writes. They come back from clients that copy or update an object.
 WRITTEN: Final = {
-    Place.SERVICE: {scaling.CURRENT_LABEL},
+    Place.SERVICE: {autoscaling.CURRENT_LABEL},
     Place.PLAIN_CONTAINER: {
         "swarmlet.task",
         "swarmlet.attached",

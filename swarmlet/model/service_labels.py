@@ -9,18 +9,18 @@ from typing import Final
 
 from swarmlet.model import (
     allowed_clients,
+    autoscaling,
     basic_labels,
     daemon_ports,
     encryption,
+    external_proxies,
     host_access,
     placement,
     prometheus,
     publish_addresses,
+    releases,
     sidecars,
 )
-from swarmlet.model import autoscaling as scaling
-from swarmlet.model import external_proxies as proxies
-from swarmlet.model import releases as release
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.https import acme_settings
 from swarmlet.model.https import routes as http_routes
@@ -48,11 +48,11 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     volume_labels.GROUP,
     schedules.GROUP,
     prometheus.GROUP,
-    scaling.GROUP,
-    release.GROUP,
+    autoscaling.GROUP,
+    releases.GROUP,
     placement.GROUP,
     sidecars.GROUP,
-    proxies.GROUP,
+    external_proxies.GROUP,
     publish_addresses.GROUP,
     allowed_clients.GROUP,
     network_policy.GROUP,

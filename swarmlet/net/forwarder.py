@@ -24,8 +24,15 @@ from swarmlet.model.forwarding import ForwardingTables, NetworkRecord, RefusalCo
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
 from swarmlet.net.forwarder_log import ForwardingLogger
-from swarmlet.net.kernel import conntrack, firewall, iptables, rtnetlink, stale_flows, traffic
-from swarmlet.net.kernel import network_policies as policy_flows
+from swarmlet.net.kernel import (
+    conntrack,
+    firewall,
+    iptables,
+    network_policies,
+    rtnetlink,
+    stale_flows,
+    traffic,
+)
 from swarmlet.net.kernel import network_policies as refusals
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
@@ -586,7 +593,7 @@ class Forwarder:
             )
         await stale_flows.probe_clients(self._commands, waiting)
         if new.policies:
-            await policy_flows.end_forbidden(self._commands, self._plan, new)
+            await network_policies.end_forbidden(self._commands, self._plan, new)
 
     async def _repair_neighbours(self) -> None:
         """Replace learned ARP and MAC entries of bridge ports whose container is now known."""

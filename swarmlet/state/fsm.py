@@ -30,24 +30,26 @@ from swarmlet.model.objects import (
 from swarmlet.model.sidecars import is_sidecar, main_name
 from swarmlet.model.specs import Resources, TaskSpec
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import access as grants
 from swarmlet.state import (
+    access,
     allocator,
     commands,
     formats,
     history,
+    images,
     ingress,
+    notifications,
     schedules,
     secrets,
     sidecars,
+    stacks,
+    task_claims,
     volumes,
+    web,
 )
-from swarmlet.state import stacks as deployments
-from swarmlet.state import task_claims as placement
-from swarmlet.state import web as web_sessions
 from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
-from swarmlet.state.https import routes as http_routes
+from swarmlet.state.https import certificates, routes
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import JobSlots
@@ -55,6 +57,8 @@ from swarmlet.state.task_claims import JobSlots
 _N = TypeVar("_N", Secret, Config)
 _O = TypeVar("_O", Task, AttachedContainer)
 
+#: The features that have commands. Their modules register the functions that apply them.
+FEATURES: Final = (access, certificates, images, notifications, schedules, stacks, volumes, web)
 
 #: If a removed service has more tasks than this, the reaper removes them. Part of format 6.
 REMOVED_AT_ONCE: Final = 500
@@ -90,7 +94,7 @@ def _put_cluster(store: Store, command: commands.PutCluster, now: Instant) -> Ou
     if not _has_version(old, command.expect):
         return STALE
     store.put_cluster(replace(command.cluster, **_metadata(store, old, now)))
-    web_sessions.end_outdated(store)
+    web.end_outdated(store)
     return None
 
 
@@ -161,7 +165,7 @@ def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
 def _put_service(store: Store, command: commands.PutService, now: Instant) -> Outcome:
     new = command.service
     old = store.service(new.id)
-    if not _has_version(old, command.expect) or grants.is_outdated(store, command):
+    if not _has_version(old, command.expect) or access.is_outdated(store, command):
         return STALE
     renamed = old is None or old.spec.name != new.spec.name
     name_taken = (
@@ -173,10 +177,10 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
             f"service {name_taken} already exists",
         )
-    refusal = deployments.write_refusal(store, command)
+    refusal = stacks.write_refusal(store, command)
     if refusal := refusal or secrets.missing_references(store, new, old):
         return refusal
-    may_displace = partial(deployments.may_displace, store, command)
+    may_displace = partial(stacks.may_displace, store, command)
     endpoint = allocator.allocate_endpoint(store, new, old, may_displace)
     if isinstance(endpoint, Refusal):
         return endpoint
@@ -202,15 +206,15 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
         fields["update_status"] = replace(new.update_status, release=release)
         fields["spec_version"] = store.index
     _write_service(store, replace(new, **fields), old, now)
-    is_deploying = deployments.applying_deployment(store, command) is not None
-    http_routes.assign_routes(store, new, endpoint.routes, keeps_leftovers=is_deploying)
+    is_deploying = stacks.applying_deployment(store, command) is not None
+    routes.assign_routes(store, new, endpoint.routes, keeps_leftovers=is_deploying)
     if old is not None:
         _stop_abandoned_canaries(store, old, new, now)
         _announce_release(store, old, new)
     if command.author is not None:
         history.record_revision(store, new, old, command.author, command.reason)
-    deployments.record_write(store, command, old, new.spec)
-    grants.record_write(store, command)
+    stacks.record_write(store, command, old, new.spec)
+    access.record_write(store, command)
     return None
 
 
@@ -270,7 +274,7 @@ def _restarts(store: Store, old: Service, new: Service) -> bool:
 
 def _was_cut_short(store: Store, job: Service) -> bool:
     """Whether a job was stopped before it completed."""
-    return job.is_stopped and not placement.has_completed(store, job)
+    return job.is_stopped and not task_claims.has_completed(store, job)
 
 
 def _starts_update(old: Service, new: Service) -> bool:
@@ -321,11 +325,11 @@ def _delete_service(store: Store, command: commands.DeleteService, now: Instant)
     old = store.service(command.id)
     if old is None:
         return Refusal(NotFound.code, f"service {command.id} not found")
-    if refusal := deployments.write_refusal(store, command):
+    if refusal := stacks.write_refusal(store, command):
         return refusal
     store.delete_service(command.id)
-    http_routes.assign_routes(store, old, ())
-    deployments.record_write(store, command, old, None)
+    routes.assign_routes(store, old, ())
+    stacks.record_write(store, command, old, None)
     _refresh_groups(store, now, old)
     tasks = store.tasks_of_service(command.id)
     if store.effective_format >= formats.V0_2 and tasks:
@@ -483,10 +487,10 @@ def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str
         fields["late_at"] = task.late_at or change.late_at
     status = change.status
     if change.node_id is not None:
-        claimed = placement.claim_resources(store, task, change.node_id)
+        claimed = task_claims.claim_resources(store, task, change.node_id)
         refusal = "" if task.node_id else volumes.placement_refusal(store, task, change.node_id)
         if claimed is None or refusal:
-            reason = refusal or placement.NONE_LEFT
+            reason = refusal or task_claims.NONE_LEFT
             return {**fields, "status": allocator.pending_status(store, task, reason)}
         attachments = allocator.allocate_task_addresses(store, task)
         if isinstance(attachments, TaskStatus):  # the task stays pending, with the reason

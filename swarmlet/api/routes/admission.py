@@ -8,17 +8,15 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.api import https as service_routes
+from swarmlet.api import https
 from swarmlet.api.access import policy
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.https import check_route_secrets
-from swarmlet.api.routes import images as service_images
-from swarmlet.api.routes import port_conflicts
+from swarmlet.api.routes import images, port_conflicts
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
-from swarmlet.control import admission
-from swarmlet.control import allowed_clients as client_limits
+from swarmlet.control import admission, allowed_clients
 from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.control.https import route_notes
 from swarmlet.control.network_policies import records as network_policies
@@ -76,7 +74,7 @@ async def admit(
         await _validate(call, spec, old)
         await call.step(_require_storable, call.backend.view(), spec)
         schedules.require_supported(call.backend.view(), spec)
-        service_routes.require_supported(call.backend.view(), spec, old)
+        https.require_supported(call.backend.view(), spec, old)
         network_policies.require_enforceable(call.backend.view(), spec, old.spec if old else None)
         spec = await with_changed_networks(call, spec, old.spec if old else ServiceSpec())
         spec = spec if old else without_promotion(spec)
@@ -84,7 +82,7 @@ async def admit(
     spec = await policy.admit(call, spec, old)
     if is_new:
         spec = await with_network_ids(call, spec)
-        spec, notices = await service_images.resolve_image(call, spec, old)
+        spec, notices = await images.resolve_image(call, spec, old)
         warnings += notices
     moved, conflicts = await port_conflicts.resolve_port_conflicts(call.unfiltered, spec, old)
     requested = moved if is_new else spec
@@ -100,7 +98,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
     view, spec, before = call.backend.view(), admitted.requested, old.spec if old else None
     return [
         *await call.step(service_warnings, spec),
-        *client_limits.warnings(view, spec),
+        *allowed_clients.warnings(view, spec),
         *network_policies.warnings(view, spec),
         *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
         *route_notes.write_warnings(view, spec, before),
@@ -139,7 +137,7 @@ def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
 async def _validate(call: ApiCall, spec: ServiceSpec, old: Service | None) -> None:
     problems = await call.step(spec_problems, spec)
     if old is not None:
-        problems = service_routes.without_old_problems(problems, call.backend.view(), old, spec)
+        problems = https.without_old_problems(problems, call.backend.view(), old, spec)
         problems += service_change_problems(old.spec, spec)
     raise_problems(problems)
 

@@ -7,7 +7,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.api import https as route_secrets
+from swarmlet.api import https
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
@@ -158,7 +158,7 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     kept = {name: text for name, text in cluster.spec.labels.items() if name in _KEPT_LABELS}
     spec = replace(spec, labels=kept | spec.labels)
     connectivity.require_encryptable(view, encryption_of(spec.labels))
-    route_secrets.require_binding_secret(view, cluster.spec, spec)
+    https.require_binding_secret(view, cluster.spec, spec)
     named_spec = replace(spec, name=spec.name or "default")
     rotate = call.checked_flag("rotateManagerUnlockKey")
     changed = replace(

@@ -11,7 +11,7 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
 from swarmlet.display import ports
 from swarmlet.display.cells import format_mode, mode_of, short_image
-from swarmlet.model import autoscaling as scaling
+from swarmlet.model import autoscaling
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import ADDRESS
@@ -98,10 +98,10 @@ def format_replicas(service: ApiService) -> str:
 
 
 def _format_autoscaling(labels: Mapping[str, str]) -> str:
-    current, bounds = labels.get(scaling.CURRENT_LABEL), scaling.replica_range(labels)
+    current, bounds = labels.get(autoscaling.CURRENT_LABEL), autoscaling.replica_range(labels)
     if current is None or bounds is None:
         return ""
-    state = ", paused" if scaling.PAUSED.read(labels) else ""
+    state = ", paused" if autoscaling.PAUSED.read(labels) else ""
     if current == "0":
         state = ", stopped" if bounds[0] else ", asleep"
     return f" (auto {bounds[0]}-{bounds[1]}{state})"

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from swarmlet.cli.common import message_codes
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.client.api import Client, Json, encode_filters, quote_segment
-from swarmlet.model import autoscaling as scaling
+from swarmlet.model import autoscaling
 from swarmlet.model.naming import SIDECAR_LABEL
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import HealthReport, ServiceState, SlotProblemCause, SlotReport
@@ -190,7 +190,8 @@ def parse_progress(service: ApiService) -> ServiceProgress:
         rolled_back=_rollback_message(service),
         job=spec.is_job,
         idle=spec.mode.replicated is not None and not spec.replicas,
-        asleep=spec.labels.get(scaling.CURRENT_LABEL) == "0" and scaling.MIN.read(spec.labels) == 0,
+        asleep=spec.labels.get(autoscaling.CURRENT_LABEL) == "0"
+        and autoscaling.MIN.read(spec.labels) == 0,
         main=spec.labels.get(SIDECAR_LABEL, ""),
         step=service.update_status.message if health.release else "",
         ends_in_step=bool(health.release and health.release.awaits_promotion),

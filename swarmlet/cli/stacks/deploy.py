@@ -19,8 +19,7 @@ from swarmlet.cli.errors import InvalidSpec, NoSuchObject
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.https.stack_checks import plan_routes
 from swarmlet.cli.service.wait import print_results
-from swarmlet.cli.stacks import access as policy
-from swarmlet.cli.stacks import changes, config, idempotent, secrets
+from swarmlet.cli.stacks import access, changes, config, idempotent, secrets
 from swarmlet.cli.stacks import networks as stack_networks
 from swarmlet.cli.stacks import rollout as stack_rollout
 from swarmlet.cli.stacks.build import build_images
@@ -93,7 +92,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     dry = how["dry_run"] or how["diff"]
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"])
     loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
-    stack, confined = loaded.stack, policy.check_stack(app, loaded, name, prune=how["prune"])
+    stack, confined = loaded.stack, access.check_stack(app, loaded, name, prune=how["prune"])
     built = build_images(app, loaded, dry=dry)
     existing = {s["Spec"]["Name"]: s for s in list_stack_services(app, name)}
     moves = plan_routes(app, name, stack.services, existing, prune=how["prune"])
@@ -101,8 +100,8 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
     desired = changes.desired_services(
         app,
-        policy.with_confined_fields(
-            specs, confined or policy.kept_fields(app, loaded, name, existing)
+        access.with_confined_fields(
+            specs, confined or access.kept_fields(app, loaded, name, existing)
         ),
         existing,
         built,

@@ -9,7 +9,7 @@ from swarmlet.control.access import references
 from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
 from swarmlet.control.access.labels import label_denials
 from swarmlet.model import networks, specs
-from swarmlet.model.access import grants as kinds
+from swarmlet.model.access import grants
 from swarmlet.model.labels import Place
 from swarmlet.model.template_expansion import is_template
 from swarmlet.model.volumes.labels import STABLE_TEMPLATE
@@ -138,19 +138,19 @@ def _variable(_scope: StackScope, path: str, entry: str) -> Denials:
 def _capability(scope: StackScope, path: str, name: str) -> Denials:
     if name.upper().removeprefix("CAP_") not in DEFAULT_CAPABILITIES:
         reason = f"{shorten(name)} is not one of Docker's default capabilities"
-        yield from scope.require(kinds.CAPABILITY, name, path, reason)
+        yield from scope.require(grants.CAPABILITY, name, path, reason)
 
 
 def _sysctls(scope: StackScope, path: str, sysctls: Mapping[str, str]) -> Denials:
     for name in sorted(sysctls.keys() - SAFE_SYSCTLS):
         reason = "this kernel parameter may affect other containers"
-        yield from scope.require(kinds.SYSCTL, name, f"{path}.{name}", reason)
+        yield from scope.require(grants.SYSCTL, name, f"{path}.{name}", reason)
 
 
 def _ulimit(scope: StackScope, path: str, name: str) -> Denials:
     if name not in _ULIMITS:
         reason = f"the limit {shorten(name)} protects the host"
-        yield from scope.require(kinds.ULIMIT, name, path, reason)
+        yield from scope.require(grants.ULIMIT, name, path, reason)
 
 
 def _oom_score(_scope: StackScope, path: str, score: int) -> Denials:
@@ -160,7 +160,7 @@ def _oom_score(_scope: StackScope, path: str, score: int) -> Denials:
 
 def _name_server(scope: StackScope, path: str, address: str) -> Denials:
     reason = f"the nodes would send queries to {shorten(address)} from their hosts"
-    return scope.require(kinds.DNS, address, path, reason)
+    return scope.require(grants.DNS, address, path, reason)
 
 
 def _log_driver(scope: StackScope, path: str, driver: specs.Driver) -> Denials:
@@ -168,14 +168,14 @@ def _log_driver(scope: StackScope, path: str, driver: specs.Driver) -> Denials:
         yield from _keys(_LOG_OPTIONS)(scope, f"{path}.Options", driver.options)
     else:
         reason = f"the engine runs the log driver {shorten(driver.name)} on the host"
-        yield from scope.require(kinds.LOG_DRIVER, driver.name, f"{path}.Name", reason)
+        yield from scope.require(grants.LOG_DRIVER, driver.name, f"{path}.Name", reason)
 
 
 def _port(scope: StackScope, path: str, port: specs.PortConfig) -> Denials:
     number = f"{port.published_port}/{port.protocol or 'tcp'}"
     reason = f"port {number} is not granted" if port.published_port else "no such port is granted"
-    value = number if port.published_port else kinds.AUTO_PORT
-    return scope.require(kinds.PORT, value, f"{path}.PublishedPort", reason)
+    value = number if port.published_port else grants.AUTO_PORT
+    return scope.require(grants.PORT, value, f"{path}.PublishedPort", reason)
 
 
 def _subnet(_scope: StackScope, path: str, config: networks.IpamConfig) -> Denials:

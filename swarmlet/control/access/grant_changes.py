@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from swarmlet.control.access import quota, verdict
 from swarmlet.control.access.denials import StackScope
 from swarmlet.errors import InvalidInput, NotFound
-from swarmlet.model.access import grants as kinds
+from swarmlet.model.access import grants
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.paths import name_some
 from swarmlet.model.sizes import quote_input
@@ -37,21 +37,21 @@ def changed_values(
     for kind, value in _parse(added):
         kept = () if kind.is_single else values.get(kind.name, ())
         values[kind.name] = {*kept, value}
-    if sum(map(len, values.values())) > kinds.MAX_GRANTS:
+    if sum(map(len, values.values())) > grants.MAX_GRANTS:
         raise InvalidInput(
-            f"a stack has at most {kinds.MAX_GRANTS} grants", advice="use ranges and wildcards"
+            f"a stack has at most {grants.MAX_GRANTS} grants", advice="use ranges and wildcards"
         )
     return {name: tuple(sorted(values[name])) for name in sorted(values) if values[name]}
 
 
-def _parse(values: GrantValues) -> Iterator[tuple[kinds.GrantKind, str]]:
-    if sum(map(len, values.values())) > kinds.MAX_GRANTS:
-        raise InvalidInput(f"a stack has at most {kinds.MAX_GRANTS} grants")
+def _parse(values: GrantValues) -> Iterator[tuple[grants.GrantKind, str]]:
+    if sum(map(len, values.values())) > grants.MAX_GRANTS:
+        raise InvalidInput(f"a stack has at most {grants.MAX_GRANTS} grants")
     for name, texts in values.items():
-        if (kind := kinds.KINDS.get(name)) is None:
+        if (kind := grants.KINDS.get(name)) is None:
             raise InvalidInput(
                 f"{quote_input(name)} is no kind of grant",
-                advice=f"the kinds are {', '.join(kinds.KINDS)}",
+                advice=f"the kinds are {', '.join(grants.KINDS)}",
             )
         for text in texts:
             try:
@@ -68,7 +68,7 @@ def warnings(view: StoreView, stack: str) -> Iterator[str]:
             "these services exceed the grants; they keep running, and deployers can neither "
             f"change nor enter them: {name_some(exceeding)}"
         )
-    for kind in (kinds.CPUS, kinds.MEMORY):
+    for kind in (grants.CPUS, grants.MEMORY):
         used = quota.stack_use(view, stack, kind)
         if any(used > quota.parse_amount(kind, value) for value in scope.grants.of(kind)):
             yield (
@@ -85,6 +85,6 @@ def warnings(view: StoreView, stack: str) -> Iterator[str]:
     for other in sorted(view.grants.keys() - {stack}):
         others = view.grants[other]
         if any(
-            others.allows(kinds.BACKUP, place) for place in scope.grants.of(kinds.BACKUP)
-        ) or any(scope.grants.allows(kinds.BACKUP, place) for place in others.of(kinds.BACKUP)):
+            others.allows(grants.BACKUP, place) for place in scope.grants.of(grants.BACKUP)
+        ) or any(scope.grants.allows(grants.BACKUP, place) for place in others.of(grants.BACKUP)):
             yield f"stacks {stack} and {other} share a place for backups; give each its own"

@@ -6,8 +6,8 @@ from typing import Final
 
 from swarmlet.control.access.denials import Denial, Denials, StackScope, grant_remedy
 from swarmlet.control.schedules.runs import max_runs
-from swarmlet.model import releases as release
-from swarmlet.model.access import grants as kinds
+from swarmlet.model import releases
+from swarmlet.model.access import grants
 from swarmlet.model.autoscaling import replica_range
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.defaults import update_policy
@@ -23,8 +23,8 @@ from swarmlet.state.store import StoreView
 
 #: For each kind of quota: its field in ``Resources``, its path, its parser and its formatter.
 _RESOURCES: Final = {
-    kinds.CPUS: (attrgetter("nano_cpus"), "NanoCPUs", parse_cpus, kinds.format_cpus),
-    kinds.MEMORY: (attrgetter("memory_bytes"), "MemoryBytes", parse_size, kinds.format_memory),
+    grants.CPUS: (attrgetter("nano_cpus"), "NanoCPUs", parse_cpus, grants.format_cpus),
+    grants.MEMORY: (attrgetter("memory_bytes"), "MemoryBytes", parse_size, grants.format_memory),
 }
 
 
@@ -50,7 +50,7 @@ def peak_tasks(view: StoreView, spec: ServiceSpec) -> int:
         count *= max_runs(schedule)
     if spec.is_job:
         return count
-    if release.STEPS.name in spec.labels:
+    if releases.STEPS.name in spec.labels:
         return 2 * count
     policies = map(update_policy, (spec.update_config, rollback_config(spec)))
     surges = (min(count, policy.parallelism or count) for policy in policies if policy.start_first)
@@ -58,7 +58,7 @@ def peak_tasks(view: StoreView, spec: ServiceSpec) -> int:
 
 
 def service_use(
-    view: StoreView, service: Service, kind: kinds.GrantKind, written: Sequence[Service] = ()
+    view: StoreView, service: Service, kind: grants.GrantKind, written: Sequence[Service] = ()
 ) -> int:
     """What a service counts against a quota. During an update, tasks may have any of its specs.
 
@@ -79,15 +79,15 @@ def service_use(
     )
 
 
-def stack_use(view: StoreView, stack: str, kind: kinds.GrantKind) -> int:
+def stack_use(view: StoreView, stack: str, kind: grants.GrantKind) -> int:
     return sum(service_use(view, service, kind) for service in stack_services(view, stack))
 
 
-def parse_amount(kind: kinds.GrantKind, value: str) -> int:
+def parse_amount(kind: grants.GrantKind, value: str) -> int:
     return _RESOURCES[kind][2](value)
 
 
-def format_amount(kind: kinds.GrantKind, amount: int) -> str:
+def format_amount(kind: grants.GrantKind, amount: int) -> str:
     return _RESOURCES[kind][3](amount)
 
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
 from swarmlet.control.access.ownership import VARIABLE, image_owners
-from swarmlet.model.access import grants as kinds
+from swarmlet.model.access import grants
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Config, Network, Secret
@@ -35,7 +35,7 @@ def belongs(scope: StackScope, stored: Network | Secret | Config | None, name: s
     return stored.spec.labels.get(STACK_LABEL) == scope.stack
 
 
-def _outside(scope: StackScope, kind: kinds.GrantKind, name: str, path: str) -> Denials:
+def _outside(scope: StackScope, kind: grants.GrantKind, name: str, path: str) -> Denials:
     reason = f"{kind.name} {shorten(name)} does not belong to stack {scope.stack}"
     return scope.require(kind, name, path, reason)
 
@@ -61,7 +61,7 @@ def volume_denials(scope: StackScope, path: str, source: str) -> Denials:
     if is_template(name):
         yield Denial(path, other_templates(source))
     elif not scope.owns_name(name):
-        yield from _outside(scope, kinds.VOLUME, name, path)
+        yield from _outside(scope, grants.VOLUME, name, path)
 
 
 def volume_patterns(scope: StackScope) -> list[str]:
@@ -100,7 +100,7 @@ def network_denials(scope: StackScope, path: str, attachment: NetworkAttachment)
     if network and network.spec.ingress:
         yield Denial(f"{path}.Target", f"network {name} has the published tasks of all stacks")
         return
-    yield from _outside(scope, kinds.NETWORK, name, f"{path}.Target")
+    yield from _outside(scope, grants.NETWORK, name, f"{path}.Target")
     names = {f"{path}.Aliases[{i}]": alias for i, alias in enumerate(attachment.aliases)}
     if hostname := scope.spec.task_template.container.hostname:
         names["TaskTemplate.ContainerSpec.Hostname"] = hostname
@@ -108,7 +108,7 @@ def network_denials(scope: StackScope, path: str, attachment: NetworkAttachment)
         pattern = _SERVICE_NAME.sub(lambda _: scope.spec.name, alias).partition("{{")
         if not scope.owns_name(pattern[0] + VARIABLE * bool(pattern[1])):
             reason = f"other stacks would resolve {shorten(alias)} in network {shorten(name)}"
-            yield from scope.require(kinds.ALIAS, alias, field, reason)
+            yield from scope.require(grants.ALIAS, alias, field, reason)
 
 
 # --- secrets and configs ------------------------------------------------------------------------
@@ -119,11 +119,11 @@ def file_denials(
 ) -> Denials:
     """A secret or config must be the stack's own, or granted. Its ID decides, not its name."""
     if isinstance(reference, SecretReference):
-        kind, ident, name = kinds.SECRET, reference.secret_id, reference.secret_name
+        kind, ident, name = grants.SECRET, reference.secret_id, reference.secret_name
     else:
-        kind, ident, name = kinds.CONFIG, reference.config_id, reference.config_name
+        kind, ident, name = grants.CONFIG, reference.config_id, reference.config_name
     stored = scope.view.secrets.get(ident) or scope.view.configs.get(ident)
-    if stored and (stored.spec.name, isinstance(stored, Secret)) != (name, kind is kinds.SECRET):
+    if stored and (stored.spec.name, isinstance(stored, Secret)) != (name, kind is grants.SECRET):
         reason = f"the ID is not that of {kind.name} {shorten(name)}"
         yield Denial(path, reason, "send the ID that belongs to the name")
     elif not belongs(scope, stored, name):
@@ -150,4 +150,4 @@ def image_denials(scope: StackScope, path: str, image: str) -> Denials:
     stored = scope.view.images.in_repository(reference.repository)
     is_pushed = any(not image.cached for image in stored)
     if is_pushed and image_owners(scope.stacks, reference) - {scope.stack}:
-        yield from _outside(scope, kinds.IMAGE, reference.name, path)
+        yield from _outside(scope, grants.IMAGE, reference.name, path)

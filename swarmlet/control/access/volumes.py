@@ -3,7 +3,7 @@
 from swarmlet.control.access import references, verdict
 from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
 from swarmlet.control.volumes.settings import services_of
-from swarmlet.model.access import grants as kinds
+from swarmlet.model.access import grants
 from swarmlet.model.specs import Role
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup, VolumeOperation
@@ -33,7 +33,7 @@ def backup_denials(scope: StackScope, repository: str, secret: str) -> Denials:
     """The place and the secret that a request names; "" for those of the volume's services."""
     if repository:
         reason = "the nodes would read and write there as root"
-        yield from scope.require(kinds.BACKUP, repository, "Repository", reason)
+        yield from scope.require(grants.BACKUP, repository, "Repository", reason)
     if secret:
         yield from references.own_secret_denials(scope, "Secret", secret)
 
@@ -49,4 +49,4 @@ def operation_denials(scope: StackScope, operation: VolumeOperation) -> Denials:
     node = scope.view.node(operation.target)
     takes_data = operation.kind is not OperationKind.BACKUP  # a backup runs where the data is
     if node and node.role is Role.MANAGER and takes_data and verdict.avoids_managers(scope):
-        yield from scope.require(kinds.MANAGERS, "true", "Node", f"{node.hostname} is a manager")
+        yield from scope.require(grants.MANAGERS, "true", "Node", f"{node.hostname} is a manager")

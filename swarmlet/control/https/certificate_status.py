@@ -4,7 +4,7 @@ import enum
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from swarmlet.control.https import certificate_orders as orders
+from swarmlet.control.https import certificate_orders
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate, is_acme
 from swarmlet.model.objects import Service
 from swarmlet.runtime.clock import Instant, format_time
@@ -81,7 +81,7 @@ def _failure(view: StoreView, row: HostCertificate) -> str:
     if failure is None or failure.directory != row.source:
         return ""
     issuers = view.certificate_issuers.get(THE_ISSUERS)
-    limit = orders.limited_until(row, issuers) if issuers else failure.limited_until
+    limit = certificate_orders.limited_until(row, issuers) if issuers else failure.limited_until
     retry_at = format_time(max(failure.retry_at, limit))
     if failure.misdirected:
         return (

@@ -11,8 +11,7 @@ from swarmlet.control.nodeset import NodeInfo
 from swarmlet.control.placement.pinning import pin_reason
 from swarmlet.model.objects import Task
 from swarmlet.model.specs import ResourceRequirements, Resources, TaskSpec
-from swarmlet.state import task_claims as placement
-from swarmlet.state import volumes
+from swarmlet.state import task_claims, volumes
 from swarmlet.state.sidecars import tasks_beside
 from swarmlet.state.store import StoreView
 
@@ -40,8 +39,8 @@ def failed_filter(load: NodeInfo, main: Task, task: Task) -> FilterReason | None
 
 def wait_reason(view: StoreView, main: Task, task: Task) -> str:
     """Why a sidecar's task must wait for volumes, or for resources of its predecessor; else ""."""
-    if placement.claim_resources(view, task, task.node_id) is None and any(
-        other.generic_resources and placement.may_run(view, other)
+    if task_claims.claim_resources(view, task, task.node_id) is None and any(
+        other.generic_resources and task_claims.may_run(view, other)
         for other in tasks_beside(view, main, task.service_id)
     ):
         return "waiting for the resources of its predecessor"

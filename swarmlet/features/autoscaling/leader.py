@@ -11,8 +11,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.control.autoscaling import autoscaler as scaling_replay
-from swarmlet.control.autoscaling import sleepers
+from swarmlet.control.autoscaling import autoscaler, sleepers
 from swarmlet.control.autoscaling.autoscaler import (
     ServiceLoad,
     ServiceScaler,
@@ -69,7 +68,7 @@ SCALE_PROBLEM: Final = Metric(
 )
 
 
-def _missing_history(policy: ScalingPolicy, history: scaling_replay.LoadHistory) -> str:
+def _missing_history(policy: ScalingPolicy, history: autoscaler.LoadHistory) -> str:
     """The kinds of traffic that a policy needs and a history lacks, as text; or ""."""
     missing = ["connections"] if policy.needs_traffic and not history.get("rate") else []
     missing += ["requests"] if policy.needs_requests and not history.get("requests") else []
@@ -316,8 +315,8 @@ class Autoscaler(LeaderTask):
                     add(round(seconds) * SECOND, query=value)
             except QueryFailed as exc:
                 notes.append(exc.message)
-        steps = await run_steps(scaling_replay.replay(policy, history) if policy else ())
-        summaries = tuple(scaling_replay.summarize(history))
+        steps = await run_steps(autoscaler.replay(policy, history) if policy else ())
+        summaries = tuple(autoscaler.summarize(history))
         return ScalingReport(notes=tuple(notes), metrics=summaries, steps=tuple(steps))
 
     def metrics(self) -> Iterator[MetricSample]:

@@ -7,7 +7,7 @@ import trio
 
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.model import autoscaling as scaling
+from swarmlet.model import autoscaling
 from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
@@ -42,7 +42,7 @@ class ScalingReports(NodePart):
 
     async def service_notes(self, service: Service) -> list[tuple[str, str]]:
         """The current load of an autoscaled service."""
-        if scaling.scaling_policy(service.spec):
+        if autoscaling.scaling_policy(service.spec):
             with trio.move_on_after(REPORT_TIMEOUT), suppress(SwarmletError):
                 return [("scaling", note) for note in (await self.fetch(service.id)).notes]
         return []

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmlet.api import streaming
 from swarmlet.api.backend import Backend
-from swarmlet.api.core import dashboard as board
+from swarmlet.api.core import dashboard
 from swarmlet.api.core.dashboard import NO_FACTS, BoardTables, RouteFacts
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.handler import (
@@ -222,7 +222,7 @@ class _BoardStream:
     def _events(self, view: StoreView, problem_tasks: list[Task]) -> Iterator[BoardEvent | None]:
         events = self._new_events(view)
         for task in problem_tasks:
-            events.append(board.describe_task(task, view))
+            events.append(dashboard.describe_task(task, view))
             if len(events) > 2 * MAX_EVENTS:
                 events = _newest(events)
             yield None
@@ -234,7 +234,7 @@ class _BoardStream:
         page = event_log.page(self._event_position) if event_log else EventPage(0, ())
         self._event_position = page.end
         events = (event for event in page.events if event.is_visible_to(self._call.caller))
-        return [board.describe_event(event, view) for event in events]
+        return [dashboard.describe_event(event, view) for event in events]
 
 
 def _newest(events: list[BoardEvent]) -> list[BoardEvent]:

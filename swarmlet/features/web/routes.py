@@ -22,7 +22,7 @@ from swarmlet.model.objects import ApiClient, Cluster
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.web import LINK_LIFETIME, SESSION_LIFETIME, WebSession
 from swarmlet.runtime.clock import Instant
-from swarmlet.security import web as web_sessions
+from swarmlet.security import web
 from swarmlet.security.https import host_certificates
 from swarmlet.state import formats
 from swarmlet.state.commands import DeleteWebSessions, PutCertificateIssuers, PutWebSession
@@ -66,7 +66,7 @@ async def create_link(call: ApiCall) -> ApiResponse:
         raise FailedPrecondition("the web page is off", advice="an admin turns it on: swarmlet web")
     await _create_issuers(call, cluster)
     ident = call.backend.new_id()[:_ID_LENGTH]
-    code = web_sessions.new_secret(ident)
+    code = web.new_secret(ident)
     link = WebSession(
         name=call.caller.name or await _local_name(call),
         role=role,
@@ -74,7 +74,7 @@ async def create_link(call: ApiCall) -> ApiResponse:
         client=client,
         created_at=now,
         expires_at=Instant(now + LINK_LIFETIME),
-        code_digest=web_sessions.digest(code),
+        code_digest=web.digest(code),
     )
     await call.unfiltered.propose(PutWebSession(id=ident, session=link))
     place = {
@@ -124,8 +124,8 @@ async def log_in(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/web-sessions/{id}/login``: turn a link into a session, once."""
     await fresh_view(call)
     body, ident, now = await call.body(WebLoginBody), call.params["id"], call.backend.now()
-    link = web_sessions.link_of(call.unfiltered.view(), body.code, now)
-    if link is not None and ident == web_sessions.session_id_of(body.code):
+    link = web.link_of(call.unfiltered.view(), body.code, now)
+    if link is not None and ident == web.session_id_of(body.code):
         session = replace(
             link,
             code_digest="",
@@ -152,7 +152,7 @@ async def _visible_sessions(call: ApiCall) -> dict[str, WebSession]:
     return {
         ident: session
         for ident in view.web_sessions
-        if (session := web_sessions.valid_session(view, ident, now))
+        if (session := web.valid_session(view, ident, now))
         and (caller.is_admin or session.name == caller.name)
     }
 

@@ -35,8 +35,7 @@ from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.https.certificates import DAY, THE_ISSUERS
 from swarmlet.model.web import WebSession
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.security import api_certificates, tls
-from swarmlet.security import web as web_sessions
+from swarmlet.security import api_certificates, tls, web
 from swarmlet.security.dates import TOLERANCE
 from swarmlet.security.https import host_certificates
 
@@ -162,18 +161,18 @@ class WebServer:
         return guards.cookie_name(require_cluster(self._backend).id)
 
     def _session(self, session_id: str) -> WebSession | None:
-        return web_sessions.valid_session(self._backend.view(), session_id, self._backend.now())
+        return web.valid_session(self._backend.view(), session_id, self._backend.now())
 
     async def _identify(self, exchange: Exchange) -> _Visitor:
         """The session of a request's cookie. Raises LoginRequired, or Unavailable if in doubt."""
         cookie = guards.read_cookie(exchange.request.header(b"cookie"), self._cookie_name())
-        ident = web_sessions.session_id_of(cookie)
+        ident = web.session_id_of(cookie)
         session = self._session(ident)
         if cookie and not (session and session.cookie_digest):  # this manager may lag
             doubt = await check_staleness(self._backend)
             if (session := self._session(ident)) is None and doubt:
                 raise Unavailable(doubt)
-        if session is None or not web_sessions.matches(cookie, session.cookie_digest):
+        if session is None or not web.matches(cookie, session.cookie_digest):
             raise LoginRequired
         return _Visitor(ident, session, LocalApi(self._handler, session.caller(_address(exchange))))
 
@@ -181,14 +180,14 @@ class WebServer:
         """Exchange a link's code for a cookie and a key. The API decides, and records it."""
         code, address = (await _body(exchange, _Login)).code, _address(exchange)
         await self._backend.barrier()
-        link = web_sessions.link_of(self._backend.view(), code, self._backend.now())
+        link = web.link_of(self._backend.view(), code, self._backend.now())
         stranger = Caller(name="a browser", role=ClientRole.VIEWER, stacks=("-",), address=address)
-        ident = web_sessions.session_id_of(code) if link else "unknown"
-        cookie, key = web_sessions.new_secret(ident), web_sessions.new_secret(ident)
+        ident = web.session_id_of(code) if link else "unknown"
+        cookie, key = web.new_secret(ident), web.new_secret(ident)
         body = {
             "Code": code,
-            "CookieDigest": web_sessions.digest(cookie),
-            "KeyDigest": web_sessions.digest(key),
+            "CookieDigest": web.digest(cookie),
+            "KeyDigest": web.digest(key),
         }
         api = LocalApi(self._handler, link.caller(address) if link else stranger)
         await api.call("POST", api_path("/swarmlet/web-sessions/{}/login", ident), body)
@@ -254,7 +253,7 @@ class WebServer:
 
 def _require_key(visitor: _Visitor, key: str) -> None:
     """Refuse a cookie without its key: browsers send cookies to all ports of a host."""
-    if not web_sessions.matches(key, visitor.session.key_digest):
+    if not web.matches(key, visitor.session.key_digest):
         raise LoginRequired
 
 

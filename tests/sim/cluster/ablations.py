@@ -14,7 +14,7 @@ from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import fallback, lost_nodes, reconciler, roles, slot_status, updater
 from swarmlet.control.autoscaling import autoscaler, task_load
-from swarmlet.control.https import certificate_orders as orders
+from swarmlet.control.https import certificate_orders
 from swarmlet.control.https.requests import RequestTable
 from swarmlet.control.placement import pinning, preemption
 from swarmlet.control.releases.analysis import ReleaseAnalysis
@@ -156,7 +156,9 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "return-to-interrupted-deployment": [(rollback, "version_before", lambda h: h[-1].number - 1)],
     "name-for-any-service": [(http_routes, "route_refusal", lambda *_: None)],
     "policy-without-address": [(allocator, "needs_address", lambda _: False)],
-    "order-not-continued": [(orders, "next_step", _without_order(orders.next_step))],
+    "order-not-continued": [
+        (certificate_orders, "next_step", _without_order(certificate_orders.next_step))
+    ],
     "main-stops-first": [(sidecars, "main_step", lambda step, **_: step)],
     "group-serves-without-sidecar": [(GroupMember, "is_missing", False)],
     "any-snapshot-is-a-backup": [

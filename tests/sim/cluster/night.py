@@ -12,7 +12,7 @@ from pathlib import Path
 
 import trio
 import trio._core._run
-from swarmlet.features.notifications import sender as webhook
+from swarmlet.features.notifications import sender
 from swarmlet.host import probe
 from swarmlet.model.notifications.records import DeliveryResult
 from swarmlet.model.problems import DiskSpace
@@ -41,7 +41,7 @@ class Night(World):
         self._numbers = count(1)
 
     def replacements(self) -> list[tuple[object, str, object]]:
-        return [(webhook, "send_request", self._receive), (probe, "disk_space", self._disk_space)]
+        return [(sender, "send_request", self._receive), (probe, "disk_space", self._disk_space)]
 
     def _disk_space(self, _paths) -> list[DiskSpace]:
         return [DiskSpace(path="/", size=100, free=5 if here() in self._full else 50)]

@@ -3,7 +3,6 @@
 import trio
 from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.features.https.certificates import node, orderer
-from swarmlet.features.https.certificates import orderer as name_check
 from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.model.https.certificates import DAY
 
@@ -35,7 +34,7 @@ class Publisher:
 
         return [
             (orderer, "open_session", self.ca.open_session),
-            (name_check, "misdirection", returning("")),
+            (orderer, "misdirection", returning("")),
             (ProxyNode, "set_certificates", store),
             (node, "_wait_serving", returning(None)),
         ]

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control import external_proxies as shutdown_delay
+from swarmlet.control import external_proxies
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import UpdateConfig
@@ -26,7 +26,7 @@ def deployed(**options) -> World:
 def delays(world: World) -> list[int]:
     world.settle()
     tasks = world.store.stopping_tasks("web")
-    return [shutdown_delay.delay_of(world.store, task) // SECOND for task in tasks]
+    return [external_proxies.delay_of(world.store, task) // SECOND for task in tasks]
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_a_task_on_a_down_node_does_not_count_as_serving():
     first, second = world.wanted()
     world.node_state(second.node_id, NodeState.DOWN)
     world.node_state(first.node_id, NodeState.DOWN)
-    assert not shutdown_delay.is_served(world.store, "web")
+    assert not external_proxies.is_served(world.store, "web")
 
 
 def test_an_update_to_the_virtual_ip_keeps_the_previous_shutdown_delay():
@@ -76,5 +76,5 @@ def test_a_task_with_outdated_volume_data_gets_no_shutdown_delay():
     world.service(with_volumes("web", "data{{.Task.Slot}}", replicas=2, **settings))
     world.rest()
     task = world.wanted()[0]
-    assert shutdown_delay.delay_of(world.store, task) == 9 * SECOND
-    assert shutdown_delay.delay_of(world.store, replace(task, node_id="elsewhere")) == 0
+    assert external_proxies.delay_of(world.store, task) == 9 * SECOND
+    assert external_proxies.delay_of(world.store, replace(task, node_id="elsewhere")) == 0

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control import allowed_clients as client_limits
+from swarmlet.control import allowed_clients
 from swarmlet.control.forwarding import service_record
 from swarmlet.model import service_labels
 from swarmlet.model.allowed_clients import ALLOW, allowed_ranges
@@ -69,5 +69,5 @@ def test_client_limits_reach_the_forwarding_record_and_old_nodes_get_a_warning()
     record = service_record(service)
     assert record is not None
     assert [port.allowed for port in record.ports] == [("192.0.2.7/32",)]
-    (warning,) = client_limits.warnings(world.store, service.spec)
+    (warning,) = allowed_clients.warnings(world.store, service.spec)
     assert "older release (host-old)" in warning

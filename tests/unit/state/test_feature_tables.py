@@ -16,10 +16,8 @@ from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor, ScheduleStatus
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.web import WebSession
-from swarmlet.state import access as grants
+from swarmlet.state import access, formats, images, notifications, schedules, snapshot, web
 from swarmlet.state import commands as log
-from swarmlet.state import formats, images, notifications, schedules, snapshot
-from swarmlet.state import web as web_sessions
 
 from tests.fakes.stacks import ANN, member
 from tests.fakes.world import START, a_job, a_node, a_service
@@ -117,7 +115,7 @@ def test_a_deployers_service_stays_confined_while_it_exists_or_a_rollback_can_re
     world.ok(log.DeleteService(id="recorded"), log.DeleteService(id="gone"))
     world.ok(world.put(member("new"), grants_version=0), world.put(member("by-admin")))
     world.ok(replace(GRANTS, values={}))
-    assert grants.grants_of(world.store, "shop").confined == ("lives", "recorded", "new")
+    assert access.grants_of(world.store, "shop").confined == ("lives", "recorded", "new")
 
 
 def test_grants_without_values_leave_no_row(world):
@@ -405,7 +403,7 @@ def test_a_session_ends_with_any_change_of_its_client_and_cannot_begin_afterward
 def test_a_login_removes_expired_sessions_and_the_clients_oldest_beyond_the_limit(
     world, monkeypatch
 ):
-    monkeypatch.setattr(web_sessions, "MAX_SESSIONS", 2)
+    monkeypatch.setattr(web, "MAX_SESSIONS", 2)
     world.ok(*login("bob", name="bob"), *login("newer", created_at=2), *login("old", created_at=1))
     world.ok(*login("expires", name="eve", expires_at=world.now + 1))
     world.ok(*login("newest", created_at=3))
@@ -415,7 +413,7 @@ def test_a_login_removes_expired_sessions_and_the_clients_oldest_beyond_the_limi
 
 
 def test_an_expired_session_does_not_count_for_its_clients_limit(world, monkeypatch):
-    monkeypatch.setattr(web_sessions, "MAX_SESSIONS", 2)
+    monkeypatch.setattr(web, "MAX_SESSIONS", 2)
     link, session = login("new", created_at=2)
     world.ok(*login("old"), *login("expired", created_at=1, expires_at=world.now + 1), link)
     world.ok(session)

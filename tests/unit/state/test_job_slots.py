@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import ReplicatedJob, ServiceMode
-from swarmlet.state import task_claims as placement
+from swarmlet.state import task_claims
 from swarmlet.state.commands import CreateTasks, DeleteTasks, NewTask
 
 from tests.fakes.world import a_job, a_node, a_service, counted
@@ -32,17 +32,17 @@ def test_the_tasks_of_earlier_commands_count_for_the_limit(world):
 def test_a_job_with_zero_completions_and_zero_concurrency_is_complete(world):
     world.service(a_job("none", total=0, at_a_time=0))
     assert world.create("task", "none", slot=1) is None
-    assert placement.has_completed(world.store, world.found("none"))
+    assert task_claims.has_completed(world.store, world.found("none"))
 
 
 def test_only_a_task_that_is_assigned_to_a_live_node_may_be_running(world):
-    assert not placement.may_run(world.store, world.create("task", slot=1, node_id="n1"))
+    assert not task_claims.may_run(world.store, world.create("task", slot=1, node_id="n1"))
     task = world.place("task", "n1")
-    assert placement.may_run(world.store, task)
+    assert task_claims.may_run(world.store, task)
     world.node_state("n1", NodeState.DOWN)
-    assert not placement.may_run(world.store, task)
+    assert not task_claims.may_run(world.store, task)
     world.store.delete_node("n1")
-    assert not placement.may_run(world.store, task)
+    assert not task_claims.may_run(world.store, task)
 
 
 def test_a_completed_task_finishes_its_slot_in_a_job_but_not_in_a_service(world):
@@ -50,11 +50,11 @@ def test_a_completed_task_finishes_its_slot_in_a_job_but_not_in_a_service(world)
     for name in ("web", "app"):
         world.start(name, "n1", name, slot=1)
         world.report(name, TaskState.COMPLETE)
-        assert placement.is_done(world.found(name), world.task(name)) is (name == "web")
+        assert task_claims.is_done(world.found(name), world.task(name)) is (name == "web")
 
 
 def test_a_node_that_is_gone_has_no_resources_to_claim():
-    assert placement.node_inventory(None).choose(counted("gpu", 1)) is None
+    assert task_claims.node_inventory(None).choose(counted("gpu", 1)) is None
 
 
 def test_an_update_of_a_job_begins_its_next_execution(world):
@@ -65,7 +65,7 @@ def test_an_update_of_a_job_begins_its_next_execution(world):
 def test_a_slot_is_taken_as_soon_as_a_task_is_planned_for_it(world):
     first, second = (world.create(name, slot=slot).slot_key for slot, name in enumerate("ab", 1))
     world.ok(DeleteTasks(ids=("a", "b")))
-    slots = placement.JobSlots(world.store, world.found())
+    slots = task_claims.JobSlots(world.store, world.found())
     slots.occupy(first)
     assert (slots.is_available(first), slots.is_available(second)) == (False, True)
 
@@ -73,5 +73,5 @@ def test_a_slot_is_taken_as_soon_as_a_task_is_planned_for_it(world):
 def test_a_job_with_unset_completions_and_concurrency_runs_nothing_and_is_complete(world):
     mode = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=None, total_completions=None))
     job = with_spec(world.found(), mode=mode)
-    assert placement.JobSlots(world.store, job).capacity == 0
-    assert placement.has_completed(world.store, job)
+    assert task_claims.JobSlots(world.store, job).capacity == 0
+    assert task_claims.has_completed(world.store, job)

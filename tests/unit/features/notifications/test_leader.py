@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import trio
 from swarmlet.errors import LeaderTimeout
-from swarmlet.features.notifications import sender as webhook
+from swarmlet.features.notifications import sender
 from swarmlet.features.notifications.leader import NotificationLeader
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.loops import feed_changes
@@ -55,7 +55,7 @@ class Leadership(Rig):
 @pytest.fixture
 async def leader(nursery, monkeypatch):
     leader = Leadership()
-    monkeypatch.setattr(webhook, "send_request", leader.send_request)
+    monkeypatch.setattr(sender, "send_request", leader.send_request)
     await leader.proposer.adopt_format(FORMAT)
     nursery.start_soon(feed_changes, leader.replica, [leader.notifications])
     nursery.start_soon(leader.notifications.run)

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trustme
 from swarmlet.features import http_client
-from swarmlet.features.notifications import sender as webhook
+from swarmlet.features.notifications import sender
 from swarmlet.features.notifications.forms import ReceiverRequest
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 
@@ -52,7 +52,7 @@ async def test_the_status_decides_and_the_answer_has_no_secret(
     nursery, response, ok, answer, retry_after
 ):
     port, requests = await serve(nursery, response)
-    result = await webhook.send_request(f"http://127.0.0.1:{port}/s3cret?k=t0ken", REQUEST)
+    result = await sender.send_request(f"http://127.0.0.1:{port}/s3cret?k=t0ken", REQUEST)
     assert (result.ok, result.answer[: len(answer)], result.retry_after) == (
         ok,
         answer,
@@ -65,16 +65,16 @@ async def test_the_status_decides_and_the_answer_has_no_secret(
 
 @pytest.mark.parametrize("then", [b"x" * 1000, b""], ids=["endless", "silent"])
 async def test_a_body_that_never_ends_does_not_undo_a_success(nursery, monkeypatch, then):
-    monkeypatch.setattr(webhook, "BODY_TIMEOUT", 0.05)
+    monkeypatch.setattr(sender, "BODY_TIMEOUT", 0.05)
     port, _ = await serve(nursery, b"HTTP/1.1 200 OK\r\n\r\n", then=then)
-    result = await webhook.send_request(f"http://127.0.0.1:{port}/", REQUEST)
+    result = await sender.send_request(f"http://127.0.0.1:{port}/", REQUEST)
     assert result.ok
     assert len(result.answer) < 220
 
 
 async def test_a_silent_receiver_times_out(nursery, autojump_clock):
     port, _ = await serve(nursery, b"")
-    result = await webhook.send_request(f"http://127.0.0.1:{port}/", REQUEST)
+    result = await sender.send_request(f"http://127.0.0.1:{port}/", REQUEST)
     assert (result.ok, result.answer) == (False, "the receiver did not answer within 20 s")
 
 
@@ -83,12 +83,12 @@ async def test_https_needs_a_certificate_of_a_trusted_ca(nursery, monkeypatch):
     ca.issue_cert("127.0.0.1").configure_cert(tls)
     port, requests = await serve(nursery, b"HTTP/1.1 204 \r\n\r\n", tls=tls)
     url = f"https://:tk_1@127.0.0.1:{port}/topic"
-    refused = await webhook.send_request(url, REQUEST)
+    refused = await sender.send_request(url, REQUEST)
     assert (refused.ok, requests) == (False, [])
     assert "certificate verify failed" in refused.answer
     trusting = ssl.create_default_context(cadata=ca.cert_pem.bytes().decode())
     monkeypatch.setattr(http_client, "_tls_context", lambda: trusting)
-    assert (await webhook.send_request(url, REQUEST)).ok
+    assert (await sender.send_request(url, REQUEST)).ok
     assert b"\r\nAuthorization: Bearer tk_1\r\n" in requests[0]
 
 

@@ -1,7 +1,6 @@
 import pytest
 import trio
 from swarmlet.features.https.certificates import orderer, signer
-from swarmlet.features.https.certificates import orderer as name_check
 
 from tests.fakes.acme import MemoryCa
 from tests.unit.features.https.certificates.rig import CertificateRig
@@ -16,7 +15,7 @@ def addresses(monkeypatch):
         await trio.lowlevel.checkpoint()
         return found.get(host, [])
 
-    monkeypatch.setattr(name_check, "resolve", resolve)
+    monkeypatch.setattr(orderer, "resolve", resolve)
     return found
 
 

@@ -7,11 +7,10 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.control.https import certificate_orders as orders
+from swarmlet.control.https import certificate_orders
 from swarmlet.control.https.certificate_orders import AcmeProblem
 from swarmlet.control.https.certificate_upkeep import put_command
 from swarmlet.features.https.certificates import delivery, orderer
-from swarmlet.features.https.certificates import orderer as name_check
 from swarmlet.model.https.certificates import DAY, HOUR
 from swarmlet.runtime.clock import SECOND, format_time
 
@@ -37,7 +36,7 @@ def misdirection(monkeypatch):
         await trio.lowlevel.checkpoint()
         return result[0]
 
-    monkeypatch.setattr(name_check, "misdirection", check)
+    monkeypatch.setattr(orderer, "misdirection", check)
     return result
 
 
@@ -78,7 +77,7 @@ async def test_order_waits_for_all_proxies_and_then_goes_on_without_a_failing_on
 
 
 async def test_leader_that_was_replaced_places_no_order(acme, autojump_clock, monkeypatch):
-    spend = orders.spend_budget
+    spend = certificate_orders.spend_budget
 
     async def barrier():
         acme.elect()
@@ -88,7 +87,7 @@ async def test_leader_that_was_replaced_places_no_order(acme, autojump_clock, mo
         monkeypatch.setattr(acme.proposer, "barrier", barrier)
         return spend(*arguments)
 
-    monkeypatch.setattr(orders, "spend_budget", spend_and_lose_quorum)
+    monkeypatch.setattr(certificate_orders, "spend_budget", spend_and_lose_quorum)
     await acme.route(HOST)
     await trio.sleep(60)
     assert acme.view.certificates[HOST].order
@@ -145,7 +144,7 @@ async def test_early_renewal_replaces_an_order_that_the_ca_never_finishes(acme, 
     acme.ca.problems["advance"] = AcmeProblem("the CA has not finished the order yet")
     await acme.route(HOST)
     await trio.sleep(HOURS)
-    row = orders.renewed_early(acme.view.certificates[HOST])
+    row = certificate_orders.renewed_early(acme.view.certificates[HOST])
     await acme.proposer.propose(put_command(acme.view, HOST, row))
     await trio.sleep(60)
     assert len(acme.ca.orders) == 2
@@ -269,7 +268,7 @@ async def test_limit_of_a_name_outlasts_leaders_removal_retry_and_settings(acme,
     await acme.route(HOST)
     await acme.configure(email="ann@example.com")
     await acme.wait_state(HOST, "failed")
-    retried = orders.retried(acme.view.certificates[HOST])
+    retried = certificate_orders.retried(acme.view.certificates[HOST])
     await acme.proposer.propose(put_command(acme.view, HOST, retried))
     await trio.sleep(33 * HOURS)
     assert HOST not in acme.ca.issued()
@@ -293,7 +292,7 @@ async def test_limit_of_the_account_pauses_all_names_also_under_a_new_leader(acm
 
 
 async def test_many_names_keep_to_the_budget_and_the_concurrency(acme, autojump_clock, monkeypatch):
-    monkeypatch.setattr(orders, "ORDER_BURST", 20)
+    monkeypatch.setattr(certificate_orders, "ORDER_BURST", 20)
     open_orders = []
     acme.ca.on_step = lambda _: open_orders.append(sum(not o.chain for o in acme.ca.orders))
     await acme.route(",".join(f"n{number}.example.com" for number in range(40)))
@@ -348,7 +347,7 @@ async def test_early_renewal_gives_one_new_certificate_and_key(acme, autojump_cl
     await acme.route(HOST, tls=tls)
     await trio.sleep(60)
     row = acme.view.certificates[HOST]
-    await acme.proposer.propose(put_command(acme.view, HOST, orders.renewed_early(row)))
+    await acme.proposer.propose(put_command(acme.view, HOST, certificate_orders.renewed_early(row)))
     await trio.sleep(60)
     assert acme.served(HOST).key != row.served.key
     assert len(acme.ca.orders) == (2 if tls == "auto" else 0)
@@ -373,12 +372,12 @@ async def test_a_leader_without_ipv6_does_not_judge_an_ipv6_address(addresses):
     no_route = OSError(errno.ENETUNREACH, "Network is unreachable")
     trio.socket.set_custom_socket_factory(mock.Mock(socket=mock.Mock(side_effect=no_route)))
     addresses[HOST] = ["::1"]
-    assert await name_check.misdirection(HOST, "thumbprint") == ""
+    assert await orderer.misdirection(HOST, "thumbprint") == ""
     addresses[HOST] = ["127.0.0.1"]
-    assert "does not answer the leader" in await name_check.misdirection(HOST, "thumbprint")
+    assert "does not answer the leader" in await orderer.misdirection(HOST, "thumbprint")
 
 
 async def test_check_of_a_name_sends_nothing_to_a_link_local_address(addresses, monkeypatch):
     monkeypatch.setattr(trio, "open_tcp_stream", lambda *_: pytest.fail("it connects"))
     addresses[HOST] = ["169.254.0.7"]
-    assert "no CA can reach" in await name_check.misdirection(HOST, "thumbprint")
+    assert "no CA can reach" in await orderer.misdirection(HOST, "thumbprint")

@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 import trio
 from swarmlet.features.https.certificates import orderer
-from swarmlet.features.https.certificates import orderer as name_check
 from swarmlet.features.https.certificates.acme_client import AcmeSession
 from swarmlet.runtime.clock import wall_clock
 
@@ -39,7 +38,7 @@ def cluster(nursery, tmp_path, monkeypatch):
         rig.points_here = True
         serve = partial(trio.serve_tcp, partial(answer_challenge, rig), 0, host="127.0.0.1")
         port = (await nursery.start(serve))[0].socket.getsockname()[1]
-        monkeypatch.setattr(name_check, "HTTP_PORT", port)
+        monkeypatch.setattr(orderer, "HTTP_PORT", port)
         monkeypatch.setattr(orderer, "PREDECESSOR_GRACE", 0.1)
         monkeypatch.setattr(orderer, "FAILURE_PAUSE", 0)
         with run_pebble(tmp_path, http_port=port, **config) as pebble:
