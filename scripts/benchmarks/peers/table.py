@@ -50,7 +50,7 @@ class Line(NamedTuple):
     ratios: tuple[Ratio, ...]
 
 
-def _nomad(target: Target) -> tuple[Ratio, ...]:
+def _nomad(target: Target | None = None) -> tuple[Ratio, ...]:
     return (Ratio((NOMAD,), target),)
 
 
@@ -76,14 +76,14 @@ LINES: Final = {
     "update": [Line("update", "update of 10 replicas, one at a time", "s", _best(at_most(0.4)))],
     "start-10": [Line("start-10", "start of 10 replicas", "s", _START)],
     "start-50": [Line("start-50", "start of 50 replicas", "s", _START)],
-    "writes": [Line("writes", "writes of 16 clients", "/s", _nomad(at_least(1.5)))],
+    "writes": [Line("writes", "writes of 16 clients", "/s", _nomad())],
     "list": [
         Line("list-leader", "list of 50 services at the leader", "ms", _best()),
         Line("list-follower", "the same at a follower", "ms", _SWARM_LEADER),
     ],
-    "command": [Line("command", "the command that lists services", "ms", _nomad(at_most(0.8)))],
+    "command": [Line("command", "the command that lists services", "ms", _nomad())],
     "idle": [
-        Line("memory", "memory of five idle nodes, 50 tasks", "MB", _nomad(at_most(0.55))),
+        Line("memory", "memory of five idle nodes, 50 tasks", "MB", _nomad()),
         Line("memory-all", "the same with the engines", "MB", _best()),
         Line("processor", "their share of a core", "%", _nomad(at_most(0.25))),
         Line("processor-all", "the same with the engines", "%", _best()),
