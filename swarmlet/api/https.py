@@ -88,7 +88,7 @@ def require_no_binding(view: StoreView, secret: Secret) -> None:
         )
 
 
-# --- service routes -------------------------------------------------------------------------------
+# --- routes and older versions --------------------------------------------------------------------
 
 
 def require_supported(view: StoreView, spec: ServiceSpec, old: Service | None) -> None:
@@ -103,7 +103,7 @@ def require_supported(view: StoreView, spec: ServiceSpec, old: Service | None) -
 def without_old_problems(
     problems: list[FieldProblem], view: StoreView, old: Service, new: ServiceSpec
 ) -> list[FieldProblem]:
-    """Drop the problems of route labels that an older version stored and the update leaves."""
+    """Let an update keep invalid route labels, if they were stored before routes existed."""
     if view.routes.of(old.id) or not has_inactive_routes(view, old, new):
         return problems
     return [problem for problem in problems if not problem.path.startswith(f"Labels.{PREFIX}")]

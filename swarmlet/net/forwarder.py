@@ -33,7 +33,6 @@ from swarmlet.net.kernel import (
     stale_flows,
     traffic,
 )
-from swarmlet.net.kernel import network_policies as refusals
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
 from swarmlet.net.kernel.host import Kernel, KernelState
@@ -124,7 +123,7 @@ class Forwarder:
         self._ports_changed = Wakeup()
         self.logger = ForwardingLogger()
         #: The refusals that network policies counted before the tables were last replaced.
-        self._refusals: refusals.RefusalTotals = Counter()
+        self._refusals: network_policies.RefusalTotals = Counter()
         #: Called after each change with the services in the kernel, and the number of nodes.
         self.on_applied: Callable[[ServicePlan, int], None] = lambda _services, _nodes: None
 
@@ -348,8 +347,8 @@ class Forwarder:
         async with self._lock:
             if self._plan.policies is None:
                 return []
-            totals = await refusals.read_totals(self._nft, self._plan, self._refusals)
-            return refusals.of_service(totals, self._plan, service_id)
+            totals = await network_policies.read_totals(self._nft, self._plan, self._refusals)
+            return network_policies.of_service(totals, self._plan, service_id)
 
     async def watch_held_packets(
         self, notify: Callable[[str, str], None], on_listening: Callable[[], None]
@@ -577,7 +576,7 @@ class Forwarder:
         totals = self._refusals
         if self._plan.policies:
             with contextlib.suppress(ForwardingFailed):
-                totals = await refusals.read_totals(self._nft, self._plan, totals)
+                totals = await network_policies.read_totals(self._nft, self._plan, totals)
         script = await self._compute(replace_script, new.rules)
         await self._nft.run(delete_script([IPV6_TABLE]) + script)
         self._refusals = totals

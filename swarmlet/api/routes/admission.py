@@ -13,7 +13,6 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
-from swarmlet.api.https import check_route_secrets
 from swarmlet.api.routes import images, port_conflicts
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
 from swarmlet.control import admission, allowed_clients
@@ -165,7 +164,7 @@ async def _check_certificates(
 ) -> list[str]:
     """An unusable secret blocks no rollback, because the present certificate serves on."""
     try:
-        await check_route_secrets(call, spec, old.spec if old else None)
+        await https.check_route_secrets(call, spec, old.spec if old else None)
     except InvalidInput as exc:
         if is_restored:
             return [exc.message]

@@ -19,7 +19,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control.https import certificate_orders
+from swarmlet.control.https import certificate_orders as orders
 from swarmlet.control.https.certificate_orders import AcmeAction, AcmeProblem, AcmeStep
 from swarmlet.errors import SwarmletError, first_of
 from swarmlet.features import http_client
@@ -141,7 +141,7 @@ class CertificateOrderer:
         for host, row in rows.items():
             if host in self._working:
                 continue
-            step = certificate_orders.next_step(row, self._rows.issuers, digest, now)
+            step = orders.next_step(row, self._rows.issuers, digest, now)
             if step.at > now:
                 seconds = min(seconds, (step.at - now) / SECOND, self._start_check(nursery, host))
             else:
@@ -165,7 +165,7 @@ class CertificateOrderer:
         row, now = self._rows.view.certificates.get(host), self.now()
         if row is None or row.source != directory:
             return None
-        step = certificate_orders.next_step(row, self._rows.issuers, self._digest(), now)
+        step = orders.next_step(row, self._rows.issuers, self._digest(), now)
         return step if step.at <= now else None
 
     # --- one name -------------------------------------------------------------------------------
@@ -209,7 +209,7 @@ class CertificateOrderer:
             order = AcmeOrder(directory=directory, key=ca.new_key().decode())
             self._unsent.add(order.key)
             await self._rows.change_issuers(
-                lambda old: certificate_orders.spend_budget(old, directory, self.now())
+                lambda old: orders.spend_budget(old, directory, self.now())
             )
             await self._rows.change(host, lambda row: replace(row, order=order))
         return True
@@ -262,7 +262,7 @@ class CertificateOrderer:
             raise AcmeFailed(AcmeProblem(message, is_refusal=True)) from error
         certificate = host_certificates.describe(order.directory, bundle.key, bundle.chain)
         await self._change_order(
-            host, order, lambda row: certificate_orders.issued(row, certificate, self.now())
+            host, order, lambda row: orders.issued(row, certificate, self.now())
         )
         log.info("certificate-issued", host=host, issuer=certificate.issuer)
 
@@ -280,10 +280,10 @@ class CertificateOrderer:
         self, host: str, problem: AcmeProblem, directory: str, digest: str
     ) -> None:
         log.warning("certificate-order-failed", host=host, reason=problem.message)
-        if certificate_orders.concerns_all_names(problem, host):
+        if orders.concerns_all_names(problem, host):
             async with self._write_lock:
                 await self._rows.change_issuers(
-                    lambda old: certificate_orders.paused(old, directory, problem, self.now())
+                    lambda old: orders.paused(old, directory, problem, self.now())
                 )
         misdirected = ""
         if problem.ends_order:
@@ -298,7 +298,7 @@ class CertificateOrderer:
             misdirected=misdirected,
             settings=digest,
         )
-        await self._rows.change(host, lambda row: certificate_orders.failed(row, problem, attempt))
+        await self._rows.change(host, lambda row: orders.failed(row, problem, attempt))
 
     async def _check_window(self, host: str, settings: AcmeSettings) -> None:
         served = self._rows.view.certificates[host].served
@@ -311,11 +311,7 @@ class CertificateOrderer:
 
         def edit(row: HostCertificate) -> HostCertificate:
             is_same = row.served == served
-            return (
-                certificate_orders.with_window(row, suggested, retry_after, self.now())
-                if is_same
-                else row
-            )
+            return orders.with_window(row, suggested, retry_after, self.now()) if is_same else row
 
         await self._rows.change(host, edit)
 
@@ -352,7 +348,7 @@ class CertificateOrderer:
 
     async def _read_clock(self) -> None:
         """Read the CA's clock, without which a leader whose clock is behind would never renew."""
-        if certificate_orders.paused_until(self._rows.issuers, self.now()) <= self.now():
+        if orders.paused_until(self._rows.issuers, self.now()) <= self.now():
             try:
                 await self._connect(self._rows.settings)
             except (AcmeFailed, SwarmletError):
@@ -376,7 +372,7 @@ class CertificateOrderer:
     async def _check_name(self, host: str, age: float) -> None:
         try:
             if not await misdirection(host, self._rows.issuers.thumbprint):
-                await self._rows.change(host, certificate_orders.redirected)
+                await self._rows.change(host, orders.redirected)
         except SwarmletError as error:
             log.warning("certificate-not-stored", host=host, reason=error.message)
         finally:

@@ -6,7 +6,7 @@ from swarmlet.api import streaming
 from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
-from swarmlet.control.https import certificate_orders
+from swarmlet.control.https import certificate_orders as orders
 from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.https.certificate_upkeep import put_command
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
@@ -57,7 +57,7 @@ async def retry_order(call: ApiCall) -> ApiResponse:
         if row.failure is None or row.failure.directory != row.source:
             summary = certificate_status(view, host).summary
             raise FailedPrecondition(f"{host} has no failed order; its certificate: {summary}")
-        return certificate_orders.retried(row)
+        return orders.retried(row)
 
     return await _change(call, edit)
 
@@ -71,7 +71,7 @@ async def renew_certificate(call: ApiCall) -> ApiResponse:
                 f"the certificate of {host} comes from {row.source}",
                 advice="give its route a secret with a new certificate",
             )
-        return certificate_orders.renewed_early(row)
+        return orders.renewed_early(row)
 
     return await _change(call, edit)
 
@@ -91,9 +91,7 @@ async def _change(
         if row is None or not row.source:
             raise NotFound(f"no route with TLS has the name {host}", advice="see swarmlet route ls")
         new = edit(view, host, row)
-        until = certificate_orders.present_limit(
-            row, view.certificate_issuers[THE_ISSUERS], call.backend.now()
-        )
+        until = orders.present_limit(row, view.certificate_issuers[THE_ISSUERS], call.backend.now())
         if until > call.backend.now():
             raise FailedPrecondition(
                 f"the CA accepts no order for {host} before {format_time(until)}",

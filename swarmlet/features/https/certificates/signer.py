@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control.https import certificate_upkeep
+from swarmlet.control.https import certificate_upkeep as upkeep
 from swarmlet.errors import SwarmletError
 from swarmlet.features.https.certificates.rows import CertificateRows
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate
@@ -63,20 +63,20 @@ class CertificateSigner:
             commands = [await self._command(host, now) for host in due[start : start + BATCH]]
             await self._rows.proposer.propose(*commands)
         rows = self._rows.view.certificates.values()
-        deadlines = (certificate_upkeep.next_change(row, now) or math.inf for row in rows)
+        deadlines = (upkeep.next_change(row, now) or math.inf for row in rows)
         return min((min((at - now) / SECOND, CLOCK_CHECK) for at in deadlines), default=math.inf)
 
     def _is_due(self, host: str, source: str, now: Instant) -> bool:
         old = self._rows.view.certificates.get(host)
         if old is None:
             return bool(source)
-        row = certificate_upkeep.with_source(old, source, now)
+        row = upkeep.with_source(old, source, now)
         if not source:
-            return row != old or now >= certificate_upkeep.delete_at(row)
+            return row != old or now >= upkeep.delete_at(row)
         if self._unread_secret(row):
             return True
         row = self._with_secret(host, row, now)
-        return row != old or certificate_upkeep.needs_signing(row, now)
+        return row != old or upkeep.needs_signing(row, now)
 
     async def _create_issuers(self, now: Instant) -> None:
         view = self._rows.view
@@ -87,22 +87,20 @@ class CertificateSigner:
     async def _command(self, host: str, now: Instant) -> PutCertificate:
         view = self._rows.view
         source = self._rows.settings.source_of(host, view.routes.tls_of(host))
-        row = certificate_upkeep.with_source(
-            view.certificates.get(host) or HostCertificate(), source, now
-        )
-        if not source and now >= certificate_upkeep.delete_at(row):
-            return certificate_upkeep.put_command(view, host, None)
+        row = upkeep.with_source(view.certificates.get(host) or HostCertificate(), source, now)
+        if not source and now >= upkeep.delete_at(row):
+            return upkeep.put_command(view, host, None)
         if unread := self._unread_secret(row):
             self._bundles[unread[0]] = await trio.to_thread.run_sync(_read, unread[1])
         row = self._with_secret(host, row, now)
-        if certificate_upkeep.needs_signing(row, now):
+        if upkeep.needs_signing(row, now):
             previous = row.served if row.served and row.served.source == TLS_INTERNAL else None
             sign = partial(
                 host_certificates.sign_host, self._rows.issuers.root, host, now, previous
             )
-            signed = certificate_upkeep.with_renewal_time(await trio.to_thread.run_sync(sign), now)
-            row = self._with_secret(host, certificate_upkeep.serving(row, signed), now)
-        return certificate_upkeep.put_command(self._rows.view, host, row)
+            signed = upkeep.with_renewal_time(await trio.to_thread.run_sync(sign), now)
+            row = self._with_secret(host, upkeep.serving(row, signed), now)
+        return upkeep.put_command(self._rows.view, host, row)
 
     def _secret_id(self, row: HostCertificate) -> str:
         name = row.source.removeprefix(TLS_SECRET)
@@ -111,18 +109,14 @@ class CertificateSigner:
     def _unread_secret(self, row: HostCertificate) -> tuple[str, bytes] | None:
         """The ID and the data of the secret that a row needs, unless it was read before."""
         secret = self._rows.view.secrets.get(self._secret_id(row))
-        if (
-            secret is None
-            or secret.id in self._bundles
-            or not certificate_upkeep.needs_secret(row, secret.id)
-        ):
+        if secret is None or secret.id in self._bundles or not upkeep.needs_secret(row, secret.id):
             return None
         return secret.id, secret.data
 
     def _with_secret(self, host: str, row: HostCertificate, now: Instant) -> HostCertificate:
         """The row with the certificate of its secret, if it has one, and with its warning."""
         secret_id = self._secret_id(row)
-        if certificate_upkeep.needs_secret(row, secret_id):
+        if upkeep.needs_secret(row, secret_id):
             bundle = self._bundles.get(secret_id, "it does not exist")
             try:
                 if isinstance(bundle, str):
@@ -135,11 +129,9 @@ class CertificateSigner:
             except BundleError as error:
                 name = row.source.removeprefix(TLS_SECRET)
                 return replace(row, warning=f"secret {name} cannot be used: {error}")
-            row = certificate_upkeep.serving(row, replace(certificate, secret_id=secret_id))
+            row = upkeep.serving(row, replace(certificate, secret_id=secret_id))
         is_expired = row.served is not None and now >= row.served.not_after
-        return replace(
-            row, warning=certificate_upkeep.expiry_warning(row, now), is_expired=is_expired
-        )
+        return replace(row, warning=upkeep.expiry_warning(row, now), is_expired=is_expired)
 
 
 def _read(data: bytes) -> PemBundle | str:
