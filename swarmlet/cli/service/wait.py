@@ -306,7 +306,6 @@ class _ConvergenceWatcher:
         except DidNotConverge as error:
             for status in statuses:
                 if message_codes.blames_service(error.message, status.name):
-                    self._culprit = status.name
                     reason = _reason(status, self._problems.get(status.name))
                     error.why = "" if reason in error.message else reason
             raise

@@ -2,9 +2,11 @@
 
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.message_codes import blames_service
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
@@ -12,7 +14,8 @@ from swarmlet.cli.service.wait import failure_log_tail
 from swarmlet.cli.stacks import rollback
 from swarmlet.cli.stacks.commands import list_stack_services
 from swarmlet.cli.stacks.history import stack_path
-from swarmlet.client.api import Json, RemoteError
+from swarmlet.client.api import Json, RemoteError, encode_filters
+from swarmlet.display.cells import ENDED
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.paths import name_first
 from swarmlet.runtime.plain_text import one_line
@@ -34,6 +37,7 @@ class RecordedDeployment:
         self._app = app
         self.stack = stack
         self.atomic = atomic
+        self._services: Sequence[str] = ()
         self._is_applying = True
         self._recorded_failure: DidNotConverge | None = None
         self._reported_at = app.monotonic()
@@ -54,6 +58,7 @@ class RecordedDeployment:
 
         Raises FailedPrecondition if it is atomic and the managers are too old for that.
         """
+        self._services = services
         body = {
             "Services": services,
             "Obsolete": obsolete,
@@ -142,9 +147,9 @@ class RecordedDeployment:
                 self._app.note(f"not all services were sent; repeat the command{undo}")
             raise
         except SwarmletError as error:
-            if error is self._recorded_failure:
-                self._print_failed_log(error)
             record = self._fetch() or {}
+            if record and error is self._recorded_failure:
+                self._print_failed_log(record)
             may_go_on = is_default_timeout and not self._is_applying and record.get("InRelease")
             if self.atomic and may_go_on and isinstance(error, DidNotConverge):
                 _extend(error, "the release goes on, and the cluster takes all back if it fails")
@@ -154,17 +159,28 @@ class RecordedDeployment:
             if self.atomic and record.get("State") == "failed" and isinstance(error, RemoteError):
                 # The cluster was first: its rollback removed a service, or refused a write.
                 cause = DidNotConverge(record["Message"])
-                self._print_failed_log(cause)
+                self._print_failed_log(record)
                 self._explain(cause)
                 raise cause from error
             self._explain(error)
             raise
 
-    def _print_failed_log(self, error: SwarmletError) -> None:
-        """Print the end of the log of a task whose failure the cluster saw before this client."""
+    def _print_failed_log(self, record: Json) -> None:
+        """Print the end of the log of a task whose failure the cluster saw before this client.
+
+        A task that an update gave up on while it started is only stopped, so it is second choice.
+        """
+        blamed = [name for name in self._services if blames_service(record["Message"], name)]
         with suppress(SwarmletError):
-            named = [task.id for task in fetch_tasks(self._app) if task.id in error.message]
-            for line in failure_log_tail(self._app, named):
+            tasks = fetch_tasks(self._app, encode_filters(service=blamed)) if blamed else []
+            ranked = sorted(
+                (task.status.state in ("failed", "complete"), created, task.id)
+                for task in tasks
+                if (task.error or task.desired_state in ENDED)
+                and (created := datetime.fromisoformat(task.created_at))
+                >= datetime.fromisoformat(record["StartedAt"])
+            )
+            for line in failure_log_tail(self._app, (task_id for *_, task_id in ranked)):
                 self._app.note(one_line(line))
 
     def _explain(self, error: SwarmletError) -> None:

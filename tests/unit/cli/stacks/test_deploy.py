@@ -414,22 +414,39 @@ def _serve_log(api, task, text):
     api.on(f"GET /tasks/{task['ID']}/logs", Pieces([b"\2\0\0\0" + len(line).to_bytes(4) + line]))
 
 
-def test_failure_that_the_cluster_saw_first_shows_the_log_of_its_task(api, cli):
+@pytest.mark.parametrize(
+    ("attempts", "shown"),
+    [
+        ([("failed", 30), ("failed", 20), ("shutdown", 10), ("running", 5)], ["failed 20"]),
+        ([("complete", 20), ("shutdown", 10)], ["complete 20"]),
+        ([("failed", 90), ("shutdown", 20), ("running", 5)], ["shutdown 20"]),
+        ([("failed", 90), ("running", 5)], []),
+    ],
+)
+def test_failure_that_the_cluster_saw_first_shows_the_log_of_its_task_once(
+    api, cli, attempts, shown
+):
     web, db = _member("web", "nginx:1.28"), _member("db", "postgres:17")
     _running(api, web, db)
-    bad = swarm.task(db, 1, "failed", number=7)
-    _serve_log(api, bad, "no space left")
-    api.on("GET /tasks", [bad, swarm.task(web, 1, "failed")])
-    reason = f"update paused due to failure or early termination of task {bad['ID']}: exit (1)"
+    tasks = {"shop_web": [swarm.task(web, 1, "failed", desired="shutdown")], "shop_db": []}
+    for state, age in attempts:
+        desired = "running" if state == "running" else "shutdown"
+        tasks["shop_db"].append(swarm.task(db, 1, state, age=age, desired=desired, number=age))
+        _serve_log(api, tasks["shop_db"][-1], f"{state} {age}")
+    api.on("GET /tasks", lambda r: [t for name in r.filters["service"] for t in tasks[name]])
+    crash = swarm.reason("failing", "shop_db.1", "exit (1)", state="failed")
+    _serve_log(api, tasks["shop_db"][0] | {"ID": crash["TaskID"]}, "seen by the wait")
+    api.on(f"GET /services/{db['ID']}", swarm.health(db, "failing", crash, running=0))
+    failed = {"State": "failed", "Version": 2, "Message": "shop_db: x", "StartedAt": swarm.ago(60)}
     path = "/swarmlet/stacks/shop/deployments"
     api.on(f"POST {path}", {"ID": "d"})
     api.on(f"POST {path}/d", {})
-    api.on(f"GET {path}/d", {"State": "failed", "Version": 2, "Message": reason})
+    api.on(f"GET {path}/d", failed)
     api.refuse(f"GET {path}", 500, "the rollback is no part of this test")
     words = ("--atomic", "--resolve-image", "never", "-c", "-", "shop")
     result = cli("stack", "deploy", *words, stdin=ORDERED)
     assert result.status == 9
-    assert "  | no space left" in result.err.splitlines()
+    assert [line[4:] for line in result.err.splitlines() if line.startswith("  | ")] == shown
 
 
 def test_failed_dependency_shows_its_log_and_leaves_dependents_unchanged(api, cli):
