@@ -55,7 +55,7 @@ class App:
         self._client: Client | None = None
         self._stale_warned = False
         self._printed_warnings: set[str] = set()
-        #: The warnings already printed for a stack file, so that the daemon's copies are skipped.
+        #: Warnings already printed, whole or their ends, so that the daemon's copies are skipped.
         self.explained: set[str] = set()
         self._capture: CapturedOutput | None = None
 

@@ -10,6 +10,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import template
+from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import (
     FORMAT,
     NO_TRUNC,
@@ -110,7 +111,7 @@ def _entries(app: App, params: dict[str, str], problems: list[str]) -> Iterator[
                 return
             yield line
     except RemoteError as error:
-        if error.status == 404 and error.message == "page not found":
+        if is_unknown_route(error):
             raise FailedPrecondition(
                 "this swarmletd is an older release, which has no audit log",
                 advice="upgrade all nodes, and restart swarmletd",

@@ -138,7 +138,7 @@ def _show(
     try:
         printer.show_all(read_log_parts(app.client.stream(LOGS_PATH, {**targets, **query})))
     except RemoteError as error:
-        if not message_codes.lacks_merged_logs(error):
+        if not message_codes.is_unknown_route(error):
             raise _with_advice(error, targets) from None
         if newer := [name for name in ("until", "grep", "last") if name in query]:
             raise NotSupported(

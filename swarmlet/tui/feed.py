@@ -191,7 +191,7 @@ async def follow_log(
         try:
             await consume_stream(partial(_open, client, log_lines.LOGS_PATH, query), use_merged)
         except SwarmletError as error:
-            if not message_codes.lacks_merged_logs(error):
+            if not message_codes.is_unknown_route(error):
                 raise
             source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
             query = {**log_lines.EVERYTHING, "follow": "1", "tail": str(LOG_TAIL)}

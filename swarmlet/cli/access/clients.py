@@ -8,6 +8,7 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_options
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, print_table
@@ -286,7 +287,7 @@ def update(  # noqa: PLR0913 - its options
     try:
         answer = app.client.post(f"/swarmlet/clients/{quote_segment(name)}/update", body)
     except RemoteError as error:
-        if error.status == 404 and error.message == "page not found":
+        if is_unknown_route(error):
             raise _older_manager() from error
         raise
     app.out(name)

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.client.api import Json, RemoteError
-from swarmlet.errors import OutOfSequence, SwarmletError
+from swarmlet.errors import SwarmletError
 from swarmlet.model import naming, objects
 
 
@@ -37,25 +37,14 @@ def node_condition(node: ApiNode) -> NodeCondition:
     }.get(message, NodeCondition.COPIED if is_copied else NodeCondition.NONE)
 
 
-def is_unknown_route(error: RemoteError) -> bool:
+def is_unknown_route(error: SwarmletError) -> bool:
     """Whether the daemon is too old for a route. A missing object has the same status and code."""
     return error.message == PAGE_NOT_FOUND
-
-
-def lacks_merged_logs(error: SwarmletError) -> bool:
-    """Whether an error says that the manager cannot merge logs, as 0.1.0 and 0.2.0 cannot."""
-    names_an_object = error.message.startswith(("service ", "stack ", "task "))
-    return isinstance(error, RemoteError) and error.status == 404 and not names_an_object
 
 
 def missing_name(error: RemoteError, kind: str, names: Iterable[str]) -> str:
     """The one of these names of which an error says, in Docker's words, that it is not found."""
     return next((name for name in names if error.message == f"{kind} {name} not found"), "")
-
-
-def is_out_of_sequence(error: RemoteError) -> bool:
-    """Whether an update was refused because the object changed since it was read."""
-    return error.remote_code == OutOfSequence.code or "update out of sequence" in error.message
 
 
 def is_aborted_release(update_message: str) -> bool:
@@ -77,11 +66,6 @@ def blames_service(deployment_message: str, service: str) -> bool:
 def is_only_exit_code(run: Json) -> bool:
     """Whether the message of a job's run only repeats its exit code."""
     return bool(run["Message"] == f"non-zero exit ({run['ExitCode']})")
-
-
-def without_subject(warning: str) -> str:
-    """Remove the leading ``service web: `` from a warning, to compare it with a stack file's."""
-    return warning.partition(": ")[2]
 
 
 def missing_log_reasons(notice: str) -> str:

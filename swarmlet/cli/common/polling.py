@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.message_codes import is_out_of_sequence
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import DaemonUnreachable, RemoteError
+from swarmlet.errors import OutOfSequence
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ def retry_on_conflict(update: Callable[[], T]) -> T:
         try:
             return update()
         except RemoteError as error:
-            if not is_out_of_sequence(error):
+            if error.remote_code != OutOfSequence.code:
                 raise
     return update()
 

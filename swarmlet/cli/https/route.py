@@ -11,7 +11,6 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import FilterValues, list_options
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import OK, PROBLEM, WARNING
 from swarmlet.host.core.network_checks import CheckResult
@@ -145,7 +144,7 @@ def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
     try:
         report = fetch_report(app, service=service, stack=stack)
     except SwarmletError as error:
-        if isinstance(error, RemoteError) and is_unknown_route(error):
+        if is_unknown_route(error):
             app.warn("the routes are not in effect: this swarmletd is an older release")
         else:
             app.warn(f"the routes could not be checked: {error.message}")

@@ -9,7 +9,6 @@ import click
 from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services, values
-from swarmlet.cli.common.message_codes import without_subject
 from swarmlet.cli.common.older_managers import require_sidecar_support
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.polling import retry_on_conflict
@@ -38,7 +37,7 @@ def _print_routes(app: App, service_id: str, spec: Json) -> None:
 def print_warnings(app: App, answer: Json) -> None:
     """Print the warnings in the response to a create or update, unless already printed."""
     for warning in (answer or {}).get("Warnings") or ():
-        if without_subject(warning) not in app.explained:
+        if not warning.endswith(tuple(app.explained)):
             app.warn(str(warning))
 
 

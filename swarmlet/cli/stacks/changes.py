@@ -7,7 +7,6 @@ import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.diff import show_fields
-from swarmlet.cli.common.message_codes import without_subject
 from swarmlet.cli.common.older_managers import require_sidecar_support
 from swarmlet.cli.common.services import has_mode
 from swarmlet.cli.service import edit, registry
@@ -159,7 +158,7 @@ def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
         require_sidecar_support(app, change.spec, old)
         if change.existing and (warning := change_warning(name, old, change.spec["Labels"])):
             app.warn(warning)
-            app.explained.add(without_subject(warning))
+            app.explained.add(warning)
 
 
 def warn_of_changed_volumes(app: App, changes: Mapping[str, DesiredService]) -> None:
@@ -169,7 +168,7 @@ def warn_of_changed_volumes(app: App, changes: Mapping[str, DesiredService]) -> 
             old, new = _mounts_only(change.existing["Spec"]), _mounts_only(change.spec)
             for warning in changed_volume_warnings(old, new):
                 app.warn(warning)
-                app.explained.add(without_subject(warning))
+                app.explained.add(warning)
 
 
 def _mounts_only(spec: Json) -> ServiceSpec:

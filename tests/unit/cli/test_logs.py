@@ -23,6 +23,11 @@ from tests.fakes.api_server import Pieces, Request
 Json = Any
 
 
+@pytest.fixture(autouse=True)
+def older_manager(api):
+    api.refuse("GET /swarmlet/logs", 404, "page not found")
+
+
 def _line(task: Json, time: str, text: str, stream: int = 1) -> bytes:
     """A log frame as the API sends it with details and timestamps."""
     of = {"node.id": task["NodeID"], "service.id": task["ServiceID"], "task.id": task["ID"]}

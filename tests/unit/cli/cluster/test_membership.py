@@ -220,7 +220,9 @@ def test_node_changes_write_the_whole_spec_back(cli, api, args, field, value):
 def test_node_update_is_retried_after_a_version_conflict(cli, api):
     """Heartbeats can change a node's version at any moment."""
     route = _node_routes(api, "wrk-1")
-    answers = iter([(500, {"message": "rpc error: update out of sequence"}), None])
+    answers = iter(
+        [(500, {"message": "rpc error: update out of sequence", "code": "conflict"}), None]
+    )
     api.on(route, lambda _: next(answers))
     assert cli("node", "drain", "wrk-1").status == 0
     assert len(api.sent(route)) == 2

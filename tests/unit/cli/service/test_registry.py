@@ -198,7 +198,7 @@ def test_update_resolves_the_digest_only_with_the_image_option(api, cli):
 
 def test_retried_update_resolves_the_digest_once(api, cli):
     web = _service(api)
-    answers = iter([(500, {"message": "update out of sequence"}), None])
+    answers = iter([(500, {"message": "update out of sequence", "code": "conflict"}), None])
     api.on(f"POST /services/{web['ID']}/update", lambda _: next(answers))
     assert cli("service", "update", "-d", "--image", "nginx:2", "web").err.count("warning") == 1
     assert len(api.sent("GET /distribution/nginx:2/json")) == 1

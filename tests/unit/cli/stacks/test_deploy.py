@@ -230,7 +230,7 @@ def test_deploying_a_change_updates_that_service_only(api, cli, shop):
 def test_deploy_retries_an_update_after_a_version_conflict(api, cli, shop):
     web, db = _member("web", "nginx:1.28", replicas=2), _member("db", "postgres:17")
     _running(api, web, db)
-    answers = iter([(500, {"message": "update out of sequence"}), None])
+    answers = iter([(500, {"message": "update out of sequence", "code": "conflict"}), None])
     api.on(f"POST /services/{web['ID']}/update", lambda _: next(answers))
     assert cli("stack", "deploy", "-d", "-c", shop, "shop").status == 0
 
