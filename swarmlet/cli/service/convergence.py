@@ -6,6 +6,7 @@ from typing import NamedTuple
 from swarmlet.cli.common import message_codes
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.client.api import Client, Json, encode_filters, quote_segment
+from swarmlet.display.cells import HALTED
 from swarmlet.model import autoscaling
 from swarmlet.model.naming import SIDECAR_LABEL
 from swarmlet.model.objects import TaskState
@@ -207,7 +208,7 @@ def _problem(slot: SlotReport) -> TaskProblem:
 
 def _failure_message(service: ApiService, desired: int) -> str:
     update = service.update_status
-    if operation := {"paused": "update", "rollback_paused": "rollback"}.get(update.state):
+    if operation := HALTED.get(update.state):
         return f"the {operation} was paused: {update.message}"
     failed = sum(reason.cause == SlotProblemCause.FAILED for reason in service.health.reasons)
     return f"{failed} of {desired} tasks failed and will not be started again" if failed else ""

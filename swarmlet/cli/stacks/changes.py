@@ -12,6 +12,7 @@ from swarmlet.cli.common.services import has_mode
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.service.edit import image_of
 from swarmlet.client.api import Json
+from swarmlet.display.cells import HALTED
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.naming import IMAGE_LABEL
@@ -52,8 +53,7 @@ class DesiredService(NamedTuple):
         """Whether an update or a job stopped half-way. Sending the same spec resumes it."""
         if (self.existing.get("JobStatus") or {}).get("Stopped"):
             return True
-        state = (self.existing.get("UpdateStatus") or {}).get("State")
-        return state in ("paused", "rollback_paused")
+        return (self.existing.get("UpdateStatus") or {}).get("State") in HALTED
 
 
 def desired_services(

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import Span, format_mode, sparkline
+from swarmlet.display.cells import HALTED, Span, format_mode, sparkline
 from swarmlet.display.cluster import NOTHING, TREND, TREND_PERIODS, ClusterModel, TaskSummary, trend
 from swarmlet.display.ports import short_ports
 from swarmlet.display.table import (
@@ -17,9 +17,8 @@ from swarmlet.display.table import (
 )
 from swarmlet.model.dashboard import HealthSummary, ResourceUsage, ServiceRow, image_version
 
-#: The states of an update that is in progress, and of one that is paused.
+#: The states of an update that is in progress.
 UPDATING: Final = frozenset({"updating", "rollback_started"})
-HALTED: Final = frozenset({"paused", "rollback_paused"})
 BAR: Final = 8
 
 _NONE: Final = TaskSummary()
@@ -78,7 +77,7 @@ def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
         direction = "back " if row.update == "rollback_started" else ""
         return Span(f"{bar:─<{BAR}} {direction}{summary.updated}/{row.wanted}", "busy")
     if row.update in HALTED:
-        return Span("update paused" if row.update == "paused" else "rollback paused", "bad")
+        return Span(f"{HALTED[row.update]} paused", "bad")
     if is_job(row) and ready_count(cluster, row) < row.wanted and summary.running:
         return Span(f"{summary.running} running", "busy")
     if is_converged(cluster, row):
