@@ -27,6 +27,7 @@ from swarmlet.agent import api_socket
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
 from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
+from swarmlet.api.tcp_server import RemoteApi
 from swarmlet.config import (
     SOURCES,
     DaemonConfig,
@@ -47,11 +48,9 @@ from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.lazy import LazyModule, UpgradeGuard
 
 if TYPE_CHECKING:
-    from swarmlet.api import tcp_server
     from swarmlet.features.web import server as web_server
 else:
     web_server = LazyModule("swarmlet.features.web.server")
-    tcp_server = LazyModule("swarmlet.api.tcp_server")
 
 log = structlog.get_logger()
 
@@ -231,7 +230,7 @@ async def serve_clients(
     api: Api, node: LocalNode, limits: HttpLimits, listeners: list[trio.SocketListener]
 ) -> None:
     """Serve the API to clients with a certificate, until cancelled."""
-    remote = tcp_server.RemoteApi(
+    remote = RemoteApi(
         api.handle, node, hosts=node.ports.api_hosts, limits=limits, auditor=api.auditor
     )
     await remote.serve(listeners)

@@ -7,7 +7,7 @@ from typing import Final
 
 from scripts.reference_pages.markdown import Undescribed, code, prose, table
 from swarmlet.api.routes.table import ROUTES
-from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, LazyHandlers, Route
+from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, Route
 from swarmlet.features.all import FEATURE_ROUTES
 
 _ROLES: Final = {
@@ -39,8 +39,6 @@ def page() -> Iterator[str]:
 def _row(route: Route) -> tuple[str, str, str]:
     request = f"{route.method} /{'/'.join(route.pattern)}"
     handler = route.handler
-    if isinstance(handler, LazyHandlers):
-        handler = handler.import_handler()
     meaning = _REQUEST.sub("", (inspect.getdoc(handler) or "").partition("\n\n")[0])
     if not meaning[:1].isalpha():
         raise Undescribed(f"the docstring of {handler.__name__} must say what {request} does")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -12,6 +12,7 @@ from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.host.core.facts import HostFacts
+from swarmlet.manager.event_log import EventLog
 from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener
@@ -23,9 +24,6 @@ from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
-
-if TYPE_CHECKING:
-    from swarmlet.manager.replica import EventLog
 
 Json = dict[str, Any]
 Part = TypeVar("Part")

@@ -1,10 +1,8 @@
 """Finds the handler of a request in a table of routes."""
 
-import sys
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from functools import reduce
-from typing import Final, cast
+from typing import Final
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -12,7 +10,6 @@ import msgspec
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.errors import InvalidInput
 from swarmlet.model.access.roles import Permission
-from swarmlet.runtime.lazy import LazyModule
 
 # Short names for the rows of route tables.
 VIEW: Final = Permission.VIEW
@@ -32,37 +29,6 @@ _REPLICATED: Final = frozenset(
 _CLUSTER_SEGMENTS: Final = frozenset(
     {"_ping", "swarm", "swarmlet", "nodes", "services", "tasks", "secrets", "configs"}
 )
-
-
-class LazyHandlers:
-    """Stands for a module in a table of routes. Its attributes are handlers that import it.
-
-    With ``on_managers``, other nodes refuse the request instead of importing the module.
-    """
-
-    __slots__ = ("_handler", "_module", "_on_managers", "_path")
-
-    def __init__(self, module: str, *path: str, on_managers: bool = False) -> None:
-        self._module, self._path, self._on_managers = module, path, on_managers
-        self._handler: RouteHandler | None = None
-
-    def __getattr__(self, name: str) -> "LazyHandlers":
-        if name.startswith("_"):
-            raise AttributeError(name)
-        return LazyHandlers(self._module, *self._path, name, on_managers=self._on_managers)
-
-    def __call__(self, call: ApiCall) -> Awaitable[ApiResponse | None]:
-        """Call the real handler. Raises RestartNeeded, or NotASwarmManager."""
-        if self._handler is None:
-            if self._on_managers and self._module not in sys.modules:
-                call.backend.view()
-            self._handler = self.import_handler()
-        return self._handler(call)
-
-    def import_handler(self) -> RouteHandler:
-        """The real handler. Raises RestartNeeded."""
-        module: object = LazyModule(self._module)
-        return cast("RouteHandler", reduce(getattr, self._path, module))
 
 
 class Route(msgspec.Struct, frozen=True):

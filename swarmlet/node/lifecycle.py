@@ -41,26 +41,26 @@ from swarmlet.net.kernel.wireguard import WireGuard
 from swarmlet.node import addresses, join, join_checks, transport
 from swarmlet.node.ipv4_checks import refuse_ipv6_address, refuse_ipv6_only_machine
 from swarmlet.node.join_checks import Joiner
-from swarmlet.node.manager_role import NO_STATE, RoleManager, load_manager, manager_health
+from swarmlet.node.manager_role import (
+    NO_STATE,
+    RoleManager,
+    load_manager,
+    manager_health,
+    manager_modules,
+)
 from swarmlet.node.membership import Membership
 from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import NodeFile, StateDir
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer
 from swarmlet.runtime.clock import Rng, WallClock
-from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.polling import poll_until
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey
 
 if TYPE_CHECKING:
-    from swarmlet.consensus.core import storage
     from swarmlet.manager.manager import Manager
-    from swarmlet.node import bootstrap
     from swarmlet.node.bootstrap import ClusterBootstrap
-else:
-    storage = LazyModule("swarmlet.consensus.core.storage")
-    bootstrap = LazyModule("swarmlet.node.bootstrap")
 
 log = structlog.get_logger()
 
@@ -122,7 +122,7 @@ class MembershipOperations:
             await refuse_ipv6_only_machine(request.advertise_addr or self._config.advertise_addr)
             file = self._addresses(request)
             await load_manager()
-            founded = bootstrap.bootstrap_cluster(
+            founded = manager_modules.bootstrap.bootstrap_cluster(
                 request, file.advertise_addr, subnets=own_subnets(), now=self._clock, rng=self._rng
             )
             return await self._start_cluster(founded, file)
@@ -132,14 +132,14 @@ class MembershipOperations:
         async with self._lock:
             self._require_no_cluster()
             await load_manager()
-            store = bootstrap.read_backup(request.state)
+            store = manager_modules.bootstrap.read_backup(request.state)
             assert store.cluster is not None, "read refuses a state without one"
             await self._require_host_ready(data_port=store.cluster.data_port)
             if not request.force:
-                await bootstrap.require_cluster_lost(store)
+                await manager_modules.bootstrap.require_cluster_lost(store)
             file = self._addresses(request)
-            former_nodes = bootstrap.former_nodes(store)
-            founded = bootstrap.restore_cluster(
+            former_nodes = manager_modules.bootstrap.former_nodes(store)
+            founded = manager_modules.bootstrap.restore_cluster(
                 store,
                 file.advertise_addr,
                 hostname=socket.gethostname(),
@@ -157,7 +157,7 @@ class MembershipOperations:
         try:
             self._save(identity, file)
             if founded.state:
-                storage.bootstrap_from_state(
+                manager_modules.storage.bootstrap_from_state(
                     founded.state,
                     founded.index,
                     member=identity.node_id,

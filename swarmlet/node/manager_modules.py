@@ -1,8 +1,18 @@
-"""All that a manager needs in order to follow and to lead. Workers do not import it."""
+"""All that a manager needs to found a cluster, to follow and to lead. Workers do not import it."""
 
 from swarmlet.consensus import driver
+from swarmlet.consensus.core import storage
 from swarmlet.features.leader_tasks import build_tasks
 from swarmlet.manager import lineage, manager, replica
-from swarmlet.node import autolock
+from swarmlet.node import autolock, bootstrap
 
-__all__ = ["autolock", "build_tasks", "driver", "lineage", "manager", "replica"]
+__all__ = [
+    "autolock",
+    "bootstrap",
+    "build_tasks",
+    "driver",
+    "lineage",
+    "manager",
+    "replica",
+    "storage",
+]

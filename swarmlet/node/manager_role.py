@@ -44,7 +44,7 @@ from swarmlet.state.commands import AnyCommand
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
-    from swarmlet.node import manager_modules
+    from swarmlet.node import manager_modules as manager_modules  # noqa: PLC0414 - for lifecycle
     from swarmlet.node.autolock import AutolockManager
 else:
     manager_modules = LazyModule("swarmlet.node.manager_modules")

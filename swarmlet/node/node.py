@@ -21,6 +21,7 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import NoQuorum, NotASwarmManager, OutcomeUnknown, Unavailable
 from swarmlet.host.core.facts import HostFacts
+from swarmlet.manager.event_log import EventLog
 from swarmlet.model import ids
 from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
@@ -42,7 +43,6 @@ from swarmlet.state.store import ChangeSet, StoreView
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
-    from swarmlet.manager.replica import EventLog
 
 
 class LocalNode:

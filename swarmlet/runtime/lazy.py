@@ -3,9 +3,9 @@
 Type checkers and the check of layers see an ordinary import::
 
     if TYPE_CHECKING:
-        from swarmlet.features.audit import routes
+        from swarmlet.features.web import server
     else:
-        routes = LazyModule("swarmlet.features.audit.feature")
+        server = LazyModule("swarmlet.features.web.server")
 """
 
 import importlib

@@ -46,8 +46,9 @@ from swarmlet.features.diagnostics.node import NetworkChecker
 from swarmlet.features.logs.messages import FIND_LOGS
 from swarmlet.features.logs.node import LogServer
 from swarmlet.host.core.facts import HostFacts
+from swarmlet.manager.event_log import EventLog
 from swarmlet.manager.proposer import raise_refusal
-from swarmlet.manager.replica import EventLog, Watch
+from swarmlet.manager.replica import Watch
 from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.dashboard import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck

@@ -11,7 +11,7 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
 import msgspec
@@ -24,12 +24,10 @@ from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.api.http.exchange import ResponseTruncated
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
+from swarmlet.manager.event_log import EventLog
 from swarmlet.model.access.roles import Caller
 from swarmlet.runtime.clock import SECOND, Instant, Seconds
 from swarmlet.state.events import ClusterEvent
-
-if TYPE_CHECKING:
-    from swarmlet.manager.replica import EventLog
 
 log = structlog.get_logger(__name__)
 

@@ -1,38 +1,24 @@
 """The table of built-in API routes. Features add routes; unmatched requests go to the engine."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routes import swarm, system
-from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, LazyHandlers, routes
-
-if TYPE_CHECKING:
-    from swarmlet.api.access import clients
-    from swarmlet.api.routes import (
-        containers,
-        events,
-        networks,
-        nodes,
-        port_conflicts,
-        pruning,
-        secrets,
-        service_history,
-        services,
-        tasks,
-    )
-    from swarmlet.api.routes import images as service_images
-else:
-    clients = LazyHandlers("swarmlet.api.access.clients")
-    containers = LazyHandlers("swarmlet.api.routes.containers")
-    events = LazyHandlers("swarmlet.api.routes.events")
-    networks = LazyHandlers("swarmlet.api.routes.networks")
-    nodes = LazyHandlers("swarmlet.api.routes.nodes", on_managers=True)
-    port_conflicts = LazyHandlers("swarmlet.api.routes.port_conflicts", on_managers=True)
-    pruning = LazyHandlers("swarmlet.api.routes.pruning")
-    secrets = LazyHandlers("swarmlet.api.routes.secrets", on_managers=True)
-    service_history = LazyHandlers("swarmlet.api.routes.service_history", on_managers=True)
-    service_images = LazyHandlers("swarmlet.api.routes.images", on_managers=True)
-    services = LazyHandlers("swarmlet.api.routes.services", on_managers=True)
-    tasks = LazyHandlers("swarmlet.api.routes.tasks", on_managers=True)
+from swarmlet.api.access import clients
+from swarmlet.api.routes import (
+    containers,
+    events,
+    networks,
+    nodes,
+    port_conflicts,
+    pruning,
+    secrets,
+    service_history,
+    services,
+    swarm,
+    system,
+    tasks,
+)
+from swarmlet.api.routes import images as service_images
+from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, routes
 
 ROUTES: Final = routes(
     ("GET", "/_ping", VIEW, system.ping),

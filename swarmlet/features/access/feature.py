@@ -1,14 +1,10 @@
 """The routes of grants. The checks of each request are in :mod:`swarmlet.api.access`."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, LazyHandlers, routes
+from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, routes
+from swarmlet.features.access import grants
 from swarmlet.features.base import Feature
-
-if TYPE_CHECKING:
-    from swarmlet.features.access import grants
-else:
-    grants = LazyHandlers("swarmlet.features.access.grants", on_managers=True)
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/grants", VIEW, grants.list_grants),

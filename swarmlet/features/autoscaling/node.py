@@ -1,11 +1,12 @@
 """Fetches scaling reports from the leader, the only node that has them."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swarmlet.errors import SwarmletError
+from swarmlet.features.autoscaling.leader import Autoscaler
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.model import autoscaling
 from swarmlet.model.autoscaling import ScalingReport
@@ -13,12 +14,6 @@ from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.rpc.calls import ScalingRequest, ScalingResponse
 from swarmlet.rpc.legacy import SCALING
-from swarmlet.runtime.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from swarmlet.features.autoscaling import leader
-else:
-    leader = LazyModule("swarmlet.features.autoscaling.leader")
 
 #: Timeout in seconds for the leader's report. ``service why`` must also work without a leader.
 REPORT_TIMEOUT: Final = 1.0
@@ -32,7 +27,7 @@ class ScalingReports(NodePart):
         context.nodes.handle(SCALING, self._report)
 
     async def _report(self, request: ScalingRequest, _caller: str) -> ScalingResponse:
-        autoscaler = self._context.leader_task(leader.Autoscaler)
+        autoscaler = self._context.leader_task(Autoscaler)
         return ScalingResponse(report=await autoscaler.report(request.service_id, request.trial))
 
     async def fetch(self, service_id: str, trial: ServiceSpec | None = None) -> ScalingReport:

@@ -1,15 +1,11 @@
 """The dashboard feature: its stream route and its usage monitor."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import VIEW, LazyHandlers, routes
+from swarmlet.api.routing import VIEW, routes
 from swarmlet.features.base import Feature
+from swarmlet.features.dashboard import routes as handlers
 from swarmlet.features.dashboard.node import UsageMonitor
-
-if TYPE_CHECKING:
-    from swarmlet.features.dashboard import routes as handlers
-else:
-    handlers = LazyHandlers("swarmlet.features.dashboard.routes")
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/board", VIEW, handlers.stream_board),

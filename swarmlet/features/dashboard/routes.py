@@ -30,7 +30,7 @@ from swarmlet.features.dashboard.node import UsageMonitor, UsageSubscription
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.node import ProblemFinder
-from swarmlet.manager.replica import EventPage
+from swarmlet.manager.event_log import EventPage
 from swarmlet.model.dashboard import (
     LIVE_STEP,
     Board,

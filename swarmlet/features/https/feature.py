@@ -1,19 +1,15 @@
 """HTTPS: each node's proxy, the certificates, and the status and the load of routes."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import ADMIN, VIEW, LazyHandlers, routes
+from swarmlet.api.routing import ADMIN, VIEW, routes
 from swarmlet.features.base import Feature
+from swarmlet.features.https.certificates import routes as certificates
 from swarmlet.features.https.certificates.node import CertificateReceiver
 from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status import routes as status
 from swarmlet.features.https.status.node import RouteChecker
-
-if TYPE_CHECKING:
-    from swarmlet.features.https.certificates import routes as certificates
-else:
-    certificates = LazyHandlers("swarmlet.features.https.certificates.routes", on_managers=True)
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/certificates", VIEW, certificates.list_certificates),

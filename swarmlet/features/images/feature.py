@@ -1,15 +1,11 @@
 """The image store feature: its routes, its node part and its leader task."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, LazyHandlers, routes
+from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, routes
 from swarmlet.features.base import Feature
+from swarmlet.features.images import routes as handlers
 from swarmlet.features.images.node import NodeImages
-
-if TYPE_CHECKING:
-    from swarmlet.features.images import routes as handlers
-else:
-    handlers = LazyHandlers("swarmlet.features.images.routes")
 
 ROUTES: Final = routes(
     ("GET", "/distribution/{name}/json", DEPLOY, handlers.inspect_distribution),

@@ -1,17 +1,12 @@
 """The logs feature: its routes, and the reader on each node."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import VIEW, LazyHandlers, routes
+from swarmlet.api.routing import VIEW, routes
 from swarmlet.features.base import Feature
+from swarmlet.features.logs import docker_routes
+from swarmlet.features.logs import routes as handlers
 from swarmlet.features.logs.node import LogServer
-
-if TYPE_CHECKING:
-    from swarmlet.features.logs import docker_routes
-    from swarmlet.features.logs import routes as handlers
-else:
-    docker_routes = LazyHandlers("swarmlet.features.logs.docker_routes")
-    handlers = LazyHandlers("swarmlet.features.logs.routes")
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/logs", VIEW, handlers.read_logs),

@@ -1,15 +1,11 @@
 """The parts of notifications."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import ADMIN, LazyHandlers, routes
+from swarmlet.api.routing import ADMIN, routes
 from swarmlet.features.base import Feature
+from swarmlet.features.notifications import routes as handlers
 from swarmlet.features.notifications.node import ReceiverTester
-
-if TYPE_CHECKING:
-    from swarmlet.features.notifications import routes as handlers
-else:
-    handlers = LazyHandlers("swarmlet.features.notifications.routes", on_managers=True)
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/notifications", ADMIN, handlers.show_notifications),

@@ -141,7 +141,8 @@ async def delete_receiver(call: ApiCall) -> ApiResponse:
 
 async def try_receiver(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/receivers/{name}/test``: the receiver's answer to a test message."""
-    result = await call.backend.part(ReceiverTester).test(await _existing_name(call))
+    name = await _existing_name(call)
+    result = await call.backend.part(ReceiverTester).test(name)
     return ApiResponse({"OK": result.ok, "Answer": result.answer})
 
 

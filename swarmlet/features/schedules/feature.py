@@ -1,14 +1,10 @@
 """The feature of scheduled jobs: its routes and its log collector."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import DEPLOY, VIEW, LazyHandlers, routes
+from swarmlet.api.routing import DEPLOY, VIEW, routes
 from swarmlet.features.base import Feature
-
-if TYPE_CHECKING:
-    from swarmlet.features.schedules import routes as handlers
-else:
-    handlers = LazyHandlers("swarmlet.features.schedules.routes", on_managers=True)
+from swarmlet.features.schedules import routes as handlers
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/jobs", VIEW, handlers.list_jobs),

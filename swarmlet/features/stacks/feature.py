@@ -1,14 +1,10 @@
 """The routes of the deployments of stacks."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import DEPLOY, VIEW, LazyHandlers, routes
+from swarmlet.api.routing import DEPLOY, VIEW, routes
 from swarmlet.features.base import Feature
-
-if TYPE_CHECKING:
-    from swarmlet.features.stacks import routes as handlers
-else:
-    handlers = LazyHandlers("swarmlet.features.stacks.routes", on_managers=True)
+from swarmlet.features.stacks import routes as handlers
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/stacks/{name}/deployments", VIEW, handlers.list_deployments),

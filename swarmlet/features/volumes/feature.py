@@ -1,19 +1,11 @@
 """The feature of managed volumes: its routes, its server on each node and its controller."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, LazyHandlers, routes
+from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, routes
 from swarmlet.features.base import Feature
-from swarmlet.features.volumes.node.part import NodeVolumes
-
-if TYPE_CHECKING:
-    from swarmlet.features.volumes.routes import cluster_volumes, engine_volumes, operations
-else:
-    cluster_volumes = LazyHandlers(
-        "swarmlet.features.volumes.routes.cluster_volumes", on_managers=True
-    )
-    engine_volumes = LazyHandlers("swarmlet.features.volumes.routes.engine_volumes")
-    operations = LazyHandlers("swarmlet.features.volumes.routes.operations", on_managers=True)
+from swarmlet.features.volumes.node.server import VolumeServer
+from swarmlet.features.volumes.routes import cluster_volumes, engine_volumes, operations
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes", VIEW, cluster_volumes.list_volumes),
@@ -36,4 +28,4 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes/{name}/requests/{id}", VIEW, operations.inspect_request),
 )
 
-VOLUMES: Final = Feature(routes=ROUTES, parts=(NodeVolumes,))
+VOLUMES: Final = Feature(routes=ROUTES, parts=(VolumeServer,))

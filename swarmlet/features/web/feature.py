@@ -1,14 +1,10 @@
 """The routes for the web page's sessions. :mod:`swarmlet.features.web.server` serves the page."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swarmlet.api.routing import VIEW, LazyHandlers, routes
+from swarmlet.api.routing import VIEW, routes
 from swarmlet.features.base import Feature
-
-if TYPE_CHECKING:
-    from swarmlet.features.web import routes as handlers
-else:
-    handlers = LazyHandlers("swarmlet.features.web.routes")
+from swarmlet.features.web import routes as handlers
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/web-sessions", VIEW, handlers.list_sessions),

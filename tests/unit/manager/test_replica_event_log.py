@@ -1,7 +1,8 @@
 """The event log: its size limit, its waiters, and the events that a replica publishes."""
 
 import trio
-from swarmlet.manager.replica import EVENTS_KEPT, EventLog, Replica
+from swarmlet.manager.event_log import EVENTS_KEPT, EventLog
+from swarmlet.manager.replica import Replica
 from swarmlet.model.specs import Role
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, DeleteService, PutNode, PutService, encode

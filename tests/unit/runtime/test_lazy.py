@@ -108,7 +108,7 @@ def test_each_lazy_module_is_the_one_that_type_checkers_see():
     blocks = [
         node
         for source in sources
-        if "LazyModule(" in source or "LazyHandlers(" in source
+        if "LazyModule(" in source
         for node in ast.parse(source).body
         if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
     ]
@@ -119,5 +119,4 @@ def test_each_lazy_module_is_the_one_that_type_checkers_see():
             for node in block.body
             for alias in node.names
         }
-        lines = (ast.unparse(line).replace("LazyHandlers", "LazyModule") for line in block.orelse)
-        assert {line.replace(", on_managers=True", "") for line in lines} <= imported
+        assert set(map(ast.unparse, block.orelse)) <= imported

@@ -1,27 +1,20 @@
-"""Starts this node's proxy with the cluster's first route. Until then nothing of it is loaded."""
+"""Starts this node's proxy with the cluster's first route."""
 
 import os
 import shutil
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.https.proxy import haproxy, metrics
+from swarmlet.features.https.proxy.controller import ProxyController
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates, ProxyStatus
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.nodes import NodeMethod
 from swarmlet.runtime import fallback
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded
 from swarmlet.runtime.pacing import run_steps
-
-if TYPE_CHECKING:
-    from swarmlet.features.https.proxy import controller, haproxy, metrics
-    from swarmlet.features.https.proxy.controller import ProxyController
-else:
-    controller = LazyModule("swarmlet.features.https.proxy.controller")
-    haproxy = LazyModule("swarmlet.features.https.proxy.haproxy")
-    metrics = LazyModule("swarmlet.features.https.proxy.metrics")
 
 PROXY_STATUS: Final = NodeMethod[None, ProxyStatus]("proxy-status", None, ProxyStatus)
 
@@ -38,7 +31,6 @@ class ProxyNode(NodePart):
         self._session = context.agent.session
         self._directory = context.directory / "proxy"
         self._services: object = None
-        self._problem = ""
         self._needed = trio.Event()
         self._scope = trio.CancelScope()
         self._running = trio.Lock()
@@ -52,20 +44,14 @@ class ProxyNode(NodePart):
                 self._start()
             await self._needed.wait()
             async with self._running:
-                await self._load().run()
+                await self._start().run()
 
     def _has_files(self) -> bool:
         return any(map(os.path.exists, (self._directory, fallback.mirror(self._directory))))
 
-    def _start(self) -> None:
-        try:
-            self._load()
-        except RestartNeeded as exc:
-            self._problem = exc.message
-
-    def _load(self) -> "ProxyController":
+    def _start(self) -> ProxyController:
         if self.controller is None:
-            self.controller = controller.ProxyController(
+            self.controller = ProxyController(
                 self._directory,
                 self._networking.applied_records,
                 haproxy.this_host(),
@@ -98,16 +84,16 @@ class ProxyNode(NodePart):
         self._scope.cancel()
         async with self._running:
             if self._has_files():
-                await self._load().haproxy.kill()
+                await self._start().haproxy.kill()
                 shutil.rmtree(self._directory, ignore_errors=True)
 
     async def set_certificates(self, certificates: ProxyCertificates) -> None:
         """Replace all certificates, and wait until they are in effect. Raises SwarmletError."""
         if not self._scope.cancel_called:
-            await self._load().set_certificates(certificates)
+            await self._start().set_certificates(certificates)
 
     def status(self) -> ProxyStatus:
-        return self.controller.status() if self.controller else ProxyStatus(problem=self._problem)
+        return self.controller.status() if self.controller else ProxyStatus()
 
     async def metrics(self) -> list[MetricSample]:
         """The state of the proxy, and the requests of each route on this node."""

@@ -12,8 +12,10 @@ from msgspec.structs import replace
 
 from swarmlet.engine.core import convert
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.features.base import FeatureContext
+from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.volumes.messages import (
+    TRANSFER,
+    VOLUME,
     ManagerRequest,
     PrefetchImages,
     TransferStep,
@@ -45,7 +47,7 @@ _SWEEP_RETRY: Final = 10.0
 _SUPERSEDED: Final = "a later attempt has taken over"
 
 
-class VolumeServer:
+class VolumeServer(NodePart):
     """Carries out volume operations on this node, for managers and for sending nodes."""
 
     def __init__(self, context: FeatureContext) -> None:
@@ -63,21 +65,32 @@ class VolumeServer:
         self._running: dict[trio.CancelScope, Sequence[str]] = {}
         self._transfers = trio.CapacityLimiter(PARALLEL)
         self._backup_slots = trio.CapacityLimiter(PARALLEL)
+        #: The volumes of this node that only ``swarmlet volume rm`` removes.
+        self.protected: Collection[str] = self._ledger.protected
+        context.nodes.handle(VOLUME, self._answer_manager)
+        context.nodes.handle_stream(TRANSFER, self._serve_sender)
 
-    async def sweep(self) -> None:
-        while True:
+    async def run(self) -> None:
+        """Remove the previous daemon's unfinished work, if this node has worked on volumes."""
+        await self._agent.wait_started()
+        while self._ledger.attempts:
             with suppress(SwarmletError, OSError):
-                return await self._storage.sweep()
+                await self._storage.sweep()
+                return
             await trio.sleep(_SWEEP_RETRY)
 
-    async def answer_manager(self, request: ManagerRequest | rpc.FencedRequest) -> VolumeReply:
+    async def _answer_manager(
+        self, request: ManagerRequest | rpc.FencedRequest, _caller: str
+    ) -> VolumeReply:
         """Carry out a request, and put an error into the reply."""
         try:
             return await self.handle(request)
         except (SwarmletError, OSError, msgspec.DecodeError) as exc:
             return _error_reply(exc)
 
-    async def serve_sender(self, step: TransferStep, caller: RemoteNode, stream: TlsStream) -> None:
+    async def _serve_sender(
+        self, step: TransferStep, caller: RemoteNode, stream: TlsStream
+    ) -> None:
         """Carry out a step of another node's transfer."""
         channel: Channel[TransferStep] = Channel(stream, TransferStep, peer=caller.host)
         try:

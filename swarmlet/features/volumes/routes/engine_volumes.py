@@ -16,7 +16,7 @@ from swarmlet.api.access import ownership
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.pruning import Pruner
 from swarmlet.errors import FailedPrecondition, NotSupported, SwarmletError, Unavailable
-from swarmlet.features.volumes.node.part import NodeVolumes
+from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.features.volumes.routes import cluster_volumes
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.naming import STACK_LABEL
@@ -77,7 +77,7 @@ def _refuse_csi() -> NoReturn:
 
 def _protected(call: ApiCall) -> Collection[str]:
     with suppress(Unavailable):
-        return call.backend.part(NodeVolumes).protected
+        return call.backend.part(VolumeServer).protected
     return ()
 
 

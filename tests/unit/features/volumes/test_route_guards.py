@@ -10,7 +10,7 @@ from swarmlet.api.backend import LocalState
 from swarmlet.cli.system.doctor import ALIVE_WITHIN
 from swarmlet.control.volumes import operations
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node.part import NodeVolumes
+from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.model.volumes.records import VolumeGroup
@@ -203,7 +203,7 @@ def reply_with(engine, path, body):
 
 
 async def test_docker_volume_rm_is_refused_for_a_volume_of_the_cluster(api, backend, engine):
-    backend.parts[NodeVolumes] = SimpleNamespace(protected={"data"})
+    backend.parts[VolumeServer] = SimpleNamespace(protected={"data"})
     assert "belongs to the cluster" in (await ask(api, "DELETE", "/volumes/data")).message
     assert not any(visit.method == "DELETE" for visit in engine.visits)
 
@@ -215,7 +215,7 @@ async def test_a_prune_removes_only_plain_local_volumes_that_the_cluster_does_no
     api, backend, engine, version, engine_version
 ):
     reply_with(engine, "/version", VERSION | {"ApiVersion": engine_version})
-    backend.parts[NodeVolumes] = SimpleNamespace(protected={"data"})
+    backend.parts[VolumeServer] = SimpleNamespace(protected={"data"})
     volumes = [
         {"Name": "data"},
         {"Name": "aside", "Labels": {ASIDE_LABEL: "data"}},

@@ -17,7 +17,6 @@ from swarmlet.engine.core.convert import parse_container
 from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files, restic, server, storage
-from swarmlet.features.volumes.node.part import NodeVolumes
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.runtime.clock import SECOND, wall_clock
@@ -75,7 +74,7 @@ def server_of(engine, nodes=None, try_service=None):
     agent = mock.AsyncMock(volume_ledger=ledger, pauser=pauser_of(engine, ledger))
     context = feature_context(engine=engine, agent=agent, nodes=nodes or mock.Mock())
     with mock.patch.object(server, "VerificationRunner", return_value=mock.Mock(run=try_service)):
-        return NodeVolumes(context)._server
+        return server.VolumeServer(context)
 
 
 class Pair:
