@@ -233,8 +233,6 @@ class SyncObjConsensus:
             last=core.wal.last,
             log_entries=len(core.wal),
             log_bytes=core.wal.size,
-            log_segments=core.wal.segments,
-            log_written=core.wal.bytes_written,
             snapshot_index=core.snapshot_index,
             waiting=self._proposals.waiting,
         )

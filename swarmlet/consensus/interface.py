@@ -109,8 +109,6 @@ class RaftStatistics(msgspec.Struct, frozen=True, kw_only=True):
     sync_seconds: float = 0.0
     log_entries: int = 0
     log_bytes: int = 0
-    log_segments: int = 0
-    log_written: int = 0
     snapshot_index: int = 0
     waiting: int = 0
 

@@ -23,10 +23,10 @@ from swarmlet.model.constraints import node_matches
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import count_by_kind
 from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.sizes import format_bytes
 from swarmlet.model.specs import Resources
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.sidecars import main_of

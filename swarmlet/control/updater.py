@@ -30,9 +30,9 @@ from swarmlet.model.defaults import (
     restart_policy,
     update_policy,
 )
+from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.https.routes import has_routes, with_routes_of
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
-from swarmlet.model.rollback_defaults import rollback_config
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant

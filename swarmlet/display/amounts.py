@@ -3,8 +3,7 @@
 from functools import partial
 from typing import Final
 
-from swarmlet.model.quantities import format_age, format_duration
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_age, format_bytes, format_duration
 from swarmlet.runtime.clock import SECOND, Instant
 
 short_bytes: Final = partial(format_bytes, short=True)

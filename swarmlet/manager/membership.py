@@ -5,8 +5,8 @@ authoritative; :mod:`.role_changes` makes Raft's voters follow them.
 """
 
 import ipaddress
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -28,7 +28,6 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.manager.core.peers import daemon_host, manager_peers
-from swarmlet.manager.join_audit import recorded_join
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
@@ -36,7 +35,8 @@ from swarmlet.manager.role_changes import ROLE_CHANGE_TIMEOUT, RoleChanger
 from swarmlet.model import defaults, encryption, ids
 from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
 from swarmlet.model.specs import NodeSpec, Role
-from swarmlet.obs.audit_log import AuditLog
+from swarmlet.obs.audit_entry import AuditEntry, AuditResult
+from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
 from swarmlet.rpc.calls import (
     CaRequest,
     CaResponse,
@@ -579,3 +579,33 @@ def complete_addr(addr: str, host: str) -> str:
     except ValueError:
         unspecified = False
     return f"{host if unspecified else addr_host}:{port}"
+
+
+# --- joins in the audit log ----------------------------------------------------------------------
+
+
+@contextmanager
+def recorded_join(
+    audit_log: AuditLog | None, address: str, now: Instant, *, is_check: bool = False
+) -> Iterator[AuditEntry]:
+    """Record the join that the block serves. Of a check before a join, only a failure is recorded.
+
+    Anybody can begin a join, so all that do not succeed count as refusals on the disk.
+    """
+    entry = AuditEntry(
+        time=to_datetime(now), client="join token", address=address, action="node.join"
+    )
+    if audit_log and not is_check:
+        audit_log.begin(entry)
+    result = AuditResult.UNKNOWN
+    try:
+        yield entry
+        result = AuditResult.OK
+    except SwarmletError as exc:
+        result = AuditResult.REFUSED if isinstance(exc, NotAllowed) else AuditResult.FAILED
+        entry.error = exc.code
+        raise
+    finally:
+        entry.result, succeeded = result, result is AuditResult.OK
+        if audit_log and not (is_check and succeeded):
+            audit_log.end(entry, AuditSeries.ADMIN_CHANGES if succeeded else AuditSeries.REFUSALS)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.https.routes import has_routes
 from swarmlet.model.labels import Label, LabelGroup
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.specs import ServiceSpec
 
 _PORT: Final = re.compile(r"([1-9][0-9]{0,4})(?:/(tcp|udp|sctp))?")

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from swarmlet.model.labels import Label, LabelGroup, Place
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 
 #: Docker's default port for an API with TLS.
 API_PORT: Final = 2376

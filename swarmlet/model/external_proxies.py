@@ -9,9 +9,10 @@ from typing import Final, NamedTuple
 
 from swarmlet.model import autoscaling, releases
 from swarmlet.model.basic_labels import STICKY, WEIGHT
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.quantities import NANOS, format_duration, parse_bool, parse_duration
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, UpdateConfig
 
 #: Traefik polls every 15 s, and may delay a change for 2 s more.
 TRAEFIK_DELAY: Final = 20 * NANOS
@@ -186,3 +187,11 @@ def _rollback_stops_all(spec: "ServiceSpec") -> bool:
 
 
 GROUP: Final = LabelGroup((SHUTDOWN_DELAY,), warnings=_warnings, applies=is_behind_proxy)
+
+
+def rollback_config(spec: ServiceSpec) -> UpdateConfig | None:
+    """A service's rollback settings. Behind a proxy, the default inherits start-first."""
+    inherits = spec.rollback_config is None and update_policy(spec.update_config).start_first
+    if inherits and is_behind_proxy(spec):
+        return UpdateConfig(parallelism=1, order="start-first")
+    return spec.rollback_config

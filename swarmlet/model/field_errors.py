@@ -7,7 +7,7 @@ import msgspec
 
 from swarmlet.errors import InvalidInput
 from swarmlet.model.ids import MAX_NAME_LENGTH, is_service_name
-from swarmlet.model.sizes import LARGEST
+from swarmlet.model.quantities import LARGEST
 from swarmlet.model.specs import Labels
 
 NOT_YET: Final = "not supported yet by swarmlet"

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.model.labels import Label, LabelGroup, Place
-from swarmlet.model.sizes import parse_size, quote_input
+from swarmlet.model.quantities import parse_size, quote_input
 
 ALL_GPUS: Final = -1
 

@@ -4,7 +4,7 @@ import enum
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 
 _T = TypeVar("_T")
 

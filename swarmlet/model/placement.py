@@ -7,8 +7,7 @@ from typing import Final, NamedTuple
 from swarmlet.model.constraints import constraint_problems
 from swarmlet.model.labels import Label, LabelGroup, Place, one_of
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.quantities import parse_bool, parse_duration
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import parse_bool, parse_duration, quote_input
 from swarmlet.model.specs import ServiceSpec
 
 PREFIX: Final = "swarmlet.placement."

@@ -3,22 +3,7 @@
 import re
 from typing import Final
 
-from swarmlet.model.sizes import LARGEST, parse_size, quote_input
-
-__all__ = [
-    "NANOS",
-    "format_duration",
-    "parse_bool",
-    "parse_count",
-    "parse_cpus",
-    "parse_duration",
-    "parse_percent",
-    "parse_ratio",
-    "parse_size",
-    "quote_input",
-]
-
-_UNITS: Final = {
+_DURATION_UNITS: Final = {
     "ns": 1,
     "us": 1_000,
     "µs": 1_000,
@@ -39,6 +24,11 @@ DURATION_WORDS: Final = "a length of time such as 10s, 1m30s or 500ms"
 CPU_WORDS: Final = "a number of CPUs such as 0.5 or 2"
 
 
+def quote_input(text: str) -> str:
+    """Quote user input for a message, cut to 40 characters."""
+    return f'"{text if len(text) <= 40 else text[:39] + "…"}"'
+
+
 def parse_duration(text: str) -> int:
     """Parse a Go duration such as ``1m30s`` into nanoseconds. Days, weeks and ``0`` are allowed."""
     if text == "0":
@@ -48,7 +38,7 @@ def parse_duration(text: str) -> int:
         match = _PART.match(text, position)
         if match is None:
             break
-        total += float(match[1]) * _UNITS[match[2]]
+        total += float(match[1]) * _DURATION_UNITS[match[2]]
         position = match.end()
     if not text or position < len(text) or total > LARGEST:
         raise ValueError(f"{DURATION_WORDS} is wanted, not {quote_input(text)}")
@@ -100,7 +90,7 @@ def format_duration(nanos: int) -> str:
         return "0s"
     parts = []
     for unit in ("h", "m", "s", "ms", "us", "ns"):
-        number, nanos = divmod(nanos, _UNITS[unit])
+        number, nanos = divmod(nanos, _DURATION_UNITS[unit])
         if number:
             parts.append(f"{number}{unit}")
     return "".join(parts)
@@ -108,8 +98,41 @@ def format_duration(nanos: int) -> str:
 
 def format_age(nanos: int) -> str:
     """Format an age in two units at most: ``4m12s``, ``2d4h``. Below zero (clock skew): ``0s``."""
-    if nanos < _UNITS["d"]:
-        step = _UNITS["s" if nanos < _UNITS["h"] else "m"]
+    if nanos < _DURATION_UNITS["d"]:
+        step = _DURATION_UNITS["s" if nanos < _DURATION_UNITS["h"] else "m"]
         return format_duration(max(nanos, 0) // step * step)
-    days, hours = divmod(nanos // _UNITS["h"], 24)
+    days, hours = divmod(nanos // _DURATION_UNITS["h"], 24)
     return f"{days}d{hours}h" if hours and days < 100 else f"{days}d"
+
+
+# --- sizes ---------------------------------------------------------------------------------------
+
+_SIZE: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgtp]?)(?:i?b)?", re.ASCII | re.IGNORECASE)
+
+#: The API keeps such numbers in 64 bits with a sign.
+LARGEST: Final = 2**63 - 1
+
+_SIZE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
+
+SIZE_WORDS: Final = "a size such as 64M, 1.5G or a number of bytes"
+
+
+def parse_size(text: str) -> int:
+    """Parse ``64M``, ``1.5GiB`` or ``4096`` into bytes; units are powers of 1024, as in Docker."""
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
+        raise ValueError(f"{SIZE_WORDS} is wanted, not {quote_input(text)}")
+    total = float(match[1]) * 1024 ** " kmgtp".index(match[2].lower() or " ")
+    if total > LARGEST:
+        raise ValueError(f"{quote_input(text)} is more than any machine has")
+    return int(total)
+
+
+def format_bytes(size: float, *, short: bool = False) -> str:
+    """Format a size as ``12B`` or ``1.5GiB``; if ``short``, in at most five cells: ``1.5G``."""
+    power = 0
+    while size >= 1024 and power < len(_SIZE_UNITS) - 1:
+        size, power = size / 1024, power + 1
+    if short:  # with a steady number of digits, since such a figure is redrawn in place
+        return f"{size:.{int(power > 0 and size < 9.95)}f}{_SIZE_UNITS[power][0]}"
+    return f"{round(size, 1 if size < 100 else None):g}{_SIZE_UNITS[power]}"

@@ -6,8 +6,8 @@ from typing import Final
 
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import STEPS
-from swarmlet.model.sizes import quote_input
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import POLICY, is_local_volume, is_opted_out
 

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeVar, TypeVarTuple
 
@@ -17,13 +17,12 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.errors import FailedPrecondition, ForwardingFailed
+from swarmlet.errors import ENGINE_RULES_BACK, FailedPrecondition, ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord, RefusalCount
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
-from swarmlet.net.forwarder_log import ForwardingLogger
 from swarmlet.net.kernel import (
     conntrack,
     firewall,
@@ -637,3 +636,54 @@ def _own_identity(tables: ForwardingTables) -> tuple[int, str]:
 
 def _expected_rules(desired: ForwardingPlan) -> dict[str, ObservedTable]:
     return {key: expected_listing(table) for key, table in desired.rules.items()}
+
+
+# --- the log -------------------------------------------------------------------------------------
+
+
+#: The limit of differences logged for one comparison; a flushed table has thousands.
+MAX_LOGGED: Final = 20
+
+
+class ForwardingLogger:
+    """Logs and counts repairs and failures. ``failure`` is the current error, or ""."""
+
+    def __init__(self) -> None:
+        self.repairs = self.failures = 0
+        self.failure = ""
+        #: Whether the engine's own firewall rules have disappeared.
+        self.engine_rules_gone = False
+        self._problems: frozenset[str] = frozenset()
+
+    def log_repairs(self, differences: Sequence[str]) -> None:
+        self.repairs += len(differences)
+        for difference in differences[:MAX_LOGGED]:
+            log.warning("forwarding-repaired", difference=difference)
+        if len(differences) > MAX_LOGGED:
+            log.warning("forwarding-repaired", more=len(differences) - MAX_LOGGED)
+
+    def log_skipped(self, problems: Iterable[str]) -> None:
+        """Warn once of each invalid or conflicting record that forwarding ignores."""
+        current = frozenset(problems)
+        for problem in sorted(current - self._problems)[:MAX_LOGGED]:
+            log.warning("forwarding-record-skipped", problem=problem)
+        self._problems = current
+
+    def log_failure(self, exc: ForwardingFailed) -> None:
+        """Count a failure, and log it unless it repeats the last one."""
+        self.failures += 1
+        if exc.message != self.failure:
+            log.error("forwarding-failed", reason=exc.message)
+        self.failure = exc.message
+
+    def log_engine_chain(self, before: str, chain: str) -> None:
+        """Log an error if the engine's iptables chain is gone, as after a firewall reload."""
+        if chain == ENGINE_CHAIN:
+            self.engine_rules_gone = False
+        elif before == ENGINE_CHAIN:
+            self.engine_rules_gone = True
+            log.error(
+                "engine-firewall-rules-missing",
+                consequence="the engine cannot create networks or publish ports",
+                advice=ENGINE_RULES_BACK,
+            )

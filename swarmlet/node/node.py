@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 
+from swarmlet import __version__
 from swarmlet.agent.host_subnets import own_addresses
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.agent.tasks.secrets import PayloadStore
@@ -20,15 +22,17 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import NoQuorum, NotASwarmManager, OutcomeUnknown, Unavailable
-from swarmlet.host.core.facts import HostFacts
+from swarmlet.host import probe
+from swarmlet.host.core.facts import HostFacts, MembershipFacts
 from swarmlet.manager.event_log import EventLog
 from swarmlet.model import ids
 from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener
+from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import NodeSpec, Role
-from swarmlet.node import addresses, facts, metrics
+from swarmlet.node import addresses, metrics
 from swarmlet.node.daemon_ports import DaemonPortKeeper
 from swarmlet.node.lifecycle import MembershipOperations
 from swarmlet.node.manager_role import manager_health, raft_status
@@ -38,6 +42,7 @@ from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.clock import Instant, Rng, WallClock
+from swarmlet.security import ca
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
 
@@ -199,7 +204,7 @@ class LocalNode:
         return await metrics.node_metrics(self._membership_state.membership)
 
     async def host_facts(self) -> HostFacts:
-        return await facts.gather_node_facts(
+        return await _gather_facts(
             self._config, self._membership_state, self.local_state(), self._engine
         )
 
@@ -258,3 +263,77 @@ class LocalNode:
     async def listeners(self) -> Mapping[str, Collection[Listener]]:
         """The programs that listen on each node's host, by node ID."""
         return await self._membership_state.member().listener_survey.listeners()
+
+
+# --- facts for the doctor ------------------------------------------------------------------------
+
+
+async def _gather_facts(
+    config: DaemonConfig, membership_state: MembershipState, local: LocalState, engine: Engine
+) -> HostFacts:
+    """Gather this machine's host, network and membership facts for ``doctor``."""
+    membership = membership_state.membership
+    data_port = membership.agent.networking.tables.data_port if membership else DEFAULT_DATA_PORT
+    listen_addr = membership.file.listen_addr if membership else config.listen_addr
+    _, control_port = addresses.parse_listen_addr(listen_addr)
+    facts = await probe.gather_facts(
+        engine, Path(config.state_dir), control_port=control_port, data_port=data_port
+    )
+    if membership:
+        plan, _ = await membership.agent.networking.desired_plan()
+        facts = replace(
+            facts,
+            past_firewall=await probe.services_past_firewall(plan.tables),
+            blocks_transit=plan.host.blocks_transit,
+        )
+    manager = membership.role_manager.manager if membership else None
+    cluster = manager.replica.view.cluster if manager else None
+    set_aside = StateDir(Path(config.state_dir)).logs_set_aside()
+    return replace(
+        facts,
+        pools=cluster.address_pools if cluster else (),
+        daemon=__version__,
+        reach=await membership.reachability.facts() if membership else facts.reach,
+        member=replace(_membership(membership_state, local), set_aside=tuple(map(str, set_aside))),
+    )
+
+
+def _membership(membership_state: MembershipState, local: LocalState) -> MembershipFacts:
+    membership = membership_state.membership
+    identity = membership.identity if membership else membership_state.locked
+    if identity is None:
+        return MembershipFacts(state=local.state)
+    issued, expires = ca.validity(identity.cert)
+    facts = MembershipFacts(
+        state=local.state,
+        error=local.error,
+        issued=issued,
+        expires=expires,
+        authority_expires=ca.validity(identity.ca)[1],
+    )
+    if membership is not None:
+        problem = membership.advertiser.problem or membership.role_manager.addresses.problem
+        facts = replace(facts, address=membership.file.advertise_addr, address_trouble=problem)
+        facts = replace(facts, seeks_leader_at=membership.seeks_leader_at())
+    manager = membership.role_manager.manager if membership else None
+    return facts if manager is None else _with_manager_facts(facts, manager)
+
+
+def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipFacts:
+    """Add the facts that only a manager has: quorum, node count, autolock and role changes."""
+    managers, view = manager_health(manager).values(), manager.replica.view
+    return replace(
+        facts,
+        managers=len(managers),
+        reachable=sum(peer.answers for peer in managers),
+        missed_at=manager.reachability.unreachable_address(),
+        missed=tuple(manager.reachability.unreachable_managers()),
+        nodes=sum(1 for _ in view.nodes()),
+        has_leader=manager.member.leadership.leader is not None,
+        autolock=bool(view.cluster and view.cluster.unlock_key),
+        changing_roles={
+            node.hostname or node.id: node.spec.role
+            for node in view.nodes()
+            if not manager.members.roles.is_complete(node.id, node.spec.role)
+        },
+    )

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError
 

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.stack import variables
 from swarmlet.stack.extensions import warn_of_ignored_extensions
 from swarmlet.stack.interpolation import PROJECT_NAME, interpolate

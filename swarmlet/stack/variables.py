@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.stack.interpolation import MAX_FILLED, TOO_LONG, substitute
 from swarmlet.stack.load import MAX_NODES, YamlNode, decode_text, display_name, read_file
 from swarmlet.stack.merge import merge_trees, pairs_to_mapping

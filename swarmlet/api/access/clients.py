@@ -14,7 +14,7 @@ from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.defaults import CERT_EXPIRY
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import ApiClient, Cluster
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import api_certificates

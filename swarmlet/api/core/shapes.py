@@ -12,6 +12,7 @@ from swarmlet.api.backend import LocalState, ManagerHealth
 from swarmlet.control import lost_nodes
 from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.model import defaults
+from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.forwarding import Attachment, RouteRecord
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import DEFAULT_SUBNET_SIZE
@@ -30,7 +31,6 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
-from swarmlet.model.rollback_defaults import rollback_config
 from swarmlet.model.specs import (
     ClusterSpec,
     EndpointSpec,

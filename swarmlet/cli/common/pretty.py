@@ -7,7 +7,7 @@ from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.client.api import Json
 from swarmlet.display.cells import format_labels, format_mode, mode_of
 from swarmlet.model import quantities
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import FileTarget, Mount, Resources, RestartPolicy
 from swarmlet.runtime.plain_text import one_line
 

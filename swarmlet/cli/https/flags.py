@@ -16,7 +16,7 @@ from swarmlet.model.https.routes import (
     labels_by_route,
 )
 from swarmlet.model.labels import Label
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 
 ROUTE_METAVAR: Final = "HOST[/PATH],port=PORT"
 ROUTE_HELP: Final = (

@@ -13,7 +13,7 @@ from swarmlet.cli.images import upload
 from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.cli.service import registry
 from swarmlet.client.api import Json, quote_segment
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 
 COLUMNS: Final = (
     Column("REPOSITORY", "Repository"),

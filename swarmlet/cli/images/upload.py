@@ -24,7 +24,7 @@ from swarmlet.client.api import DaemonUnreachable, RemoteError
 from swarmlet.client.duplex import DuplexStream
 from swarmlet.model.images import manifests
 from swarmlet.model.images.store import MAX_NAME, ImageReference
-from swarmlet.model.sizes import format_bytes, quote_input
+from swarmlet.model.quantities import format_bytes, quote_input
 
 #: Layers that are uploaded at once.
 PARALLEL_UPLOADS: Final = 4

@@ -22,7 +22,7 @@ from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster
 from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import POLICY
 
 

@@ -22,7 +22,7 @@ from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
 from swarmlet.model.images.store import STORE_ADDRESSES
 from swarmlet.model.naming import familiar_image_name
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from swarmlet.cli.errors import NoSuchObject
 from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.display.resources.tasks import task_name, task_node, task_usage
 from swarmlet.model.dashboard import Board, TaskRow
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime import console
 
 COLUMNS: Final = (

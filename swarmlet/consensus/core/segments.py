@@ -221,11 +221,6 @@ class SegmentWriter:
         self._frames = 0
         self._max_index = 0
         self._sealer: RecordSealer | None = None
-        self.bytes_written = 0
-
-    @property
-    def segments(self) -> int:
-        return len(self._dropped) + len(self._old) + self.has_begun
 
     @property
     def has_begun(self) -> bool:
@@ -235,9 +230,7 @@ class SegmentWriter:
     def append(self, records: list[WalRecord]) -> None:
         """Write one frame and sync."""
         name = Segment(self._number, 0, 0).name
-        data = self._next_frame(records)
-        self._disk.append(name, data)
-        self.bytes_written += len(data)
+        self._disk.append(name, self._next_frame(records))
         self._remove_dropped()
 
     def rotate(self, records: list[WalRecord], *, drop_to: int) -> None:
@@ -257,7 +250,6 @@ class SegmentWriter:
         header, self._sealer = _new_header(self.key, self._number, frames_before)
         data = header + self._next_frame(records)
         self._disk.replace(Segment(self._number, 0, 0).name, data)
-        self.bytes_written += len(data)
         while self._old and self._old[0].max_index <= drop_to:
             self._dropped.append(self._old.pop(0))
         self._remove_dropped()

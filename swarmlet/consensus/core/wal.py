@@ -106,15 +106,6 @@ class Wal:
         """The total bytes of the commands in the log."""
         return self._bytes
 
-    @property
-    def segments(self) -> int:
-        return self._writer.segments
-
-    @property
-    def bytes_written(self) -> int:
-        """The bytes written to disk since the start."""
-        return self._writer.bytes_written
-
     def at(self, index: int) -> LogEntry:
         """Return the entry with this index, which must be in the log."""
         return self._entries[index - self.first]

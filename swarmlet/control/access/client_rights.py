@@ -9,7 +9,7 @@ from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import ApiClient, Service
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.stacks import stack_of
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView

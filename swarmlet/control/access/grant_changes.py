@@ -8,7 +8,7 @@ from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model.access import grants
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.paths import name_some
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.state import formats
 from swarmlet.state.access import grants_of
 from swarmlet.state.stacks import stack_services

@@ -11,9 +11,9 @@ from swarmlet.model.access import grants
 from swarmlet.model.autoscaling import replica_range
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.defaults import update_policy
+from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import parse_cpus, parse_size
-from swarmlet.model.rollback_defaults import rollback_config
 from swarmlet.model.schedules.labels import schedule_policy
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Resources, ServiceSpec

@@ -28,8 +28,7 @@ from swarmlet.model.autoscaling import (
 )
 from swarmlet.model.dashboard import PAST_STEP
 from swarmlet.model.objects import ScalingStatus, Service
-from swarmlet.model.quantities import format_duration
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes, format_duration
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import formats

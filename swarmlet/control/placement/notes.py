@@ -11,7 +11,7 @@ from swarmlet.control.restart import newest_attempt
 from swarmlet.model import placement
 from swarmlet.model.labels import Place
 from swarmlet.model.objects import EvictionReason, Service
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 

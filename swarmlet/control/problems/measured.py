@@ -11,7 +11,7 @@ from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteRepor
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.objects import STATE_DIFFERS, Node, Service
 from swarmlet.model.problems import ClusterProblem, DiskSpace, ProblemKind
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Role
 from swarmlet.state.store import StoreView
 

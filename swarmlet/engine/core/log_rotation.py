@@ -5,7 +5,7 @@ from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
 from swarmlet.model.logs.lines import LogEntry, entries_size, instant_of
-from swarmlet.model.sizes import parse_size
+from swarmlet.model.quantities import parse_size
 from swarmlet.runtime.clock import SECOND, Instant
 
 Json = Any

@@ -21,7 +21,7 @@ from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.features.audit.node import READ_AUDIT_LOG, AuditPage, AuditReader
 from swarmlet.features.base import Feature
 from swarmlet.model.objects import Node
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.obs.audit_entry import AuditEntry, AuditQuery, AuditResult
 from swarmlet.rpc.channel import Channel
 from swarmlet.rpc.nodes import NodeCalls, failure_reason, for_each_node

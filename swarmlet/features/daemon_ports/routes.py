@@ -19,7 +19,7 @@ from swarmlet.model.daemon_ports import OFF, PORTS, DaemonPort
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import Node
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.specs import Role
 from swarmlet.model.validate.specs import cluster_problems
 from swarmlet.rpc.nodes import failure_reason, for_each_node

@@ -18,7 +18,7 @@ from typing import BinaryIO, Final, Protocol
 
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.images.store import MAX_BLOB_BYTES
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime import durable
 
 #: Bytes per read or write: few system calls, and still within the CPU cache.

@@ -1,14 +1,17 @@
 """On a manager: requests logs from the nodes, and merges them for one client."""
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 import structlog
 import trio
 from msgspec.structs import replace
 
+from swarmlet.agent.logs.container_log import ContainerLog
+from swarmlet.api.backend import Backend
 from swarmlet.api.handler import ApiCall
 from swarmlet.control import lost_nodes
 from swarmlet.errors import SwarmletError, Unavailable, first_of
@@ -16,26 +19,27 @@ from swarmlet.features.logs.core.delivered import DeliveredLines
 from swarmlet.features.logs.core.notices import GapSummary, LogNotice
 from swarmlet.features.logs.merge import BY_TIME, PAGE_SIZE, Batches, LastLines, merge_logs
 from swarmlet.features.logs.messages import KEEPALIVE, READ_LOGS, LogPage, LogRequest
-from swarmlet.features.logs.older_nodes import OlderNodeCatalog, task_origin
-from swarmlet.features.logs.reader import LAST_BYTES, NodeLogReader
+from swarmlet.features.logs.reader import LAST_BYTES, NodeLogReader, filter_for_task
 from swarmlet.features.logs.selection import LogSelection, may_read
-from swarmlet.features.logs.task_log import RETRY
+from swarmlet.features.logs.task_log import RETRY, LiveContainer, TaskLog
 from swarmlet.model.logs.lines import (
     BEGINNING,
     END,
     LogEntry,
     LogFilter,
+    LogGap,
     LogOrigin,
     entries_size,
     instant_of,
     log_time,
 )
 from swarmlet.model.logs.settings import LogSettings, read_log_settings
-from swarmlet.model.objects import Node, NodeState
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import Node, NodeState, Task, slot_number
 from swarmlet.rpc.channel import Channel, OlderPeer, stream_errors
 from swarmlet.rpc.nodes import PARALLEL_CALLS
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.pacing import run_step
+from swarmlet.runtime.pacing import run_step, run_steps
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
@@ -350,3 +354,73 @@ class _NodeLog:
             ):
                 return True
         return False
+
+
+# --- nodes with 0.1.0 or 0.2.0, whose logs are read from their engines ---------------------------
+
+
+def task_origin(view: StoreView, task: Task) -> LogOrigin:
+    service = view.service(task.service_id)
+    labels = service.spec.labels if service else view.removed_labels(task.service_id) or {}
+    number = slot_number(task.slot, job=task.job_iteration is not None)
+    return LogOrigin(
+        task_id=task.id,
+        service_id=task.service_id,
+        service_name=task.service_name,
+        stack=labels.get(STACK_LABEL, ""),
+        slot=str(number) if task.slot else "",
+    )
+
+
+class OlderNodeCatalog:
+    """The logs in the containers of a node's listed tasks. ``changed`` waits for a new state."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        node_id: str,
+        request: LogRequest,
+        changed: Callable[[], Awaitable[object]],
+    ) -> None:
+        self._backend = backend
+        self._node_id = node_id
+        self._request = request
+        self._changed = changed
+        self._seen_ids: set[str] = set()
+
+    async def present(self) -> list[TaskLog]:
+        """The logs of the tasks that have a container."""
+        return await self._unseen(is_new=False)
+
+    async def added(self) -> list[TaskLog]:
+        """Wait for a change of the state, and return the logs of new containers."""
+        await self._changed()
+        return await self._unseen(is_new=True)
+
+    def gaps(self) -> Iterable[LogGap]:
+        """None: such a node records no deleted logs."""
+        return ()
+
+    async def _unseen(self, *, is_new: bool) -> list[TaskLog]:
+        tasks = [t for t in self._backend.view().tasks_on_node(self._node_id) if t.container_id]
+        seen_ids, self._seen_ids = self._seen_ids, {task.id for task in tasks}
+        return await run_steps(self._log(t, is_new=is_new) for t in tasks if t.id not in seen_ids)
+
+    def _log(self, task: Task, *, is_new: bool) -> TaskLog | None:
+        origin = task_origin(self._backend.view(), task)
+        if not self._request.selector.matches(origin):
+            return None
+        container = LiveContainer(
+            partial(self._open, task, origin), task.created_at, partial(self._ended_at, task.id)
+        )
+        return TaskLog(origin, filter_for_task(self._request, task.id, is_new=is_new), container)
+
+    def _ended_at(self, task_id: str) -> int:
+        task = self._backend.view().task(task_id)
+        if task is not None and not task.status.state.ended:
+            return 0
+        return (task and task.ended_at) or self._backend.now()
+
+    async def _open(self, task: Task, origin: LogOrigin) -> tuple[ContainerLog, None]:
+        engine = await self._backend.engine_of(self._node_id)
+        return ContainerLog(engine, task.container_id, origin, tty=task.spec.container.tty), None

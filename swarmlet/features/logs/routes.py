@@ -14,7 +14,7 @@ from swarmlet.features.logs.cluster_log import ClusterLog, LogBatch, LoggedTask
 from swarmlet.features.logs.core.notices import LogNotice, slot_name
 from swarmlet.features.logs.selection import select_logs
 from swarmlet.model.logs.lines import BEGINNING, END, LogEntry, LogFilter, log_time
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.lookup import node_name
 

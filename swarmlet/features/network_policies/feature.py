@@ -11,7 +11,7 @@ from swarmlet.errors import InvalidInput
 from swarmlet.features.base import Feature
 from swarmlet.features.network_policies.node import RefusalCounter
 from swarmlet.model.network_policies.labels import PolicyPeer, parse_ports
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.state.lookup import find_service
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView

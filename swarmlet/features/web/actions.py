@@ -14,8 +14,8 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFou
 from swarmlet.features.web.core.facts import is_allowed
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.model.dashboard import BoardRow
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import PROMOTE
-from swarmlet.model.sizes import quote_input
 
 #: Stands for the typed number in the command line of a dialog.
 PLACEHOLDER: Final = "REPLICAS"

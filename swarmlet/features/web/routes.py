@@ -19,7 +19,7 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.https.certificates import THE_ISSUERS
 from swarmlet.model.objects import ApiClient, Cluster
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.web import LINK_LIFETIME, SESSION_LIFETIME, WebSession
 from swarmlet.runtime.clock import Instant
 from swarmlet.security import web

@@ -27,7 +27,7 @@ from swarmlet.model.paths import (
     name_some,
 )
 from swarmlet.model.publish_addresses import IPV6
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.runtime import packages, systemd
 from swarmlet.runtime.clock import SECOND, Instant

@@ -15,8 +15,7 @@ from swarmlet.model.https.names import parse_host
 from swarmlet.model.images.store import ImageReference, is_repository
 from swarmlet.model.labels import one_of
 from swarmlet.model.network_policies import labels as network_policy
-from swarmlet.model.quantities import NANOS, parse_cpus
-from swarmlet.model.sizes import parse_size, quote_input
+from swarmlet.model.quantities import NANOS, parse_cpus, parse_size, quote_input
 from swarmlet.model.volumes import labels as volume_labels
 
 #: The maximum number of grants of one stack, and the maximum length of a value.

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from swarmlet.model.https.names import is_local_host, is_wildcard_host
 from swarmlet.model.https.routes import TLS_AUTO, TLS_INTERNAL, TLS_OFF
 from swarmlet.model.labels import Label, LabelGroup, Place
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 
 LETS_ENCRYPT: Final = "letsencrypt"
 _SHORT_NAMES: Final = {

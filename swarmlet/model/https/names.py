@@ -8,7 +8,7 @@ import re
 from encodings.idna import nameprep
 from typing import Final
 
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 
 MAX_HOST_LENGTH: Final = 253
 MAX_PATH_LENGTH: Final = 200

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from swarmlet.model.https.names import is_local_host, is_wildcard_host, parse_host, parse_path
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.specs import ServiceSpec
 
 PREFIX: Final = "swarmlet.http."

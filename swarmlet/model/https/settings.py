@@ -7,7 +7,7 @@ from swarmlet.model.allowed_clients import parse_range
 from swarmlet.model.constraints import constraint_problems, node_matches
 from swarmlet.model.labels import Label, LabelGroup, Place
 from swarmlet.model.objects import Node
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 
 MAX_TRUSTED_RANGES: Final = 100
 

@@ -6,8 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.labels import Label, LabelGroup, Place
 from swarmlet.model.naming import familiar_image_name
-from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration, quote_input
 
 #: The store takes the first free port. Only root can bind them, so no local user can pose as it.
 STORE_PORTS: Final = range(377, 387)

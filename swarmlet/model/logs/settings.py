@@ -4,8 +4,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.model.labels import Label, LabelGroup, Place
-from swarmlet.model.quantities import parse_duration
-from swarmlet.model.sizes import parse_size, quote_input
+from swarmlet.model.quantities import parse_duration, parse_size, quote_input
 
 #: The smallest size limit. It leaves room for a few of an engine's longest entries.
 MIN_SIZE: Final = 256 * 1024

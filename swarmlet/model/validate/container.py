@@ -17,7 +17,7 @@ from swarmlet.model.field_errors import (
     problem_if,
 )
 from swarmlet.model.naming import IMAGE_ID, VOLUME_NAME
-from swarmlet.model.sizes import LARGEST
+from swarmlet.model.quantities import LARGEST
 from swarmlet.model.specs import (
     AppArmor,
     ContainerSpec,

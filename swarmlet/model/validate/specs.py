@@ -23,7 +23,7 @@ from swarmlet.model.field_errors import (
     problem_if,
 )
 from swarmlet.model.labels import Place
-from swarmlet.model.sizes import LARGEST
+from swarmlet.model.quantities import LARGEST
 from swarmlet.model.specs import (
     ClusterSpec,
     Labels,

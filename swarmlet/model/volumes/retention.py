@@ -5,8 +5,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.model.quantities import parse_count
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import parse_count, quote_input
 
 _UNITS: Final = {
     "": "last",

@@ -18,7 +18,7 @@ from swarmlet.cli.swarm_import.core.facts import (
 from swarmlet.cli.swarm_import.core.nodes import NodeMap, find_nodes
 from swarmlet.cli.swarm_import.core.swarm import Json, SwarmService, constraints_of, hostname
 from swarmlet.errors import SwarmletError
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text
 from swarmlet.model.templates import TemplateScope

@@ -2,16 +2,18 @@
 
 import os
 import shutil
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 import trio
 
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.features.https.proxy import haproxy, metrics
+from swarmlet.features.https.proxy import haproxy
 from swarmlet.features.https.proxy.controller import ProxyController
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates, ProxyStatus
-from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.obs.metrics import MetricSample
+from swarmlet.features.https.proxy.core.request_meter import RequestMeter
+from swarmlet.model.forwarding import ForwardingTables, ServiceRecord
+from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.rpc.nodes import NodeMethod
 from swarmlet.runtime import fallback
 from swarmlet.runtime.pacing import run_steps
@@ -99,11 +101,59 @@ class ProxyNode(NodePart):
         """The state of the proxy, and the requests of each route on this node."""
         if self.controller is None:
             return []
-        routes = metrics.route_metrics(
-            self.controller.requests.meter, self._networking.tables.services
-        )
-        return [*metrics.proxy_metrics(self.status()), *await run_steps(routes)]
+        routes = route_metrics(self.controller.requests.meter, self._networking.tables.services)
+        return [*proxy_metrics(self.status()), *await run_steps(routes)]
 
     async def _report(self, _request: None, _caller: str) -> ProxyStatus:
         await trio.lowlevel.checkpoint()
         return self.status()
+
+
+# --- metrics -------------------------------------------------------------------------------------
+
+PROXY_RUNNING: Final = Metric("swarmlet_proxy_running", "1 while this node's HTTP proxy runs.")
+PROXY_FAILING: Final = Metric(
+    "swarmlet_proxy_failing", "1 while the HTTP proxy cannot be started or take its routes."
+)
+PROXY_RESTARTS: Final = Metric("swarmlet_proxy_restarts_total", "Times that the proxy has died.")
+PROXY_RELOADS: Final = Metric("swarmlet_proxy_reloads_total", "Reloads of the proxy.")
+
+_ROUTE: Final = ("service", "route")
+ROUTE_REQUESTS: Final = Metric(
+    "swarmlet_route_requests_total", "Requests that arrived at this node.", _ROUTE
+)
+ROUTE_ERRORS: Final = Metric(
+    "swarmlet_route_errors_total", "Requests with a 5xx answer, or without an answer.", _ROUTE
+)
+ROUTE_LATENCY: Final = Metric(
+    "swarmlet_route_latency_seconds",
+    "Time until the response's headers, in a sample of the requests.",
+    _ROUTE,
+    buckets=(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
+)
+
+
+def proxy_metrics(status: ProxyStatus) -> Iterator[MetricSample]:
+    """The state of the proxy; nothing on a node that should run none."""
+    if status.version or status.problem:
+        yield MetricSample(PROXY_RUNNING, bool(status.version))
+        yield MetricSample(PROXY_FAILING, bool(status.problem))
+        yield MetricSample(PROXY_RESTARTS, status.restarts)
+        yield MetricSample(PROXY_RELOADS, status.reloads)
+
+
+def route_metrics(
+    meter: RequestMeter, services: Mapping[str, ServiceRecord]
+) -> Iterator[MetricSample]:
+    """The totals of each route. Other tasks may run between the items."""
+    for route, counts in list(meter.totals.items()):
+        service = services.get(route[0])
+        if service is None or not service.routes:
+            continue
+        labels = (service.name, route[1])
+        yield MetricSample(ROUTE_REQUESTS, counts.started, labels)
+        yield MetricSample(ROUTE_ERRORS, counts.errors, labels)
+        if timed := counts.timed:
+            within = (timed - counts.slower_than(round(s * 1000)) for s in ROUTE_LATENCY.buckets)
+            seconds = meter.milliseconds[route] / 1000
+            yield MetricSample(ROUTE_LATENCY, seconds, labels, (*within, timed))

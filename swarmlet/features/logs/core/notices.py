@@ -8,8 +8,7 @@ import msgspec
 from swarmlet.model.dashboard import task_label
 from swarmlet.model.logs.lines import END, GapReason, LogGap, LogOrigin, LogTime
 from swarmlet.model.logs.settings import LogSettings
-from swarmlet.model.quantities import format_duration
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes, format_duration
 from swarmlet.runtime.clock import SECOND
 
 _DAY: Final = 86_400 * SECOND

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 import trio
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime import packages
 
 #: A file that changed within this many nanoseconds may change again with the same ctime.

@@ -21,7 +21,7 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.files import FileScan
 from swarmlet.features.volumes.node.quiesce import PAUSE_ADVICE, VolumeQuiescer
 from swarmlet.features.volumes.node.storage import INCOMING, VolumeStorage
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.requests import ReceiveVolumes, SendVolumes, VolumeReply
 from swarmlet.rpc import bulk
 from swarmlet.rpc.core.messages import Peer

@@ -13,7 +13,7 @@ from swarmlet.control.volumes import notes, protection, settings, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.model.volumes.requests import ASIDE_LABEL, VERIFY_LABEL, NodeVolume, RemoveVolumes

@@ -31,7 +31,7 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
     survey_volumes,
     volume_name,
 )
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes.requests import ListBackups, ListedBackup

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.errors import NotAllowed
-from swarmlet.model.sizes import quote_input
+from swarmlet.model.quantities import quote_input
 from swarmlet.model.web import SESSION_LIFETIME
 from swarmlet.runtime.clock import SECOND
 

@@ -10,7 +10,7 @@ from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import events, services
 from swarmlet.display.resources.nodes import node_severity, node_state
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.keys import MouseEvent
 from swarmlet.tui.core.lists import TABLES

@@ -4,7 +4,7 @@ import json
 from typing import Any
 
 import pytest
-from swarmlet.model.sizes import format_bytes
+from swarmlet.model.quantities import format_bytes
 
 from tests.fakes.api_server import Pieces
 

@@ -151,7 +151,7 @@ def test_many_segments_are_merged_into_one_at_start():
     for term in range(300, 304):
         wal.setCurrentTerm(term, "b")
         run(wal)
-    assert len(disk.names()) == 1 == wal.segments
+    assert len(disk.names()) == 1
     assert Wal(disk, KEY).term == 303
 
 
@@ -395,11 +395,6 @@ def test_zeros_after_the_last_frame_do_not_count_as_a_torn_write():
     (name,) = disk.names()
     assert Wal(MemoryDisk({name: disk.files[name] + bytes(64)}), KEY).torn == 0
     assert Wal(MemoryDisk({name: disk.files[name] + b"torn" + bytes(64)}), KEY).torn == 4
-
-
-def test_a_log_counts_the_bytes_that_it_writes():
-    disk = MemoryDisk()
-    assert write(disk, [1], [2]).bytes_written == sum(map(len, disk.files.values()))
 
 
 def test_each_write_removes_only_a_limited_number_of_old_segments(monkeypatch):

@@ -8,7 +8,7 @@ import h11
 import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
-from swarmlet.features.https.proxy import controller, haproxy, metrics, request_reader
+from swarmlet.features.https.proxy import controller, haproxy, node, request_reader
 from swarmlet.features.https.proxy.core import request_meter
 from swarmlet.obs import exposition
 from swarmlet.rpc.core.messages import RequestReport
@@ -54,7 +54,7 @@ async def test_answers_are_counted_and_timed_by_task_and_by_route(rig):
     await eventually(lambda: [c.timed for c in rig.reports[-1].tasks.values()] == [2, 2])
     assert not rig.reports[-1].incomplete
 
-    samples = metrics.route_metrics(rig.controller.requests.meter, rig.tables.services)
+    samples = node.route_metrics(rig.controller.requests.meter, rig.tables.services)
     text = b"".join(exposition.render(samples)).decode()
     values = {
         sample.name: sample.value
