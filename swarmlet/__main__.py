@@ -54,10 +54,8 @@ def _load(args: list[str]) -> Callable[[], object]:
 
 def _run_daemon(args: list[str]) -> None:
     """Run the daemon, or leave its help and its usage errors to the command line."""
-    sys.modules["rich"] = None  # type: ignore[assignment]  # structlog would load it: 4 MB unused
     from swarmlet.daemon_command import serve_if_valid  # noqa: PLC0415
 
-    del sys.modules["rich"]
     serve_if_valid(args)
     from swarmlet.cli.main import main as run  # noqa: PLC0415
 
