@@ -73,10 +73,13 @@ class VolumeServer(NodePart):
     async def run(self) -> None:
         """Remove the previous daemon's unfinished work, if this node has worked on volumes."""
         await self._agent.wait_started()
-        while self._ledger.attempts:
+        if self._ledger.attempts:
+            await self.sweep()
+
+    async def sweep(self) -> None:
+        while True:
             with suppress(SwarmletError, OSError):
-                await self._storage.sweep()
-                return
+                return await self._storage.sweep()
             await trio.sleep(_SWEEP_RETRY)
 
     async def _answer_manager(
