@@ -9,7 +9,6 @@ Type checkers and the check of layers see an ordinary import::
 """
 
 import importlib
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -123,16 +122,14 @@ class _CopyLoader(SourceFileLoader):
 
 def _sources_not_imported(package: Path) -> Iterator[tuple[str, bytes]]:
     """The sources of a package's other modules, each with its path from the package's parent."""
-    # Not with pathlib, which would fill Python's table of interned strings with all these names.
-    start = len(str(package)) - len(package.name)
-    for folder, _, names in sorted(os.walk(package)):
-        for path in sorted(f"{folder}/{name}" for name in names if name.endswith(".py")):
-            module = path[start:].removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-            if module not in sys.modules and (source := _read(path)) is not None:
-                yield path[start:], source
+    for path in sorted(package.rglob("*.py")):
+        file = str(path.relative_to(package.parent))
+        module = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        if module not in sys.modules and (source := _read(path)) is not None:
+            yield file, source
 
 
-def _read(path: Path | str) -> bytes | None:
-    with suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:  # noqa: PTH123 - as above
-        return file.read()
+def _read(path: Path) -> bytes | None:
+    with suppress(FileNotFoundError):
+        return path.read_bytes()
     return None

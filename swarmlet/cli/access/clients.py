@@ -26,6 +26,7 @@ from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.daemon_ports import API
 from swarmlet.runtime import durable
+from swarmlet.security import ca
 
 COLUMNS: Final = (
     Column("NAME", "Name"),
@@ -94,8 +95,6 @@ def create(  # noqa: PLR0913 - its options
     controls the cluster and its hosts. The key is created here, and is not sent to the cluster.
     You can use a NAME again when its certificate has expired or is void.
     """
-    from swarmlet.security import ca
-
     if credential and out:
         raise UsageError("--credential writes no files", advice="leave out --out or --credential")
     if managers and not credential:

@@ -23,6 +23,7 @@ from swarmlet.model.https.routes import (
     published_proxy_port,
 )
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.security.https.pem_bundles import BundleError, read_bundle
 from swarmlet.stack.plan import Stack
 from swarmlet.stack.problems import Diagnostic
 from swarmlet.stack.references import SECRET
@@ -166,8 +167,6 @@ def certificate_problems(stack: Stack, data: Sequence[bytes]) -> Iterator[Diagno
 
 
 def _problem(data: bytes, hosts: Sequence[str]) -> str:
-    from swarmlet.security.https.pem_bundles import BundleError, read_bundle
-
     try:
         bundle = read_bundle(data)
         for host in hosts:

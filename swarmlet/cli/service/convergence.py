@@ -161,7 +161,7 @@ def fetch_progress(
 
 def _legacy_health(client: Client, service: Json) -> Json:
     """Compute the health from tasks and nodes, for a manager of swarmlet 0.1, which sends none."""
-    from swarmlet.api.core.legacy_health import health_of  # slow to import, and rarely needed
+    from swarmlet.api.core.legacy_health import health_of  # noqa: PLC0415 - a manager's code
 
     owned = {"service": [service["ID"]]}
     # Outdated tasks count only during an update, and after one that failed.

@@ -1,4 +1,4 @@
-"""Draws the progress of a wait on a terminal. Imported late, because rich is slow to load."""
+"""Draws the progress of a wait on a terminal."""
 
 import sys
 from collections.abc import Generator, Sequence

@@ -21,6 +21,7 @@ from swarmlet.cli.service.convergence import (
     fetch_progress,
     with_failing_checks,
 )
+from swarmlet.cli.service.progress import live_progress
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.specs import ServiceSpec
@@ -171,8 +172,6 @@ def failure_log_tail(app: App, task_ids: Iterable[str]) -> list[str]:
 
 def _view(app: App) -> AbstractContextManager[ProgressView]:
     if app.is_terminal(err=True) and not app.quiet and os.environ.get("TERM") != "dumb":
-        from swarmlet.cli.service.progress import live_progress
-
         return live_progress(color=app.uses_color(err=True))
     return nullcontext(PlainProgress(app))
 

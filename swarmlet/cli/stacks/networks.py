@@ -3,16 +3,14 @@
 import copy
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.network.commands import REMOVING
 from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL
-
-if TYPE_CHECKING:  # it loads the YAML parser, which "stack ls" does not need
-    from swarmlet.stack.resources import StackNetwork
+from swarmlet.stack.resources import StackNetwork
 
 #: The immutable settings of a network, with their defaults.
 _FIXED: Final[tuple[tuple[str, Json], ...]] = (
@@ -31,7 +29,7 @@ def list_stack_networks(app: App, name: str) -> list[Json]:
 
 
 def ensure_networks(
-    app: App, name: str, networks: Sequence["StackNetwork"], *, dry: bool = False
+    app: App, name: str, networks: Sequence[StackNetwork], *, dry: bool = False
 ) -> dict[str, str]:
     """Create the missing networks of a stack, or for ``dry`` list them; return IDs by name."""
     ids: dict[str, str] = {}

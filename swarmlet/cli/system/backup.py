@@ -21,6 +21,7 @@ from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import BadValue, NotConfirmed
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.security import backups
 
 _PASSPHRASE: Final = click.option(
     "--passphrase-file",
@@ -78,8 +79,6 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     this node first. Other machines must join again; machines of the old cluster must run
     leave --force before that.
     """
-    from swarmlet.security import backups
-
     raw = _read(Path(file))
     header = backups.read_header(raw)
     if rest["force"]:
@@ -109,8 +108,6 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
 
 def save_backup(app: App, path: Path, get_passphrase: Callable[[], str]) -> None:
     """Fetch the cluster's state, and write it to a file, sealed with a passphrase."""
-    from swarmlet.security import backups
-
     state = base64.b64decode(
         app.client_with_timeout(timeout=FORMING).get("/swarmlet/backup")["State"]
     )

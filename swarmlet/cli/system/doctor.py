@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 import msgspec
+import trio
 from msgspec.structs import replace
 
 from swarmlet import __version__
@@ -41,6 +42,7 @@ from swarmlet.client.api import (
 )
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.errors import SwarmletError
+from swarmlet.host import probe
 from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.checks import CHECKS, OK, PROBLEM, WARNING, CheckContext, HostCheckResult
 from swarmlet.host.core.facts import HostFacts
@@ -202,10 +204,6 @@ def _facts(app: App) -> HostFacts:
 
 
 def _collect_facts() -> HostFacts:
-    import trio
-
-    from swarmlet.host import probe
-
     return trio.run(probe.gather_facts_offline, load({}, os.environ, DEFAULT_FILE).config)
 
 

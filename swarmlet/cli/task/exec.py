@@ -11,7 +11,7 @@ import click
 
 from swarmlet.api.core.log_lines import MultiplexedLogDecoder
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import task_lookup, values
+from swarmlet.cli.common import task_lookup, terminal, values
 from swarmlet.cli.common.options import ObjectNameType
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.client.api import Json, quote_segment
@@ -97,8 +97,6 @@ def _streams(interactive: bool, tty: bool | None) -> tuple[bool, bool]:  # noqa:
 
 def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
     """Start the command, and relay its standard streams until it ends."""
-    from swarmlet.cli.common import terminal
-
     watchers: dict[int, Callable[[], None]] = {}
     source = sys.stdin.fileno() if interactive else None
     start: Json = {"Detach": False, "Tty": tty}

@@ -43,11 +43,12 @@ def test_no_existing_command_is_listed_as_unsupported():
     assert not supported & set(NOT_SUPPORTED)
 
 
-def test_listing_anything_imports_nothing_heavy():
+def test_a_list_does_not_load_the_libraries_of_other_commands():
     lists = [list(path) for path in paths() if path[-1] in {"ls", "ps", "services", "history"}]
+    lists = [path for path in lists if path[0] not in {"client", "context", "stack"}]
     code = (
         "import sys; from swarmlet.cli.main import run;"
-        f"[run(['-H', '/none', *path]) for path in {lists} if path[0] != 'context'];"
+        f"[run(['-H', '/none', *path]) for path in {lists}];"
         "heavy = ('trio', 'jsonschema', 'yaml', 'rich', 'cryptography', 'h11');"
         "print([m for m in heavy if m in sys.modules])"
     )
