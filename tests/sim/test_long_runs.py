@@ -34,7 +34,7 @@ def test_deployments_leave_memory_and_disk_level(tmp_path):
     day = Day(tmp_path, 72, period=20.0)
     day.raft_settings = RaftSettings(snapshot_entries=100, retain_entries=10)
     day.log_retention = "2m"
-    with mock.patch("swarmlet.manager.replica.EVENTS_KEPT", 50):
+    with mock.patch("swarmlet.manager.event_log.EVENTS_KEPT", 50):
         day.simulate()
     assert day.checks.failure is None
     assert not growth(day.samples)

@@ -11,7 +11,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.api.server import Api
-from swarmlet.manager.replica import EVENTS_KEPT
+from swarmlet.manager.event_log import EVENTS_KEPT
 from swarmlet.model.specs import Role
 from swarmlet.runtime.clock import SECOND
 
