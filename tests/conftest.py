@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
-import swarmlet.manager.leader  # noqa: F401 - a mock clock would not wait for the importing thread
+import swarmlet.node.manager_modules  # noqa: F401 - a mock clock would not wait for its import
 import trio
 from hypothesis import HealthCheck, settings
 

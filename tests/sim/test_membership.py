@@ -118,7 +118,7 @@ def test_an_uncommitted_configuration_is_undone_when_its_entry_is_truncated(way,
 
 
 def test_a_candidate_does_not_count_votes_by_a_configuration_that_was_truncated():
-    """The list of four, of which it would need three, had replaced one of five."""
+    """By the truncated list of three, the vote of ``b`` would have been enough."""
     lab = led("abcde")
     assert lab.reconfigure("a", "abcd")
     assert lab.reconfigure("a", "abc", among="a")

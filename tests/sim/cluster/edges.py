@@ -23,7 +23,6 @@ from swarmlet.features.diagnostics import node as network_probe
 from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.host import listeners, probe
 from swarmlet.host.core.facts import HostFacts
-from swarmlet.manager import leader  # noqa: F401 - or only the first run would load it
 from swarmlet.manager import membership as manager_membership
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.net.kernel.wireguard import WireGuard

@@ -59,7 +59,7 @@ class Volumes:
             self.accounts[volume].on_write(machine, number)
 
     def on_state(self, view) -> None:
-        self.machine_of("")
+        self.machine_of("")  # records the node IDs that the machines have
         lost = (n for n in self._machines if n in view.down_nodes() or not view.node(n))
         now = trio.current_time()
         self.lost = {node: self.lost.get(node, (now, is_drained(view, node))) for node in lost}

@@ -209,6 +209,3 @@ def test_any_bytes_on_a_connection_are_answered_or_refused(requests, cuts, end):
         status = first_status(received)
         assert status in {100, 101, 200, 201, 204, 400, 404, 405, 408, 413, 431, 501, 503}
     assert not re.search(rb"HTTP/1.1 500", received) or b"out of sequence" in received
-
-
-#: Response headers: arbitrary bytes, framing headers, and typical ones.

@@ -12,8 +12,6 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 from swarmlet.api.http.http1 import HttpServer
 from swarmlet.api.routes.system import METRICS_TTL
-from swarmlet.features.https.certificates import leader as _certificates  # noqa: F401 - loaded late
-from swarmlet.features.notifications import leader as _notifications  # noqa: F401 - loaded late
 from swarmlet.model.specs import Role
 from swarmlet.obs import exposition, metrics
 from swarmlet.obs.metrics import Metric, MetricSample

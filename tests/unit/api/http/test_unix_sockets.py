@@ -37,7 +37,7 @@ async def talk(handler, directory, *pieces):
 
 
 @pytest.mark.parametrize("cuts", [(), (10,), (-5,), (-5, -2)])
-async def test_plain_and_other_requests_share_a_connection(tmp_path, cuts):
+async def test_requests_with_and_without_chunks_share_a_connection(tmp_path, cuts):
     pieces = [POST[a:b] for a, b in zip((0, *cuts), (*cuts, None), strict=True)]
     pieces[-1] += CHUNKED + GET + POST
     data = await talk(echo, tmp_path, *pieces)
