@@ -1,4 +1,4 @@
-"""Delays the stop of a task until a reverse proxy has dropped it (:mod:`.model.proxies`).
+"""Delays the stop of a task until a reverse proxy has dropped it.
 
 Meanwhile the leader withholds the stop from the task's node (:mod:`swarmlet.manager.fanout`).
 """

@@ -4,7 +4,8 @@ Tasks of one service and version ask the same of a node, so they are placed as a
 checked once, those that fit go into a heap, and each placement costs one step in it. Ranking is
 swarmkit's: nodes where this version failed often lately come last, then the fewest tasks of the
 service, then the fewest tasks in all. Placement preferences make a tree with a heap at each leaf.
-A service with placement labels is ranked by :mod:`.ranking`, and may preempt (:mod:`.preemption`).
+A service with placement labels is ranked by :mod:`.ranking`, and may preempt other tasks
+(:mod:`.placement.preemption`).
 """
 
 import heapq

@@ -1,6 +1,6 @@
 """The leader's table of HTTP requests, added up over the proxies of all nodes.
 
-As in :mod:`.traffic`, nothing is replicated, and a report is valid while its session lasts.
+As in :mod:`..traffic`, nothing is replicated, and a report is valid while its session lasts.
 """
 
 from collections.abc import Mapping

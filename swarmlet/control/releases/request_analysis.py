@@ -1,6 +1,6 @@
 """Compares the HTTP requests of the two versions in a release: their errors and their latency.
 
-:mod:`.release_analysis` uses it for a service with routes. Times are monotonic seconds.
+:mod:`.analysis` uses it for a service with routes. Times are monotonic seconds.
 """
 
 import math

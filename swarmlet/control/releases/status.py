@@ -1,6 +1,6 @@
 """The status of a canary release: how a new spec starts, continues or promotes it.
 
-:mod:`.canaries` runs its tasks, and :mod:`.release_analysis` decides when a step has passed.
+:mod:`.canaries` runs its tasks, and :mod:`.analysis` decides when a step has passed.
 """
 
 from collections.abc import Iterator
