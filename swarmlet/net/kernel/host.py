@@ -38,7 +38,7 @@ from swarmlet.net.plan.links import (
     SetNeighbour,
     Vxlan,
 )
-from swarmlet.net.plan.network_policies.rules import first_priority
+from swarmlet.net.plan.policy_routing import first_priority
 from swarmlet.net.plan.routing import MINIMUM_SYSCTLS, host_sysctls
 from swarmlet.runtime import fallback
 from swarmlet.runtime.checkpoints import checkpoint, paced

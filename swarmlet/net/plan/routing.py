@@ -31,7 +31,7 @@ from swarmlet.net.plan.links import (
     RuleMatch,
     Vxlan,
 )
-from swarmlet.net.plan.network_policies.rules import policy_rules
+from swarmlet.net.plan.policy_routing import policy_rules
 from swarmlet.net.plan.topology import Bridge, Topology, path_mtu, reply_mtu
 
 
