@@ -3,13 +3,16 @@
 import fcntl
 import gc
 import os
+import shutil
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import swarmlet.node.manager_modules  # noqa: F401 - a mock clock would not wait for its import
 import trio
 from hypothesis import HealthCheck, settings
+from swarmlet.runtime import fallback
 
 from tests.e2e.sharing import sharers_of
 from tests.skips import pytest_sessionfinish  # noqa: F401 (a hook)
@@ -94,6 +97,16 @@ def pytest_collection_modifyitems(items):
 
 def pytest_collection_finish():
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_copies_left_in_memory(tmp_path_factory):
+    """A write that a test makes fail goes to the machine's /run. Remove it at the end."""
+    copies = fallback.mirror(tmp_path_factory.getbasetemp())
+    yield
+    shutil.rmtree(copies, ignore_errors=True)
+    with suppress(OSError):
+        os.removedirs(copies.parent)
 
 
 @pytest.fixture
