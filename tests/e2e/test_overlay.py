@@ -112,11 +112,10 @@ class Visitor(Crowd):
         super().__init__()
         self.answered: Counter[str] = Counter()
         self.failures: list[str] = []
-        self._places = places
         self._threads = [threading.Thread(target=self._visit, args=(p,)) for p in places]
 
     def _visit(self, place: tuple[str, int]) -> None:
-        while not self._stop.wait(0.02 * len(self._places)):
+        while not self._stop.wait(0.02):
             try:
                 self.answered[who(*place, "/name")[1]] += 1
             except (OSError, http.client.HTTPException, ValueError) as exc:

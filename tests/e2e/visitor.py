@@ -15,7 +15,7 @@ import threading
 from collections.abc import Sequence
 from typing import Any, Final, Self
 
-#: Seconds between two requests of each kind. With several addresses, the clients take turns.
+#: Seconds between two requests of one client.
 PAUSE: Final = 0.02
 PATIENCE: Final = 10.0
 
@@ -66,17 +66,17 @@ def request(connection: socket.socket) -> bool:
 class Client(threading.Thread):
     """A thread that sends requests to one address until ``stop`` is set."""
 
-    def __init__(self, place: str, stop: threading.Event, pause: float, *, keep: bool) -> None:
+    def __init__(self, place: str, stop: threading.Event, *, keep: bool) -> None:
         super().__init__()
         self.answered = 0
         self.failures: list[str] = []
-        self._place, self._stop_now, self._pause, self._keep = place, stop, pause, keep
+        self._place, self._stop_now, self._keep = place, stop, keep
 
     def run(self) -> None:
         """Send requests, and reconnect after each close or failure."""
         host, _, port = self._place.rpartition(":")
         way = "kept" if self._keep else "new"
-        while not self._stop_now.wait(self._pause):
+        while not self._stop_now.wait(PAUSE):
             try:
                 with socket.socket() as connection:
                     connection.settimeout(PATIENCE)
@@ -90,16 +90,14 @@ class Client(threading.Thread):
         while True:
             ended = request(connection)
             self.answered += 1
-            if ended or not self._keep or self._stop_now.wait(self._pause):
+            if ended or not self._keep or self._stop_now.wait(PAUSE):
                 return
 
 
 def main() -> None:
     """Run until standard input ends."""
     stop = threading.Event()
-    places = sys.argv[1:]
-    pause = PAUSE * len(places)
-    clients = [Client(place, stop, pause, keep=keep) for place in places for keep in (True, False)]
+    clients = [Client(place, stop, keep=keep) for place in sys.argv[1:] for keep in (True, False)]
     for client in clients:
         client.start()
     sys.stdin.read()
