@@ -56,7 +56,7 @@ LONGEST = (
     "tests/netns/test_encrypted.py",
     "tests/e2e/test_swarm_import.py",
     "tests/netns/test_change.py",
-    "tests/e2e/test_releases.py",
+    "tests/e2e/test_upgrades.py",
     "tests/e2e/test_services.py",
     "tests/docker/test_worker.py",
     "tests/netns/test_changes_add_up.py",

@@ -18,7 +18,7 @@ SHARING = (
     ("stack", "pinning", "sidecars", "dead_backends", "files"),
     ("events", "logs", "exec", "access/access"),
     ("schedules", "sleep", "autoscaling", "web", "autolock"),
-    ("audit", "networks", "canary", "placement", "encrypted", "daemon_ports"),
+    ("audit", "networks", "releases", "placement", "encrypted", "daemon_ports"),
     ("access/viewer_socket", "traefik", "https/routes", "volumes/volumes"),
 )
 

@@ -7,7 +7,7 @@ import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.test_releases import LAUNCH
+from tests.e2e.test_upgrades import LAUNCH
 from tests.e2e.visitor import Visitors
 from tests.releases import RELEASES, TODAY, unpacked
 

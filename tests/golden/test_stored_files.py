@@ -1,6 +1,6 @@
 """This version opens all that a release has stored, and loses no field of it.
 
-The release itself wrote the files (:mod:`.stored_files`). tests/e2e/test_releases.py has the
+The release itself wrote the files (:mod:`.stored_files`). tests/e2e/test_upgrades.py has the
 releases before 0.3.0.
 """
 
