@@ -542,10 +542,12 @@ async def call_in_turn(
 ) -> T:
     """Call managers until one succeeds, with a timeout of ``seconds`` for each.
 
-    A manager that fails may have acted, so the call must be safe to repeat. Raises the last error,
-    or the first CallRefused whose code ``is_final``. ``failures`` collects the others.
+    A manager that fails may have acted, so the call must be safe to repeat. Raises the first
+    CallRefused whose code ``is_final``, or the last reply, which may say that the quorum is lost,
+    or else the last ConnectionLost. ``failures`` collects the errors that are not final.
     """
     error: SwarmletError = Unavailable("no manager is known")
+    reply: SwarmletError | None = None
     for manager in managers:
         try:
             with trio.move_on_after(seconds):
@@ -556,9 +558,11 @@ async def call_in_turn(
             if isinstance(exc, CallRefused) and is_final(exc.remote_code):
                 raise
             error = exc
+        if not isinstance(error, ConnectionLost):
+            reply = error
         if failures is not None:
             failures[manager] = error
-    raise error
+    raise reply or error
 
 
 async def serve_calls(

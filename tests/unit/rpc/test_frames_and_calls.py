@@ -1,5 +1,6 @@
 """Frames, channels and calls between nodes."""
 
+import itertools
 from contextlib import suppress
 
 import msgspec
@@ -12,6 +13,7 @@ from swarmlet.errors import NotFound
 from swarmlet.rpc.calls import (
     CallRefused,
     EmptyResponse,
+    ErrorResponse,
     ReadIndexRequest,
     ReadIndexResponse,
     RemoveMemberRequest,
@@ -19,6 +21,7 @@ from swarmlet.rpc.calls import (
     RpcClient,
     RpcRequest,
     RpcResponse,
+    call_in_turn,
     serve_calls,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
@@ -216,3 +219,18 @@ async def _serve(stream: trio.abc.Stream, handle: object) -> None:
 async def _run(client: RpcClient) -> None:
     with suppress(ConnectionLost):
         await client.run()
+
+
+@pytest.mark.parametrize("managers", list(itertools.permutations(("answers", "silent", "closed"))))
+async def test_the_reply_of_one_manager_is_reported_rather_than_the_loss_of_others(
+    managers, autojump_clock
+):
+    async def call(manager):
+        if manager == "silent":
+            await trio.sleep_forever()
+        if manager == "closed":
+            raise ConnectionLost("connection refused")
+        raise CallRefused(ErrorResponse(code="no-quorum", message="the swarm has no leader"))
+
+    with pytest.raises(CallRefused, match="no leader"):
+        await call_in_turn(managers, call, seconds=4)
