@@ -197,6 +197,19 @@ def test_the_system_python_is_preferred_if_it_is_new_enough(tmp_path, minor, ver
     assert machine.environment == version
 
 
+@pytest.mark.parametrize(("options", "version"), [((), "3.11"), (("--no-engine",), "3.13")])
+def test_a_python_that_cannot_run_the_daemon_serves_only_the_command_line(
+    tmp_path, options, version
+):
+    """An activated environment of conda has such a Python first in PATH."""
+    machine = Machine(tmp_path, UBUNTU_22)
+    python = machine.python(13, ensurepip=True)
+    machine.program("python3", python.replace("in\n", "in\n  *pidfd_open*) exit 1 ;;\n", 1))
+    done = machine.install(*options)
+    assert done.returncode == 0, done.stderr
+    assert machine.environment == version
+
+
 def test_a_venv_whose_python_was_replaced_is_recreated(tmp_path):
     """This happens after an upgrade of the distribution."""
     machine = Machine(tmp_path, DEBIAN_12)

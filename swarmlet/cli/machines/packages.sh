@@ -74,10 +74,12 @@ need_engine() {
 
 # A virtual environment needs Python 3.11 or later with ensurepip, which Debian packs separately.
 # A node gets its libraries from swarmlet setup, and needs no pip.
+# The daemon needs system calls that conda-forge's Python lacks; the command line does not.
 is_usable() {
-  local modules=ensurepip
+  local modules=ensurepip calls='from os import memfd_create, pidfd_open;'
   [ $purpose != node ] || modules='ssl, venv'
-  "$1" -c "import sys, $modules; sys.exit(sys.version_info < (3, 11))" >/dev/null 2>&1
+  [ $engine != no ] || [ $purpose = node ] || calls=
+  "$1" -c "import sys, $modules; $calls sys.exit(sys.version_info < (3, 11))" >/dev/null 2>&1
 }
 
 # The system's Python comes first: it gets security updates, does not vanish with a user's home
