@@ -90,7 +90,7 @@ def _listening_address(app: App, link: Json) -> tuple[str, str, int]:
             raise PortsNotApplied(
                 "no manager serves the web page",
                 why="; ".join(reasons),
-                advice="choose another address or port: swarmlet update --web-addr :8443",
+                advice="if the port is taken, choose another: swarmlet update --web-addr :8443",
             )
         chosen = next((node for node in serving if node["NodeID"] == node_id), serving[0])
         host, _, port = chosen["Address"].rpartition(":")
