@@ -24,8 +24,9 @@ from swarmlet.control.updater import (
     with_new_spec,
     with_previous_spec,
 )
-from swarmlet.errors import InvalidInput, OutOfSequence
+from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.ids import generate_name
+from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import Author, JobStatus, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
@@ -160,6 +161,7 @@ async def _write(
     policy.require_changeable(call, service)
     if rollback:
         reason, changed = _rolled_back(call, service, rollback)
+        _require_networks(call.unfiltered.view(), changed.spec)
         admitted = await admission.admit(call, changed.spec, service, is_restored=True)
         changed = replace(changed, spec=admitted.spec)
         changed = fallback.with_fallback(call.backend.view(), service, changed, call.backend.now())
@@ -197,6 +199,16 @@ def _rolled_back(call: ApiCall, service: Service, to: str) -> tuple[str, Service
     if not _may_keep_login(call, service.spec, spec):
         changed = replace(changed, registry_auth="")
     return reason, changed
+
+
+def _require_networks(view: StoreView, restored: ServiceSpec) -> None:
+    for target in (attachment.target for attachment in restored.effective_networks):
+        if not (target in NODE_LOCAL or view.network(target) or view.network_by_name(target)):
+            raise NotFound(
+                f"the earlier version of {restored.name} has a network that was removed ({target})",
+                advice=f"swarmlet service history {restored.name} shows what has changed; "
+                "undo that with swarmlet service update",
+            )
 
 
 def _unedited_service(view: StoreView, name: str, version: int) -> Service:

@@ -135,3 +135,15 @@ async def test_a_deployers_rollback_sees_that_another_stack_has_the_first_route(
     shop.backend.listening = {shop.backend.add_node("h2").id: (Listener("tcp", 80, "nginx"),)}
     await shop.write(first, "&rollback=previous")
     assert shop.store.routes.of(shop.web.id)
+
+
+async def test_a_rollback_to_a_removed_network_names_the_way_out(shop):
+    await shop.ok("POST", "/networks/create", {"Name": "old", "Driver": "overlay"}, as_admin=True)
+    await deploy(shop, first := shop_json(template={"Networks": [{"Target": "old"}]}))
+    await deploy(shop, shop_json())
+    await shop.ok("DELETE", "/networks/old", as_admin=True)
+    path = f"{WEB}/update?version=VERSION&rollback=previous"
+    reply = await shop.send("POST", path, first, as_admin=True)
+    assert reply.status == 404
+    assert "the earlier version of shop_web has a network that was removed" in reply.message
+    assert b"swarmlet service history shop_web" in reply.body
