@@ -32,7 +32,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
 from swarmlet.state.commands import DeleteService, PutService
-from swarmlet.state.lookup import find_service
+from swarmlet.state.lookup import find_service, network_by_name
 from swarmlet.state.store import StoreView
 
 # Attempts of an update: the progress of a running update may conflict with the write.
@@ -203,7 +203,7 @@ def _rolled_back(call: ApiCall, service: Service, to: str) -> tuple[str, Service
 
 def _require_networks(view: StoreView, restored: ServiceSpec) -> None:
     for target in (attachment.target for attachment in restored.effective_networks):
-        if not (target in NODE_LOCAL or view.network(target) or view.network_by_name(target)):
+        if target not in NODE_LOCAL and network_by_name(view, target) is None:
             raise NotFound(
                 f"the earlier version of {restored.name} has a network that was removed ({target})",
                 advice=f"swarmlet service history {restored.name} shows what has changed; "
