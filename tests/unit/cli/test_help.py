@@ -43,9 +43,13 @@ def test_no_existing_command_is_listed_as_unsupported():
     assert not supported & set(NOT_SUPPORTED)
 
 
-def test_a_list_does_not_load_the_libraries_of_other_commands():
+@pytest.mark.parametrize(
+    ("noun", "libraries"), [("", []), ("client", ["cryptography"]), ("stack", ["yaml"])]
+)
+def test_a_list_does_not_load_the_libraries_of_other_commands(noun, libraries):
     lists = [list(path) for path in paths() if path[-1] in {"ls", "ps", "services", "history"}]
-    lists = [path for path in lists if path[0] not in {"client", "context", "stack"}]
+    apart = {"client", "context", "stack"}
+    lists = [path for path in lists if (path[0] == noun if noun else path[0] not in apart)]
     code = (
         "import sys; from swarmlet.cli.main import run;"
         f"[run(['-H', '/none', *path]) for path in {lists}];"
@@ -55,7 +59,7 @@ def test_a_list_does_not_load_the_libraries_of_other_commands():
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
     )
-    assert done.stdout.strip() == "[]"
+    assert done.stdout.strip() == str(libraries)
 
 
 def test_command_whose_module_is_missing_loads_as_a_stub():
