@@ -55,7 +55,7 @@ class App:
         self._client: Client | None = None
         self._stale_warned = False
         self._printed_warnings: set[str] = set()
-        #: Warnings already printed, whole or their ends, so that the daemon's copies are skipped.
+        #: Texts already printed as warnings. A daemon's warning that ends with one is skipped.
         self.explained: set[str] = set()
         self._capture: CapturedOutput | None = None
 

@@ -168,7 +168,7 @@ class RecordedDeployment:
     def _print_failed_log(self, record: Json) -> None:
         """Print the end of the log of a task whose failure the cluster saw before this client.
 
-        A task that an update gave up on while it started is only stopped, so it is second choice.
+        A task that has exited is preferred to one that was stopped for starting too slowly.
         """
         blamed = [name for name in self._services if blames_service(record["Message"], name)]
         with suppress(SwarmletError):
