@@ -87,7 +87,8 @@ class NodeNetwork:
         return [Peer(name, name) for name in self.members]
 
     async def dial(self, caller_id, peer, protocol):
-        if peer.id not in self.nodes:
+        # A node's thread may still dial after the test has closed the nursery.
+        if peer.id not in self.nodes or self._nursery.cancel_scope.cancel_called:
             raise ConnectionLost(f"{peer.id} is off")
         with socket.create_server(("127.0.0.1", 0)) as listener:
             near, (far, _) = socket.create_connection(listener.getsockname()), listener.accept()
