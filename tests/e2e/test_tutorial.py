@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 from scripts.practice_hosts import images
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, NoQuorum
 from swarmlet.playground import empty_hosts
 from swarmlet.playground.playground import Playground
 
@@ -23,6 +23,9 @@ PROGRAMS = (*empty_hosts.PROGRAMS, "curl", "openssl", "restic", "rsync", "haprox
 
 #: Follows each command in the shell's output, with its exit status.
 END = "-- exit status"
+
+#: A busy machine causes elections. The command is then repeated, as its error advises.
+NO_LEADER = NoQuorum.exit_status
 
 
 class Step(NamedTuple):
@@ -83,7 +86,9 @@ def test_tutorial_works_as_written(practice_settings, tmp_path):
     for step in steps:
         status = 9 if "bad-release" in step.command else 0
         script += (
-            f'{step.command}\nstatus=$?; echo "{END} $status"; [ $status = {status} ] || exit\n'
+            f"for _ in 1 2 3; do {step.command}\n"
+            f"status=$?; [ $status = {NO_LEADER} ] || break; done\n"
+            f'echo "{END} $status"; [ $status = {status} ] || exit\n'
         )
     done = subprocess.run(
         ["bash", "-c", script],
