@@ -29,6 +29,7 @@ from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import durable
+from swarmlet.runtime import fallback as memory_copies
 from swarmlet.security import dates
 from swarmlet.security.dates import CertificateDates
 from swarmlet.state import allocator
@@ -145,6 +146,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "repository-made-anew": [
         (backups, "_open_as_before", lambda repository, _: repository.open(create=True))
     ],
+    "no-copy-in-memory": [(memory_copies, "locate", lambda path: path)],
     "no-version-to-fall-back-on": [(fallback, "available", lambda *_: None)],
     "pause-for-any-task": [(updater, "has_failed", lambda _, task, __: bool(task.running_at))],
     "sleep-while-busy": [(autoscaler, "_is_at_work", lambda *_: False), (task_load, "MAX_BUSY", 0)],

@@ -66,14 +66,11 @@ class Disk:
 
     def image(self) -> Image:
         """Return all files as written, whether synced or not."""
-        return {
-            str(path.relative_to(self.root)): None if path.is_dir() else path.read_bytes()
-            for path in self.root.rglob("*")
-        }
+        return read_image(self.root)
 
     def restore(self, image: Image) -> None:
         """Replace the directory's contents with an image."""
-        _write_image(self.root, image)
+        write_image(self.root, image)
         self._inodes = {}
         self.durable = self._scan(changed=0)
 
@@ -123,11 +120,18 @@ class VolumeDisk:
         return image
 
     def restore(self, image: Image) -> None:
-        _write_image(self.root, image)
+        write_image(self.root, image)
         self.sync_all()
 
 
-def _write_image(root: Path, image: Image) -> None:
+def read_image(root: Path) -> Image:
+    return {
+        str(path.relative_to(root)): None if path.is_dir() else path.read_bytes()
+        for path in root.rglob("*")
+    }
+
+
+def write_image(root: Path, image: Image) -> None:
     shutil.rmtree(root)
     root.mkdir()
     for name, data in sorted(image.items()):

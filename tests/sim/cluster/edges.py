@@ -3,6 +3,7 @@
 import contextvars
 import os
 import socket
+import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -82,6 +83,19 @@ def _sync(descriptor: int, *, names: bool) -> None:
         process.machine.disk.sync(descriptor, names=names, is_alive=lambda: process.is_alive)
 
 
+def _in_memory(directory: Path) -> Path:
+    machine = here()
+    if machine.name == "n2":  # it has no room there either
+        return Path(os.devnull, "full")
+    return machine.memory / directory.relative_to(machine.root)
+
+
+def _copy_in_memory(path: Path) -> Path:
+    """Tell a file's versions by their contents, since a simulated crash writes all files anew."""
+    version = zlib.crc32(path.read_bytes()) if path.exists() else ""
+    return _in_memory(path.parent) / f"{path.name}@{version}"
+
+
 async def _listen(port: int, **_) -> list[Listener]:
     await trio.lowlevel.checkpoint()
     return [Listener(here().world.network, PROCESS.get(), port)]
@@ -156,7 +170,8 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         # The disk.
         (os, "fsync", partial(_sync, names=True)),
         (os, "fdatasync", partial(_sync, names=False)),
-        (fallback, "MEMORY", Path(os.devnull)),  # as if it were full too
+        (fallback, "mirror", _in_memory),
+        (fallback, "_copy_of", _copy_in_memory),
         (disk, "FIRST_GROWTH", 4096),
         (disk, "FULL_GROWTH", 16_384),
         (

@@ -150,9 +150,7 @@ class VolumeKeeper:
         fault = world.rng.choice(("is_silent", "is_locked", "has_read_errors", *["vanishes"] * 2))
         world.note(None, f"the repository {fault}")
         if fault == "vanishes":
-            views = (m.manager.replica.view for m in world.machines.values() if m.manager)
-            groups = [g for view in views for g in view.volumes.ordered() if g.id != "logs"]
-            if groups and all(group.backups for group in groups) and not world.has_lost_state:
+            if restic.is_known() and not world.has_lost_state:
                 restic.may_be_made = False
                 restic.vanish()
             return

@@ -22,7 +22,7 @@ from swarmlet.security import ca
 from swarmlet.state.commands import FORMAT
 from trio.testing import memory_stream_pair
 
-from tests.sim.cluster.disk import Disk, Image
+from tests.sim.cluster.disk import Disk, Image, read_image, write_image
 from tests.sim.cluster.engine import MachineEngine
 
 #: The daemon that the running code belongs to.
@@ -52,6 +52,8 @@ class Process:
         self.scope = trio.CancelScope()
         self.nursery: trio.Nursery | None = None
         self.image_at_death: Image | None = None
+        self.memory_at_death: Image = {}
+        self.boot = machine.boots
         self.context = contextvars.Context()
         self.context.run(PROCESS.set, self)
 
@@ -93,6 +95,9 @@ class Machine:
         self.address = f"192.0.2.{10 + number}"
         self.root = root
         self.disk = Disk(root / "state", self.step, self._on_commit)
+        #: Its ``/run``, which outlives a daemon but not a boot.
+        self.memory = root / "run"
+        self.memory.mkdir()
         self.engine = MachineEngine(self, root / "engine")
         self.process: Process | None = None
         self.has_power = True
@@ -162,6 +167,10 @@ class Machine:
             while not (self.has_power and self.is_enabled):
                 self._changed = trio.Event()
                 await self._changed.wait()
+            last = self.process
+            write_image(
+                self.memory, last.memory_at_death if last and last.boot == self.boots else {}
+            )
             process = self.process = Process(self)
             self._ended = trio.Event()
             failures = failures + 1 if await self._run(process) else 0
@@ -203,6 +212,7 @@ class Machine:
             self._last_node_id = self.last_node_id
             process.is_alive = False
             process.image_at_death = self.disk.image() if image is None else image
+            process.memory_at_death = read_image(self.memory)
             process.scope.cancel()
             self.engine.paused.clear()  # the guard of a pause thaws
             self.world.network.disconnect(process)

@@ -61,9 +61,8 @@ class Restic:
     async def _init(self) -> bytes:
         checks = self.world.checks
         checks.require(not self._is_being_made, 5, "two nodes make one repository at once")
-        is_forgotten = self.world.era != self._vanished_in  # the managers have an old state
         checks.require(
-            self.may_be_made or is_forgotten, 5, "a repository that has vanished is made anew"
+            self.may_be_made or self._is_forgotten(), 5, "a vanished repository is made anew"
         )
         self._is_being_made = True
         try:
@@ -72,6 +71,18 @@ class Restic:
             self._is_being_made = False
         self.snapshots, self._id = {}, str(next(self._numbers))
         return b""
+
+    def _is_forgotten(self) -> bool:
+        """Whether the managers went back to a state from before a volume's first backup."""
+        return self.world.era != self._vanished_in and not self.is_known()
+
+    def is_known(self) -> bool:
+        """Whether the newest true state has a backup of each volume that gets backups."""
+        machines = set(self.world.machines.values()) - self.world.checks.doubted
+        views = [m.manager.replica.view for m in machines if m.manager]
+        newest = max(views, key=lambda view: view.index, default=None)
+        groups = [g for g in newest.volumes.ordered() if g.id != "logs"] if newest else []
+        return bool(groups) and all(group.backups for group in groups)
 
     def _cat(self, *_) -> dict:
         return {"id": self._id}

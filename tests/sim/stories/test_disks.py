@@ -32,6 +32,22 @@ async def test_a_task_started_on_a_full_disk_survives_a_crash_of_the_daemon(worl
     await world.until(lambda: world.running("db") == [n2])
 
 
+@story(workers=2, breaks={"no-copy-in-memory": 8})
+async def test_a_daemon_that_restarts_alone_on_a_full_disk_still_knows_its_task(world, n3):
+    n3.disk.is_full = True
+    spec = service_spec("db", "serves:1")
+    spec["TaskTemplate"]["Placement"] = {"Constraints": ["node.hostname==n3"]}
+    await world.create(spec)
+    await trio.sleep(2.0)  # n3 saves its tasks
+    with world.isolated(n3):
+        n3.kill()
+        await n3.wait_ended()
+        await world.until(lambda: n3.is_up)
+        tasks = n3.membership.agent._worker._handles
+        await world.expect(8, "n3 has forgotten its task", tasks.ids, 10)
+    n3.disk.is_full = False
+
+
 @story(reaches=("unlocked",))
 async def test_an_autolocked_manager_can_be_unlocked_after_a_power_cut(world, n1):
     await world.admin._edit_cluster(n1, {"EncryptionConfig": {"AutoLockManagers": True}})

@@ -418,6 +418,20 @@ async def test_a_backup_fails_instead_of_recreating_a_vanished_repository(world,
     assert not await world.keeper.request("backup", {})
 
 
+@story(breaks={"repository-made-anew": 5})
+async def test_a_vanished_repository_is_not_recreated_from_an_old_disk_that_knows_it(world, n1):
+    await start_database(world, n1, BACKUPS)
+    assert await world.keeper.request("backup", {})
+    image = n1.disk.image()
+    world.volumes.restic.may_be_made = False
+    world.volumes.restic.vanish()
+    await world.faults._replace_disks({n1: image})
+    world.begin_era({n1}, forgive=False)
+    n1.power_on()
+    await world.until(world.is_settled)
+    assert not await world.keeper.request("backup", {})
+
+
 @story(breaks={"any-snapshot-is-a-backup": 5}, reaches=("backup verified",))
 async def test_a_backup_that_could_not_read_all_files_is_not_restored(world, n1):
     await start_database(world, n1, BACKUPS)
