@@ -92,11 +92,13 @@ class StateDir:
         self._unfinished_marker = root / "unfinished"
 
     def prepare(self) -> None:
-        """Create the directory, and clean up after an interrupted init, join or leave."""
+        """Create the directory, and clean up after an interrupted init, join, leave or write."""
         durable.make_directory(self.root)
         if self._unfinished_marker.exists():
             self.wipe()
         shutil.rmtree(self._former_raft, ignore_errors=True)
+        with suppress(OSError):  # an interrupted write may have left the log's key there
+            self.keyring.path.with_name(self.keyring.path.name + durable.TEMPORARY).unlink()
 
     def locked_identity(self) -> Identity | None:
         """The identity of a locked manager, without its private key; else None. Raises Damaged."""

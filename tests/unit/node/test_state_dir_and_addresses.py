@@ -31,6 +31,12 @@ def test_interrupted_init_is_cleaned_up_at_the_next_start(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+def test_a_key_that_a_crash_left_half_written_is_removed_at_the_next_start(tmp_path):
+    (tmp_path / "raft.key.tmp").write_bytes(b"key")
+    StateDir(tmp_path).prepare()
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_completed_init_is_kept_at_the_next_start(tmp_path):
     state = StateDir(tmp_path)
     state.prepare()
