@@ -96,13 +96,36 @@ def format_duration(nanos: int) -> str:
     return "".join(parts)
 
 
-def format_age(nanos: int) -> str:
-    """Format an age in two units at most: ``4m12s``, ``2d4h``. Below zero (clock skew): ``0s``."""
+def format_age(nanos: int, *, in_words: bool = False) -> str:
+    """Format an age in two units at most: ``4m12s``, ``2d4h``. Below zero (clock skew): ``0s``.
+
+    ``in_words`` gives Docker's rougher wording, which lists have: ``about a minute``, ``3 days``.
+    """
+    if in_words:
+        return _age_in_words(nanos // NANOS)
     if nanos < _DURATION_UNITS["d"]:
         step = _DURATION_UNITS["s" if nanos < _DURATION_UNITS["h"] else "m"]
         return format_duration(max(nanos, 0) // step * step)
     days, hours = divmod(nanos // _DURATION_UNITS["h"], 24)
     return f"{days}d{hours}h" if hours and days < 100 else f"{days}d"
+
+
+def _age_in_words(seconds: int) -> str:
+    if seconds < 1:
+        return "less than a second"
+    if seconds < 60:
+        return f"{seconds} second{'s' if seconds > 1 else ''}"
+    minutes = seconds // 60
+    if minutes < 60:
+        return "about a minute" if minutes == 1 else f"{minutes} minutes"
+    hours = (seconds + 1800) // 3600
+    if hours < 48:
+        return "about an hour" if hours == 1 else f"{hours} hours"
+    days = hours // 24
+    for unit, length in (("year", 365), ("month", 30), ("week", 7)):
+        if days >= 2 * length:
+            return f"{days // length} {unit}s"
+    return f"{days} days"
 
 
 # --- sizes ---------------------------------------------------------------------------------------

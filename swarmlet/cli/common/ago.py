@@ -1,6 +1,8 @@
-"""Formats the age of a timestamp as Docker does."""
+"""Reads the timestamps of the API, and puts their age into the cells of lists."""
 
 import datetime as dt
+
+from swarmlet.model.quantities import NANOS, format_age
 
 
 class AgeText(str):
@@ -24,25 +26,6 @@ def describe_age(stamp: str, before: str = "", after: str = " ago") -> str:
     if moment is None:
         return before
     seconds = int((dt.datetime.now(dt.UTC) - moment).total_seconds())
-    text = AgeText(f"{before} {format_elapsed(seconds)}{after}".strip())
+    text = AgeText(f"{before} {format_age(seconds * NANOS, in_words=True)}{after}".strip())
     text.steady = before, after
     return text
-
-
-def format_elapsed(seconds: int) -> str:
-    """Format a duration roughly, as Docker does: ``about a minute``, ``3 days``."""
-    if seconds < 1:
-        return "less than a second"
-    if seconds < 60:
-        return f"{seconds} second{'s' if seconds > 1 else ''}"
-    minutes = seconds // 60
-    if minutes < 60:
-        return "about a minute" if minutes == 1 else f"{minutes} minutes"
-    hours = (seconds + 1800) // 3600
-    if hours < 48:
-        return "about an hour" if hours == 1 else f"{hours} hours"
-    days = hours // 24
-    for unit, length in (("year", 365), ("month", 30), ("week", 7)):
-        if days >= 2 * length:
-            return f"{days // length} {unit}s"
-    return f"{days} days"

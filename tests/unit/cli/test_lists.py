@@ -5,6 +5,7 @@ import json
 import pytest
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.table import Column, render_table
+from swarmlet.model.quantities import NANOS, format_age
 
 from tests.fakes import swarm
 
@@ -193,7 +194,7 @@ def test_control_characters_in_cells_become_blanks():
     ],
 )  # fmt: skip
 def test_elapsed_times_are_worded_as_in_docker(seconds, words):
-    assert ago.format_elapsed(seconds) == words
+    assert format_age(seconds * NANOS, in_words=True) == words
 
 
 @pytest.mark.parametrize(
