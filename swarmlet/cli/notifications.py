@@ -11,12 +11,12 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common.ago import describe_age
 from swarmlet.cli.common.options import FILE, NODE, SERVICE, STACK, F, ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.secret import read_data
 from swarmlet.client.api import Json
 from swarmlet.errors import NotFound, Unavailable
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
-from swarmlet.model.quantities import parse_duration
 from swarmlet.runtime import console
 
 STATUS_PATH: Final = "/swarmlet/notifications"
@@ -220,10 +220,7 @@ def silence(app: App, /, length: str, **names: str | None) -> None:
 
     A problem that still exists at the end is reported then.
     """
-    try:
-        duration = parse_duration(length)
-    except ValueError as error:
-        raise BadValue(f"--for: {error}") from None
+    duration = parse_duration_option("--for", length)
     created = app.client.post("/swarmlet/silences/create", _scope(names) | {"Duration": duration})
     app.out(describe_silence(created))
 

@@ -12,7 +12,7 @@ from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_options
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.cli.common.times import parse_duration_option
+from swarmlet.cli.common.times import parse_nonzero_duration
 from swarmlet.cli.contexts import CREDENTIAL, format_host, parse_host
 from swarmlet.cli.credential import encode_credential
 from swarmlet.cli.daemon_ports import (
@@ -99,7 +99,7 @@ def create(  # noqa: PLR0913 - its options
         raise UsageError("--credential writes no files", advice="leave out --out or --credential")
     if managers and not credential:
         raise UsageError("--manager has no effect without --credential", advice="add --credential")
-    life = parse_duration_option("--expiry", expiry) if expiry else 0
+    life = parse_nonzero_duration("--expiry", expiry) if expiry else 0
     body, key = {"Name": name, "Life": life, "Role": role, "Stacks": stacks}, ca.new_key()
     body["SigningRequest"] = ca.signing_request(key).decode()
     if credential:

@@ -13,7 +13,7 @@ import msgspec
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import require_support
-from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initial_cluster_spec
+from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, spec_sections
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
@@ -130,11 +130,7 @@ def init(
         "SubnetSize": rest["size"],
         "DataPathPort": rest["data_port"],
         "AutoLockManagers": bool(rest["autolock"]),
-        "Spec": initial_cluster_spec(
-            rest["task_history_limit"],
-            dispatcher_heartbeat=rest["dispatcher_heartbeat"],
-            cert_expiry=rest["cert_expiry"],
-        ),
+        "Spec": spec_sections(rest),
     }
     if rest["encrypt"]:
         require_support(app)

@@ -10,7 +10,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import set_encryption
 from swarmlet.cli.common.options import AUTOLOCK
-from swarmlet.cli.common.times import parse_duration_option
+from swarmlet.cli.common.times import parse_duration_option, parse_nonzero_duration
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.client.api import Json
@@ -66,7 +66,6 @@ CERT_EXPIRY: Final = click.option(
 def update(
     app: App,
     /,
-    task_history_limit: int | None,
     *,
     autolock: bool | None,
     no_autolock: bool,
@@ -75,46 +74,37 @@ def update(
 ) -> None:
     """Change settings of the cluster."""
     autolock = False if no_autolock else autolock
-    labels = _take_labels(given)
-    switches = {port: given.pop(port.name.replace("-", "_")) for port in daemon_ports.PORTS}
-    changes = _times(given)
+    labels = _label_values(given)
+    switches = {port: given[port.name.replace("-", "_")] for port in daemon_ports.PORTS}
+    sections = spec_sections(given)
+    if autolock is not None:
+        sections["EncryptionConfig"] = {"AutoLockManagers": autolock}
     port_labels = with_switches(app, daemon_ports.select_labels(labels), switches)
     labels = {name: text for name, text in labels.items() if name not in port_labels}
-    changes_spec = changes or labels or {task_history_limit, autolock} != {None}
-    if not changes_spec and not port_labels and encrypt is None:
+    if not (sections or labels or port_labels) and encrypt is None:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     if encrypt is not None:
         set_encryption(app, enabled=encrypt)
-    if changes_spec:
-        _update_spec(app, labels, changes, task_history_limit, autolock=autolock)
+    if sections or labels:
+        _update_spec(app, sections, labels)
+    if autolock:
+        app.out(print_unlock_key(app))
     if port_labels:  # last, because it may close the port that this command uses
         set_ports(app, port_labels)
 
 
-def _update_spec(
-    app: App,
-    labels: dict[str, str],
-    changes: dict[str, int],
-    task_history_limit: int | None,
-    *,
-    autolock: bool | None,
-) -> None:
+def _update_spec(app: App, sections: Json, labels: dict[str, str]) -> None:
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]
-    _set_history_limit(spec, task_history_limit)
+    for name, fields in sections.items():
+        spec[name] = (spec.get(name) or {}) | fields
     if labels:
         merged = (spec.get("Labels") or {}) | labels
         spec["Labels"] = {name: text for name, text in merged.items() if text or name not in labels}
-    if autolock is not None:
-        spec.setdefault("EncryptionConfig", {})["AutoLockManagers"] = autolock
-    for key, value in changes.items():
-        _set(spec, key, value)
-    if changes:
-        _warn_of_times(app, spec)
+    if labels.keys() & {SUSPECT_AFTER.name, DOWN_AFTER.name}:
+        _warn_of_times(app, spec["Labels"])
     app.update_cluster(swarm)
     app.note("The cluster's settings were changed.")
-    if autolock:
-        app.out(print_unlock_key(app))
 
 
 _LABEL_OPTIONS: Final = {
@@ -130,13 +120,19 @@ _LABEL_OPTIONS: Final = {
 update.params += _LABEL_OPTIONS
 
 
-def _take_labels(given: dict[str, Any]) -> dict[str, str]:
-    """Pop the options that are cluster labels, and validate them. "" removes a label."""
+def _label_values(given: Mapping[str, Any]) -> dict[str, str]:
+    """Validate the options that are cluster labels. "" removes a label."""
     labels = {}
+    for name, flag, time in (
+        (SUSPECT_AFTER.name, "--suspect-after", given["suspect_after"]),
+        (DOWN_AFTER.name, "--down-after", given["down_after"]),
+    ):
+        if time is not None:
+            labels[name] = f"{parse_duration_option(flag, time) / quantities.NANOS:g}"
     for option, label in _LABEL_OPTIONS.items():
         if label is encryption.LABEL:  # changed in stages, by set_encryption
             continue
-        value = given.pop(str(option.name))
+        value = given[str(option.name)]
         if value and label.metavar == "FILE":
             value = parse_option(label.flag, partial(_read_setting, label), value)
         if (text := str(value).lower() if isinstance(value, bool) else value) is not None:
@@ -155,42 +151,20 @@ def _read_setting(label: Label[str], path: str) -> str:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from error
 
 
-def _warn_of_times(app: App, spec: Json) -> None:
-    labels = spec.get("Labels") or {}
+def _warn_of_times(app: App, labels: Mapping[str, str]) -> None:
     suspect, down = labels.get(SUSPECT_AFTER.name), labels.get(DOWN_AFTER.name)
     if suspect and down and float(down) < float(suspect):
         app.warn(f"--down-after is shorter than --suspect-after: {suspect}s is used for both")
 
 
-def initial_cluster_spec(history: int | None, **options: str | None) -> Json:
-    spec: Json = {}
-    _set_history_limit(spec, history)
-    for key, value in _times(options).items():
-        _set(spec, key, value)
-    return spec
-
-
-def _times(options: Mapping[str, str | None]) -> dict[str, int]:
-    return {
-        key: parse_duration_option("--" + key.replace("_", "-"), value)
-        for key, value in options.items()
-        if value is not None
-    }
-
-
-def _set_history_limit(spec: Json, limit: int | None) -> None:
-    if limit is not None:
-        spec.setdefault("Orchestration", {})["TaskHistoryRetentionLimit"] = limit
-
-
-def _set(spec: Json, key: str, value: int) -> None:
-    seconds = f"{value / quantities.NANOS:g}"
-    match key:
-        case "dispatcher_heartbeat":
-            spec.setdefault("Dispatcher", {})["HeartbeatPeriod"] = value
-        case "cert_expiry":
-            spec.setdefault("CAConfig", {})["NodeCertExpiry"] = value
-        case "suspect_after":
-            spec["Labels"] = (spec.get("Labels") or {}) | {SUSPECT_AFTER.name: seconds}
-        case _:
-            spec["Labels"] = (spec.get("Labels") or {}) | {DOWN_AFTER.name: seconds}
+def spec_sections(given: Mapping[str, Any]) -> Json:
+    """The fields of the cluster's spec that the options of both ``init`` and ``update`` set."""
+    sections: Json = {}
+    if (limit := given["task_history_limit"]) is not None:
+        sections["Orchestration"] = {"TaskHistoryRetentionLimit": limit}
+    if (text := given["dispatcher_heartbeat"]) is not None:
+        period = parse_nonzero_duration("--dispatcher-heartbeat", text)
+        sections["Dispatcher"] = {"HeartbeatPeriod": period}
+    if (text := given["cert_expiry"]) is not None:
+        sections["CAConfig"] = {"NodeCertExpiry": parse_nonzero_duration("--cert-expiry", text)}
+    return sections

@@ -292,3 +292,21 @@ def test_crash_is_reported_even_if_its_log_cannot_be_written(cli, monkeypatch):
     assert result.status == 1
     assert "swarmlet itself failed: ZeroDivisionError" in result.err
     assert "--debug" in result.err
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "client create ci --credential --expiry",
+        "init --cert-expiry",
+        "init --dispatcher-heartbeat",
+        "update --cert-expiry",
+        "update --dispatcher-heartbeat",
+        "ca --rotate --cert-expiry",
+    ],
+)
+def test_a_time_of_zero_is_refused_where_it_would_become_the_default(cli, api, command):
+    result = cli(*command.split(), "0s")
+    assert result.status == 2
+    assert f"{command.split()[-1]}: the time must be more than 0" in result.err
+    assert not api.requests
