@@ -15,7 +15,7 @@ from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 import click
 
 from swarmlet.cli import contexts
-from swarmlet.cli.errors import NotConfirmed, PartialFailure, render_error
+from swarmlet.cli.errors import NotConfirmed, PartialFailure, render_error, rewrite_docker_message
 from swarmlet.client.api import TIMEOUT, Client, DaemonAddress, Json
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
@@ -55,7 +55,7 @@ class App:
         self._client: Client | None = None
         self._stale_warned = False
         self._printed_warnings: set[str] = set()
-        #: Texts already printed as warnings. A daemon's warning that ends with one is skipped.
+        #: Texts that need no further warning. A daemon's warning that ends with one is skipped.
         self.explained: set[str] = set()
         self._capture: CapturedOutput | None = None
 
@@ -204,9 +204,9 @@ class App:
             self.warn(f"no quorum, so this may be old: {reason}")
 
     def _warn_once(self, error: str) -> None:
-        if error not in self._printed_warnings:
+        if error not in self._printed_warnings | self.explained:
             self._printed_warnings.add(error)
-            self.warn(error)
+            self.warn(rewrite_docker_message(error))
 
 
 def pass_app(command: Callable[Concatenate[App, P], R]) -> Callable[P, R]:

@@ -4,6 +4,7 @@ import sys
 
 import click
 
+from swarmlet.api.core.messages import LOCKED
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import CliError
 from swarmlet.runtime import console
@@ -45,6 +46,7 @@ def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
 @pass_app
 def unlock(app: App) -> None:
     """Unlock this manager after a restart. Asks for the key, or reads it from a pipe."""
+    app.explained.add(LOCKED)
     locked = app.swarm_info().get("LocalNodeState") == "locked"
     key = _prompt_for_key() if locked else ""  # else the daemon explains the refusal
     app.client_with_timeout(timeout=60.0).post("/swarm/unlock", {"UnlockKey": key})

@@ -7,6 +7,7 @@ from swarmlet.cli import shells
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
+from swarmlet.cli.errors import rewrite_docker_message
 from swarmlet.client.api import Json
 from swarmlet.errors import SwarmletError
 
@@ -31,7 +32,7 @@ def info(app: App, style: str) -> None:
         ("Cluster", cluster.get("ID") or "-"),
         ("Managers", swarm.get("Managers", "-") if swarm.get("ControlAvailable") else "-"),
         ("Nodes", swarm.get("Nodes", "-") if swarm.get("ControlAvailable") else "-"),
-        ("Error", swarm.get("Error") or ""),
+        ("Error", rewrite_docker_message(swarm.get("Error") or "")),
         ("Engine", system_info.get("ServerVersion") or "does not answer"),
     ]
     for name, value in facts:

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from swarmlet.api.core.messages import LOCKED
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -26,7 +27,20 @@ def locking(api):
 
 def be_locked(api: FakeApi) -> None:
     here = swarm.info("mgr-1", manager=False)
-    api.on("GET /info", here | {"Swarm": {"LocalNodeState": "locked"}})
+    api.on("GET /info", here | {"Swarm": {"LocalNodeState": "locked", "Error": LOCKED}})
+    api.headers["Swarmlet-Error"] = LOCKED
+
+
+def test_unlock_does_not_warn_that_the_manager_is_locked(cli, api):
+    be_locked(api)
+    assert cli("unlock", stdin=KEY) == (0, "", "This manager is unlocked.\n")
+
+
+def test_a_locked_manager_advises_the_command_of_swarmlet(cli, api):
+    be_locked(api)
+    result = cli("info")
+    assert 'use "swarmlet unlock"' in result.out
+    assert 'use "swarmlet unlock"' in result.err
 
 
 def test_unlock_key_prints_only_the_key_to_stdout(cli, api):
