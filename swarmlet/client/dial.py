@@ -125,6 +125,17 @@ class ResponseInterrupted(DaemonUnreachable):
         self.advice = "swarmlet node ls shows whether the node is up, and still a manager"
 
 
+class CertificateRefused(DaemonUnreachable):
+    """Something answers at a manager's port, but one side does not accept the other in TLS."""
+
+    def __init__(self, address: DaemonAddress, why: str) -> None:
+        super().__init__(address, why)
+        self.advice = (
+            "on a manager, swarmlet client ls shows whether your certificate has expired, or is "
+            "void after ca --rotate; swarmlet client create NAME makes a new one"
+        )
+
+
 class ManagerGone(DaemonUnreachable):
     """One of several addresses has a daemon that was demoted, or has left the cluster."""
 
@@ -137,7 +148,8 @@ class NoneReachable(DaemonUnreachable):
         addresses, errors = list(failed), list(failed.values())
         super().__init__(addresses[0], "; ".join(f"{p}: {e.why}" for p, e in failed.items()))
         self.message = f"cannot reach any of {len(addresses)} managers"
-        self.advice = errors[0].advice
+        refusals = (error for error in errors if isinstance(error, CertificateRefused))
+        self.advice = next(refusals, errors[0]).advice
 
 
 class SocketDenied(NotAllowed):
@@ -161,7 +173,9 @@ def connection_errors(address: DaemonAddress, timeout: float) -> Generator[None]
     except TimeoutError as exc:
         raise DaemonTimeout(address, f"no answer within {timeout:g} s") from exc
     except ConnectionResetError as exc:
-        raise DaemonUnreachable(address, _hung_up(address)) from exc
+        raise _hung_up(address) from exc
+    except ssl.SSLError as exc:
+        raise _tls_error(address, exc) from exc
     except PermissionError as exc:
         if isinstance(address, Path):
             raise SocketDenied(address) from exc
@@ -175,11 +189,9 @@ def connection_errors(address: DaemonAddress, timeout: float) -> Generator[None]
             else failure_reason(exc)
         )
         raise DaemonUnreachable(address, missing) from exc
-    except Exception as exc:
-        if isinstance(exc, http.client.IncompleteRead):
-            raise ResponseInterrupted(address) from exc
-        if not isinstance(exc, OSError | http.client.HTTPException):
-            raise
+    except http.client.IncompleteRead as exc:
+        raise ResponseInterrupted(address) from exc
+    except (OSError, http.client.HTTPException) as exc:
         raise DaemonUnreachable(address, failure_reason(exc)) from exc
 
 
@@ -191,12 +203,6 @@ _REASONS: Final = {
 
 
 def failure_reason(exc: Exception) -> str:
-    if isinstance(exc, ssl.SSLCertVerificationError):
-        return f"it has no valid certificate of a manager of this cluster: {exc.verify_message}"
-    if isinstance(exc, ssl.SSLEOFError):
-        return _TRUNCATED
-    if isinstance(exc, ssl.SSLError):
-        return f"the TLS handshake failed: {exc.reason or exc}"
     if isinstance(exc, OSError):
         return _REASONS.get(exc.errno or 0, exc.strerror or str(exc) or type(exc).__name__)
     return f"the answer is not HTTP ({type(exc).__name__})"
@@ -226,9 +232,27 @@ def _refusal_reason(address: DaemonAddress) -> str:
     return "no program listens on this socket: the daemon ended without removing it"
 
 
-def _hung_up(address: DaemonAddress) -> str:
-    """Explain why a daemon closed the connection without a response."""
-    rejected = "your certificate is not valid for its cluster, or it is not a manager"
-    stopped = "it was stopped, or it crashed"
-    reason = rejected if isinstance(address, TlsAddress) else stopped
-    return f"it closed the connection without an answer: {reason}"
+def _hung_up(address: DaemonAddress) -> DaemonUnreachable:
+    closed = "it closed the connection without an answer"
+    if isinstance(address, TlsAddress):
+        reason = "your certificate is not valid for its cluster, or it is not a manager"
+        return CertificateRefused(address, f"{closed}: {reason}")
+    return DaemonUnreachable(address, f"{closed}: it was stopped, or it crashed")
+
+
+#: OpenSSL's codes for a certificate that lacks the host name, or the IP address.
+_OTHER_NAME: Final = (62, 64)
+
+
+def _tls_error(address: DaemonAddress, exc: ssl.SSLError) -> DaemonUnreachable:
+    if isinstance(exc, ssl.SSLEOFError):
+        return DaemonUnreachable(address, _TRUNCATED)
+    if not isinstance(exc, ssl.SSLCertVerificationError):
+        is_alert = "ALERT" in str(exc.reason)  # else the other side may not speak TLS
+        kind = CertificateRefused if is_alert else DaemonUnreachable
+        return kind(address, f"the TLS handshake failed: {exc.reason or exc}")
+    why = f"it has no valid certificate of a manager of this cluster: {exc.verify_message}"
+    error = CertificateRefused(address, why)
+    if exc.verify_code in _OTHER_NAME:
+        error.advice = "use its advertised address, or add this name: swarmlet update --api-names"
+    return error

@@ -17,6 +17,7 @@ from swarmlet.api.server import Api
 from swarmlet.api.tcp_server import RemoteApi
 from swarmlet.cli.common.terminal import relay
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError, TlsAddress
+from swarmlet.client.dial import NoneReachable
 from swarmlet.model.specs import Role
 from swarmlet.rpc.listener import RemoteNode, dial, serve
 from swarmlet.runtime.clock import SECOND, Instant, Nanos, wall_clock
@@ -320,9 +321,21 @@ async def test_a_missing_or_foreign_certificate_is_refused(rig):
     with pytest.raises(DaemonUnreachable) as refused:
         await rig.call(rig.save("forged", key, forged), "GET", "/nodes")
     assert "your certificate is not valid for its cluster" in refused.value.why
+    assert "swarmlet client create NAME" in refused.value.advice
     nobody = await rig.connect(certs, ssl.create_default_context(cafile=certs / "ca.pem"))
     await nobody.send_all(PING)
     assert await read_all(nobody) == b""
+
+
+async def test_a_client_that_trusts_a_replaced_ca_is_advised_to_get_a_new_certificate(rig):
+    certs = await rig.enroll("laptop")
+    (certs / "ca.pem").write_text(ca.create_root(wall_clock()).cert)
+    with pytest.raises(DaemonUnreachable) as refused:
+        await rig.call(certs, "GET", "/nodes")
+    assert "void after ca --rotate" in refused.value.advice
+    off = DaemonUnreachable(certs / "off.sock", "it is off")
+    several = NoneReachable({certs / "off.sock": off, certs: refused.value})
+    assert several.advice == refused.value.advice
 
 
 async def test_plain_http_gets_no_answer(rig):
