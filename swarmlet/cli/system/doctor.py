@@ -238,6 +238,8 @@ def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
         i: report for i, (_, report) in replies.items() if isinstance(report, QueryFailure)
     }
     own_facts = facts.get(app.client.node_id())
+    if own_facts and own_facts.member.autolock:
+        nodes = [node._replace(may_be_locked=node.manager) for node in nodes]
     findings = [
         *(
             CheckResult("cluster", *v)

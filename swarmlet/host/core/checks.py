@@ -745,7 +745,10 @@ def _quorum(context: CheckContext) -> CheckOutcome:
         return None
     quorum = member.managers // 2 + 1
     detail = f"{member.reachable} of {member.managers} managers answer"
-    start = "start the missing managers: swarmlet node ls shows them"
+    start = (
+        "swarmlet node ls shows the missing managers: start those that are off; one that runs may "
+        "be locked or have stopped itself, and sudo swarmlet doctor on it says what to do"
+    )
     if not member.has_leader or member.reachable < quorum:
         fix = f"{start}; if they are permanently lost, see docs/recovery.md"
         return PROBLEM, f"there is no leader: {detail}, {quorum} are needed", fix

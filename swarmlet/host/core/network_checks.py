@@ -47,6 +47,7 @@ class CheckTarget(NamedTuple):
     ``asked``: False if only other nodes' reports about it are used. ``heard``: the leader receives
     its heartbeats, or other nodes did when it went down. ``copied`` is the leader's message about a
     second machine with this node's identity. ``differs``: this manager's Raft state has diverged.
+    ``may_be_locked``: it is a manager, and autolock is on.
     """
 
     id: str
@@ -58,6 +59,7 @@ class CheckTarget(NamedTuple):
     heard: bool = False
     copied: str = ""
     differs: bool = False
+    may_be_locked: bool = False
 
 
 class QueryFailure(NamedTuple):
@@ -90,7 +92,7 @@ def evaluate_network_checks(
             if node.heard and not failure.fix:
                 fix = f"{node.name} runs, because the leader receives its heartbeats: {LET_THROUGH}"
             detail = "; ".join([failure.message, *_describe_reachability(node, ordered, reports)])
-            findings.append(CheckResult(node.name, CONTROL, PROBLEM, detail, fix))
+            findings.append(CheckResult(node.name, CONTROL, PROBLEM, detail, _unlock(node) + fix))
         else:
             findings += _node_findings(node, report, fixed=fixed)
     if len(reports) > 1:
@@ -112,7 +114,13 @@ def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
     if node.manager:  # its removal is refused otherwise
         lost = f"swarmlet node demote {reference} && {lost}"
     fix = f"run sudo swarmlet doctor on {node.name}; if the node is permanently lost: {lost}"
-    return CheckResult(node.name, CONTROL, PROBLEM, "the node is down", fix)
+    return CheckResult(node.name, CONTROL, PROBLEM, "the node is down", _unlock(node) + fix)
+
+
+def _unlock(node: CheckTarget) -> str:
+    """The start of the advice for a silent node: to others, a locked manager seems to be off."""
+    advice = f"if {node.name} was restarted, run sudo swarmlet unlock there; otherwise "
+    return advice if node.may_be_locked else ""
 
 
 def _describe_reachability(

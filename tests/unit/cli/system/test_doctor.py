@@ -194,3 +194,18 @@ def test_doctor_warns_of_an_older_node_and_still_checks_its_networks(api, cli):
         finding["Check"]: finding["Result"] for finding in findings if finding["Where"] == "wrk-1"
     }
     assert (done.status, of_node["daemon"], of_node["names"]) == (0, "warning", "ok")
+
+
+@pytest.mark.parametrize("state", ["down", "ready"])
+@pytest.mark.parametrize("autolock", [True, False])
+def test_doctor_advises_to_unlock_a_silent_manager_if_autolock_is_on(api, cli, state, autolock):
+    other = swarm.node("mgr-2", leader=True)
+    other["Status"]["State"] = state
+    api.on("GET /nodes", [swarm.node("mgr-1", leader=True), other])
+    member = replace(HERE.member, autolock=autolock, managers=3, reachable=2)
+    api.on(f"GET /swarmlet/nodes/{M}/swarmlet/host", shaped(replace(HERE, member=member)))
+    api.refuse(f"GET /swarmlet/nodes/{other['ID']}/swarmlet/host", 503, "it does not answer")
+    api.on("GET /swarmlet/network/check", report())
+    done = cli("doctor", "--cluster")
+    assert ("if mgr-2 was restarted, run sudo swarmlet unlock there" in done.out) is autolock
+    assert "one that runs may be locked or have stopped itself" in done.out
