@@ -3,6 +3,7 @@
 import base64
 import sys
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,7 @@ from swarmlet.cli.common.options import (
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_file_object
+from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.client.api import Json, quote_segment
@@ -214,11 +216,7 @@ def _rm(kind: FileObjectKind) -> click.Command:
     )
     @pass_app
     def rm(app: App, names: tuple[str, ...]) -> None:
-        def remove(name: str) -> None:
-            app.client.delete(f"{kind.path}/{quote_segment(name)}")
-            app.out(name)
-
-        for_each_name(app, names, remove)
+        for_each_name(app, names, partial(remove_object, app, app.client, kind.noun))
 
     return rm
 

@@ -17,6 +17,7 @@ from swarmlet.cli.common.options import (
     parse_pairs,
 )
 from swarmlet.cli.common.output import print_objects
+from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.model.ids import SHORT_ID
@@ -140,11 +141,11 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
     def remove(name: str) -> None:
         try:
             with app.note_if_slow(f"waiting for the last tasks to leave {name} …"):
-                app.client_with_timeout(timeout=REMOVING).delete(f"/networks/{quote_segment(name)}")
+                remove_object(app, app.client_with_timeout(timeout=REMOVING), "network", name)
         except RemoteError as error:
             if not (force and error.status == 404):
                 raise
-        app.out(name)
+            app.out(name)
 
     for_each_name(app, network, remove)
 

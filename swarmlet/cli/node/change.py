@@ -11,6 +11,7 @@ from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import NODE, TIMEOUT
+from swarmlet.cli.common.removal import note_removal
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node.show import resolve_node
@@ -262,14 +263,15 @@ def rm(app: App, node: tuple[str, ...], *, force: bool) -> None:
     """Remove nodes from the cluster that have left or are down."""
 
     def remove(name: str) -> None:
-        node_id = resolve_node(app, name)["ID"]
-        losses = volume_losses(app, node_id) if force else []
-        answer = app.client.delete(f"/nodes/{quote_segment(node_id)}", {"force": str(int(force))})
+        found = decode(resolve_node(app, name), ApiNode)
+        losses = volume_losses(app, found.id) if force else []
+        answer = app.client.delete(f"/nodes/{quote_segment(found.id)}", {"force": str(int(force))})
         for warning in (answer or {}).get("Warnings", ()):
             app.warn(warning)
         for loss in losses:
             app.warn(f"{loss['Message']}; that data is no longer in the cluster")
         app.out(name)
-        current_context.record_role(app, node_id, None)
+        note_removal(app, "node", name, found.name, found.id)
+        current_context.record_role(app, found.id, None)
 
     for_each_name(app, node, remove)

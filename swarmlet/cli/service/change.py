@@ -12,6 +12,7 @@ from swarmlet.cli.common import services, values
 from swarmlet.cli.common.older_managers import require_sidecar_support
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.polling import retry_on_conflict
+from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
 from swarmlet.cli.https.route import print_urls
@@ -289,9 +290,4 @@ def _roll_back(
 @pass_app
 def rm(app: App, service: tuple[str, ...]) -> None:
     """Remove services and stop their tasks."""
-
-    def remove(name: str) -> None:
-        app.client.delete(f"/services/{quote_segment(name)}")
-        app.out(name)
-
-    for_each_name(app, service, remove)
+    for_each_name(app, service, partial(remove_object, app, app.client, "service"))
