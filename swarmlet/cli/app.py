@@ -47,8 +47,10 @@ class App:
         self._path = path
         self.connection_flags = contexts.ConnectionFlags()
         self.color = "auto"
-        self.style = ""
+        #: ``--format``, ``--quiet`` and ``--no-trunc``, given before or after the command.
+        self.style = "table"
         self.quiet = False
+        self.no_trunc = False
         self.timeout = TIMEOUT
         self.monotonic: Callable[[], float] = time.monotonic
         self.sleep: Callable[[float], None] = time.sleep
@@ -63,7 +65,7 @@ class App:
         self, *, flags: contexts.ConnectionFlags, color: str, style: str, quiet: bool
     ) -> None:
         self.connection_flags = flags
-        self.color, self.style, self.quiet = color, style, quiet
+        self.color, self.style, self.quiet = color, style or "table", quiet
 
     @cached_property
     def addresses(self) -> tuple[DaemonAddress, ...]:
@@ -136,10 +138,6 @@ class App:
         finally:
             self._capture = None
             self.quiet = quiet
-
-    def set_quiet(self, quiet: bool) -> None:  # noqa: FBT001 - click's callbacks
-        """Suppress progress and hints if ``quiet`` is set; never turn them on again."""
-        self.quiet = self.quiet or quiet
 
     def note(self, text: str) -> None:
         """Print progress or a hint to stderr, unless ``--quiet`` is set."""

@@ -11,17 +11,11 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import template
 from swarmlet.cli.common.message_codes import is_unknown_route
-from swarmlet.cli.common.options import (
-    FORMAT,
-    NO_TRUNC,
-    FilterValues,
-    filter_option,
-    filters_query,
-)
+from swarmlet.cli.common.options import FORMAT, NO_TRUNC, FilterValues, filter_option
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import CliError
-from swarmlet.client.api import Json, RemoteError
+from swarmlet.client.api import Json, RemoteError, encode_filters
 from swarmlet.errors import FailedPrecondition
 
 COLUMNS: Final = (
@@ -68,29 +62,20 @@ class AuditIncomplete(CliError):
 @FORMAT
 @NO_TRUNC
 @pass_app
-def audit(  # noqa: PLR0913 - one for each option
-    app: App,
-    *,
-    since: str,
-    until: str,
-    tail: int | None,
-    wanted: FilterValues,
-    style: str,
-    no_trunc: bool,
-) -> None:
+def audit(app: App, since: str, until: str, tail: int | None, wanted: FilterValues) -> None:
     """Show who changed what, and what was refused, on all nodes."""
-    params = filters_query(wanted) | ({"last": str(tail)} if tail else {})
+    params = encode_filters(**wanted) | ({"last": str(tail)} if tail else {})
     for name, text in (("since", since), ("until", until)):
         if text:
             params[name] = to_unix_time(f"--{name}", text)
-    style = style or app.style or "table"
+    style = app.style
     compiled = template.FormatTemplate(style) if style not in {"table", "json"} else None
     problems: list[str] = []
     entries = _entries(app, params, problems)
     if style == "table":
-        _print_rows(app, map(_row, entries), no_trunc=no_trunc)
+        _print_rows(app, map(_row, entries))
     elif style.startswith("table "):
-        print_table(app, (), list(entries), style=style)
+        print_table(app, (), list(entries))
     else:
         for entry in entries:
             app.out(compiled.render(entry) if compiled else json.dumps(entry))
@@ -120,8 +105,8 @@ def _entries(app: App, params: dict[str, str], problems: list[str]) -> Iterator[
     problems.append("the manager's answer broke off")
 
 
-def _print_rows(app: App, rows: Iterable[dict[str, str]], *, no_trunc: bool) -> None:
-    rows, width, first_line = iter(rows), None if no_trunc else app.width(), 0
+def _print_rows(app: App, rows: Iterable[dict[str, str]]) -> None:
+    rows, width, first_line = iter(rows), None if app.no_trunc else app.width(), 0
     while (block := list(islice(rows, _TABLE_ROWS))) or not first_line:
         for line in render_table(COLUMNS, block, width=width, color=app.uses_color())[first_line:]:
             app.out(line)

@@ -61,7 +61,7 @@ def autoscale(app: App, /, service: str, *, dry_run: bool, **given: Json) -> Non
         app.out(json.dumps(report))
         return
     rows = [row | {"Seconds": format_duration(row["Seconds"] * NANOS)} for row in report["Metrics"]]
-    print_table(app, COLUMNS, rows, style="")
+    print_table(app, COLUMNS, rows)
     if report["Steps"]:
         _print_replay(app, report["Steps"])
     elif rows and not report["Notes"]:

@@ -90,7 +90,7 @@ def _overridden(app: App) -> contexts.ContextSelection | None:
 @click.command(epilog=example("swarmlet context ls", "swarmlet context ls -q"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List contexts, and show which one is used and why.
 
     The first of these that is set decides: -H, --context, SWARMLET_HOST, SWARMLET_CONTEXT,
@@ -107,7 +107,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     for name in store.names():
         context = store.get(name)
         rows.append(_row(name, ", ".join(context.hosts), context.description, choice))
-    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, key="Name")
 
 
 def _row(
@@ -121,7 +121,7 @@ def _row(
 @click.argument("name", nargs=-1, required=True, type=CONTEXT)
 @INSPECT_FORMAT
 @pass_app
-def inspect(app: App, name: tuple[str, ...], style: str) -> None:
+def inspect(app: App, name: tuple[str, ...]) -> None:
     """Show details of contexts, without their keys."""
     selected = map(contexts.open_context_store(os.environ).get, name)
     documents = [
@@ -133,7 +133,7 @@ def inspect(app: App, name: tuple[str, ...], style: str) -> None:
         }
         for context in selected
     ]
-    print_objects(app, documents, style or app.style)
+    print_objects(app, documents)
 
 
 @click.command(epilog=example("swarmlet context rm lab"))

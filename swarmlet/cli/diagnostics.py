@@ -55,14 +55,13 @@ class ChecksFailed(CliError):
 )
 @FORMAT
 @pass_app
-def plan(app: App, style: str) -> None:
+def plan(app: App) -> None:
     """Show the forwarding plan of this node: devices, routes, rules and backends."""
     response = app.client.get("/swarmlet/network/plan")
     if response["Failure"]:
         app.warn(f"the kernel does not match this plan yet: {response['Failure']}")
-    style = style or app.style
-    if style and style != "table":
-        print_object(app, response, style)
+    if app.style != "table":
+        print_object(app, response)
         return
     for line in str(response["Text"]).splitlines():
         app.out(one_line(line))
@@ -72,15 +71,15 @@ def plan(app: App, style: str) -> None:
 @click.option("--fix", is_flag=True, help="Repair all differences on the nodes.")
 @FORMAT
 @pass_app
-def doctor(app: App, style: str, *, fix: bool) -> None:
+def doctor(app: App, *, fix: bool) -> None:
     """Check that nodes forward packets as planned, and that they reach each other.
 
     A manager checks all nodes and all connections between them. A worker checks itself and its own
     connections.
     """
     findings = check_all_networks(app, fix=fix)
-    draw = partial(print_table, app, COLUMNS, style="table", no_trunc=True)
-    print_findings(app, findings, style, SHOWN, draw)
+    app.no_trunc = True
+    print_findings(app, findings, SHOWN, partial(print_table, app, COLUMNS))
     if any(finding.result == network_checks.PROBLEM for finding in findings):
         problems = network_checks.format_problem_count(findings)
         raise ChecksFailed(problems, advice="the last column says what to do")
@@ -194,14 +193,13 @@ def _collect(
 def print_findings(
     app: App,
     findings: Sequence[CheckResult],
-    style: str,
     limit: int,
     draw: Callable[[list[TableRow]], None],
 ) -> None:
     """Print check results. A table of more than ``limit`` rows omits the passed checks."""
     rows: list[TableRow] = [{c.field: x for c, x in zip(COLUMNS, f, strict=True)} for f in findings]
-    if (style or app.style) not in {"", "table"}:
-        print_table(app, COLUMNS, rows, style=style)
+    if app.style != "table":
+        print_table(app, COLUMNS, rows)
         return
     visible = [row for row in rows if len(rows) <= limit or row["Result"] != network_checks.OK]
     draw(visible)

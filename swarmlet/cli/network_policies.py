@@ -20,7 +20,7 @@ from swarmlet.runtime.plain_text import one_line
 @click.option("--port", metavar="PORT[/udp]", default="", help="Port of the server (default: any).")
 @FORMAT
 @pass_app
-def why(app: App, client: str, server: str, port: str, style: str) -> None:
+def why(app: App, client: str, server: str, port: str) -> None:
     """Show whether CLIENT may connect to SERVER, and by which rule of a network policy.
 
     Each is a service, an address outside the cluster, nodes or metadata. No packet is sent. The
@@ -28,9 +28,8 @@ def why(app: App, client: str, server: str, port: str, style: str) -> None:
     """
     query = {"from": client, "to": server, "port": port}
     report = app.client.get("/swarmlet/network/why", query)
-    style = style or app.style
-    if style and style != "table":
-        print_object(app, report, style)
+    if app.style != "table":
+        print_object(app, report)
     else:
         app.out(one_line(report["Summary"]))
         for reason in report["Reasons"]:

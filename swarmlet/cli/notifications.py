@@ -116,7 +116,7 @@ def _require_names(names: Sequence[str]) -> None:
 @click.command(epilog=example("swarmlet notify ls", "swarmlet notify ls --format json"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List the receivers, whether deliveries to them fail, and the silences."""
     status = app.client.get(STATUS_PATH)
     rows: list[TableRow] = [
@@ -127,8 +127,8 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for receiver in status["Receivers"]
     ]
-    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
-    for entry in () if quiet else status["Silences"]:
+    print_table(app, _COLUMNS, rows, key="Name")
+    for entry in status["Silences"]:
         app.note(describe_silence(entry))
 
 

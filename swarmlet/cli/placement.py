@@ -30,9 +30,7 @@ COLUMNS: Final = (
 @TIMEOUT
 @FORMAT
 @pass_app
-def rebalance(
-    app: App, /, service: tuple[str, ...], timeout: str, style: str, **flags: bool
-) -> None:
+def rebalance(app: App, /, service: tuple[str, ...], timeout: str, **flags: bool) -> None:
     """Move tasks to where a new deployment would put them.
 
     Tasks move by the update settings of their service. Tasks with local data stay.
@@ -50,7 +48,7 @@ def rebalance(
     if not plan["Moves"]:
         app.note("Nothing to move.")
     while plan["Moves"]:
-        print_table(app, COLUMNS, plan["Moves"], style=style)
+        print_table(app, COLUMNS, plan["Moves"])
         if flags["dry_run"] or flags["detach"]:
             _describe(app, plan, dry_run=flags["dry_run"])
             return

@@ -41,11 +41,11 @@ _JOBS: Final = click.argument("names", metavar="JOB...", nargs=-1, required=True
 @click.command(epilog=example("swarmlet job ls"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List scheduled jobs."""
     jobs = app.client.get("/swarmlet/jobs")
     rows = [_job_row(job) for job in jobs]
-    print_table(app, _JOB_COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, _JOB_COLUMNS, rows, key="ID")
 
 
 @click.command(epilog=example("swarmlet job history backup", "swarmlet job history --log 7 backup"))
@@ -53,16 +53,14 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
 @click.option("--log", type=int, metavar="RUN", help="Show the end of the log of this run.")
 @list_options()
 @pass_app
-def history(
-    app: App, name: str, log: int | None, style: str, *, quiet: bool, no_trunc: bool
-) -> None:
+def history(app: App, name: str, log: int | None) -> None:
     """Show the latest runs of a job, with exit status, duration and the end of the log."""
     job = app.client.get(_path(name))
     if log is not None:
         _print_log(app, _find_run(job, log))
         return
     rows = [_run_row(record, job["Zone"]) for record in job["Runs"]]
-    print_table(app, _RUN_COLUMNS, rows, style=style, quiet=quiet, key="Run", no_trunc=no_trunc)
+    print_table(app, _RUN_COLUMNS, rows, key="Run")
 
 
 @click.command(epilog=example("swarmlet job run backup"))

@@ -18,7 +18,6 @@ from swarmlet.cli.common.options import (
     STACK,
     FilterValues,
     ObjectNameType,
-    filters_query,
     list_options,
     parse_pairs,
 )
@@ -27,7 +26,7 @@ from swarmlet.cli.common.pretty import describe_file_object
 from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import Json, encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
@@ -150,8 +149,8 @@ def _ls(kind: FileObjectKind) -> click.Command:
     )
     @list_options(*FILTERS)
     @pass_app
-    def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
-        objects = app.client.get(kind.path, filters_query(wanted) or None) or ()
+    def ls(app: App, wanted: FilterValues) -> None:
+        objects = app.client.get(kind.path, encode_filters(**wanted)) or ()
         rows = [
             {
                 "ID": obj["ID"],
@@ -161,7 +160,7 @@ def _ls(kind: FileObjectKind) -> click.Command:
             }
             for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
         ]
-        print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+        print_table(app, COLUMNS, rows, key="ID")
 
     return ls
 
@@ -182,10 +181,10 @@ def _inspect(kind: FileObjectKind) -> click.Command:
     @click.option("--pretty", is_flag=True, help="Show readable text instead of JSON.")
     @INSPECT_FORMAT
     @pass_app
-    def inspect(app: App, names: tuple[str, ...], style: str, *, pretty: bool) -> None:
+    def inspect(app: App, names: tuple[str, ...], *, pretty: bool) -> None:
         objects = [get_file_object(app, kind, name) for name in names]
         if not pretty:
-            print_objects(app, objects, style or app.style)
+            print_objects(app, objects)
             return
         for obj in objects:
             _print_pretty(app, obj)

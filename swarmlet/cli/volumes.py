@@ -84,21 +84,20 @@ def _call(app: App, method: str, path: str, body: Json = None, **query: str) -> 
 @click.command(epilog=example("swarmlet volume ls -f node=wrk-2"))
 @list_options("name", "node", "service")
 @pass_app
-def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues) -> None:
     """List the volumes of all nodes, and their copies."""
-    quiet = quiet or app.quiet
-    volumes = _call(app, "GET", "/swarmlet/volumes", size=str(not quiet))["Volumes"]
+    volumes = _call(app, "GET", "/swarmlet/volumes", size=str(not app.quiet))["Volumes"]
     volumes = [volume for volume in volumes if _matches(volume, wanted)]
     volumes.sort(key=lambda v: (v["Name"], v["Role"] != "primary", v["Node"]))
     rows = list(map(_row, volumes))
-    if quiet:
+    if app.quiet:
         rows = list({row["Name"]: row for row in rows}.values())
     # These columns are of use only where the cluster manages volumes.
     is_managed = any(volume.get("Protection") for volume in volumes)
     columns = [c for c in COLUMNS if is_managed or c.field not in _PROTECTION_TIMES]
-    print_table(app, columns, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, columns, rows, key="Name")
     problems = (f"volume {v['Name']}: {text}" for v in volumes for text in _problems(v))
-    for line in () if quiet else dict.fromkeys(problems):
+    for line in () if app.quiet else dict.fromkeys(problems):
         app.warn(line)
 
 
@@ -135,9 +134,9 @@ def _matches(volume: Json, wanted: FilterValues) -> bool:
 @_NAMES
 @INSPECT_FORMAT
 @pass_app
-def inspect(app: App, volumes: tuple[str, ...], style: str) -> None:
+def inspect(app: App, volumes: tuple[str, ...]) -> None:
     """Show where the data of volumes is, and what was last done with it."""
-    print_objects(app, [_call(app, "GET", _path(name)) for name in volumes], style or app.style)
+    print_objects(app, [_call(app, "GET", _path(name)) for name in volumes])
 
 
 @click.command(epilog=example("swarmlet volume rm shop_data"))
@@ -198,14 +197,12 @@ def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 @click.option("--node", default="", type=NODE, help="Read the repository on this node.")
 @list_options()
 @pass_app
-def backups(
-    app: App, /, volume: str, style: str, *, quiet: bool, no_trunc: bool, **options: str
-) -> None:
+def backups(app: App, /, volume: str, **options: str) -> None:
     """List the complete backups of a volume, the latest last."""
     entries = _call(app, "GET", f"{_path(volume)}/backups", **options)["Backups"]
     rows = [
         {
-            "ID": backup["ID"] if no_trunc else backup["ID"][:8],
+            "ID": backup["ID"] if app.no_trunc else backup["ID"][:8],
             "Time": f"{backup['CreatedAt'][:19].replace('T', ' ')} UTC",
             "CreatedAt": ago.describe_age(backup["CreatedAt"]),
             "Volumes": ", ".join(backup["Volumes"]),
@@ -213,7 +210,7 @@ def backups(
         }
         for backup in entries
     ]
-    print_table(app, BACKUP_COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, BACKUP_COLUMNS, rows, key="ID")
 
 
 @click.command(epilog=example("swarmlet volume verify shop_data"))

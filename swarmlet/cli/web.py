@@ -124,7 +124,7 @@ def _print_link(app: App, link: Json) -> None:
 @web.command(epilog=example("swarmlet web ls"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List the sessions and the unused links."""
     sessions = app.client.get(_PATH)
     rows = [
@@ -135,7 +135,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for session in sessions
     ]
-    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, _COLUMNS, rows, key="ID")
 
 
 @web.command(epilog=example("swarmlet web rm q3x0f8c1a2bd", "swarmlet web rm --all"))

@@ -298,7 +298,7 @@ def quote_segment(name: str) -> str:
 
 def encode_filters(**criteria: list[str]) -> dict[str, str]:
     """Encode Docker's ``filters`` query parameter, in the form ``{"name": ["a"]}``."""
-    return {"filters": json.dumps(criteria)}
+    return {"filters": json.dumps(criteria)} if criteria else {}
 
 
 def _errors_by_code(cls: type[SwarmletError]) -> dict[str, type[SwarmletError]]:

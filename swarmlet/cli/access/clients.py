@@ -212,7 +212,7 @@ def _remove(files: list[Path], directory: Path | None) -> None:
 @click.command(epilog=example("swarmlet client ls"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List the clients that have a certificate, with their rights.
 
     A certificate is void if the CA was replaced after it was created: use client create again.
@@ -228,7 +228,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for client in app.client.get("/swarmlet/clients") or ()
     ]
-    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, key="Name")
 
 
 @click.command(epilog=example("swarmlet client rm laptop"))
@@ -296,11 +296,11 @@ def update(  # noqa: PLR0913 - its options
 @click.command(epilog=example("swarmlet client whoami"))
 @FORMAT
 @pass_app
-def whoami(app: App, style: str) -> None:
+def whoami(app: App) -> None:
     """Show the name, role and stacks with which the daemon serves your commands."""
     # In releases without roles, every client is an admin.
     caller = app.client.find("/swarmlet/whoami") or {"Name": "", "Role": "admin", "Stacks": []}
-    if (style := style or app.style) and style != "table":
-        print_object(app, caller, style)
+    if app.style != "table":
+        print_object(app, caller)
     else:
         app.out(f"{caller['Name']}: {_rights(caller)}" if caller["Name"] else _rights(caller))

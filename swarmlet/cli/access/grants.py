@@ -91,7 +91,7 @@ def rm(app: App, /, stack: str, *, remove_all: bool, **options: Json) -> None:
 @list_options()
 @click.argument("stack", type=STACK, required=False)
 @pass_app
-def ls(app: App, stack: str | None, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, stack: str | None) -> None:
     """List the grants of all stacks, or of STACK, and how much of each quota is used.
 
     With --quiet, each line has the arguments of grant add or grant rm for one grant.
@@ -101,7 +101,7 @@ def ls(app: App, stack: str | None, style: str, *, quiet: bool, no_trunc: bool) 
         for row in app.client.get("/swarmlet/grants")
         if stack in {None, row["Stack"]}
     ]
-    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, key="ID")
 
 
 def _option(kind: str, value: str) -> str:

@@ -137,7 +137,7 @@ def init(
         body["Spec"]["Labels"] = {encryption.LABEL.name: encryption.Encryption.ON.text}
     with app.note_if_slow("creating the cluster …"):
         node_id = str(app.client_with_timeout(timeout=FORMING).post("/swarm/init", body))
-    print_new_cluster(app, node_id, style=str(rest["style"]) or app.style)
+    print_new_cluster(app, node_id)
     if not force:
         _report_network(app, "init")
     if force:
@@ -148,7 +148,7 @@ def init(
         app.note(f"\n    {print_unlock_key(app)}")
 
 
-def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
+def print_new_cluster(app: App, node_id: str) -> None:
     node = decode(app.client.get(f"/nodes/{quote_segment(node_id)}"), ApiNode)
     tokens = app.client.get("/swarm")["JoinTokens"]
     address, name = node.manager_status.addr, node.description.hostname
@@ -160,7 +160,7 @@ def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
             "to reach it. This is correct behind NAT. If it is a mistake, run swarmlet leave "
             "--force and repeat the command"
         )
-    if style == "json":
+    if app.style == "json":
         summary = {
             "NodeID": node_id,
             "Hostname": name,

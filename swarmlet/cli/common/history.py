@@ -34,7 +34,7 @@ class HistoryView(NamedTuple):
     #: Ends the advice for an unknown version, after the command.
     hint: str
 
-    def show(self, app: App, name: str | None, diff: str | None, style: str) -> tuple[str, int]:
+    def show(self, app: App, name: str | None, diff: str | None) -> tuple[str, int]:
         """Print the history of a service or stack; return its name and the number of entries."""
         command = f"swarmlet {self.noun} history"
         if name is None and diff not in (None, _ALL):
@@ -48,11 +48,11 @@ class HistoryView(NamedTuple):
             if not entries:
                 message = f"version {diff} of {name} is not in the history"
                 raise NoSuchObject(message, advice=f"{command} {name} {self.hint}")
-        if (style or app.style) == "json":
+        if app.style == "json":
             for entry in entries:
                 app.out(json.dumps(entry))
         elif diff is None:
-            print_table(app, self.columns, list(map(self.row, entries)), style=style)
+            print_table(app, self.columns, list(map(self.row, entries)))
         else:
             for entry in entries:
                 self.print_details(app, entry)

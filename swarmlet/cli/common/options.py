@@ -12,7 +12,6 @@ from swarmlet.cli.common import completion
 from swarmlet.cli.common.values import parse_pair
 from swarmlet.cli.common.watch import watch as watch_list
 from swarmlet.cli.errors import BadValue, parse_option
-from swarmlet.client.api import encode_filters
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -53,22 +52,28 @@ SERVICE, NODE, TASK, STACK = map(ObjectNameType, ("service", "node", "task", "st
 NETWORK, CONTEXT, CLIENT = map(ObjectNameType, ("network", "context", "client"))
 FILE, FOLDER = map(ObjectNameType, ("file", "dir"))
 
-FORMAT: Final = click.option(
+
+def _set_on_app(context: click.Context, param: click.Parameter, value: object) -> None:
+    if value:
+        setattr(context.ensure_object(App), str(param.name), value)
+
+
+#: An option of the output. It sets the attribute of its name on the App, which prints.
+_output_option: Final = partial(click.option, expose_value=False, callback=_set_on_app)
+
+FORMAT: Final = _output_option(
     "--format", "style", default="", metavar="FORMAT", type=OpenChoiceType("table", "json"),
     help="Output format: table, json or a template.",
 )  # fmt: skip
 #: The ``--format`` of ``inspect`` commands, which has the short form ``-f`` as in Docker.
-INSPECT_FORMAT: Final = click.option(
+INSPECT_FORMAT: Final = _output_option(
     "-f", "--format", "style", default="", metavar="FORMAT", type=OpenChoiceType("json"),
     help="Output format: json (one object on each line) or a template.",
 )  # fmt: skip
-QUIET: Final = click.option("-q", "--quiet", is_flag=True, help="Show identifiers only.")
-NO_TRUNC: Final = click.option("--no-trunc", is_flag=True, help="Do not shorten values.")
+QUIET: Final = _output_option("-q", "--quiet", is_flag=True, help="Show identifiers only.")
+NO_TRUNC: Final = _output_option("--no-trunc", is_flag=True, help="Do not shorten values.")
 WATCH: Final = click.option("-w", "--watch", is_flag=True, help="Keep running and show changes.")
-HUSH: Final = click.option(
-    "-q", "--quiet", is_flag=True, expose_value=False, help="Do not show progress.",
-    callback=lambda context, _, value: context.ensure_object(App).set_quiet(value),
-)  # fmt: skip
+HUSH: Final = _output_option("-q", "--quiet", is_flag=True, help="Do not show progress.")
 DETACH: Final = click.option("-d", "--detach", is_flag=True, help="Do not wait for the result.")
 TIMEOUT: Final = click.option(
     "--timeout", default="", metavar="TIME", help="Stop waiting after this time, such as 90s."
@@ -115,7 +120,7 @@ def list_options(*keys: str) -> Callable[[F], F]:
         def run(*args: Any, watch: bool, **kwargs: Any) -> object:  # noqa: ANN401 - click's
             if not watch:
                 return function(*args, **kwargs)
-            watch_list(partial(function, *args), kwargs)
+            watch_list(partial(function, *args, **kwargs))
             return None
 
         options = (FORMAT, QUIET, NO_TRUNC, WATCH, *((filter_option(*keys),) if keys else ()))
@@ -150,8 +155,3 @@ def _complete_filter(
     keys: Sequence[str], ctx: click.Context, _param: click.Parameter, incomplete: str
 ) -> "list[CompletionItem]":
     return completion.complete_filters(ctx, keys, incomplete)
-
-
-def filters_query(criteria: FilterValues) -> dict[str, str]:
-    """Encode filters as the API's ``filters`` parameter; empty without filters."""
-    return encode_filters(**criteria) if criteria else {}

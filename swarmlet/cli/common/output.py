@@ -16,19 +16,19 @@ def count_of(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
-def print_object(app: App, value: Json, style: str) -> None:
+def print_object(app: App, value: Json) -> None:
     """Print one object as a line of JSON, or through a template."""
-    if style == "json":
+    if app.style == "json":
         app.out(json.dumps(value))
         return
-    app.out(template.FormatTemplate(style).render(value))
+    app.out(template.FormatTemplate(app.style).render(value))
 
 
-def print_objects(app: App, values: list[Json], style: str) -> None:
+def print_objects(app: App, values: list[Json]) -> None:
     """Print objects for ``inspect``: a JSON array, or with ``--format`` one line for each."""
-    if style and style != "table":
+    if app.style != "table":
         for value in values:
-            print_object(app, value, style)
+            print_object(app, value)
     else:
         app.out_document(json.dumps(values, indent=4, ensure_ascii=False))
 

@@ -49,11 +49,10 @@ def _natural(name: str) -> list[tuple[int, str]]:
     return [(int(p), "") if p.isdigit() else (-1, p) for p in re.split(r"(\d+)", name) if p]
 
 
-def print_services(
-    app: App, services: Sequence[ApiService], *, style: str, quiet: bool, no_trunc: bool
-) -> None:
-    cells = [_row(service, no_trunc=no_trunc) for service in services]
-    print_table(app, COLUMNS, cells, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+def print_services(app: App, services: Sequence[ApiService]) -> None:
+    print_table(
+        app, COLUMNS, [_row(service, no_trunc=app.no_trunc) for service in services], key="ID"
+    )
 
 
 def _row(service: ApiService, *, no_trunc: bool) -> TableRow:

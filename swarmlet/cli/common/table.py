@@ -49,33 +49,25 @@ class Column(NamedTuple):
 TableRow = Mapping[str, str]
 
 
-def print_table(  # noqa: PLR0913 - options by keyword
-    app: App,
-    columns: Sequence[Column],
-    rows: Sequence[TableRow],
-    *,
-    style: str = "",
-    quiet: bool = False,
-    key: str = "",
-    no_trunc: bool = False,
+def print_table(
+    app: App, columns: Sequence[Column], rows: Sequence[TableRow], *, key: str = ""
 ) -> None:
     """Print rows in the chosen ``--format``; with ``-q``, only their field ``key``.
 
-    With ``no_trunc``, no cell is cut, however narrow the terminal is.
+    With ``--no-trunc``, no cell is cut, however narrow the terminal is.
     """
-    style = style or app.style or "table"
-    if key and (quiet or app.quiet):
+    if key and app.quiet:
         for row in rows:
             app.out(one_line(row[key]))
-    elif style == "json":
+    elif app.style == "json":
         for row in rows:
             app.out_row(row)
-    elif style == "table":
-        width = None if no_trunc else app.width()
+    elif app.style == "table":
+        width = None if app.no_trunc else app.width()
         for line in render_table(columns, rows, width=width, color=app.uses_color()):
             app.out(line)
     else:
-        _render_template(app, columns, rows, style)
+        _render_template(app, columns, rows)
 
 
 def render_table(
@@ -120,12 +112,10 @@ def _colorize(text: str, *, color: bool) -> str:
     return console.style(text, colour) if colour else text
 
 
-def _render_template(
-    app: App, columns: Sequence[Column], rows: Sequence[TableRow], style: str
-) -> None:
+def _render_template(app: App, columns: Sequence[Column], rows: Sequence[TableRow]) -> None:
     """Print each row through a template; the prefix ``table`` adds titles and aligns columns."""
-    aligned = style.startswith("table ")
-    compiled = template.FormatTemplate(style.removeprefix("table ") if aligned else style)
+    aligned = app.style.startswith("table ")
+    compiled = template.FormatTemplate(app.style.removeprefix("table "))
     if not aligned:
         for row in rows:
             app.out(compiled.render(row))

@@ -61,7 +61,7 @@ def _list_or_empty(app: App, path: str) -> Sequence[Json]:
 
 
 def fetch_tasks(app: App, query: Mapping[str, str] | None = None) -> list[ApiTask]:
-    return decode(app.client.get("/tasks", query or None) or (), list[ApiTask])
+    return decode(app.client.get("/tasks", query) or (), list[ApiTask])
 
 
 def sort_tasks(tasks: Sequence[ApiTask], names: NameCache) -> list[ApiTask]:
@@ -95,28 +95,22 @@ def _row(task: ApiTask, name: str, node: str, error: str, *, no_trunc: bool) -> 
     }
 
 
-def print_tasks(
-    app: App,
-    tasks: Sequence[ApiTask],
-    *,
-    style: str,
-    quiet: bool,
-    no_trunc: bool,
-    no_resolve: bool = False,
-) -> None:
+def print_tasks(app: App, tasks: Sequence[ApiTask], *, no_resolve: bool) -> None:
     """List tasks. The earlier tasks of a slot are indented below its current one."""
     names = NameCache(app, resolve=not no_resolve)
     tasks = sort_tasks(tasks, names)
     errors = (
-        _log_tails(app, tasks, names) | _shortages(app, tasks) if no_trunc and not quiet else {}
+        _log_tails(app, tasks, names) | _shortages(app, tasks)
+        if app.no_trunc and not app.quiet
+        else {}
     )
     cells, before = [], ""
     for task in tasks:
         name, error = names.task(task), errors.get(task.id, task.error)
         label, before = f" \\_ {name}" if name == before else name, name
-        cells.append(_row(task, label, names.node(task.node_id), error, no_trunc=no_trunc))
+        cells.append(_row(task, label, names.node(task.node_id), error, no_trunc=app.no_trunc))
     columns = COLUMNS if any(row["Ports"] for row in cells) else COLUMNS[:-1]
-    print_table(app, columns, cells, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, columns, cells, key="ID")
 
 
 def _log_tails(app: App, tasks: Sequence[ApiTask], names: NameCache) -> dict[str, str]:

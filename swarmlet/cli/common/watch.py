@@ -18,14 +18,13 @@ from swarmlet.runtime.plain_text import one_line
 PERIOD: Final = 1.0
 
 
-def watch(read: Callable[..., object], options: Mapping[str, Json]) -> None:
-    """Run a list command with these options repeatedly, until it is interrupted."""
+def watch(read: Callable[[], object]) -> None:
+    """Run a list command repeatedly, until it is interrupted."""
     app = click.get_current_context().ensure_object(App)
-    style = options["style"] or app.style or "table"
-    if app.is_terminal() and style.startswith("table") and not (options["quiet"] or app.quiet):
-        _redraw(app, lambda: read(**options))
+    if app.is_terminal() and app.style.startswith("table") and not app.quiet:
+        _redraw(app, read)
     else:
-        _follow(app, lambda: read(**{**options, "style": "json", "quiet": False}), style, options)
+        _follow(app, read)
 
 
 def _redraw(app: App, read: Callable[[], object]) -> None:
@@ -65,11 +64,11 @@ class LiveRegion:
         return console.TrustedText(f"{up}\x1b[?7l{text}\x1b[J\x1b[?7h")
 
 
-def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[str, Json]) -> None:
+def _follow(app: App, read: Callable[[], object]) -> None:
+    style, app.style = app.style, "json"  # so that the rows are captured
     compiled = (
         None if style.startswith("table") or style == "json" else template.FormatTemplate(style)
     )
-    quiet = options["quiet"] or app.quiet
     retry = RetryingPoller(app, app.note)
     before: dict[str, Json] = {}
     warnings: list[str] = []
@@ -82,7 +81,7 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
                     console.echo(warning, err=True)
             current = {_row_key(row): row for row in output.rows}
             for row in diff_rows(before, current):
-                if quiet:
+                if app.quiet:
                     app.out(one_line(_row_key(row)))
                 else:
                     app.out(compiled.render(row) if compiled else json.dumps(row))

@@ -25,10 +25,10 @@ _COLUMNS: Final = (
 @click.command(epilog=example("swarmlet certificate ls", "swarmlet certificate ls --no-trunc"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List the certificates of routes, and why one is missing."""
     rows = [_row(certificate) for certificate in app.client.get(_PATH)]
-    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, _COLUMNS, rows, key="Name")
 
 
 def _row(certificate: Json) -> TableRow:

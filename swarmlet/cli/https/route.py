@@ -52,7 +52,7 @@ _BAD_CERTIFICATES: Final = frozenset({"failed", "warning"})
 @click.command(epilog=example("swarmlet route ls", "swarmlet route ls -f stack=shop --format json"))
 @list_options("service", "stack")
 @pass_app
-def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues) -> None:
     """List HTTP routes with their tasks and certificates, and where their names point.
 
     NODES is how many nodes serve a route, of those that should. Problems follow the table.
@@ -67,7 +67,7 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
     nodes = max((report.nodes for report in reports), key=len)
     selected = sum(node.state is not ProxyState.EXCLUDED for node in nodes)
     rows = [_row(route, selected) for route in routes]
-    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, _COLUMNS, rows, key="Name")
     for line in dict.fromkeys(line for report in reports for line in _warnings(report)):
         app.warn(line)
 

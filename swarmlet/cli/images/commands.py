@@ -57,20 +57,20 @@ def push(app: App, image: str, archive: str | None) -> None:
 @click.command(epilog=example("swarmlet image ls", "swarmlet image ls -f name=shop"))
 @list_options("name")
 @pass_app
-def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues) -> None:
     """List the images of the cluster's store, with their nodes and the services that need them."""
     prefixes = tuple(wanted.get("name") or [""])
     images = [i for i in app.client.get("/swarmlet/images") if i["Repository"].startswith(prefixes)]
     images.sort(key=lambda image: (image["Repository"], image["PushedAt"]))
-    is_short = not no_trunc and (style or app.style or "table") == "table"
+    is_short = not app.no_trunc and app.style == "table"
     rows = [
         _row(image) | {"Tag": tag, "Digest": image["Digest"][7:19] if is_short else image["Digest"]}
         for image in images
         for tag in image["Tags"] or ["<none>"]
     ]
-    if quiet or app.quiet:
+    if app.quiet:
         rows = list({row["ID"]: row for row in rows}.values())
-    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, key="ID")
 
 
 def _row(image: Json) -> dict[str, str]:

@@ -12,14 +12,13 @@ from swarmlet.cli.common.options import (
     F,
     FilterValues,
     filter_option,
-    filters_query,
     list_options,
     parse_pairs,
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
 from swarmlet.model.ids import SHORT_ID
 
 COLUMNS: Final = (
@@ -101,12 +100,12 @@ def _ranges(options: Json) -> list[Json]:
 @click.command(epilog=example("swarmlet network ls", "swarmlet network ls -f scope=swarm"))
 @list_options(*FILTERS)
 @pass_app
-def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues) -> None:
     """List networks: of the cluster, and of this node's engine."""
-    networks = app.client.get("/networks", filters_query(wanted) or None) or ()
+    networks = app.client.get("/networks", encode_filters(**wanted)) or ()
     rows = [
         {
-            "ID": network["Id"] if no_trunc else network["Id"][:SHORT_ID],
+            "ID": network["Id"] if app.no_trunc else network["Id"][:SHORT_ID],
             "Name": network["Name"],
             "Driver": network["Driver"],
             "Scope": network["Scope"],
@@ -114,7 +113,7 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
         }
         for network in sorted(networks, key=lambda n: str(n["Name"]))
     ]
-    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, key="ID")
 
 
 @click.command(
@@ -124,11 +123,11 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
 @click.argument("network", nargs=-1, required=True, type=NETWORK)
 @INSPECT_FORMAT
 @pass_app
-def inspect(app: App, network: tuple[str, ...], style: str, *, verbose: bool) -> None:
+def inspect(app: App, network: tuple[str, ...], *, verbose: bool) -> None:
     """Show details of networks."""
     params = {"verbose": "true"} if verbose else None
     networks = [app.client.get(f"/networks/{quote_segment(name)}", params) for name in network]
-    print_objects(app, networks, style or app.style)
+    print_objects(app, networks)
 
 
 @click.command(epilog=example("swarmlet network rm backend"))
@@ -158,7 +157,7 @@ def prune(app: App, wanted: FilterValues, *, yes: bool) -> None:
     """Remove all unused networks: of the cluster, and of this node's engine."""
     app.confirm("This removes every network that no service and no container uses.", assume_yes=yes)
     answer = app.client_with_timeout(timeout=REMOVING).post(
-        "/networks/prune", query=filters_query(wanted) or None
+        "/networks/prune", query=encode_filters(**wanted)
     )
     for name in (answer or {}).get("NetworksDeleted") or ():
         app.out(str(name))

@@ -7,14 +7,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import tasks
 from swarmlet.cli.common.api_objects import ApiNode, decode
-from swarmlet.cli.common.options import (
-    INSPECT_FORMAT,
-    NO_RESOLVE,
-    NODE,
-    FilterValues,
-    filters_query,
-    list_options,
-)
+from swarmlet.cli.common.options import INSPECT_FORMAT, NO_RESOLVE, NODE, FilterValues, list_options
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import Json, encode_filters, quote_segment
@@ -37,17 +30,14 @@ FILTERS: Final = ("id", "label", "membership", "name", "node.label", "role")
 @click.command(epilog=example("swarmlet node ls", "swarmlet node ls -f role=manager"))
 @list_options(*FILTERS)
 @pass_app
-def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues) -> None:
     """List nodes. The star marks the node that answers this command."""
-    nodes = decode(app.client.get("/nodes", filters_query(wanted) or None) or (), list[ApiNode])
+    nodes = decode(app.client.get("/nodes", encode_filters(**wanted)) or (), list[ApiNode])
     own_id = app.client.node_id()
     nodes.sort(key=lambda node: (node.description.hostname, node.id))
-    style = style or app.style or "table"
-    cells = [
-        _row(node, own_id, mark=style == "table" and not (quiet or app.quiet)) for node in nodes
-    ]
+    cells = [_row(node, own_id, mark=app.style == "table" and not app.quiet) for node in nodes]
     columns = (*COLUMNS, NETWORK) if any(node.connectivity for node in nodes) else COLUMNS
-    print_table(app, columns, cells, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, columns, cells, key="ID")
 
 
 def _row(node: ApiNode, own_id: str, *, mark: bool) -> TableRow:
@@ -81,13 +71,13 @@ def _manager(node: ApiNode) -> str:
 @list_options("id", "name", "label", "desired-state")
 @NO_RESOLVE
 @pass_app
-def ps(app: App, /, node: tuple[str, ...], wanted: FilterValues, style: str, **how: bool) -> None:
+def ps(app: App, node: tuple[str, ...], wanted: FilterValues, *, no_resolve: bool) -> None:
     """List the tasks of nodes (default: this node)."""
     node_tasks = []
     for name in node or ("self",):
         node_id = resolve_node(app, name)["ID"]
         node_tasks += tasks.fetch_tasks(app, encode_filters(**wanted, node=[node_id]))
-    tasks.print_tasks(app, node_tasks, style=style, **how)
+    tasks.print_tasks(app, node_tasks, no_resolve=no_resolve)
 
 
 def resolve_node(app: App, name: str) -> Json:
@@ -102,11 +92,11 @@ def resolve_node(app: App, name: str) -> Json:
 @click.option("--pretty", is_flag=True, help="Show readable text instead of JSON.")
 @INSPECT_FORMAT
 @pass_app
-def inspect(app: App, node: tuple[str, ...], style: str, *, pretty: bool) -> None:
+def inspect(app: App, node: tuple[str, ...], *, pretty: bool) -> None:
     """Show details of nodes."""
     nodes = [resolve_node(app, name) for name in node]
     if not pretty:
-        print_objects(app, nodes, style or app.style)
+        print_objects(app, nodes)
         return
     for details in decode(nodes, list[ApiNode]):
         facts = {

@@ -42,9 +42,8 @@ def print_warnings(app: App, answer: Json) -> None:
             app.warn(str(warning))
 
 
-@click.pass_context
-def _create(context: click.Context, /, image: str, args: tuple[str, ...], **given: Json) -> None:
-    app = context.ensure_object(App)
+@pass_app
+def _create(app: App, /, image: str, args: tuple[str, ...], **given: Json) -> None:
     app.quiet = app.quiet or given["quiet"]
     timeout = parse_timeout(given["timeout"])
     spec = edit.build_spec(image, args, given)
@@ -78,9 +77,8 @@ create: Final = click.Command(
 )
 
 
-@click.pass_context
-def _update(context: click.Context, /, service: str, **given: Json) -> None:
-    app = context.ensure_object(App)
+@pass_app
+def _update(app: App, /, service: str, **given: Json) -> None:
     app.quiet = app.quiet or given["quiet"]
     timeout = parse_timeout(given["timeout"])
     if given["rollback"]:

@@ -33,7 +33,7 @@ COLUMNS: Final = (
 @click.argument("service", type=SERVICE)
 @FORMAT
 @pass_app
-def endpoints(app: App, service: str, style: str) -> None:
+def endpoints(app: App, service: str) -> None:
     """Show the addresses of a service: virtual addresses, published ports, and its tasks.
 
     CONNECTIONS is the present number of TCP connections of a task, or "?" if its node does not
@@ -48,7 +48,7 @@ def endpoints(app: App, service: str, style: str) -> None:
     for task in sorted(tasks, key=lambda task: (task.slot, task.id)):
         if task.status.state not in ENDED:
             rows += _task_rows(task, details.spec.name, nodes.get(task.node_id), answer)
-    print_table(app, COLUMNS, rows, style=style)
+    print_table(app, COLUMNS, rows)
 
 
 def _row(*cells: str) -> TableRow:

@@ -15,7 +15,6 @@ from swarmlet.cli.common.options import (
     NO_RESOLVE,
     SERVICE,
     FilterValues,
-    filters_query,
     list_options,
 )
 from swarmlet.cli.common.output import print_objects
@@ -34,10 +33,10 @@ from swarmlet.runtime.plain_text import one_line
 @click.command(epilog=example("swarmlet service ls", "swarmlet service ls --format json"))
 @list_options(*services.FILTERS)
 @pass_app
-def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues) -> None:
     """List services."""
-    matches = services.list_services(app, filters_query(wanted))
-    services.print_services(app, matches, style=style, quiet=quiet, no_trunc=no_trunc)
+    matches = services.list_services(app, encode_filters(**wanted))
+    services.print_services(app, matches)
 
 
 @click.command(epilog=example("swarmlet service ps web", "swarmlet service ps --no-trunc web"))
@@ -45,13 +44,11 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
 @list_options("id", "name", "node", "desired-state")
 @NO_RESOLVE
 @pass_app
-def ps(
-    app: App, /, service: tuple[str, ...], wanted: FilterValues, style: str, **how: bool
-) -> None:
+def ps(app: App, service: tuple[str, ...], wanted: FilterValues, *, no_resolve: bool) -> None:
     """List the tasks of services, earlier ones included."""
     ids = [str(services.get_service(app, name)["ID"]) for name in service]
     service_tasks = tasks.fetch_tasks(app, encode_filters(**wanted, service=ids))
-    tasks.print_tasks(app, service_tasks, style=style, **how)
+    tasks.print_tasks(app, service_tasks, no_resolve=no_resolve)
 
 
 @click.command(
@@ -61,11 +58,11 @@ def ps(
 @click.option("--pretty", is_flag=True, help="Show readable text instead of JSON.")
 @INSPECT_FORMAT
 @pass_app
-def inspect(app: App, service: tuple[str, ...], style: str, *, pretty: bool) -> None:
+def inspect(app: App, service: tuple[str, ...], *, pretty: bool) -> None:
     """Show details of services."""
     documents = [services.get_service(app, name) for name in service]
     if not pretty:
-        print_objects(app, documents, style or app.style)
+        print_objects(app, documents)
         return
     for details in documents:
         for line in describe_service(decode(details, ApiService)):
@@ -101,15 +98,13 @@ _LATEST: Final = 3
 @diff_option("changes")
 @FORMAT
 @pass_app
-def history(app: App, service: str | None, diff: str | None, style: str) -> None:
+def history(app: App, service: str | None, diff: str | None) -> None:
     """Show what was changed in SERVICE, when, by whom and from where. The latest change is first.
 
     swarmlet stores the last 20 changes of a service until the service is removed.
     """
     hint = "shows the known versions"
-    HistoryView("service", COLUMNS, _fetch, _row, _print_details, hint).show(
-        app, service, diff, style
-    )
+    HistoryView("service", COLUMNS, _fetch, _row, _print_details, hint).show(app, service, diff)
 
 
 def _fetch(app: App, service: str) -> list[Json]:

@@ -8,15 +8,7 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common import services as listing
 from swarmlet.cli.common.api_objects import ApiService, decode
-from swarmlet.cli.common.options import (
-    NO_RESOLVE,
-    STACK,
-    TIMEOUT,
-    YES,
-    FilterValues,
-    filters_query,
-    list_options,
-)
+from swarmlet.cli.common.options import NO_RESOLVE, STACK, TIMEOUT, YES, FilterValues, list_options
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
@@ -44,23 +36,23 @@ def require_stack_services(app: App, name: str) -> list[Json]:
 @click.command(epilog=example("swarmlet stack ls"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List stacks."""
     rows = [{"Name": name, "Services": str(n)} for name, n in listing.count_by_stack(app)]
-    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, key="Name")
 
 
 @click.command(epilog=example("swarmlet stack services shop"))
 @click.argument("stack", type=STACK)
 @list_options(*listing.FILTERS)
 @pass_app
-def services(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
+def services(app: App, /, stack: str, wanted: FilterValues) -> None:
     """List the services of a stack."""
     members = decode(require_stack_services(app, stack), list[ApiService])
     if wanted:
-        fit = {service.id for service in listing.list_services(app, filters_query(wanted))}
+        fit = {service.id for service in listing.list_services(app, encode_filters(**wanted))}
         members = [service for service in members if service.id in fit]
-    listing.print_services(app, members, style=style, **how)
+    listing.print_services(app, members)
 
 
 @click.command(epilog=example("swarmlet stack ps shop"))
@@ -68,11 +60,11 @@ def services(app: App, /, stack: str, wanted: FilterValues, style: str, **how: b
 @list_options("id", "name", "node", "desired-state")
 @NO_RESOLVE
 @pass_app
-def ps(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
+def ps(app: App, stack: str, wanted: FilterValues, *, no_resolve: bool) -> None:
     """List the tasks of a stack."""
     ids = [str(s["ID"]) for s in require_stack_services(app, stack)]
     stack_tasks = tasks.fetch_tasks(app, encode_filters(**wanted, service=ids))
-    tasks.print_tasks(app, stack_tasks, style=style, **how)
+    tasks.print_tasks(app, stack_tasks, no_resolve=no_resolve)
 
 
 @click.command(epilog=example("swarmlet stack rm shop", "swarmlet stack rm --yes --volumes shop"))

@@ -64,13 +64,13 @@ def requiring_history() -> Generator[None]:
 @diff_option("versions")
 @FORMAT
 @pass_app
-def history(app: App, stack: str | None, diff: str | None, style: str) -> None:
+def history(app: App, stack: str | None, diff: str | None) -> None:
     """Show the deployments of STACK: when, by whom, what changed, and how they ended.
 
     The latest is first. swarmlet stores the last 20 until the stack is removed.
     """
     view = HistoryView("stack", COLUMNS, _fetch, _row, _print_details, "lists the versions")
-    stack, count = view.show(app, stack, diff, style)
+    stack, count = view.show(app, stack, diff)
     if not count:
         app.note(f"the history of {stack} begins with its next deployment")
 

@@ -101,7 +101,7 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
         labels = " ".join(f"{name}={value}" for name, value in (node["Labels"] or {}).items())
         app.note(one_line(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
     app.note("\nOn each of them that still runs: sudo swarmlet leave --force, then join again.\n")
-    print_new_cluster(app, str(done["NodeID"]), style=str(rest["style"]) or app.style)
+    print_new_cluster(app, str(done["NodeID"]))
     if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
         app.note(f"\n    {print_unlock_key(app)}")
 

@@ -206,7 +206,7 @@ class _PruneReport(NamedTuple):
 @click.command(epilog=example("swarmlet system df", "swarmlet system df --format json"))
 @FORMAT
 @pass_app
-def df(app: App, style: str) -> None:
+def df(app: App) -> None:
     """Show the disk usage of all nodes, and how much of it is unused.
 
     A worker shows only its own disk.
@@ -219,10 +219,10 @@ def df(app: App, style: str) -> None:
         _row(name, usage) | {"Unused": format_bytes(free[name].size)}
         for name, usage in usage.items()
     ]
-    if len(rows) > 1 and (style or app.style or "table") == "table":
+    if len(rows) > 1 and app.style == "table":
         size = sum_usage(free.values()).size
         rows.append(_row("all", sum_usage(usage.values())) | {"Unused": format_bytes(size)})
-    print_table(app, _with_store(_USAGE_COLUMNS, rows), rows, style=style)
+    print_table(app, _with_store(_USAGE_COLUMNS, rows), rows)
     _name_missing(app, missing)
 
 
@@ -236,7 +236,7 @@ def df(app: App, style: str) -> None:
 )
 @FORMAT
 @pass_app
-def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> None:
+def prune(app: App, *, every: bool, volumes: bool, yes: bool) -> None:
     """Remove unused data on all nodes: ended containers, networks, images and build cache.
 
     Images of the cluster's services stay, also on nodes that do not run them at the moment. A
@@ -265,7 +265,7 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
         }
         for name, usage in reclaimed.items()
     ]
-    print_table(app, _RECLAIMED_COLUMNS, rows, style=style)
+    print_table(app, _RECLAIMED_COLUMNS, rows)
     _name_missing(app, missing)
 
 

@@ -104,9 +104,7 @@ _WHERE, _CHECK, _RESULT, _DETAIL, _FIX = COLUMNS
 @click.option("--only", multiple=True, metavar="NAME", help="Run only this check; repeatable.")
 @FORMAT
 @pass_app
-def doctor(
-    app: App, style: str, *, cluster: bool, mend: tuple[str, ...], only: tuple[str, ...]
-) -> None:
+def doctor(app: App, *, cluster: bool, mend: tuple[str, ...], only: tuple[str, ...]) -> None:
     """Check whether this machine is ready to be a node, or works well as one.
 
     You can run it before init or join, and at any time afterwards. Without --fix it changes
@@ -137,7 +135,7 @@ def doctor(
     if not (cluster or only or mend):
         with suppress(SwarmletError):  # needs a manager with a quorum
             findings += _protection_findings(_volume_groups(app, ALIVE_WITHIN))
-    print_findings(app, findings, style, SHOWN, lambda rows: _draw_table(app, rows, findings))
+    print_findings(app, findings, SHOWN, lambda rows: _draw_table(app, rows, findings))
     results = [finding.result for finding in findings]
     summary = checks.summarize_results(results)
     if PROBLEM in results:

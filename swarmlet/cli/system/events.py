@@ -8,9 +8,9 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import template
-from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option, filters_query
+from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option
 from swarmlet.cli.common.times import to_unix_time
-from swarmlet.client.api import Json
+from swarmlet.client.api import Json, encode_filters
 from swarmlet.display.cells import format_labels
 from swarmlet.runtime.plain_text import one_line
 
@@ -33,19 +33,18 @@ FILTERS: Final = (
 @filter_option(*FILTERS)
 @FORMAT
 @pass_app
-def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -> None:
+def events(app: App, since: str, until: str, wanted: FilterValues) -> None:
     """Show events as they happen: of the cluster, and of containers on this node."""
-    params = filters_query(wanted)
+    params = encode_filters(**wanted)
     for name, text in (("since", since), ("until", until)):
         if text:
             params[name] = to_unix_time(f"--{name}", text)
-    style = style or app.style
-    compiled = template.FormatTemplate(style) if style not in ("", "table", "json") else None
+    compiled = template.FormatTemplate(app.style) if app.style not in ("table", "json") else None
     for event in app.client.stream_json("/events", params):
         if compiled:
             app.out(compiled.render(event))
         else:
-            app.out(json.dumps(event) if style == "json" else one_line(format_event(event)))
+            app.out(json.dumps(event) if app.style == "json" else one_line(format_event(event)))
 
 
 def format_event(event: Json) -> str:

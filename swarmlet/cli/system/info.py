@@ -15,12 +15,11 @@ from swarmlet.errors import SwarmletError
 @click.command(epilog=example("swarmlet info", "swarmlet info --format json"))
 @FORMAT
 @pass_app
-def info(app: App, style: str) -> None:
+def info(app: App) -> None:
     """Show the state of this node and its cluster."""
     system_info = app.client.get("/info")
-    style = style or app.style
-    if style and style != "table":
-        print_object(app, system_info, style)
+    if app.style != "table":
+        print_object(app, system_info)
         return
     swarm = system_info.get("Swarm") or {}
     cluster = swarm.get("Cluster") or {}
@@ -45,16 +44,15 @@ def info(app: App, style: str) -> None:
 @click.command(epilog=example("swarmlet version"))
 @FORMAT
 @pass_app
-def version(app: App, style: str) -> None:
+def version(app: App) -> None:
     """Show the versions of the command line and of the daemon."""
     try:
         daemon: Json = app.client.get("/version")
         problem = ""
     except SwarmletError as error:
         daemon, problem = {}, error.message
-    style = style or app.style
-    if style and style != "table":
-        print_object(app, {"Client": {"Version": __version__}, "Server": daemon or None}, style)
+    if app.style != "table":
+        print_object(app, {"Client": {"Version": __version__}, "Server": daemon or None})
         return
     app.out(f"Client: swarmlet {__version__}")
     if problem:

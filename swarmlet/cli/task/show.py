@@ -4,27 +4,20 @@ import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import task_lookup, tasks
-from swarmlet.cli.common.options import (
-    INSPECT_FORMAT,
-    NO_RESOLVE,
-    TASK,
-    FilterValues,
-    filters_query,
-    list_options,
-)
+from swarmlet.cli.common.options import INSPECT_FORMAT, NO_RESOLVE, TASK, FilterValues, list_options
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.errors import UsageError
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import encode_filters, quote_segment
 
 
 @click.command(epilog=example("swarmlet task ls", "swarmlet task ls -f desired-state=running"))
 @list_options(*tasks.FILTERS)
 @NO_RESOLVE
 @pass_app
-def ls(app: App, /, wanted: FilterValues, style: str, **how: bool) -> None:
+def ls(app: App, wanted: FilterValues, *, no_resolve: bool) -> None:
     """List the tasks of all services."""
-    matches = tasks.fetch_tasks(app, filters_query(wanted))
-    tasks.print_tasks(app, matches, style=style, **how)
+    matches = tasks.fetch_tasks(app, encode_filters(**wanted))
+    tasks.print_tasks(app, matches, no_resolve=no_resolve)
 
 
 @click.command(epilog=example("swarmlet task restart web.3", "swarmlet task restart q3x0f8c1a2"))
@@ -50,7 +43,7 @@ def restart(app: App, task: tuple[str, ...]) -> None:
 @click.argument("task", nargs=-1, required=True, type=TASK)
 @INSPECT_FORMAT
 @pass_app
-def inspect(app: App, task: tuple[str, ...], style: str) -> None:
+def inspect(app: App, task: tuple[str, ...]) -> None:
     """Show details of tasks."""
     documents = [task_lookup.find_latest_task(app, reference) for reference in task]
-    print_objects(app, documents, style or app.style)
+    print_objects(app, documents)

@@ -43,7 +43,7 @@ _OTHER_LINES: Final = 3
 @FORMAT
 @NO_TRUNC
 @pass_app
-def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_trunc: bool) -> None:
+def stats(app: App, names: tuple[str, ...], *, no_stream: bool) -> None:
     """Show the resource usage of tasks: processor, memory, network and disk."""
     cluster = ClusterModel()
     for line in app.client.stream_json("/swarmlet/board"):
@@ -54,11 +54,11 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
         if not board.samples:
             continue
         rows = [_row(cluster, task) for task in _running_tasks(cluster, names)]
-        redraw = app.is_terminal() and not no_stream and (style or app.style) in {"", "table"}
+        redraw = app.is_terminal() and not no_stream and app.style == "table"
         max_rows = shutil.get_terminal_size().lines - _OTHER_LINES if redraw else len(rows)
         if redraw:
             console.echo(_CLEAR_SCREEN, newline=False)
-        print_table(app, COLUMNS, rows[:max_rows], style=style, no_trunc=no_trunc)
+        print_table(app, COLUMNS, rows[:max_rows])
         if len(rows) > max_rows:
             app.note(f"… and {len(rows) - max_rows} more")
         if no_stream:
