@@ -25,15 +25,22 @@ class Span(NamedTuple):
 NO_VALUE: Final = Span("–", "dim")
 
 
-def sparkline(values: Sequence[float], top: float) -> str:
-    """A sparkline with one cell per value, scaled to ``top``. Any positive value is visible."""
-    if top <= 0:
-        return LEVELS[0] * len(values)
+def chart(values: Sequence[float], top: float, height: int) -> list[str]:
+    """The lines of a bar chart with one column per value, scaled to ``top``; top line first."""
     steps = len(LEVELS) - 1
-    return "".join(
-        LEVELS[min(steps, max(1, round(steps * value / top)))] if value > 0 else LEVELS[0]
+    eighths = [
+        min(steps * height, max(1, round(steps * height * value / top))) if value > 0 < top else 0
         for value in values
-    )
+    ]
+    return [
+        "".join(LEVELS[min(steps, max(0, level - steps * row))] for level in eighths)
+        for row in reversed(range(height))
+    ]
+
+
+def sparkline(values: Sequence[float], top: float) -> str:
+    """A chart of one line. Any positive value is visible."""
+    return chart(values, top, 1)[0]
 
 
 def mode_of(spec: ServiceSpec) -> str:

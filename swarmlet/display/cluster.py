@@ -69,7 +69,9 @@ def summarize_tasks(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskS
         if slot[0].state == "complete" == slot[0].desired:
             completed += 1
             continue
-        live += [t for t in slot if t.state not in ENDED or (t is slot[0] and not _is_stopped(t))]
+        live += [
+            t for t in slot if t.state not in ENDED or (t is slot[0] and t.state not in STOPPED)
+        ]
         reason = reason or _slot_error(slot)
     running = [t for t in live if t.state == "running" and t.desired not in STOPPED]
     return TaskSummary(
@@ -86,14 +88,10 @@ def summarize_tasks(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskS
     )
 
 
-def _is_stopped(task: TaskRow) -> bool:
-    return task.state in STOPPED
-
-
 def _slot_error(slot: list[TaskRow]) -> str:
     """Why a slot has no running task: the error of its newest task, or of an earlier one."""
     newest = slot[0]
-    if newest.state in ("running", "complete") or _is_stopped(newest):
+    if newest.state in {"running", "complete", *STOPPED}:
         return ""
     return newest.error or first_error(slot[1:])
 

@@ -86,7 +86,6 @@ class _CapturingApp(App):
         self.output.append(text)
 
     def out_lines(self, lines: Iterable[bytes], *, err: bool = False) -> None:
-        del err
         self.output.append(b"".join(lines).decode(errors="replace"))
 
     def note(self, text: str) -> None:
@@ -96,7 +95,6 @@ class _CapturingApp(App):
         self.output.append(f"warning: {text}")
 
     def is_terminal(self, *, err: bool = False) -> bool:
-        del err
         return False
 
 
@@ -180,7 +178,7 @@ class Dashboard:
         self._refresh = refresh
         self._send, self._receive = trio.open_memory_channel[DashboardMessage | MouseEvent](BACKLOG)
         self._subscription = BoardSubscription(addresses, self._send)
-        self._screen = render.Screen([])
+        self._screen = render.Block([])
         self._stale = Wakeup()
         self._log = trio.CancelScope()
         self._keyboard = trio.CancelScope()

@@ -6,20 +6,10 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import BadValue
-
-#: The views, and their order on the screen.
-VIEWS = (
-    "overview",
-    "nodes",
-    "services",
-    "tasks",
-    "stacks",
-    "networks",
-    "events",
-    "raft",
-    "routes",
-    "problems",
-)
+from swarmlet.tui import app as dashboard
+from swarmlet.tui.core.state import VIEW_NAMES
+from swarmlet.tui.feed import fetch_board
+from swarmlet.tui.theme import Theme
 
 #: The shortest time between frames, in seconds; a higher rate is not visible.
 MIN_REFRESH = 0.05
@@ -32,7 +22,9 @@ MIN_REFRESH = 0.05
         "swarmlet top --once --view nodes | less",
     )
 )
-@click.option("--view", type=click.Choice(VIEWS), default=VIEWS[0], help="View to start with.")
+@click.option(
+    "--view", type=click.Choice(VIEW_NAMES), default="overview", help="View to start with."
+)
 @click.option(
     "--refresh", default=0.25, metavar="SECONDS", help="Shortest time between two redraws."
 )
@@ -48,10 +40,6 @@ def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plai
         raise BadValue(
             f"--refresh: {refresh:g} is too small", advice=f"use {MIN_REFRESH:g} or more"
         )
-    from swarmlet.tui import app as dashboard
-    from swarmlet.tui.feed import fetch_board
-    from swarmlet.tui.theme import Theme
-
     unicode = not plain and sys.stdout.encoding.lower().startswith("utf")
     theme = Theme(colours=app.uses_color(), ascii=not unicode)
     board = fetch_board(app.client)  # a failure at the start is reported as by any command

@@ -24,10 +24,9 @@ def format_time(instant: Instant, zone: dt.tzinfo) -> str:
 
 def event_rows(cluster: ClusterModel, _: ListScope) -> Sequence[EventRow]:
     """The rows of all stored events, newest first."""
-    events = cluster.events
     return [
         EventRow(id=f"{event.at} {event.name} {event.text}", event=event)
-        for event in reversed(events)
+        for event in reversed(cluster.events)
     ]
 
 

@@ -38,7 +38,6 @@ def _level(cluster: ClusterModel, row: NodeRow) -> str:
 
 
 def manager_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NodeRow]:
-    """The rows of all managers, sorted by name."""
     return sorted((n for n in cluster.nodes.values() if n.manager), key=lambda row: row.name)
 
 

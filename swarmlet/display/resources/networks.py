@@ -37,7 +37,6 @@ def _services(cluster: ClusterModel, row: NetworkRow) -> int:
 
 
 def network_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NetworkRow]:
-    """The rows of all networks, sorted by name."""
     return sorted(cluster.networks.values(), key=lambda row: row.name)
 
 

@@ -1,6 +1,6 @@
 """The dashboard's table of tasks. Pure."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display import amounts
@@ -112,20 +112,12 @@ def task_severity(_: ClusterModel, task: TaskRow) -> str:
 
 def task_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[TaskRow]:
     """The rows of all tasks, or those of a service or node, sorted by service and slot."""
-    return tuple(_rows(cluster, scope))
-
-
-def _rows(cluster: ClusterModel, scope: ListScope) -> Iterator[TaskRow]:
+    rows: list[TaskRow] = []
     for service in sorted(cluster.services.values(), key=lambda row: row.name):
-        if scope.kind == "service" and service.id != scope.id:
-            continue
-        summary = cluster.summaries.get(service.id, TaskSummary())
-        service_tasks = summary.tasks if scope.past else summary.live
-        yield from (
-            service_tasks
-            if scope.kind != "node"
-            else (t for t in service_tasks if t.node == scope.id)
-        )
+        if scope.kind != "service" or service.id == scope.id:
+            summary = cluster.summaries.get(service.id, TaskSummary())
+            rows += summary.tasks if scope.past else summary.live
+    return [task for task in rows if task.node == scope.id] if scope.kind == "node" else rows
 
 
 TABLE: Final[TableSpec] = TableSpec(

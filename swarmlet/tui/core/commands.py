@@ -21,7 +21,7 @@ from swarmlet.model.problems import ClusterProblem
 from swarmlet.tui.core import actions, keymap, lists, navigation
 from swarmlet.tui.core.navigation import UpdateResult
 from swarmlet.tui.core.state import (
-    VIEWS,
+    VIEW_NAMES,
     CaptureCommand,
     DashboardState,
     FollowLog,
@@ -59,11 +59,15 @@ VERBS: Final = {
 _READS: Final = frozenset({"logs", "why", "history"})
 
 
+def _refuse(state: DashboardState, reason: str, style: str = "warn") -> UpdateResult:
+    return navigation.with_notice(state, reason, style), ()
+
+
 def run_typed_command(state: DashboardState, text: str) -> UpdateResult:
     try:
         words = shlex.split(text)
     except ValueError as exc:
-        return navigation.with_notice(state, f"{text}: {str(exc).lower()}", "bad"), ()
+        return _refuse(state, f"{text}: {str(exc).lower()}", "bad")
     words = words[1:] if words[:1] == ["swarmlet"] else words
     return _execute(state, words) if words else (state, ())
 
@@ -72,7 +76,7 @@ def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
     match words:
         case ["q" | "quit" | "exit"]:
             return state, (Quit(),)
-        case [view] if view in {*VIEWS.values(), "problems"}:
+        case [view] if view in VIEW_NAMES:
             return navigation.switch_view(state, view)
         case [noun, name] if noun in NOUNS and (row := find_row(state, NOUNS[noun], name)):
             after, effects = navigation.switch_view(state, NOUNS[noun])
@@ -81,7 +85,7 @@ def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
         case [word, name] if word in VERBS and _is_offered(state, word):
             return _run_action(state, word, name)
         case [word, _] if word in VERBS and not state.readonly:
-            return navigation.with_notice(state, f"a {state.role} may not {word}", "warn"), ()
+            return _refuse(state, f"a {state.role} may not {word}")
     return _external_command(state, words)
 
 
@@ -93,16 +97,16 @@ def _run_action(state: DashboardState, word: str, name: str) -> UpdateResult:
     verb, table = VERBS[word]
     row = find_row(state, table, name)
     if row is None:
-        return navigation.with_notice(state, f"there is no {table[:-1]} {name}", "bad"), ()
+        return _refuse(state, f"there is no {table[:-1]} {name}", "bad")
     return dispatch_action(state, verb, table, (row,))
 
 
 def _external_command(state: DashboardState, words: list[str]) -> UpdateResult:
     if words[0] not in ROOT:
         hint = f"{words[0]}: no such view or command; Tab shows the choices"
-        return navigation.with_notice(state, hint, "bad"), ()
+        return _refuse(state, hint, "bad")
     if state.readonly:
-        return navigation.with_notice(state, "this dashboard is read-only (--readonly)", "warn"), ()
+        return _refuse(state, "this dashboard is read-only (--readonly)")
     return state, (RunInTerminal(tuple(words)),)
 
 
@@ -114,13 +118,7 @@ def completion_candidates(state: DashboardState, text: str) -> list[str]:
 def _next(state: DashboardState, before: list[str]) -> Iterable[str]:
     """The words that may follow ``before`` on the command line."""
     if not before:
-        return [
-            *VIEWS.values(),
-            "problems",
-            *NOUNS,
-            *(word for word in VERBS if _is_offered(state, word)),
-            "quit",
-        ]
+        return [*VIEW_NAMES, *NOUNS, *(word for word in VERBS if _is_offered(state, word)), "quit"]
     table = NOUNS.get(before[0]) or (VERBS[before[0]][1] if before[0] in VERBS else "")
     if len(before) == 1:
         entry = ROOT.get(before[0])
@@ -161,7 +159,7 @@ def dispatch_action(
     if table == "routes":  # its keys act on the route's service
         table, rows = "services", _services_of(state, rows)
     if not rows:
-        return navigation.with_notice(state, "no row is selected", "warn"), ()
+        return _refuse(state, "no row is selected")
     if table in {"events", "problems"}:
         return _event(state, rows[0]) if table == "events" else _problem(state, rows[0].problem)
     first = rows[0]
@@ -192,7 +190,7 @@ def _problem(state: DashboardState, problem: ClusterProblem) -> UpdateResult:
     for table, name in names.items():
         if name and (row := find_row(state, table, name)):
             return dispatch_action(state, "open", table, (row,))
-    return navigation.with_notice(state, f"{problem.object} has no page here", "warn"), ()
+    return _refuse(state, f"{problem.object} has no page here")
 
 
 def _event(state: DashboardState, row: EventRow) -> UpdateResult:
@@ -204,9 +202,7 @@ def _event(state: DashboardState, row: EventRow) -> UpdateResult:
         else None
     )
     if target is None:
-        return navigation.with_notice(
-            state, f"{row.event.name} does not exist any more", "warn"
-        ), ()
+        return _refuse(state, f"{row.event.name} does not exist any more")
     return dispatch_action(state, "open", table, (target,))
 
 
@@ -227,15 +223,13 @@ def _open_pager(
 def _change(state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]) -> UpdateResult:
     """Start an action on rows: open a shell or a confirmation dialog. Refused while offline."""
     if state.is_offline:
-        return navigation.with_notice(
-            state, "actions are disabled until the managers answer again", "warn"
-        ), ()
+        return _refuse(state, "actions are disabled until the managers answer again")
     if verb == "shell":
         return state, (RunInTerminal(("exec", rows[0].id), pause=False),)
     action = verb if verb in ACTIONS else f"{verb} {table}"
     dialog = actions.build_dialog(action, state.displayed_cluster, rows)
     if isinstance(dialog, str):
-        return navigation.with_notice(state, dialog, "warn"), ()
+        return _refuse(state, dialog)
     return replace(state, dialog=dialog), ()
 
 

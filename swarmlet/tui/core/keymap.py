@@ -3,21 +3,11 @@
 from typing import Final, NamedTuple
 
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.tui.core.lists import TABLES
 from swarmlet.tui.core.state import VIEWS
 
 #: The contexts of bindings, named after the list with the cursor. The pager's is ``text``.
-LISTS: Final = (
-    "services",
-    "nodes",
-    "tasks",
-    "stacks",
-    "networks",
-    "events",
-    "members",
-    "routes",
-    "problems",
-)
-OBJECTS: Final = ("services", "nodes", "tasks", "stacks", "networks")
+LISTS: Final = tuple(TABLES)
 
 
 class KeyBinding(NamedTuple):
@@ -75,7 +65,9 @@ KEYS: Final = (
     ),
     KeyBinding("describe", ("d",), "show the details", "describe", ("services", "nodes")),
     KeyBinding("history", ("h",), "show the changes, and who made them", "", ("services",)),
-    KeyBinding("raw", ("y",), "show everything as JSON", "", OBJECTS[:3] + OBJECTS[4:]),
+    KeyBinding(
+        "raw", ("y",), "show everything as JSON", "", ("services", "nodes", "tasks", "networks")
+    ),
     KeyBinding(
         "remove",
         ("ctrl-d",),

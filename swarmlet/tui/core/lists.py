@@ -86,18 +86,16 @@ def move_cursor_to(pane: Pane, index: int) -> Pane:
     return replace(pane, viewport=pane.viewport._replace(cursor=cursor))
 
 
+def position_after(key: str, position: int, *, height: int, last: int) -> int:
+    """Where a key leads in a list or a text: up, down, pgup, pgdn, first or last."""
+    page = max(1, height - 1)
+    steps = {"up": -1, "down": 1, "pgup": -page, "pgdn": page}
+    return position + steps[key] if key in steps else {"first": 0, "last": last}[key]
+
+
 def move_cursor(pane: Pane, key: str) -> Pane:
-    """Move a pane's cursor by a key: up, down, pgup, pgdn, first or last."""
-    cursor, page = pane.viewport.cursor, max(1, pane.height - 1)
-    targets = {
-        "up": cursor - 1,
-        "down": cursor + 1,
-        "pgup": cursor - page,
-        "pgdn": cursor + page,
-        "first": 0,
-        "last": len(pane.rows) - 1,
-    }
-    return move_cursor_to(pane, targets[key])
+    cursor = position_after(key, pane.viewport.cursor, height=pane.height, last=len(pane.rows) - 1)
+    return move_cursor_to(pane, cursor)
 
 
 def toggle_mark(pane: Pane) -> Pane:

@@ -55,7 +55,8 @@ def with_pane(state: DashboardState, changed: Pane) -> DashboardState:
 
 
 def refresh_state(state: DashboardState) -> DashboardState:
-    return with_page(state, refresh_page(state.page, state.displayed_cluster))
+    panes = tuple(refresh_pane(pane, state.displayed_cluster) for pane in state.page.panes)
+    return with_page(state, replace(state.page, panes=panes))
 
 
 def push_page(state: DashboardState, page: Page, *effects: Effect) -> UpdateResult:
@@ -142,7 +143,3 @@ def help_page(context: str, role: ClientRole) -> Page:
     sources = tuple(dict.fromkeys(line.source for line in lines))
     pager = Pager(lines=lines, sources=sources, ended="esc: back")
     return Page(name="keys", title=f"keys for {context}", pager=pager)
-
-
-def refresh_page(page: Page, cluster: ClusterModel) -> Page:
-    return replace(page, panes=tuple(refresh_pane(pane, cluster) for pane in page.panes))

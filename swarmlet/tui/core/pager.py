@@ -10,6 +10,7 @@ from rich.cells import chop_cells
 from swarmlet.display.cells import Span
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import filters
+from swarmlet.tui.core.lists import position_after
 from swarmlet.tui.core.state import LinesReceived, Pager, PagerLine
 from swarmlet.tui.core.text import Line, display_width, fit_text, keep_end
 
@@ -50,16 +51,8 @@ def visible_lines(pager: Pager) -> Sequence[PagerLine]:
 
 def scroll(pager: Pager, key: str) -> Pager:
     """Scroll a pager by a key. At the end it follows new lines again."""
-    first, count, page = pager.first, len(visible_lines(pager)), max(1, pager.height - 1)
-    targets = {
-        "up": first - 1,
-        "down": first + 1,
-        "pgup": first - page,
-        "pgdn": first + page,
-        "first": 0,
-        "last": count,
-    }
-    top = max(0, targets[key])
+    count = len(visible_lines(pager))
+    top = max(0, position_after(key, pager.first, height=pager.height, last=count))
     return replace(pager, top=-1 if top + pager.height >= count else top)
 
 

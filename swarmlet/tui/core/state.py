@@ -23,6 +23,7 @@ VIEWS: Final = {
     "8": "raft",
     "9": "routes",
 }
+VIEW_NAMES: Final = (*VIEWS.values(), "problems")
 
 
 class Pane(msgspec.Struct, frozen=True, kw_only=True):

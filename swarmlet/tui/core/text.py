@@ -8,7 +8,7 @@ from typing import Final
 
 from rich.cells import cell_len, set_cell_size
 
-from swarmlet.display.cells import LEVELS, Span
+from swarmlet.display.cells import Span
 from swarmlet.runtime.plain_text import one_line
 
 CUT: Final = "…"
@@ -54,13 +54,11 @@ def line_width(line: Iterable[Span]) -> int:
     return sum(display_width(span.text) for span in line)
 
 
-def fit_line(line: Sequence[Span], width: int, *, style: str = "") -> Line:
+def fit_line(line: Sequence[Span], width: int) -> Line:
     """Truncate or pad a line of spans to exactly ``width`` cells."""
     used_width = line_width(line)
     if used_width <= width:
-        return (
-            (*line, Span(" " * (width - used_width), style)) if used_width < width else tuple(line)
-        )
+        return (*line, Span(" " * (width - used_width))) if used_width < width else tuple(line)
     spans: list[Span] = []
     for span in line:
         span_width = display_width(span.text)
@@ -80,15 +78,15 @@ def justify(left: Sequence[Span], right: Sequence[Span], width: int) -> Line:
     return (*fit_line(left, rest), *right)
 
 
-def join_columns(blocks: Sequence[tuple[Sequence[Line], int]], gap: int = 2) -> list[Line]:
-    """Place blocks of lines side by side, each at its given width."""
+def join_columns(blocks: Sequence[tuple[Sequence[Line], int]]) -> list[Line]:
+    """Place blocks of lines side by side, each at its given width, two cells apart."""
     height = max((len(lines) for lines, _ in blocks), default=0)
     result: list[Line] = []
     for number in range(height):
         line: list[Span] = []
         for lines, width in blocks:
             if line:
-                line.append(Span(" " * gap))
+                line.append(Span("  "))
             line += fit_line(lines[number] if number < len(lines) else EMPTY, width)
         result.append(tuple(line))
     return result
@@ -151,16 +149,3 @@ def _cells(text: str, start: int, end: int) -> str:
     while display_width(tail) > end - start:
         tail = tail[1:]
     return " " * (end - start - display_width(tail)) + tail
-
-
-def chart(values: Sequence[float], top: float, height: int) -> list[str]:
-    """The lines of a bar chart with one column per value, scaled to ``top``; top line first."""
-    steps = len(LEVELS) - 1
-    eighths = [
-        min(steps * height, max(1, round(steps * height * value / top))) if value > 0 < top else 0
-        for value in values
-    ]
-    return [
-        "".join(LEVELS[min(steps, max(0, level - steps * row))] for level in eighths)
-        for row in reversed(range(height))
-    ]

@@ -20,6 +20,7 @@ from swarmlet.tui.core.state import (
     Disconnected,
     KeyPressed,
     LinesReceived,
+    Pager,
     Pane,
     Pasted,
     Quit,
@@ -147,7 +148,7 @@ def _run_binding(state: DashboardState, key: str) -> UpdateResult:
     if bind.action in _GLOBAL_ACTIONS:
         return _GLOBAL_ACTIONS[bind.action](state, key)
     if state.page.pager:
-        return _on_pager_key(state, bind.action), ()
+        return _on_pager_key(state, state.page.pager, bind.action), ()
     pane = state.page.panes[state.page.focus]
     if bind.action in _MOVES:
         return navigation.with_pane(state, lists.move_cursor(pane, bind.action)), ()
@@ -158,10 +159,7 @@ def _run_binding(state: DashboardState, key: str) -> UpdateResult:
     return commands.dispatch_action(state, bind.action, pane.table, lists.selected_rows(pane))
 
 
-def _on_pager_key(state: DashboardState, action: str) -> DashboardState:
-    pager = state.page.pager
-    if pager is None:
-        return state
+def _on_pager_key(state: DashboardState, pager: Pager, action: str) -> DashboardState:
     if action in _MOVES:
         pager = scroll(pager, action)
     elif action in ("left", "right"):
@@ -181,9 +179,7 @@ def _on_escape(state: DashboardState, _: str) -> UpdateResult:
         return replace(state, hidden=True), ()
     pane = navigation.focused_pane(state)
     if pane and pane.viewport.marks:
-        return navigation.with_pane(
-            state, replace(pane, viewport=pane.viewport._replace(marks=frozenset()))
-        ), ()
+        return _without_marks(state), ()
     if current_filter(state):
         return with_filter(state, ""), ()
     return navigation.pop_page(state)
@@ -302,11 +298,13 @@ def handle_dialog_key(state: DashboardState, dialog: Dialog, key: str) -> Update
 
 
 def _submit(state: DashboardState, dialog: Dialog) -> UpdateResult:
-    unmarked = state
-    if pane := navigation.focused_pane(state):
-        viewport = pane.viewport._replace(marks=frozenset())
-        unmarked = navigation.with_pane(state, replace(pane, viewport=viewport))
-    after = navigation.with_notice(
-        replace(unmarked, dialog=None), f"{actions.dialog_title(dialog)} …", "busy"
-    )
+    closed = replace(_without_marks(state), dialog=None)
+    after = navigation.with_notice(closed, f"{actions.dialog_title(dialog)} …", "busy")
     return after, (RunCommands(actions.action_commands(dialog)),)
+
+
+def _without_marks(state: DashboardState) -> DashboardState:
+    if (pane := navigation.focused_pane(state)) is None:
+        return state
+    viewport = pane.viewport._replace(marks=frozenset())
+    return navigation.with_pane(state, replace(pane, viewport=viewport))

@@ -6,7 +6,7 @@ from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.model.dashboard import Board
 from swarmlet.tui.core import update
 from swarmlet.tui.core.screen import render
-from swarmlet.tui.core.screen.render import Screen
+from swarmlet.tui.core.screen.render import Block
 from swarmlet.tui.core.state import (
     BoardReceived,
     DashboardMessage,
@@ -36,7 +36,7 @@ class User:
     ) -> None:
         self.state = update.init(apply_board(ClusterModel(), board), view, readonly=readonly)
         self.effects: list[Effect] = []
-        self.screen = Screen([])
+        self.screen = Block([])
         self.send(Resized(*size))
 
     def send(self, *messages: DashboardMessage) -> None:

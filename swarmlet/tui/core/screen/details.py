@@ -1,14 +1,14 @@
 """Facts and charts about the object of a page."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from textwrap import wrap
 from typing import Final, NamedTuple
 
 from swarmlet.display import amounts
 from swarmlet.display.amounts import format_cpu, format_percent, short_bytes
-from swarmlet.display.cells import Span, format_mode, sparkline
+from swarmlet.display.cells import Span, chart, format_mode, sparkline
 from swarmlet.display.cluster import BROKEN, NOTHING, PERIODS, ClusterModel, UsagePeriod, trend
 from swarmlet.display.resources import networks, nodes, routes, services, tasks
 from swarmlet.display.table import ListScope
@@ -21,7 +21,7 @@ from swarmlet.model.dashboard import (
     image_version,
 )
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.tui.core.text import Line, chart, fit_line, join_columns, keep_end, line_width, rule
+from swarmlet.tui.core.text import Line, fit_line, join_columns, keep_end, line_width, rule
 
 # --- details ------------------------------------------------------------------------------------
 
@@ -57,22 +57,20 @@ def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Li
             *(half, ResourceUsage(cpu=node.nano_cpus, memory=node.memory)),
         )
     elif kind == "task" and (task := cluster.tasks.get(ident)):
-        return _format_facts(list(_task_facts(cluster, task, width)), width)
+        return _format_facts(_task_facts(cluster, task, width), width)
     elif kind == "network" and (network := cluster.networks.get(ident)):
-        return _format_facts(list(_network_facts(cluster, network)), width)
+        return _format_facts(_network_facts(cluster, network), width)
     else:
         return []
     columns = join_columns([(_format_facts(facts, half), half), (usage, half)])
     return [*columns, *_format_facts(notes, width)]
 
 
-def _format_facts(facts: Sequence[Detail], width: int) -> list[Line]:
-    return [fit_line((Span(f" {key:<9}", "dim"), *value_of(value)), width) for key, value in facts]
-
-
-def value_of(value: Span) -> Line:
-    """A detail's value as a line, with control characters removed."""
-    return (Span(one_line(value.text), value.style),)
+def _format_facts(facts: Iterable[Detail], width: int) -> list[Line]:
+    return [
+        fit_line((Span(f" {key:<9}", "dim"), Span(one_line(value.text), value.style)), width)
+        for key, value in facts
+    ]
 
 
 def _wrapped(key: str, value: Span, width: int) -> Iterator[Detail]:

@@ -54,10 +54,10 @@ Window = tuple[int, int]
 
 
 class Block(NamedTuple):
-    """A rendered part of a screen. Its click targets are relative to its own top left corner."""
+    """A rendered screen or a part of one. Click targets are relative to its top left corner."""
 
     lines: list[Line]
-    windows: tuple[Window, ...]
+    windows: tuple[Window, ...] = ()
     targets: tuple[ClickTarget, ...] = ()
 
 
@@ -165,7 +165,7 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
     A focused list that does not fit below the services replaces them.
     """
     cluster, focus = state.displayed_cluster, state.page.focus
-    block = Block([details.cluster_line(cluster, width)], ())
+    block = Block([details.cluster_line(cluster, width)])
     foot = [*_ticker(cluster), details.task_state_bar(cluster, width)] if height > 14 else []
     room = height - 1 - len(foot)
     lists = {_SERVICES: _list(state, _SERVICES, width, room)}
@@ -258,21 +258,13 @@ MIN_SCREEN_SIZE: Final = (40, 8)
 WHEEL: Final = 3
 
 
-class Screen(NamedTuple):
-    """A rendered screen: its lines, the visible rows of each list, and its click targets."""
-
-    lines: list[Line]
-    windows: tuple[Window, ...] = ()
-    targets: tuple[ClickTarget, ...] = ()
-
-
-def render_screen(state: DashboardState) -> Screen:
+def render_screen(state: DashboardState) -> Block:
     """Render the whole screen, with exactly the terminal's width and height."""
     width, height = state.size
     if width < MIN_SCREEN_SIZE[0] or height < MIN_SCREEN_SIZE[1]:
         message = f"too small: {MIN_SCREEN_SIZE[0]}x{MIN_SCREEN_SIZE[1]} is needed"
         lines = [(Span(message),), *[EMPTY] * (height - 1)]
-        return Screen([fit_line(line, width) for line in lines])
+        return Block([fit_line(line, width) for line in lines])
     tabs, tab_targets = frame.tabs(state)
     foot, foot_targets = frame.footer(state)
     top: list[Line] = [frame.header(state), tabs]
@@ -286,7 +278,7 @@ def render_screen(state: DashboardState) -> Screen:
         lines = [tuple(Span(span.text, "dim") for span in line) for line in lines]
     groups = ((1, tab_targets), (height - 1, foot_targets), (len(top), body.targets))
     targets = [t._replace(y=t.y + offset) for offset, group in groups for t in group]
-    return Screen(frame.overlay_dialog(state, [*top, *lines, foot]), body.windows, tuple(targets))
+    return Block(frame.overlay_dialog(state, [*top, *lines, foot]), body.windows, tuple(targets))
 
 
 def render_full_page(state: DashboardState, width: int) -> list[Line]:
@@ -308,7 +300,7 @@ def _without_cursor(line: Line) -> Line:
     return tuple(Span(span.text.replace("▸", " ", 1), span.style) for span in line)
 
 
-def hit_test(drawn: Screen, mouse: MouseEvent) -> tuple[DashboardMessage, ...]:
+def hit_test(drawn: Block, mouse: MouseEvent) -> tuple[DashboardMessage, ...]:
     """Translate a mouse click or a turn of the wheel into dashboard messages."""
     if mouse.button in ("up", "down"):
         return (KeyPressed(mouse.button),) * WHEEL
