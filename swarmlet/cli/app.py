@@ -74,6 +74,10 @@ class App:
             return (self._path,)
         return contexts.resolve_addresses(self.connection_flags, os.environ)
 
+    def context_selection(self) -> contexts.ContextSelection:
+        current = contexts.open_context_store(os.environ).current()
+        return contexts.select_context(self.connection_flags, os.environ, current)
+
     @property
     def path(self) -> DaemonAddress:
         """The address of the daemon that answered last, or that will be tried first."""

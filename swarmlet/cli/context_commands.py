@@ -71,20 +71,9 @@ def use(app: App, name: str) -> None:
     """Set the current context. The context default is the daemon of this machine."""
     contexts.open_context_store(os.environ).use(name)
     app.out(name)
-    if choice := _overridden(app):
-        app.warn(f"{choice.source} is set, and takes precedence over the current context")
-
-
-def _overridden(app: App) -> contexts.ContextSelection | None:
-    """Return the context or host that an environment variable selects; None if none does."""
-    choice = contexts.select_context(
-        app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
-    )
-    return (
-        choice
-        if choice.source in ("SWARMLET_HOST", "SWARMLET_CONTEXT", contexts.CREDENTIAL)
-        else None
-    )
+    source = app.context_selection().source
+    if source in ("SWARMLET_HOST", "SWARMLET_CONTEXT", contexts.CREDENTIAL):
+        app.warn(f"{source} is set, and takes precedence over the current context")
 
 
 @click.command(epilog=example("swarmlet context ls", "swarmlet context ls -q"))
@@ -97,7 +86,7 @@ def ls(app: App) -> None:
     SWARMLET_CREDENTIAL, context use. If none is set, commands go to the daemon of this machine.
     """
     store = contexts.open_context_store(os.environ)
-    choice = contexts.select_context(app.connection_flags, os.environ, store.current())
+    choice = app.context_selection()
     default_host = (
         choice.host or os.environ.get("SWARMLET_HOST") or contexts.format_host(DEFAULT_SOCKET)
     )

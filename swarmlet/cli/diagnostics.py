@@ -47,8 +47,6 @@ _CHECK: Final = "/swarmlet/network/check"
 class ChecksFailed(CliError):
     """A check found a problem, which the printed report names."""
 
-    code = "failed"
-
 
 @click.command(
     epilog=example("swarmlet network plan", "swarmlet network plan --format json | jq .Plan.links")

@@ -67,8 +67,6 @@ class DidNotConverge(CliError):
 class PartialFailure(CliError):
     """Several objects were named and some failed; each has been reported."""
 
-    code = "failed"
-
 
 _GRPC: Final = re.compile(r"^rpc error: code = \w+ desc = ")
 
@@ -101,13 +99,9 @@ def exit_status_of(error: SwarmletError) -> int:
     return error.remote_exit_status if isinstance(error, RemoteError) else error.exit_status
 
 
-def code_of(error: SwarmletError) -> str:
-    return error.remote_code if isinstance(error, RemoteError) else error.code
-
-
 def render_error(error: SwarmletError, *, color: bool) -> str:
     """Format an error as the lines error, why, now, fix and code, omitting empty ones."""
-    code = code_of(error)
+    code = error.remote_code if isinstance(error, RemoteError) else error.code
     reason = str(getattr(error, "why", ""))
     # A usage error with a cause, such as an unreadable file, needs no advice about syntax.
     fix = error.advice or ("" if reason and code == UsageError.code else _ADVICE.get(code, ""))

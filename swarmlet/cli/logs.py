@@ -34,6 +34,7 @@ from swarmlet.cli.stacks.commands import require_stack_services
 from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import NotSupported
 from swarmlet.model.dashboard import task_label
+from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -187,7 +188,6 @@ def _with_advice(error: RemoteError, targets: Mapping[str, str]) -> Exception:
 #: The colours of tasks, assigned in the order of their first lines.
 COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", "bright_yellow")
 
-_STDERR: Final = 2
 
 #: A line without a newline continues only if it has at least this many bytes.
 _SHORTEST_PIECE: Final = 4096
@@ -213,7 +213,7 @@ class LogPrinter:
             for task in part.tasks:
                 self._add_task(task)
             for stream, lines in groupby(part.lines, attrgetter("stream")):
-                err = stream == _STDERR
+                err = stream == STDERR
                 self._app.out_lines([self._format_line(line, err=err) for line in lines], err=err)
             for notice in part.missing:
                 if notice.get("Failed"):

@@ -84,32 +84,21 @@ class LazyGroup(click.Group):
         super().__init__(**attrs)
         self.tree = tree
         self.prefix = prefix
-        self._loaded: dict[str, click.Command] = {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of the subcommands, in the order in which they are declared."""
-        del ctx
         return list(self.tree)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Load a command. An unsupported Docker command gets a stub that explains why."""
-        del ctx
         if cmd_name not in self.tree and ALIASES.get(cmd_name) in self.tree and self.prefix:
             cmd_name = ALIASES[cmd_name]
-        if cmd_name not in self._loaded:
-            command = self._find(cmd_name)
-            if command is None:
-                return None
-            self._loaded[cmd_name] = command
-        return self._loaded[cmd_name]
-
-    def _find(self, name: str) -> click.Command | None:
-        entry = self.tree.get(name)
+        entry = self.tree.get(cmd_name)
         if isinstance(entry, GroupEntry):
-            return build_group(name, entry)
-        path = f"{self.prefix} {name}".strip()
+            return build_group(cmd_name, entry)
         if entry is not None:
-            return _load(path, entry)
+            return _load(entry)
+        path = f"{self.prefix} {cmd_name}".strip()
         reason = NOT_SUPPORTED.get(path)
         return None if reason is None else _unsupported_command(path, reason)
 
@@ -139,7 +128,6 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the "Commands" section of the help, without importing the commands."""
-        del ctx
         rows = [(name, entry.help) for name, entry in self.tree.items() if not entry.hidden]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
@@ -157,22 +145,14 @@ def build_group(name: str, entry: GroupEntry) -> LazyGroup:
     )
 
 
-def _load(path: str, entry: CommandEntry) -> click.Command:
+def _load(entry: CommandEntry) -> click.Command:
     module, _, attribute = entry.target.partition(":")
-    try:
-        loaded = getattr(importlib.import_module(module), attribute)
-    except ModuleNotFoundError as exc:
-        if exc.name is None or not module.startswith(exc.name):
-            raise
-        return _unsupported_command(path, "this installation of swarmlet does not contain it")
-    if not isinstance(loaded, click.Command):
-        raise TypeError(f"{entry.target} is not a command")
-    return loaded
+    command: click.Command = getattr(importlib.import_module(module), attribute)
+    return command
 
 
 def _unsupported_command(path: str, reason: str) -> click.Command:
     def refuse(args: tuple[str, ...]) -> None:
-        del args
         raise UnsupportedCommand(
             f"swarmlet {path} is not supported", why=reason, advice=_alternative_hint(path)
         )

@@ -10,6 +10,7 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common.ago import describe_age
 from swarmlet.cli.common.options import FILE, NODE, SERVICE, STACK, F, ObjectNameType, list_options
+from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue
@@ -152,13 +153,8 @@ def describe_silence(entry: Json) -> str:
 @pass_app
 def rm(app: App, names: tuple[str, ...]) -> None:
     """Remove receivers, and the messages that wait for them."""
-
-    def remove(name: str) -> None:
-        app.client.delete(f"/swarmlet/receivers/{name}")
-        app.out(name)
-
     _require_names(names)
-    for_each_name(app, names, remove)
+    remove_each(app, "/swarmlet/receivers", names)
 
 
 @click.command("test", epilog=example("swarmlet notify test", "swarmlet notify test slack"))

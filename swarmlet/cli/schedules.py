@@ -7,7 +7,7 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago, message_codes
 from swarmlet.cli.common.options import DETACH, SERVICE, TIMEOUT, list_options
-from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge
@@ -130,16 +130,14 @@ def _find_run(job: Json, number: int) -> Json:
 
 
 def _wait_for_run(app: App, name: str, number: int, limit: float | None) -> Json:
-    poller, start, reasons = RetryingPoller(app, app.note), app.monotonic(), {""}
-    while limit is None or app.monotonic() - start <= limit:
-        if job := poller.poll(lambda: app.client.get(_path(name))):
-            record = _find_run(job, number)
-            if _has_log(record):
-                return record
-            if job["Waiting"] not in reasons:
-                reasons.add(job["Waiting"])
-                app.note(one_line(f"  a task waits: {job['Waiting']}"))
-        app.sleep(POLL)
+    reasons = {""}
+    for job in poll(app, lambda: app.client.get(_path(name)), limit):
+        record = _find_run(job, number)
+        if _has_log(record):
+            return record
+        if job["Waiting"] not in reasons:
+            reasons.add(job["Waiting"])
+            app.note(one_line(f"  a task waits: {job['Waiting']}"))
     raise DidNotConverge(
         f"run {number} of {name} did not end within {limit:g} s",
         advice=f"it continues; to stop it: swarmlet job stop {name}",

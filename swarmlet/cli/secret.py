@@ -2,7 +2,7 @@
 
 import base64
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,6 +16,7 @@ from swarmlet.cli.common.options import (
     FILE,
     INSPECT_FORMAT,
     STACK,
+    F,
     FilterValues,
     ObjectNameType,
     list_options,
@@ -165,19 +166,18 @@ def _ls(kind: FileObjectKind) -> click.Command:
     return ls
 
 
+def _names(kind: FileObjectKind) -> Callable[[F], F]:
+    metavar, names = f"{kind.noun.upper()}...", ObjectNameType(kind.noun)
+    return click.argument("names", nargs=-1, required=True, metavar=metavar, type=names)
+
+
 def _inspect(kind: FileObjectKind) -> click.Command:
     @click.command(
         "inspect",
         help=f"Show details of {kind.noun}s" + (", without their data." if kind is SECRET else "."),
         epilog=example(f"swarmlet {kind.noun} inspect --pretty site"),
     )
-    @click.argument(
-        "names",
-        nargs=-1,
-        required=True,
-        metavar=f"{kind.noun.upper()}...",
-        type=ObjectNameType(kind.noun),
-    )
+    @_names(kind)
     @click.option("--pretty", is_flag=True, help="Show readable text instead of JSON.")
     @INSPECT_FORMAT
     @pass_app
@@ -206,13 +206,7 @@ def _rm(kind: FileObjectKind) -> click.Command:
     @click.command(
         "rm", help=f"Remove {kind.noun}s.", epilog=example(f"swarmlet {kind.noun} rm site")
     )
-    @click.argument(
-        "names",
-        nargs=-1,
-        required=True,
-        metavar=f"{kind.noun.upper()}...",
-        type=ObjectNameType(kind.noun),
-    )
+    @_names(kind)
     @pass_app
     def rm(app: App, names: tuple[str, ...]) -> None:
         for_each_name(app, names, partial(remove_object, app, app.client, kind.noun))

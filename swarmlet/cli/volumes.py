@@ -19,7 +19,7 @@ from swarmlet.cli.common.options import (
     list_options,
 )
 from swarmlet.cli.common.output import print_objects
-from swarmlet.cli.common.polling import RetryingPoller
+from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge
@@ -51,9 +51,8 @@ BACKUP_COLUMNS: Final = (
 
 _PROTECTION_TIMES: Final = ("CopiedAt", "BackedUpAt", "VerifiedAt")
 
-#: Timeout in seconds for all nodes to answer, and seconds between two polls of an operation.
+#: Timeout in seconds for all nodes to answer.
 _CALL_TIMEOUT: Final = 180.0
-_POLL: Final = 0.25
 
 _NAME: Final = click.argument("volume", type=ObjectNameType("volume"))
 _NAMES: Final = click.argument(
@@ -276,25 +275,23 @@ def _run(
     app: App, volume: str, verb: str, options: Mapping[str, object], timeout: str, *, detach: bool
 ) -> None:
     """Request an operation on a volume, and wait for its end unless ``detach`` is set."""
-    limit, start = parse_timeout(timeout), app.monotonic()
+    limit = parse_timeout(timeout)
     body = {name.title().replace("_", ""): value for name, value in options.items()}
     request_id = _call(app, "POST", f"{_path(volume)}/{verb}", body)["ID"]
     volume = str(options.get("name") or volume)
     if detach or not request_id:
         app.out(volume)
         return
-    poller, shown = RetryingPoller(app, app.note), ""
-    while limit is None or app.monotonic() - start <= limit:
-        if status := poller.poll(lambda: app.client.get(f"{_path(volume)}/requests/{request_id}")):
-            line = one_line(f"{volume}: {status['Message']}")
-            if status["State"] == "failed":
-                raise CliError(line)
-            if status["State"] == "done":
-                app.out(line)
-                return
-            if line != shown:
-                app.note(shown := line)
-        app.sleep(_POLL)
+    path, shown = f"{_path(volume)}/requests/{request_id}", ""
+    for status in poll(app, lambda: app.client.get(path), limit):
+        line = one_line(f"{volume}: {status['Message']}")
+        if status["State"] == "failed":
+            raise CliError(line)
+        if status["State"] == "done":
+            app.out(line)
+            return
+        if line != shown:
+            app.note(shown := line)
     raise DidNotConverge(
         f"the {verb} of {volume} has not finished, and continues",
         advice=f"swarmlet volume inspect {volume} shows it; swarmlet volume cancel ends it",

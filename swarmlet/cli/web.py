@@ -4,10 +4,11 @@ from typing import Final
 
 import click
 
-from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import STACK, list_options
+from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.errors import UnsupportedCommand, UsageError
@@ -73,16 +74,12 @@ def _create_link(app: App, rights: Json) -> Json:
     return link
 
 
-def _is_admin(app: App) -> bool:
-    return bool(app.client.get("/swarmlet/whoami")["Role"] == "admin")
-
-
 def _listening_address(app: App, link: Json) -> tuple[str, str, int]:
     """A serving manager's host for browsers, its own address, and the port; preferably this one."""
     swarm = app.swarm_info()
     host, port = link["Bind"], link["Port"]
     node_id = swarm["NodeID"]
-    if _is_admin(app):
+    if app.client.get("/swarmlet/whoami")["Role"] == "admin":
         managers = app.client.get("/swarmlet/daemon-ports", {"port": WEB.name})[WEB.name]["Nodes"]
         serving = [node for node in managers if node["State"] == "on"]
         reasons = [f"{n['Hostname']}: {n['Error'] or OFF}" for n in managers if n not in serving]
@@ -146,13 +143,8 @@ def rm(app: App, sessions: tuple[str, ...], *, ends_all: bool) -> None:
     """End sessions."""
     if bool(sessions) == ends_all:
         raise UsageError("give either sessions or --all", advice="swarmlet web ls lists them")
-
-    def end(ident: str) -> None:
-        app.client.delete(f"{_PATH}/{quote_segment(ident)}")
-        app.out(ident)
-
-    for_each_name(app, sessions, end)
-    for ident in app.client.call("DELETE", _PATH) if ends_all else ():
+    remove_each(app, _PATH, sessions)
+    for ident in app.client.delete(_PATH) if ends_all else ():
         app.out(ident)
 
 

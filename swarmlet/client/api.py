@@ -6,7 +6,7 @@ trio stays on the daemon's side (docs/design/cli.md).
 
 import json
 import socket
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from http.client import HTTPConnection, HTTPResponse
 from select import select
@@ -198,11 +198,8 @@ class Client:
             close_connection(connection)
 
     def stream_json(self, path: str, query: Mapping[str, str] | None = None) -> Iterator[Json]:
-        """GET a stream of JSON lines, and yield each one decoded. Raises as :meth:`get`."""
-        rest = b""
-        for piece in self.stream(path, query):
-            *complete, rest = (rest + piece).split(b"\n")
-            yield from map(json.loads, filter(None, complete))
+        """GET a stream of JSON lines, and decode each one. Raises as :meth:`get`."""
+        return map(json.loads, split_lines(self.stream(path, query)))
 
     @contextmanager
     def upgrade(self, path: str, body: Json) -> Generator[DuplexStream]:
@@ -290,6 +287,18 @@ class Client:
     def connection_errors(self) -> AbstractContextManager[None]:
         """Turn socket and TLS errors into errors that name the daemon's address."""
         return connection_errors(self.path, self.timeout)
+
+
+def split_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield each line of a stream when it is complete, unless it is empty."""
+    pieces: list[bytes] = []
+    for chunk in chunks:
+        *complete, rest = chunk.split(b"\n")
+        for piece in complete:
+            if line := b"".join([*pieces, piece]):
+                yield line
+            pieces.clear()
+        pieces.append(rest)
 
 
 def quote_segment(name: str) -> str:

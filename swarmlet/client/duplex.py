@@ -125,7 +125,6 @@ class DuplexStream:
         self._unsent.clear()
 
     def makefile(self, mode: str) -> io.RawIOBase:
-        del mode
         return _Reader(self)
 
     def settimeout(self, seconds: float | None) -> None:

@@ -13,9 +13,17 @@ import trio.abc
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.common import log_lines, message_codes
 from swarmlet.cli.errors import rewrite_docker_message
-from swarmlet.client.api import Client, DaemonAddress, DaemonUnreachable, TlsAddress, quote_segment
+from swarmlet.client.api import (
+    Client,
+    DaemonAddress,
+    DaemonUnreachable,
+    TlsAddress,
+    quote_segment,
+    split_lines,
+)
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.dashboard import Board, task_label
+from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime.plain_text import one_line, remove_escape_sequences
 from swarmlet.tui.core.state import (
     BoardReceived,
@@ -36,9 +44,6 @@ PAUSES: Final = (0.5, 1.0, 2.0, 3.0, 5.0)
 
 _decode: Final = msgspec.json.Decoder(Board).decode
 
-#: Is called with the socket of a response, so that another thread can shut it down.
-SocketCallback = Callable[[socket.socket], object]
-
 
 class BadBoardStream(Unavailable):
     """The daemon's cluster updates cannot be decoded, probably because its version differs."""
@@ -54,13 +59,10 @@ class BadBoardStream(Unavailable):
 
 def decode_boards(chunks: Iterable[bytes]) -> Iterator[Board]:
     """Decode cluster updates, one per JSON line, from chunks of bytes. Raises BadBoardStream."""
-    rest = b""
-    for chunk in chunks:
-        *complete, rest = (rest + chunk).split(b"\n")
-        try:
-            yield from map(_decode, filter(None, complete))
-        except msgspec.MsgspecError as exc:
-            raise BadBoardStream from exc
+    try:
+        yield from map(_decode, split_lines(chunks))
+    except msgspec.MsgspecError as exc:
+        raise BadBoardStream from exc
 
 
 def fetch_board(client: Client) -> Board:
@@ -79,12 +81,13 @@ def fallback_addresses(daemon: DaemonAddress, addresses: Iterable[str]) -> list[
 
 
 async def consume_stream(
-    chunks: Callable[[SocketCallback], Iterator[bytes]], use: Callable[[Iterator[bytes]], None]
+    client: Client, path: str, query: dict[str, str], use: Callable[[Iterator[bytes]], None]
 ) -> None:
     """Consume a streamed response in a thread. Cancelling shuts its socket down."""
     sockets: list[socket.socket] = []
+    chunks = client.stream(path, query, on_open=sockets.append)
     try:
-        await trio.to_thread.run_sync(lambda: use(chunks(sockets.append)), abandon_on_cancel=True)
+        await trio.to_thread.run_sync(use, chunks, abandon_on_cancel=True)
     finally:
         for sock in sockets:
             with suppress(OSError):  # it ended by itself
@@ -129,9 +132,7 @@ class BoardSubscription:
         reason = f"{self.address} has not answered for {READ_TIMEOUT:g} s"
         try:
             with trio.move_on_after(READ_TIMEOUT) as self._timeout_scope:
-                await consume_stream(
-                    lambda on_open: client.stream(BOARD_PATH, on_open=on_open), self._forward_lines
-                )
+                await consume_stream(client, BOARD_PATH, {}, self._forward_lines)
                 reason = f"{self.address} closed the connection"
         except SwarmletError as error:
             reason = rewrite_docker_message(error.message)
@@ -159,7 +160,6 @@ class BoardSubscription:
 #: Earlier lines that a log begins with: of all tasks, and of each task from an older manager.
 LOG_LAST: Final = 1000
 LOG_TAIL: Final = 200
-_STDERR: Final = 2
 
 #: Returns a task's name, given its ID and its node's ID.
 TaskNamer = Callable[[str, str], str]
@@ -189,13 +189,13 @@ async def follow_log(
     async def follow() -> None:
         query = {effect.kind: effect.id, "follow": "1", "last": str(LOG_LAST)}
         try:
-            await consume_stream(partial(_open, client, log_lines.LOGS_PATH, query), use_merged)
+            await consume_stream(client, log_lines.LOGS_PATH, query, use_merged)
         except SwarmletError as error:
             if not message_codes.is_unknown_route(error):
                 raise
             source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
             query = {**log_lines.EVERYTHING, "follow": "1", "tail": str(LOG_TAIL)}
-            await consume_stream(partial(_open, client, source.path, query), partial(use, source))
+            await consume_stream(client, source.path, query, partial(use, source))
 
     try:
         await follow()
@@ -203,12 +203,6 @@ async def follow_log(
     except SwarmletError as error:
         end_message = rewrite_docker_message(error.message)
     await send.send(LinesReceived(effect.number, (), end_message))
-
-
-def _open(
-    client: Client, path: str, query: dict[str, str], on_open: SocketCallback
-) -> Iterator[bytes]:
-    return client.stream(path, query, on_open=on_open)
 
 
 def _source(client: Client, effect: FollowLog) -> log_lines.LogSource:
@@ -223,6 +217,6 @@ def _source(client: Client, effect: FollowLog) -> log_lines.LogSource:
 
 def _pager_line(line: log_lines.TaskLogLine, name: TaskNamer) -> PagerLine:
     text = remove_escape_sequences(line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
-    err = line.stream in (_STDERR, SYSTEM_ERROR)
+    err = line.stream in (STDERR, SYSTEM_ERROR)
     source = name(line.task, line.node) if line.task else ""
     return PagerLine(text, source, line.time.decode(errors="replace"), err)

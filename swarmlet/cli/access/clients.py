@@ -7,10 +7,11 @@ from typing import Final
 
 import click
 
-from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_options
 from swarmlet.cli.common.output import print_object
+from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_nonzero_duration
 from swarmlet.cli.contexts import CREDENTIAL, format_host, parse_host
@@ -236,12 +237,7 @@ def ls(app: App) -> None:
 @pass_app
 def rm(app: App, name: tuple[str, ...]) -> None:
     """Revoke the certificates of clients. Their connections end within a second."""
-
-    def remove(client_name: str) -> None:
-        app.client.delete(f"/swarmlet/clients/{quote_segment(client_name)}")
-        app.out(client_name)
-
-    for_each_name(app, name, remove)
+    remove_each(app, "/swarmlet/clients", name)
 
 
 @click.command(

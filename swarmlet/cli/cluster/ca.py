@@ -7,8 +7,9 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
-from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_nonzero_duration, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
 from swarmlet.client.api import Json
@@ -105,22 +106,19 @@ def _ca_config(
 
 def _wait(app: App, limit: float | None) -> bool:
     """Wait until a CA rotation has finished on all nodes; False if none was in progress."""
-    retry, started, before = RetryingPoller(app, app.note), app.monotonic(), ""
-    while True:
-        line = retry.poll(lambda: _rotation_status(app))
-        if line == "":
+    before = ""
+    for line in poll(app, lambda: _rotation_status(app), limit):
+        if not line:
             return bool(before)
-        if line is not None and line != before:
+        if line != before:
             before = line
             app.note(one_line(line))
-        if limit is not None and app.monotonic() - started > limit:
-            raise DidNotConverge(
-                f"the CA was not replaced within {limit:g} s",
-                why=before,
-                advice="start the missing nodes, or remove them with swarmlet node rm NODE; "
-                "the replacement continues, and swarmlet ca --wait shows the progress",
-            )
-        app.sleep(POLL)
+    raise DidNotConverge(
+        f"the CA was not replaced within {limit:g} s",
+        why=before,
+        advice="start the missing nodes, or remove them with swarmlet node rm NODE; "
+        "the replacement continues, and swarmlet ca --wait shows the progress",
+    )
 
 
 def _rotation_status(app: App) -> str:
@@ -130,14 +128,10 @@ def _rotation_status(app: App) -> str:
         node for node in nodes if (node["Description"].get("TLSInfo") or {}) != swarm["TLSInfo"]
     ]
     in_progress = pending or swarm["RootRotationInProgress"]
-    return _progress(pending, len(nodes)) if in_progress else ""
+    return _progress(decode(pending, list[ApiNode]), len(nodes)) if in_progress else ""
 
 
-def _progress(pending: Sequence[Json], total: int) -> str:
-    names = [f"{_name(node)} ({node['Status']['State']})" for node in pending]
+def _progress(pending: Sequence[ApiNode], total: int) -> str:
+    names = [f"{node.name} ({node.status.state})" for node in pending]
     waits = f"; waiting for {name_first(names)}" if pending else ""
     return f"certificates replaced: {total - len(pending)} of {total} nodes{waits}"
-
-
-def _name(node: Json) -> str:
-    return str(node["Description"].get("Hostname") or node["ID"])

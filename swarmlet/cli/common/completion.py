@@ -178,7 +178,6 @@ def _certificates(app: App) -> Iterable[Completion]:
 
 
 def _contexts(app: App) -> Iterable[Completion]:
-    del app
     store = contexts.open_context_store(os.environ)
     yield contexts.DEFAULT, "this machine's daemon"
     for name in store.names():

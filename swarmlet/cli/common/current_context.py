@@ -11,7 +11,7 @@ from swarmlet.client.dial import SshAddress
 def selected_context(app: App) -> contexts.Context | None:
     """Return the saved context that commands use, or None."""
     store = contexts.open_context_store(os.environ)
-    name = contexts.select_context(app.connection_flags, os.environ, store.current()).context
+    name = app.context_selection().context
     return None if name == contexts.DEFAULT else store.get(name)
 
 

@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl
 from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.cli.app import App
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import Json, quote_segment, split_lines
 from swarmlet.errors import SwarmletError
 
 
@@ -49,15 +49,9 @@ class LogPart(NamedTuple):
 
 def read_log_parts(chunks: Iterable[bytes]) -> Iterator[LogPart]:
     """Decode a response of :data:`LOGS_PATH`."""
-    pieces: list[bytes] = []
-    for chunk in chunks:
-        *complete, rest = chunk.split(b"\n")
-        for piece in complete:
-            update = json.loads(b"".join([*pieces, piece]))
-            pieces.clear()
-            lines = list(map(_from_json, update.get("Lines", ())))
-            yield LogPart(update.get("Tasks", []), lines, update.get("Missing", []))
-        pieces.append(rest)
+    for update in map(json.loads, split_lines(chunks)):
+        lines = list(map(_from_json, update.get("Lines", ())))
+        yield LogPart(update.get("Tasks", []), lines, update.get("Missing", []))
 
 
 def _from_json(line: Json) -> TaskLogLine:

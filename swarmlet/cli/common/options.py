@@ -29,7 +29,6 @@ class ObjectNameType(click.types.StringParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
-        del param
         return completion.complete_names(ctx, self.names, incomplete)
 
 
@@ -44,7 +43,6 @@ class OpenChoiceType(click.types.StringParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
-        del ctx, param
         return [CompletionItem(word) for word in self.words if word.startswith(incomplete)]
 
 

@@ -1,6 +1,6 @@
 """Polls the daemon until tasks are gone, and retries after a conflict or a short outage."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
@@ -85,3 +85,14 @@ class RetryingPoller:
             return None
         self._silent_since = None
         return response
+
+
+def poll(app: App, read: Callable[[], T | None], limit: float | None = None) -> Iterator[T]:
+    """Yield each answer of ``read`` other than None, through outages, for ``limit`` seconds."""
+    poller, start = RetryingPoller(app, app.note), app.monotonic()
+    while True:
+        if (answer := poller.poll(read)) is not None:
+            yield answer
+        if limit is not None and app.monotonic() - start > limit:
+            return
+        app.sleep(POLL)

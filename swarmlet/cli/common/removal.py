@@ -1,9 +1,20 @@
-"""``rm`` takes the start of an ID too, as in Docker. So it says what it has removed."""
+"""What the ``rm`` commands share."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 
-from swarmlet.cli.app import App
+from swarmlet.cli.app import App, for_each_name
 from swarmlet.client.api import Client, RemoteError, quote_segment
+
+
+def remove_each(app: App, path: str, names: Sequence[str]) -> None:
+    """Remove objects that the API finds only by their whole names, and print these."""
+
+    def remove(name: str) -> None:
+        app.client.delete(f"{path}/{quote_segment(name)}")
+        app.out(name)
+
+    for_each_name(app, names, remove)
 
 
 def remove_object(app: App, client: Client, noun: str, reference: str) -> None:
@@ -20,5 +31,6 @@ def remove_object(app: App, client: Client, noun: str, reference: str) -> None:
 
 
 def note_removal(app: App, noun: str, reference: str, name: str, ident: str) -> None:
+    """Say what was removed if the user gave only the start of its ID, as Docker allows."""
     if reference not in (name, ident):
         app.note(f"{reference} was the {noun} {name} ({ident})")

@@ -50,9 +50,8 @@ def _natural(name: str) -> list[tuple[int, str]]:
 
 
 def print_services(app: App, services: Sequence[ApiService]) -> None:
-    print_table(
-        app, COLUMNS, [_row(service, no_trunc=app.no_trunc) for service in services], key="ID"
-    )
+    rows = [_row(service, no_trunc=app.no_trunc) for service in services]
+    print_table(app, COLUMNS, rows, key="ID")
 
 
 def _row(service: ApiService, *, no_trunc: bool) -> TableRow:

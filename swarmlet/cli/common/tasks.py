@@ -99,11 +99,8 @@ def print_tasks(app: App, tasks: Sequence[ApiTask], *, no_resolve: bool) -> None
     """List tasks. The earlier tasks of a slot are indented below its current one."""
     names = NameCache(app, resolve=not no_resolve)
     tasks = sort_tasks(tasks, names)
-    errors = (
-        _log_tails(app, tasks, names) | _shortages(app, tasks)
-        if app.no_trunc and not app.quiet
-        else {}
-    )
+    is_detailed = app.no_trunc and not app.quiet
+    errors = _log_tails(app, tasks, names) | _shortages(app, tasks) if is_detailed else {}
     cells, before = [], ""
     for task in tasks:
         name, error = names.task(task), errors.get(task.id, task.error)

@@ -32,7 +32,6 @@ def raw_mode(fd: int) -> Generator[None]:
 
 
 def _leave(number: int, frame: object) -> None:
-    del frame
     sys.exit(128 + number)
 
 

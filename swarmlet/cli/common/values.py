@@ -83,10 +83,6 @@ def env_key(item: str) -> str:
     return item.partition("=")[0]
 
 
-def pair_key(item: tuple[str, str]) -> str:
-    return item[0]
-
-
 def constraint_key(text: str) -> str:
     """Remove the whitespace from a constraint, so that equivalent ones compare equal."""
     return "".join(text.split())
@@ -129,10 +125,6 @@ def generic_rm(text: str) -> str:
     """Parse ``--generic-resource-rm``: ``gpu=2`` gives ``gpu``; other values are unchanged."""
     kind, _, value = text.partition("=")
     return kind if value.isdigit() else text
-
-
-def mount_target(item: Json) -> str:
-    return str(item.get("Target", ""))
 
 
 def csv_fields(text: str, *, keeps_case: bool = False) -> list[tuple[str, str, str]]:
@@ -221,10 +213,6 @@ def parse_network(text: str) -> Json:
     if "Target" not in attachment:
         raise ValueError(f"name=NAME is missing in {quote_input(text)}")
     return attachment
-
-
-def network_target(item: Json) -> str:
-    return str(item.get("Target", ""))
 
 
 def network_renamed(text: str, names: Callable[[str], str]) -> str:

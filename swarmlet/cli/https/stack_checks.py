@@ -4,11 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
-import msgspec
-
 from swarmlet.cli.app import App
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiRoute, ApiService
+from swarmlet.cli.common.api_objects import ApiRoute, ApiService, decode
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.client.api import Json
@@ -62,8 +60,8 @@ def plan_routes(
     app: App, stack: str, specs: Sequence[Json], existing: Mapping[str, Json], *, prune: bool
 ) -> RouteMoves:
     """Order the changes of routes. Raises InvalidSpec if a name or a port would stay taken."""
-    desired = {spec["Name"]: _routing_spec(spec) for spec in specs}
-    current = {name: _routing_spec(service["Spec"]) for name, service in existing.items()}
+    desired = {spec["Name"]: decode(spec, ServiceSpec) for spec in specs}
+    current = {name: decode(service, ApiService).spec for name, service in existing.items()}
     changed = [
         spec
         for name, spec in desired.items()
@@ -94,12 +92,6 @@ def plan_routes(
             advice="change the file, or the other service first",
         )
     return moves
-
-
-def _routing_spec(spec: Json) -> ServiceSpec:
-    """Reduce a service spec to its name, labels and ports."""
-    keys = ("Name", "Labels", "EndpointSpec")
-    return msgspec.convert({key: spec[key] for key in keys if spec.get(key)}, ServiceSpec)
 
 
 def _needs(spec: ServiceSpec) -> tuple[tuple[HttpRoute, ...], int]:

@@ -92,7 +92,6 @@ class PlainProgress:
             self.print_line(f"  {problem}")
 
     def print_line(self, text: str) -> None:
-        """Print a message to stderr."""
         self._app.note(one_line(text))
 
 

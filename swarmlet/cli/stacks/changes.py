@@ -3,9 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-import msgspec
-
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.older_managers import require_sidecar_support
 from swarmlet.cli.common.services import has_mode
@@ -152,30 +151,19 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
 
 def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
     """Warn of services that get other volumes or another namespace. Raises FailedPrecondition."""
-    warn_of_changed_volumes(app, changes)
     for name, change in changes.items():
-        old = (change.existing["Spec"].get("Labels") or {}) if change.existing else {}
-        require_sidecar_support(app, change.spec, old)
-        if change.existing and (warning := change_warning(name, old, change.spec["Labels"])):
+        if change.existing is None:
+            require_sidecar_support(app, change.spec, {})
+            continue
+        old, new = decode(change.existing, ApiService).spec, decode(change.spec, ServiceSpec)
+        require_sidecar_support(app, change.spec, old.labels)
+        warnings = (
+            *changed_volume_warnings(old, new),
+            change_warning(name, old.labels, new.labels),
+        )
+        for warning in filter(None, warnings):
             app.warn(warning)
             app.explained.add(warning)
-
-
-def warn_of_changed_volumes(app: App, changes: Mapping[str, DesiredService]) -> None:
-    """Warn once for each mount that the deployment would switch to a different volume."""
-    for change in changes.values():
-        if change.existing is not None:
-            old, new = _mounts_only(change.existing["Spec"]), _mounts_only(change.spec)
-            for warning in changed_volume_warnings(old, new):
-                app.warn(warning)
-                app.explained.add(warning)
-
-
-def _mounts_only(spec: Json) -> ServiceSpec:
-    """Reduce a service spec to its mounts, name and labels (mount templates use the last two)."""
-    container = {"Mounts": spec["TaskTemplate"]["ContainerSpec"].get("Mounts") or ()}
-    fields = {"Name": spec["Name"], "Labels": spec.get("Labels") or {}}
-    return msgspec.convert(fields | {"TaskTemplate": {"ContainerSpec": container}}, ServiceSpec)
 
 
 # --- changes of one service ---------------------------------------------------------------------

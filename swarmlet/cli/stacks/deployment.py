@@ -7,7 +7,7 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.message_codes import blames_service
-from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
 from swarmlet.cli.service.wait import failure_log_tail
@@ -103,9 +103,8 @@ class RecordedDeployment:
             )
 
     def _confirm(self, state: str) -> None:
-        poller = RetryingPoller(self._app, self._app.note)
-        while self.id and not poller.poll(lambda: self._send(state)):
-            self._app.sleep(POLL)
+        if self.id:
+            next(poll(self._app, lambda: self._send(state)))
         self.check()
 
     def _send(self, state: str, message: str = "") -> bool:

@@ -1,6 +1,6 @@
 """``stack rollback``: asks the cluster to return a stack to an earlier version, and follows it."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import click
@@ -8,7 +8,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT
-from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.stacks.history import requiring_history, stack_path
@@ -131,7 +131,7 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
         return None
 
     try:
-        return _poll(app, ended)
+        return next(poll(app, ended))
     except KeyboardInterrupt:
         app.note(f"the rollback continues; follow it with: swarmlet stack history {stack}")
         raise
@@ -146,11 +146,4 @@ def wait_for_successor(app: App, stack: str, version: int) -> Json:
             raise NoSuchObject(f"the history of {stack} was removed")
         return entries.get(version + 1)
 
-    return _poll(app, successor)
-
-
-def _poll(app: App, read: Callable[[], Json]) -> Json:
-    poller = RetryingPoller(app, app.note)
-    while (result := poller.poll(read)) is None:
-        app.sleep(POLL)
-    return result
+    return next(poll(app, successor))

@@ -195,14 +195,6 @@ _RECLAIMED_COLUMNS: Final = (
 )
 
 
-class _PruneReport(NamedTuple):
-    containers: Sequence[str]
-    networks: Sequence[str]
-    volumes: Sequence[str]
-    images: Sequence[str]
-    size: int
-
-
 @click.command(epilog=example("swarmlet system df", "swarmlet system df --format json"))
 @FORMAT
 @pass_app
@@ -254,17 +246,7 @@ def prune(app: App, *, every: bool, volumes: bool, yes: bool) -> None:
     reclaimed, missing = _query_nodes(
         app, lambda client, prefix: _prune(client, prefix, options), "pruned"
     )
-    rows = [
-        {
-            "Node": name,
-            "Containers": str(len(usage.containers)),
-            "Networks": str(len(usage.networks)),
-            "Volumes": str(len(usage.volumes)),
-            "Images": str(len(usage.images)),
-            "Freed": format_bytes(usage.size),
-        }
-        for name, usage in reclaimed.items()
-    ]
+    rows = [{"Node": name, **cells} for name, cells in reclaimed.items()]
     print_table(app, _RECLAIMED_COLUMNS, rows)
     _name_missing(app, missing)
 
@@ -367,7 +349,7 @@ def _live(app: App) -> frozenset[str]:
     return frozenset(task.id for task in fetch_tasks(app) if task.status.state not in ENDED)
 
 
-def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
+def _prune(client: Client, prefix: str, options: PruneOptions) -> dict[str, str]:
     """Prune one node, containers first: removing them frees networks, volumes and images."""
 
     def remove(kind: str, body: Json = None, **filters: str) -> Json:
@@ -387,13 +369,13 @@ def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
         cache = {}
     store = _ask_store(client, "POST", f"{prefix}/swarmlet/images/sweep")
     reports = (containers, networks, volumes, images, cache, store)
-    return _PruneReport(
-        containers.get("ContainersDeleted") or (),
-        networks.get("NetworksDeleted") or (),
-        volumes.get("VolumesDeleted") or (),
-        [entry["Deleted"] for entry in images.get("ImagesDeleted") or () if entry.get("Deleted")],
-        sum(int(report.get("SpaceReclaimed") or 0) for report in reports),
-    )
+    return {
+        "Containers": str(len(containers.get("ContainersDeleted") or ())),
+        "Networks": str(len(networks.get("NetworksDeleted") or ())),
+        "Volumes": str(len(volumes.get("VolumesDeleted") or ())),
+        "Images": str(sum(bool(e.get("Deleted")) for e in images.get("ImagesDeleted") or ())),
+        "Freed": format_bytes(sum(report.get("SpaceReclaimed") or 0 for report in reports)),
+    }
 
 
 def _row(name: str, usage: DiskUsage) -> dict[str, str]:

@@ -114,9 +114,7 @@ def systemctl(*words: str) -> None:
 
 def require_local_host(app: App, command: str, socket: Path) -> None:
     """Refuse a command that changes this machine while a host or context selects another daemon."""
-    choice = contexts.select_context(
-        app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
-    )
+    choice = app.context_selection()
     if choice.source and contexts.resolve_addresses(app.connection_flags, os.environ) != (socket,):
         target = "a manager" if choice.source == contexts.CREDENTIAL else choice.context
         raise NotConfirmed(

@@ -16,12 +16,11 @@ from swarmlet.cli.common.options import ObjectNameType
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime import console
 
 #: The default command: bash if the image has it, else sh.
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
-
-_STDERR: Final = 2
 
 
 class ExecInterrupted(Unavailable):
@@ -111,7 +110,7 @@ def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
 
 def _demultiplex(frames: MultiplexedLogDecoder, data: bytes) -> None:
     for stream, text in frames.feed(data):
-        console.write_raw(text, err=stream == _STDERR)
+        console.write_raw(text, err=stream == STDERR)
 
 
 def _resize(app: App, path: str) -> None:

@@ -60,7 +60,6 @@ class _LocalExchange(Exchange):
         await self.send(body)
 
     async def start(self, status: int, headers: RawHeaders) -> None:
-        del headers
         self.started, self.status = True, status
 
     async def send(self, data: bytes) -> None:

@@ -4,11 +4,10 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-import click
 import pytest
 from click.testing import CliRunner
-from swarmlet.cli.main import LazyGroup, cli
-from swarmlet.cli.tree import NOT_SUPPORTED, ROOT, CommandEntry, CommandTree, GroupEntry
+from swarmlet.cli.main import cli
+from swarmlet.cli.tree import NOT_SUPPORTED, ROOT, CommandTree, GroupEntry
 
 #: Commands from other packages, whose own tests cover their help.
 ELSEWHERE = ("playground", "daemon")
@@ -60,8 +59,3 @@ def test_a_list_does_not_load_the_libraries_of_other_commands(noun, libraries):
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
     )
     assert done.stdout.strip() == str(libraries)
-
-
-def test_command_whose_module_is_missing_loads_as_a_stub():
-    lazy = LazyGroup(tree={"gone": CommandEntry("swarmlet.nowhere:command", "Nothing")}, name="x")
-    assert lazy.get_command(click.Context(lazy), "gone") is not None
