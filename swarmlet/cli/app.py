@@ -15,7 +15,7 @@ from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 import click
 
 from swarmlet.cli import contexts
-from swarmlet.cli.errors import NotConfirmed, PartialFailure, render_error
+from swarmlet.cli.errors import NotConfirmed, PartialFailure, render_error, rewrite_docker_message
 from swarmlet.client.api import TIMEOUT, Client, DaemonAddress, Json
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
@@ -47,15 +47,17 @@ class App:
         self._path = path
         self.connection_flags = contexts.ConnectionFlags()
         self.color = "auto"
-        self.style = ""
+        #: ``--format``, ``--quiet`` and ``--no-trunc``, given before or after the command.
+        self.style = "table"
         self.quiet = False
+        self.no_trunc = False
         self.timeout = TIMEOUT
         self.monotonic: Callable[[], float] = time.monotonic
         self.sleep: Callable[[float], None] = time.sleep
         self._client: Client | None = None
         self._stale_warned = False
         self._printed_warnings: set[str] = set()
-        #: Texts already printed as warnings. A daemon's warning that ends with one is skipped.
+        #: Texts that need no further warning. A daemon's warning that ends with one is skipped.
         self.explained: set[str] = set()
         self._capture: CapturedOutput | None = None
 
@@ -63,7 +65,7 @@ class App:
         self, *, flags: contexts.ConnectionFlags, color: str, style: str, quiet: bool
     ) -> None:
         self.connection_flags = flags
-        self.color, self.style, self.quiet = color, style, quiet
+        self.color, self.style, self.quiet = color, style or "table", quiet
 
     @cached_property
     def addresses(self) -> tuple[DaemonAddress, ...]:
@@ -71,6 +73,10 @@ class App:
         if self._path and not (self.connection_flags.host or self.connection_flags.context):
             return (self._path,)
         return contexts.resolve_addresses(self.connection_flags, os.environ)
+
+    def context_selection(self) -> contexts.ContextSelection:
+        current = contexts.open_context_store(os.environ).current()
+        return contexts.select_context(self.connection_flags, os.environ, current)
 
     @property
     def path(self) -> DaemonAddress:
@@ -137,10 +143,6 @@ class App:
             self._capture = None
             self.quiet = quiet
 
-    def set_quiet(self, quiet: bool) -> None:  # noqa: FBT001 - click's callbacks
-        """Suppress progress and hints if ``quiet`` is set; never turn them on again."""
-        self.quiet = self.quiet or quiet
-
     def note(self, text: str) -> None:
         """Print progress or a hint to stderr, unless ``--quiet`` is set."""
         if not self.quiet:
@@ -204,9 +206,9 @@ class App:
             self.warn(f"no quorum, so this may be old: {reason}")
 
     def _warn_once(self, error: str) -> None:
-        if error not in self._printed_warnings:
+        if error not in self._printed_warnings | self.explained:
             self._printed_warnings.add(error)
-            self.warn(error)
+            self.warn(rewrite_docker_message(error))
 
 
 def pass_app(command: Callable[Concatenate[App, P], R]) -> Callable[P, R]:

@@ -71,33 +71,22 @@ def use(app: App, name: str) -> None:
     """Set the current context. The context default is the daemon of this machine."""
     contexts.open_context_store(os.environ).use(name)
     app.out(name)
-    if choice := _overridden(app):
-        app.warn(f"{choice.source} is set, and takes precedence over the current context")
-
-
-def _overridden(app: App) -> contexts.ContextSelection | None:
-    """Return the context or host that an environment variable selects; None if none does."""
-    choice = contexts.select_context(
-        app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
-    )
-    return (
-        choice
-        if choice.source in ("SWARMLET_HOST", "SWARMLET_CONTEXT", contexts.CREDENTIAL)
-        else None
-    )
+    source = app.context_selection().source
+    if source in ("SWARMLET_HOST", "SWARMLET_CONTEXT", contexts.CREDENTIAL):
+        app.warn(f"{source} is set, and takes precedence over the current context")
 
 
 @click.command(epilog=example("swarmlet context ls", "swarmlet context ls -q"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List contexts, and show which one is used and why.
 
     The first of these that is set decides: -H, --context, SWARMLET_HOST, SWARMLET_CONTEXT,
     SWARMLET_CREDENTIAL, context use. If none is set, commands go to the daemon of this machine.
     """
     store = contexts.open_context_store(os.environ)
-    choice = contexts.select_context(app.connection_flags, os.environ, store.current())
+    choice = app.context_selection()
     default_host = (
         choice.host or os.environ.get("SWARMLET_HOST") or contexts.format_host(DEFAULT_SOCKET)
     )
@@ -107,7 +96,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     for name in store.names():
         context = store.get(name)
         rows.append(_row(name, ", ".join(context.hosts), context.description, choice))
-    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, key="Name")
 
 
 def _row(
@@ -121,7 +110,7 @@ def _row(
 @click.argument("name", nargs=-1, required=True, type=CONTEXT)
 @INSPECT_FORMAT
 @pass_app
-def inspect(app: App, name: tuple[str, ...], style: str) -> None:
+def inspect(app: App, name: tuple[str, ...]) -> None:
     """Show details of contexts, without their keys."""
     selected = map(contexts.open_context_store(os.environ).get, name)
     documents = [
@@ -133,7 +122,7 @@ def inspect(app: App, name: tuple[str, ...], style: str) -> None:
         }
         for context in selected
     ]
-    print_objects(app, documents, style or app.style)
+    print_objects(app, documents)
 
 
 @click.command(epilog=example("swarmlet context rm lab"))

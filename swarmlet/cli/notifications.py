@@ -10,13 +10,14 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common.ago import describe_age
 from swarmlet.cli.common.options import FILE, NODE, SERVICE, STACK, F, ObjectNameType, list_options
+from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.secret import read_data
 from swarmlet.client.api import Json
 from swarmlet.errors import NotFound, Unavailable
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
-from swarmlet.model.quantities import parse_duration
 from swarmlet.runtime import console
 
 STATUS_PATH: Final = "/swarmlet/notifications"
@@ -116,7 +117,7 @@ def _require_names(names: Sequence[str]) -> None:
 @click.command(epilog=example("swarmlet notify ls", "swarmlet notify ls --format json"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List the receivers, whether deliveries to them fail, and the silences."""
     status = app.client.get(STATUS_PATH)
     rows: list[TableRow] = [
@@ -127,8 +128,8 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for receiver in status["Receivers"]
     ]
-    print_table(app, _COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
-    for entry in () if quiet else status["Silences"]:
+    print_table(app, _COLUMNS, rows, key="Name")
+    for entry in status["Silences"]:
         app.note(describe_silence(entry))
 
 
@@ -152,13 +153,8 @@ def describe_silence(entry: Json) -> str:
 @pass_app
 def rm(app: App, names: tuple[str, ...]) -> None:
     """Remove receivers, and the messages that wait for them."""
-
-    def remove(name: str) -> None:
-        app.client.delete(f"/swarmlet/receivers/{name}")
-        app.out(name)
-
     _require_names(names)
-    for_each_name(app, names, remove)
+    remove_each(app, "/swarmlet/receivers", names)
 
 
 @click.command("test", epilog=example("swarmlet notify test", "swarmlet notify test slack"))
@@ -220,10 +216,7 @@ def silence(app: App, /, length: str, **names: str | None) -> None:
 
     A problem that still exists at the end is reported then.
     """
-    try:
-        duration = parse_duration(length)
-    except ValueError as error:
-        raise BadValue(f"--for: {error}") from None
+    duration = parse_duration_option("--for", length)
     created = app.client.post("/swarmlet/silences/create", _scope(names) | {"Duration": duration})
     app.out(describe_silence(created))
 

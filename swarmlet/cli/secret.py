@@ -2,7 +2,8 @@
 
 import base64
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,17 +16,18 @@ from swarmlet.cli.common.options import (
     FILE,
     INSPECT_FORMAT,
     STACK,
+    F,
     FilterValues,
     ObjectNameType,
-    filters_query,
     list_options,
     parse_pairs,
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_file_object
+from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import Json, encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
@@ -148,8 +150,8 @@ def _ls(kind: FileObjectKind) -> click.Command:
     )
     @list_options(*FILTERS)
     @pass_app
-    def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
-        objects = app.client.get(kind.path, filters_query(wanted) or None) or ()
+    def ls(app: App, wanted: FilterValues) -> None:
+        objects = app.client.get(kind.path, encode_filters(**wanted)) or ()
         rows = [
             {
                 "ID": obj["ID"],
@@ -159,9 +161,14 @@ def _ls(kind: FileObjectKind) -> click.Command:
             }
             for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
         ]
-        print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+        print_table(app, COLUMNS, rows, key="ID")
 
     return ls
+
+
+def _names(kind: FileObjectKind) -> Callable[[F], F]:
+    metavar, names = f"{kind.noun.upper()}...", ObjectNameType(kind.noun)
+    return click.argument("names", nargs=-1, required=True, metavar=metavar, type=names)
 
 
 def _inspect(kind: FileObjectKind) -> click.Command:
@@ -170,20 +177,14 @@ def _inspect(kind: FileObjectKind) -> click.Command:
         help=f"Show details of {kind.noun}s" + (", without their data." if kind is SECRET else "."),
         epilog=example(f"swarmlet {kind.noun} inspect --pretty site"),
     )
-    @click.argument(
-        "names",
-        nargs=-1,
-        required=True,
-        metavar=f"{kind.noun.upper()}...",
-        type=ObjectNameType(kind.noun),
-    )
+    @_names(kind)
     @click.option("--pretty", is_flag=True, help="Show readable text instead of JSON.")
     @INSPECT_FORMAT
     @pass_app
-    def inspect(app: App, names: tuple[str, ...], style: str, *, pretty: bool) -> None:
+    def inspect(app: App, names: tuple[str, ...], *, pretty: bool) -> None:
         objects = [get_file_object(app, kind, name) for name in names]
         if not pretty:
-            print_objects(app, objects, style or app.style)
+            print_objects(app, objects)
             return
         for obj in objects:
             _print_pretty(app, obj)
@@ -205,20 +206,10 @@ def _rm(kind: FileObjectKind) -> click.Command:
     @click.command(
         "rm", help=f"Remove {kind.noun}s.", epilog=example(f"swarmlet {kind.noun} rm site")
     )
-    @click.argument(
-        "names",
-        nargs=-1,
-        required=True,
-        metavar=f"{kind.noun.upper()}...",
-        type=ObjectNameType(kind.noun),
-    )
+    @_names(kind)
     @pass_app
     def rm(app: App, names: tuple[str, ...]) -> None:
-        def remove(name: str) -> None:
-            app.client.delete(f"{kind.path}/{quote_segment(name)}")
-            app.out(name)
-
-        for_each_name(app, names, remove)
+        for_each_name(app, names, partial(remove_object, app, app.client, kind.noun))
 
     return rm
 

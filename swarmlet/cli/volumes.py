@@ -19,7 +19,7 @@ from swarmlet.cli.common.options import (
     list_options,
 )
 from swarmlet.cli.common.output import print_objects
-from swarmlet.cli.common.polling import RetryingPoller
+from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge
@@ -51,9 +51,8 @@ BACKUP_COLUMNS: Final = (
 
 _PROTECTION_TIMES: Final = ("CopiedAt", "BackedUpAt", "VerifiedAt")
 
-#: Timeout in seconds for all nodes to answer, and seconds between two polls of an operation.
+#: Timeout in seconds for all nodes to answer.
 _CALL_TIMEOUT: Final = 180.0
-_POLL: Final = 0.25
 
 _NAME: Final = click.argument("volume", type=ObjectNameType("volume"))
 _NAMES: Final = click.argument(
@@ -84,21 +83,20 @@ def _call(app: App, method: str, path: str, body: Json = None, **query: str) -> 
 @click.command(epilog=example("swarmlet volume ls -f node=wrk-2"))
 @list_options("name", "node", "service")
 @pass_app
-def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues) -> None:
     """List the volumes of all nodes, and their copies."""
-    quiet = quiet or app.quiet
-    volumes = _call(app, "GET", "/swarmlet/volumes", size=str(not quiet))["Volumes"]
+    volumes = _call(app, "GET", "/swarmlet/volumes", size=str(not app.quiet))["Volumes"]
     volumes = [volume for volume in volumes if _matches(volume, wanted)]
     volumes.sort(key=lambda v: (v["Name"], v["Role"] != "primary", v["Node"]))
     rows = list(map(_row, volumes))
-    if quiet:
+    if app.quiet:
         rows = list({row["Name"]: row for row in rows}.values())
     # These columns are of use only where the cluster manages volumes.
     is_managed = any(volume.get("Protection") for volume in volumes)
     columns = [c for c in COLUMNS if is_managed or c.field not in _PROTECTION_TIMES]
-    print_table(app, columns, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, columns, rows, key="Name")
     problems = (f"volume {v['Name']}: {text}" for v in volumes for text in _problems(v))
-    for line in () if quiet else dict.fromkeys(problems):
+    for line in () if app.quiet else dict.fromkeys(problems):
         app.warn(line)
 
 
@@ -135,9 +133,9 @@ def _matches(volume: Json, wanted: FilterValues) -> bool:
 @_NAMES
 @INSPECT_FORMAT
 @pass_app
-def inspect(app: App, volumes: tuple[str, ...], style: str) -> None:
+def inspect(app: App, volumes: tuple[str, ...]) -> None:
     """Show where the data of volumes is, and what was last done with it."""
-    print_objects(app, [_call(app, "GET", _path(name)) for name in volumes], style or app.style)
+    print_objects(app, [_call(app, "GET", _path(name)) for name in volumes])
 
 
 @click.command(epilog=example("swarmlet volume rm shop_data"))
@@ -198,14 +196,12 @@ def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 @click.option("--node", default="", type=NODE, help="Read the repository on this node.")
 @list_options()
 @pass_app
-def backups(
-    app: App, /, volume: str, style: str, *, quiet: bool, no_trunc: bool, **options: str
-) -> None:
+def backups(app: App, /, volume: str, **options: str) -> None:
     """List the complete backups of a volume, the latest last."""
     entries = _call(app, "GET", f"{_path(volume)}/backups", **options)["Backups"]
     rows = [
         {
-            "ID": backup["ID"] if no_trunc else backup["ID"][:8],
+            "ID": backup["ID"] if app.no_trunc else backup["ID"][:8],
             "Time": f"{backup['CreatedAt'][:19].replace('T', ' ')} UTC",
             "CreatedAt": ago.describe_age(backup["CreatedAt"]),
             "Volumes": ", ".join(backup["Volumes"]),
@@ -213,7 +209,7 @@ def backups(
         }
         for backup in entries
     ]
-    print_table(app, BACKUP_COLUMNS, rows, style=style, quiet=quiet, key="ID", no_trunc=no_trunc)
+    print_table(app, BACKUP_COLUMNS, rows, key="ID")
 
 
 @click.command(epilog=example("swarmlet volume verify shop_data"))
@@ -279,25 +275,23 @@ def _run(
     app: App, volume: str, verb: str, options: Mapping[str, object], timeout: str, *, detach: bool
 ) -> None:
     """Request an operation on a volume, and wait for its end unless ``detach`` is set."""
-    limit, start = parse_timeout(timeout), app.monotonic()
+    limit = parse_timeout(timeout)
     body = {name.title().replace("_", ""): value for name, value in options.items()}
     request_id = _call(app, "POST", f"{_path(volume)}/{verb}", body)["ID"]
     volume = str(options.get("name") or volume)
     if detach or not request_id:
         app.out(volume)
         return
-    poller, shown = RetryingPoller(app, app.note), ""
-    while limit is None or app.monotonic() - start <= limit:
-        if status := poller.poll(lambda: app.client.get(f"{_path(volume)}/requests/{request_id}")):
-            line = one_line(f"{volume}: {status['Message']}")
-            if status["State"] == "failed":
-                raise CliError(line)
-            if status["State"] == "done":
-                app.out(line)
-                return
-            if line != shown:
-                app.note(shown := line)
-        app.sleep(_POLL)
+    path, shown = f"{_path(volume)}/requests/{request_id}", ""
+    for status in poll(app, lambda: app.client.get(path), limit):
+        line = one_line(f"{volume}: {status['Message']}")
+        if status["State"] == "failed":
+            raise CliError(line)
+        if status["State"] == "done":
+            app.out(line)
+            return
+        if line != shown:
+            app.note(shown := line)
     raise DidNotConverge(
         f"the {verb} of {volume} has not finished, and continues",
         advice=f"swarmlet volume inspect {volume} shows it; swarmlet volume cancel ends it",

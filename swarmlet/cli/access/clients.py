@@ -7,12 +7,13 @@ from typing import Final
 
 import click
 
-from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_options
 from swarmlet.cli.common.output import print_object
+from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.cli.common.times import parse_duration_option
+from swarmlet.cli.common.times import parse_nonzero_duration
 from swarmlet.cli.contexts import CREDENTIAL, format_host, parse_host
 from swarmlet.cli.credential import encode_credential
 from swarmlet.cli.daemon_ports import (
@@ -99,7 +100,7 @@ def create(  # noqa: PLR0913 - its options
         raise UsageError("--credential writes no files", advice="leave out --out or --credential")
     if managers and not credential:
         raise UsageError("--manager has no effect without --credential", advice="add --credential")
-    life = parse_duration_option("--expiry", expiry) if expiry else 0
+    life = parse_nonzero_duration("--expiry", expiry) if expiry else 0
     body, key = {"Name": name, "Life": life, "Role": role, "Stacks": stacks}, ca.new_key()
     body["SigningRequest"] = ca.signing_request(key).decode()
     if credential:
@@ -212,7 +213,7 @@ def _remove(files: list[Path], directory: Path | None) -> None:
 @click.command(epilog=example("swarmlet client ls"))
 @list_options()
 @pass_app
-def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App) -> None:
     """List the clients that have a certificate, with their rights.
 
     A certificate is void if the CA was replaced after it was created: use client create again.
@@ -228,7 +229,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         }
         for client in app.client.get("/swarmlet/clients") or ()
     ]
-    print_table(app, COLUMNS, rows, style=style, quiet=quiet, key="Name", no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, key="Name")
 
 
 @click.command(epilog=example("swarmlet client rm laptop"))
@@ -236,12 +237,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
 @pass_app
 def rm(app: App, name: tuple[str, ...]) -> None:
     """Revoke the certificates of clients. Their connections end within a second."""
-
-    def remove(client_name: str) -> None:
-        app.client.delete(f"/swarmlet/clients/{quote_segment(client_name)}")
-        app.out(client_name)
-
-    for_each_name(app, name, remove)
+    remove_each(app, "/swarmlet/clients", name)
 
 
 @click.command(
@@ -296,11 +292,11 @@ def update(  # noqa: PLR0913 - its options
 @click.command(epilog=example("swarmlet client whoami"))
 @FORMAT
 @pass_app
-def whoami(app: App, style: str) -> None:
+def whoami(app: App) -> None:
     """Show the name, role and stacks with which the daemon serves your commands."""
     # In releases without roles, every client is an admin.
     caller = app.client.find("/swarmlet/whoami") or {"Name": "", "Role": "admin", "Stacks": []}
-    if (style := style or app.style) and style != "table":
-        print_object(app, caller, style)
+    if app.style != "table":
+        print_object(app, caller)
     else:
         app.out(f"{caller['Name']}: {_rights(caller)}" if caller["Name"] else _rights(caller))

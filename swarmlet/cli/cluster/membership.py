@@ -13,7 +13,7 @@ import msgspec
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import require_support
-from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initial_cluster_spec
+from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, spec_sections
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
@@ -130,18 +130,14 @@ def init(
         "SubnetSize": rest["size"],
         "DataPathPort": rest["data_port"],
         "AutoLockManagers": bool(rest["autolock"]),
-        "Spec": initial_cluster_spec(
-            rest["task_history_limit"],
-            dispatcher_heartbeat=rest["dispatcher_heartbeat"],
-            cert_expiry=rest["cert_expiry"],
-        ),
+        "Spec": spec_sections(rest),
     }
     if rest["encrypt"]:
         require_support(app)
         body["Spec"]["Labels"] = {encryption.LABEL.name: encryption.Encryption.ON.text}
     with app.note_if_slow("creating the cluster …"):
         node_id = str(app.client_with_timeout(timeout=FORMING).post("/swarm/init", body))
-    print_new_cluster(app, node_id, style=str(rest["style"]) or app.style)
+    print_new_cluster(app, node_id)
     if not force:
         _report_network(app, "init")
     if force:
@@ -152,7 +148,7 @@ def init(
         app.note(f"\n    {print_unlock_key(app)}")
 
 
-def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
+def print_new_cluster(app: App, node_id: str) -> None:
     node = decode(app.client.get(f"/nodes/{quote_segment(node_id)}"), ApiNode)
     tokens = app.client.get("/swarm")["JoinTokens"]
     address, name = node.manager_status.addr, node.description.hostname
@@ -164,7 +160,7 @@ def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
             "to reach it. This is correct behind NAT. If it is a mistake, run swarmlet leave "
             "--force and repeat the command"
         )
-    if style == "json":
+    if app.style == "json":
         summary = {
             "NodeID": node_id,
             "Hostname": name,

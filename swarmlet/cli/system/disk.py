@@ -195,18 +195,10 @@ _RECLAIMED_COLUMNS: Final = (
 )
 
 
-class _PruneReport(NamedTuple):
-    containers: Sequence[str]
-    networks: Sequence[str]
-    volumes: Sequence[str]
-    images: Sequence[str]
-    size: int
-
-
 @click.command(epilog=example("swarmlet system df", "swarmlet system df --format json"))
 @FORMAT
 @pass_app
-def df(app: App, style: str) -> None:
+def df(app: App) -> None:
     """Show the disk usage of all nodes, and how much of it is unused.
 
     A worker shows only its own disk.
@@ -219,10 +211,10 @@ def df(app: App, style: str) -> None:
         _row(name, usage) | {"Unused": format_bytes(free[name].size)}
         for name, usage in usage.items()
     ]
-    if len(rows) > 1 and (style or app.style or "table") == "table":
+    if len(rows) > 1 and app.style == "table":
         size = sum_usage(free.values()).size
         rows.append(_row("all", sum_usage(usage.values())) | {"Unused": format_bytes(size)})
-    print_table(app, _with_store(_USAGE_COLUMNS, rows), rows, style=style)
+    print_table(app, _with_store(_USAGE_COLUMNS, rows), rows)
     _name_missing(app, missing)
 
 
@@ -236,7 +228,7 @@ def df(app: App, style: str) -> None:
 )
 @FORMAT
 @pass_app
-def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> None:
+def prune(app: App, *, every: bool, volumes: bool, yes: bool) -> None:
     """Remove unused data on all nodes: ended containers, networks, images and build cache.
 
     Images of the cluster's services stay, also on nodes that do not run them at the moment. A
@@ -254,18 +246,8 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
     reclaimed, missing = _query_nodes(
         app, lambda client, prefix: _prune(client, prefix, options), "pruned"
     )
-    rows = [
-        {
-            "Node": name,
-            "Containers": str(len(usage.containers)),
-            "Networks": str(len(usage.networks)),
-            "Volumes": str(len(usage.volumes)),
-            "Images": str(len(usage.images)),
-            "Freed": format_bytes(usage.size),
-        }
-        for name, usage in reclaimed.items()
-    ]
-    print_table(app, _RECLAIMED_COLUMNS, rows, style=style)
+    rows = [{"Node": name, **cells} for name, cells in reclaimed.items()]
+    print_table(app, _RECLAIMED_COLUMNS, rows)
     _name_missing(app, missing)
 
 
@@ -367,7 +349,7 @@ def _live(app: App) -> frozenset[str]:
     return frozenset(task.id for task in fetch_tasks(app) if task.status.state not in ENDED)
 
 
-def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
+def _prune(client: Client, prefix: str, options: PruneOptions) -> dict[str, str]:
     """Prune one node, containers first: removing them frees networks, volumes and images."""
 
     def remove(kind: str, body: Json = None, **filters: str) -> Json:
@@ -387,13 +369,13 @@ def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
         cache = {}
     store = _ask_store(client, "POST", f"{prefix}/swarmlet/images/sweep")
     reports = (containers, networks, volumes, images, cache, store)
-    return _PruneReport(
-        containers.get("ContainersDeleted") or (),
-        networks.get("NetworksDeleted") or (),
-        volumes.get("VolumesDeleted") or (),
-        [entry["Deleted"] for entry in images.get("ImagesDeleted") or () if entry.get("Deleted")],
-        sum(int(report.get("SpaceReclaimed") or 0) for report in reports),
-    )
+    return {
+        "Containers": str(len(containers.get("ContainersDeleted") or ())),
+        "Networks": str(len(networks.get("NetworksDeleted") or ())),
+        "Volumes": str(len(volumes.get("VolumesDeleted") or ())),
+        "Images": str(sum(bool(e.get("Deleted")) for e in images.get("ImagesDeleted") or ())),
+        "Freed": format_bytes(sum(report.get("SpaceReclaimed") or 0 for report in reports)),
+    }
 
 
 def _row(name: str, usage: DiskUsage) -> dict[str, str]:

@@ -1,0 +1,36 @@
+"""What the ``rm`` commands share."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from swarmlet.cli.app import App, for_each_name
+from swarmlet.client.api import Client, RemoteError, quote_segment
+
+
+def remove_each(app: App, path: str, names: Sequence[str]) -> None:
+    """Remove objects that the API finds only by their whole names, and print these."""
+
+    def remove(name: str) -> None:
+        app.client.delete(f"{path}/{quote_segment(name)}")
+        app.out(name)
+
+    for_each_name(app, names, remove)
+
+
+def remove_object(app: App, client: Client, noun: str, reference: str) -> None:
+    """Remove a service, a network, a secret or a config, and print ``reference``."""
+    path, found = f"/{noun}s/{quote_segment(reference)}", None
+    with suppress(RemoteError):  # the removal reports it
+        found = client.get(path)
+    client.delete(path)
+    app.out(reference)
+    if found and noun == "network":
+        note_removal(app, noun, reference, found["Name"], found["Id"])
+    elif found:
+        note_removal(app, noun, reference, found["Spec"]["Name"], found["ID"])
+
+
+def note_removal(app: App, noun: str, reference: str, name: str, ident: str) -> None:
+    """Say what was removed if the user gave only the start of its ID, as Docker allows."""
+    if reference not in (name, ident):
+        app.note(f"{reference} was the {noun} {name} ({ident})")
