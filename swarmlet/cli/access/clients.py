@@ -13,7 +13,7 @@ from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_opti
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.cli.common.times import parse_nonzero_duration
+from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.contexts import CREDENTIAL, format_host, parse_host
 from swarmlet.cli.credential import encode_credential
 from swarmlet.cli.daemon_ports import (
@@ -100,7 +100,9 @@ def create(  # noqa: PLR0913 - its options
         raise UsageError("--credential writes no files", advice="leave out --out or --credential")
     if managers and not credential:
         raise UsageError("--manager has no effect without --credential", advice="add --credential")
-    life = parse_nonzero_duration("--expiry", expiry) if expiry else 0
+    life = parse_duration_option("--expiry", expiry) if expiry else 0
+    if expiry and not life:  # the API would take it for the default
+        raise BadValue("--expiry: the time must be more than 0", advice="give a longer time")
     body, key = {"Name": name, "Life": life, "Role": role, "Stacks": stacks}, ca.new_key()
     body["SigningRequest"] = ca.signing_request(key).decode()
     if credential:

@@ -10,7 +10,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
 from swarmlet.cli.common.polling import poll
-from swarmlet.cli.common.times import parse_nonzero_duration, parse_timeout
+from swarmlet.cli.common.times import parse_duration_option, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
 from swarmlet.client.api import Json
 from swarmlet.model.paths import name_first
@@ -98,7 +98,7 @@ def _ca_config(
         )
     config: Json = {}
     if cert_expiry:
-        config["NodeCertExpiry"] = parse_nonzero_duration("--cert-expiry", cert_expiry)
+        config["NodeCertExpiry"] = parse_duration_option("--cert-expiry", cert_expiry)
     if ca_cert and ca_key:
         config |= {"SigningCACert": ca_cert.read_text(), "SigningCAKey": ca_key.read_text()}
     return config

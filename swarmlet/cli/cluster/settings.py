@@ -10,7 +10,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import set_encryption
 from swarmlet.cli.common.options import AUTOLOCK
-from swarmlet.cli.common.times import parse_duration_option, parse_nonzero_duration
+from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.client.api import Json
@@ -163,8 +163,8 @@ def spec_sections(given: Mapping[str, Any]) -> Json:
     if (limit := given["task_history_limit"]) is not None:
         sections["Orchestration"] = {"TaskHistoryRetentionLimit": limit}
     if (text := given["dispatcher_heartbeat"]) is not None:
-        period = parse_nonzero_duration("--dispatcher-heartbeat", text)
+        period = parse_duration_option("--dispatcher-heartbeat", text)
         sections["Dispatcher"] = {"HeartbeatPeriod": period}
     if (text := given["cert_expiry"]) is not None:
-        sections["CAConfig"] = {"NodeCertExpiry": parse_nonzero_duration("--cert-expiry", text)}
+        sections["CAConfig"] = {"NodeCertExpiry": parse_duration_option("--cert-expiry", text)}
     return sections

@@ -38,13 +38,6 @@ def parse_duration_option(flag: str, text: str) -> int:
     return parse_option(flag, quantities.parse_duration, text)
 
 
-def parse_nonzero_duration(flag: str, text: str) -> int:
-    """Parse an option that the API would replace by its default if it were 0. Raises BadValue."""
-    if nanos := parse_duration_option(flag, text):
-        return nanos
-    raise BadValue(f"{flag}: the time must be more than 0", advice="give a longer time")
-
-
 def parse_timeout(timeout: str) -> float | None:
     """Parse ``--timeout`` to seconds; None for no limit."""
     return parse_duration_option("--timeout", timeout) / 1e9 if timeout else None

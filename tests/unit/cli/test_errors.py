@@ -294,19 +294,8 @@ def test_crash_is_reported_even_if_its_log_cannot_be_written(cli, monkeypatch):
     assert "--debug" in result.err
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        "client create ci --credential --expiry",
-        "init --cert-expiry",
-        "init --dispatcher-heartbeat",
-        "update --cert-expiry",
-        "update --dispatcher-heartbeat",
-        "ca --rotate --cert-expiry",
-    ],
-)
-def test_a_time_of_zero_is_refused_where_it_would_become_the_default(cli, api, command):
-    result = cli(*command.split(), "0s")
+def test_an_expiry_of_zero_is_refused_instead_of_becoming_90_days(cli, api):
+    result = cli("client", "create", "ci", "--credential", "--expiry", "0s")
     assert result.status == 2
-    assert f"{command.split()[-1]}: the time must be more than 0" in result.err
+    assert "--expiry: the time must be more than 0" in result.err
     assert not api.requests
