@@ -31,11 +31,6 @@ def raise_problems(problems: Sequence[FieldProblem]) -> None:
 FieldProblems = Iterator[FieldProblem]
 
 
-def problem_if(condition: bool, path: str, message: str) -> FieldProblems:  # noqa: FBT001 - reads as a sentence
-    if condition:
-        yield FieldProblem(path, message)
-
-
 def name_problems(name: str) -> FieldProblems:
     if not name:
         yield FieldProblem(
@@ -48,7 +43,8 @@ def name_problems(name: str) -> FieldProblems:
 
 
 def label_problems(path: str, labels: Labels) -> FieldProblems:
-    yield from problem_if(any(not key.strip() for key in labels), path, "a label needs a name")
+    if any(not key.strip() for key in labels):
+        yield FieldProblem(path, "a label needs a name")
 
 
 def api_name(struct: msgspec.Struct, field: str) -> str:

@@ -4,7 +4,7 @@ import base64
 import ipaddress
 import json
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.model.field_errors import (
@@ -14,7 +14,6 @@ from swarmlet.model.field_errors import (
     api_name,
     integer_problems,
     label_problems,
-    problem_if,
 )
 from swarmlet.model.naming import IMAGE_ID, VOLUME_NAME
 from swarmlet.model.quantities import LARGEST
@@ -60,6 +59,7 @@ def container_problems(path: str, container: ContainerSpec) -> FieldProblems:
     yield from _health(f"{path}.Healthcheck", container.healthcheck)
     yield from integer_problems(path, container, "stop_grace_period")
     yield from _name_servers(f"{path}.DNSConfig", container.dns_config)
+    yield from _variables(f"{path}.Env", container.env)
     yield from _settings(path, container)
     yield from _security(f"{path}.Privileges", container.privileges)
 
@@ -72,18 +72,15 @@ def _image(path: str, image: str) -> FieldProblems:
 
 
 def _unsupported_fields(path: str, container: ContainerSpec) -> FieldProblems:
-    yield from problem_if(
-        container.isolation not in {"", "default"},
-        f"{path}.Isolation",
-        f'"{container.isolation[:40]}" exists only on Windows, and nodes of swarmlet run Linux',
-    )
+    if container.isolation not in {"", "default"}:
+        yield FieldProblem(
+            f"{path}.Isolation",
+            f'"{container.isolation[:40]}" exists only on Windows, and nodes of swarmlet run Linux',
+        )
     yield from template_problems(path, container)
     privileges = container.privileges
-    yield from problem_if(
-        privileges is not None and privileges.credential_spec is not None,
-        f"{path}.Privileges.CredentialSpec",
-        f"credential specs are {NOT_YET}",
-    )
+    if privileges is not None and privileges.credential_spec is not None:
+        yield FieldProblem(f"{path}.Privileges.CredentialSpec", f"credential specs are {NOT_YET}")
 
 
 def is_name_server(text: str) -> bool:
@@ -97,69 +94,51 @@ def is_name_server(text: str) -> bool:
 
 def _name_servers(path: str, config: DnsConfig | None) -> FieldProblems:
     for i, server in enumerate(config.nameservers if config else ()):
-        yield from problem_if(
-            not is_name_server(server),
-            f"{path}.Nameservers[{i}]",
-            f'"{server[:80]}": a name server needs an IP address',
-        )
+        if not is_name_server(server):
+            yield FieldProblem(
+                f"{path}.Nameservers[{i}]", f'"{server[:80]}": a name server needs an IP address'
+            )
+
+
+def _variables(path: str, env: Sequence[str]) -> FieldProblems:
+    for i, entry in enumerate(env):
+        if not entry or entry[0] == "=" or "\0" in entry:
+            yield FieldProblem(f"{path}[{i}]", "a variable needs a name")
 
 
 def _settings(path: str, container: ContainerSpec) -> FieldProblems:
-    for i, entry in enumerate(container.env):
-        if not entry or entry[0] == "=" or "\0" in entry:
-            yield FieldProblem(f"{path}.Env[{i}]", "a variable needs a name")
     for i, line in enumerate(container.hosts):
-        names = len(line.replace(":", " ", 1).split()) > 1
-        yield from problem_if(
-            not names, f"{path}.Hosts[{i}]", f'"{line}": ADDRESS NAME... is needed'
-        )
-    yield from problem_if(
-        bool(container.stop_signal) and not _SIGNAL.fullmatch(container.stop_signal),
-        f"{path}.StopSignal",
-        f'invalid signal: "{container.stop_signal[:40]}"',
-    )
+        if len(line.replace(":", " ", 1).split()) < 2:
+            yield FieldProblem(f"{path}.Hosts[{i}]", f'"{line}": ADDRESS NAME... is needed')
+    if container.stop_signal and not _SIGNAL.fullmatch(container.stop_signal):
+        yield FieldProblem(f"{path}.StopSignal", f'invalid signal: "{container.stop_signal[:40]}"')
     for i, ulimit in enumerate(container.ulimits):
-        is_invalid = not ulimit.name or (ulimit.hard != -1 and ulimit.soft > ulimit.hard)
-        yield from problem_if(is_invalid, f"{path}.Ulimits[{i}]", "needs a name, and soft <= hard")
-    yield from problem_if(
-        not is_template(container.hostname)
-        and (len(container.hostname) > 63 or " " in container.hostname),
-        f"{path}.Hostname",
-        f'"{container.hostname[:80]}" is not a host name',
-    )
-    yield from problem_if(
-        bool(container.dir) and not container.dir.startswith("/"), f"{path}.Dir", "must be absolute"
-    )
-    yield from problem_if(
-        not -1000 <= container.oom_score_adj <= 1000,
-        f"{path}.OomScoreAdj",
-        "must be between -1000 and 1000",
-    )
+        if not ulimit.name or (ulimit.hard != -1 and ulimit.soft > ulimit.hard):
+            yield FieldProblem(f"{path}.Ulimits[{i}]", "needs a name, and soft <= hard")
+    hostname = container.hostname
+    if not is_template(hostname) and (len(hostname) > 63 or " " in hostname):
+        yield FieldProblem(f"{path}.Hostname", f'"{hostname[:80]}" is not a host name')
+    if container.dir and not container.dir.startswith("/"):
+        yield FieldProblem(f"{path}.Dir", "must be absolute")
+    if not -1000 <= container.oom_score_adj <= 1000:
+        yield FieldProblem(f"{path}.OomScoreAdj", "must be between -1000 and 1000")
 
 
 def _security(path: str, privileges: Privileges | None) -> FieldProblems:
     seccomp = (privileges and privileges.seccomp) or Seccomp()
-    yield from problem_if(
-        seccomp.mode not in {"", "default", "unconfined", "custom"},
-        f"{path}.Seccomp.Mode",
-        f'"{seccomp.mode}": default, unconfined or custom is needed',
-    )
-    yield from problem_if(
-        seccomp.mode == "custom" and not _is_profile(seccomp.profile),
-        f"{path}.Seccomp.Profile",
-        "a custom profile must be JSON in base64",
-    )
-    yield from problem_if(
-        seccomp.mode != "custom" and bool(seccomp.profile),
-        f"{path}.Seccomp.Profile",
-        "a profile needs the mode custom",
-    )
+    if seccomp.mode not in {"", "default", "unconfined", "custom"}:
+        yield FieldProblem(
+            f"{path}.Seccomp.Mode", f'"{seccomp.mode}": default, unconfined or custom is needed'
+        )
+    if seccomp.mode == "custom" and not _is_profile(seccomp.profile):
+        yield FieldProblem(f"{path}.Seccomp.Profile", "a custom profile must be JSON in base64")
+    if seccomp.mode != "custom" and seccomp.profile:
+        yield FieldProblem(f"{path}.Seccomp.Profile", "a profile needs the mode custom")
     apparmor = (privileges and privileges.app_armor) or AppArmor()
-    yield from problem_if(
-        apparmor.mode not in {"", "default", "disabled"},
-        f"{path}.AppArmor.Mode",
-        f'"{apparmor.mode}": default or disabled is needed',
-    )
+    if apparmor.mode not in {"", "default", "disabled"}:
+        yield FieldProblem(
+            f"{path}.AppArmor.Mode", f'"{apparmor.mode}": default or disabled is needed'
+        )
 
 
 def _is_profile(text: str) -> bool:
@@ -174,39 +153,36 @@ def _mounts(path: str, mounts: Sequence[Mount]) -> FieldProblems:
     for i, mount in enumerate(mounts):
         yield from _mount(f"{path}[{i}]", mount)
         target = mount.target.rstrip("/")
-        yield from problem_if(
-            bool(target) and target in targets, f"{path}[{i}]", f"duplicate mount point: {target}"
-        )
+        if target and target in targets:
+            yield FieldProblem(f"{path}[{i}]", f"duplicate mount point: {target}")
         targets.add(target)
 
 
 def _mount(path: str, mount: Mount) -> FieldProblems:
-    yield from problem_if(  # named pipes are for Windows: the service stays pending
-        mount.type != "npipe" and not mount.target.startswith("/"),
-        f"{path}.Target",
-        f'invalid mount target, must be an absolute path: "{mount.target}"',
-    )
-    yield from problem_if(
-        mount.type in {"cluster", "image"}, f"{path}.Type", f"{mount.type} is {NOT_YET}"
-    )
-    kind = mount.type or "bind"
-    yield from problem_if(
-        mount.type == "tmpfs" and bool(mount.source), f"{path}.Source", "a tmpfs has no source"
-    )
-    if mount.type == "volume" and mount.source and not is_template(mount.source):
-        fits = VOLUME_NAME.fullmatch(mount.source)
-        yield from problem_if(not fits, f"{path}.Source", f'invalid volume name: "{mount.source}"')
-    for other, options in _mount_options(mount):
-        yield from problem_if(
-            options is not None and other != kind,
-            path,
-            f"{other} options need a mount of type {other}",
+    # Named pipes are for Windows: the service stays pending.
+    if mount.type != "npipe" and not mount.target.startswith("/"):
+        yield FieldProblem(
+            f"{path}.Target", f'invalid mount target, must be an absolute path: "{mount.target}"'
         )
+    if mount.type in {"cluster", "image"}:
+        yield FieldProblem(f"{path}.Type", f"{mount.type} is {NOT_YET}")
+    kind = mount.type or "bind"
+    if mount.type == "tmpfs" and mount.source:
+        yield FieldProblem(f"{path}.Source", "a tmpfs has no source")
+    has_fixed_name = mount.type == "volume" and mount.source and not is_template(mount.source)
+    if has_fixed_name and not VOLUME_NAME.fullmatch(mount.source):
+        yield FieldProblem(f"{path}.Source", f'invalid volume name: "{mount.source}"')
+    for other, options in (
+        ("bind", mount.bind_options),
+        ("volume", mount.volume_options),
+        ("tmpfs", mount.tmpfs_options),
+    ):
+        if options is not None and other != kind:
+            yield FieldProblem(path, f"{other} options need a mount of type {other}")
     yield from integer_problems(f"{path}.TmpfsOptions", mount.tmpfs_options, "size_bytes")
     mode = mount.tmpfs_options.mode if mount.tmpfs_options else 0
-    yield from problem_if(
-        not 0 <= mode <= MODE_MAX, f"{path}.TmpfsOptions.Mode", f"cannot be {mode}"
-    )
+    if not 0 <= mode <= MODE_MAX:
+        yield FieldProblem(f"{path}.TmpfsOptions.Mode", f"cannot be {mode}")
 
 
 def mount_warnings(mounts: tuple[Mount, ...]) -> list[str]:
@@ -227,36 +203,23 @@ def _mount_error(mount: Mount) -> str:
     return ""
 
 
-def _mount_options(mount: Mount) -> Iterable[tuple[str, object]]:
-    return (
-        ("bind", mount.bind_options),
-        ("volume", mount.volume_options),
-        ("tmpfs", mount.tmpfs_options),
-    )
-
-
 def _health(path: str, health: HealthConfig | None) -> FieldProblems:
     if health is None:
         return
     for field in ("interval", "timeout", "start_period", "start_interval"):
         value, name = getattr(health, field), api_name(health, field)
-        yield from problem_if(
-            value != 0 and not _HEALTH_MIN <= value <= LARGEST,
-            f"{path}.{name}",
-            f"{name} in HealthConfig cannot be less than 1ms",
-        )
-    yield from problem_if(
-        health.retries < 0, f"{path}.Retries", "Retries in HealthConfig cannot be negative"
-    )
+        if value != 0 and not _HEALTH_MIN <= value <= LARGEST:
+            yield FieldProblem(f"{path}.{name}", f"{name} in HealthConfig cannot be less than 1ms")
+    if health.retries < 0:
+        yield FieldProblem(f"{path}.Retries", "Retries in HealthConfig cannot be negative")
     kind, command = health.test[:1], health.test[1:]
-    yield from problem_if(
-        bool(kind) and kind[0] not in {"NONE", "CMD", "CMD-SHELL"},
-        f"{path}.Test",
-        f'unknown health check type "{"".join(kind)}": NONE, CMD or CMD-SHELL is needed',
-    )
-    yield from problem_if(
-        kind in {("CMD",), ("CMD-SHELL",)} and not command, f"{path}.Test", "a command is needed"
-    )
+    if kind and kind[0] not in {"NONE", "CMD", "CMD-SHELL"}:
+        yield FieldProblem(
+            f"{path}.Test",
+            f'unknown health check type "{"".join(kind)}": NONE, CMD or CMD-SHELL is needed',
+        )
+    if kind in {("CMD",), ("CMD-SHELL",)} and not command:
+        yield FieldProblem(f"{path}.Test", "a command is needed")
 
 
 def resource_problems(path: str, needs: ResourceRequirements | None) -> FieldProblems:
@@ -265,42 +228,30 @@ def resource_problems(path: str, needs: ResourceRequirements | None) -> FieldPro
     for name, amounts in (("Limits", needs.limits), ("Reservations", needs.reservations)):
         if amounts is not None:
             yield from _amounts(f"{path}.{name}", amounts)
-    yield from problem_if(
-        needs.limits is not None and bool(needs.limits.generic_resources),
-        f"{path}.Limits.GenericResources",
-        "can be reserved, not limited",
-    )
+    if needs.limits is not None and needs.limits.generic_resources:
+        yield FieldProblem(f"{path}.Limits.GenericResources", "can be reserved, not limited")
     swap, swappiness = needs.swap_bytes, needs.memory_swappiness
-    yield from problem_if(
-        swap is not None and not -1 <= swap <= LARGEST,
-        f"{path}.SwapBytes",
-        "needs a size, or -1 for no limit",
-    )
-    yield from problem_if(
-        swap is not None and not (needs.limits and needs.limits.memory_bytes),
-        f"{path}.SwapBytes",
-        "memory swap provided, but no memory-limit was set",
-    )
-    yield from problem_if(
-        swappiness is not None and not -1 <= swappiness <= 100,
-        f"{path}.MemorySwappiness",
-        f"invalid value {swappiness}: 0 to 100 is needed, or -1 for the host's own",
-    )
+    if swap is not None and not -1 <= swap <= LARGEST:
+        yield FieldProblem(f"{path}.SwapBytes", "needs a size, or -1 for no limit")
+    if swap is not None and not (needs.limits and needs.limits.memory_bytes):
+        yield FieldProblem(f"{path}.SwapBytes", "memory swap provided, but no memory-limit was set")
+    if swappiness is not None and not -1 <= swappiness <= 100:
+        yield FieldProblem(
+            f"{path}.MemorySwappiness",
+            f"invalid value {swappiness}: 0 to 100 is needed, or -1 for the host's own",
+        )
 
 
 def _amounts(path: str, amounts: Resources) -> FieldProblems:
     cpus, memory = amounts.nano_cpus, amounts.memory_bytes
-    yield from problem_if(
-        cpus != 0 and not _CPU_MIN <= cpus <= LARGEST,
-        "",
-        f"invalid cpu value {cpus / 1e9:g}: Must be at least {_CPU_MIN / 1e9:g}",
-    )
-    yield from problem_if(
-        memory != 0 and not _MEMORY_MIN <= memory <= LARGEST,
-        "",
-        f"invalid memory value {memory}: Must be at least 4MiB",
-    )
-    yield from problem_if(not -1 <= amounts.pids <= LARGEST, f"{path}.Pids", "cannot be negative")
+    if cpus != 0 and not _CPU_MIN <= cpus <= LARGEST:
+        yield FieldProblem(
+            "", f"invalid cpu value {cpus / 1e9:g}: Must be at least {_CPU_MIN / 1e9:g}"
+        )
+    if memory != 0 and not _MEMORY_MIN <= memory <= LARGEST:
+        yield FieldProblem("", f"invalid memory value {memory}: Must be at least 4MiB")
+    if not -1 <= amounts.pids <= LARGEST:
+        yield FieldProblem(f"{path}.Pids", "cannot be negative")
     for i, resource in enumerate(amounts.generic_resources):
         yield from _generic(f"{path}.GenericResources[{i}]", resource)
 
@@ -310,7 +261,6 @@ def _generic(path: str, resource: GenericResource) -> FieldProblems:
     if spec is None:
         yield FieldProblem(path, "a DiscreteResourceSpec or a NamedResourceSpec is needed")
         return
-    yield from problem_if(
-        not spec.kind or any(c in spec.kind for c in "=\n\0"), f"{path}.Kind", "needs a name"
-    )
+    if not spec.kind or any(c in spec.kind for c in "=\n\0"):
+        yield FieldProblem(f"{path}.Kind", "needs a name")
     yield from integer_problems(path, resource.discrete_resource_spec, "value")

@@ -1,6 +1,6 @@
 """Validates the networks and published ports of a service."""
 
-from swarmlet.model.field_errors import FieldProblems, problem_if
+from swarmlet.model.field_errors import FieldProblem, FieldProblems
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, ServiceSpec
@@ -12,12 +12,12 @@ def endpoint_problems(spec: ServiceSpec) -> FieldProblems:
     if spec.endpoint_spec is not None:
         yield from _ports(spec.endpoint_spec)
     address = spec.labels.get(ADDRESS.name)
-    yield from problem_if(
-        address is not None and spec.has_host_ports,
-        "EndpointSpec.Ports",
-        "a port in mode host is open at every address of its node; use mode ingress (the "
-        f"default) to open it only at {address}",
-    )
+    if address is not None and spec.has_host_ports:
+        yield FieldProblem(
+            "EndpointSpec.Ports",
+            "a port in mode host is open at every address of its node; use mode ingress (the "
+            f"default) to open it only at {address}",
+        )
 
 
 def node_local_problems(spec: ServiceSpec) -> FieldProblems:
@@ -26,17 +26,18 @@ def node_local_problems(spec: ServiceSpec) -> FieldProblems:
     local = [target for target in targets if target in NODE_LOCAL]
     if not local:
         return
-    yield from problem_if(
-        len(targets) > 1,
-        "TaskTemplate.Networks",
-        f"tasks in network {local[0]}, which is local to each node, cannot be in other networks",
-    )
-    yield from problem_if(
-        any(port.publish_mode != "host" for port in spec.ports),
-        "EndpointSpec.Ports",
-        f"tasks in network {local[0]}, which is local to each node, can publish ports only with "
-        "mode=host",
-    )
+    if len(targets) > 1:
+        yield FieldProblem(
+            "TaskTemplate.Networks",
+            f"tasks in network {local[0]}, which is local to each node, cannot be in other "
+            "networks",
+        )
+    if any(port.publish_mode != "host" for port in spec.ports):
+        yield FieldProblem(
+            "EndpointSpec.Ports",
+            f"tasks in network {local[0]}, which is local to each node, can publish ports only "
+            "with mode=host",
+        )
 
 
 def endpoint_warnings(spec: ServiceSpec) -> list[str]:
@@ -56,13 +57,11 @@ def endpoint_warnings(spec: ServiceSpec) -> list[str]:
 
 def _networks(path: str, networks: tuple[NetworkAttachment, ...]) -> FieldProblems:
     for i, network in enumerate(networks):
-        yield from problem_if(not network.target, f"{path}[{i}].Target", "a network must be named")
+        if not network.target:
+            yield FieldProblem(f"{path}[{i}].Target", "a network must be named")
         for alias in network.aliases:
-            yield from problem_if(
-                not alias or alias != alias.strip(),
-                f"{path}[{i}].Aliases",
-                f'"{alias}" is not a valid name',
-            )
+            if not alias or alias != alias.strip():
+                yield FieldProblem(f"{path}[{i}].Aliases", f'"{alias}" is not a valid name')
 
 
 def _ports(endpoint: EndpointSpec) -> FieldProblems:
@@ -70,28 +69,25 @@ def _ports(endpoint: EndpointSpec) -> FieldProblems:
     for i, port in enumerate(endpoint.ports):
         path = f"EndpointSpec.Ports[{i}]"
         yield from _port(path, port)
-        yield from problem_if(
-            port.published_port != 0 and port.key in used_ports,
-            path,
-            f"duplicate published ports provided: {port.published_port}/{port.key[0]}",
-        )
+        if port.published_port != 0 and port.key in used_ports:
+            yield FieldProblem(
+                path, f"duplicate published ports provided: {port.published_port}/{port.key[0]}"
+            )
         used_ports.add(port.key)
     ingress = any(port.publish_mode != "host" for port in endpoint.ports)
-    yield from problem_if(
-        ingress and endpoint.mode == "dnsrr",
-        "",
-        "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
-    )
+    if ingress and endpoint.mode == "dnsrr":
+        yield FieldProblem(
+            "", "EndpointSpec: port published with ingress mode can't be used with dnsrr mode"
+        )
 
 
 def _port(path: str, port: PortConfig) -> FieldProblems:
-    yield from problem_if(
-        not 1 <= port.target_port <= 65_535,
-        f"{path}.TargetPort",
-        f"invalid port {port.target_port}: must be between 1 and 65535",
-    )
-    yield from problem_if(
-        not 0 <= port.published_port <= 65_535,
-        f"{path}.PublishedPort",
-        f"invalid port {port.published_port}: must be between 0 and 65535",
-    )
+    if not 1 <= port.target_port <= 65_535:
+        yield FieldProblem(
+            f"{path}.TargetPort", f"invalid port {port.target_port}: must be between 1 and 65535"
+        )
+    if not 0 <= port.published_port <= 65_535:
+        yield FieldProblem(
+            f"{path}.PublishedPort",
+            f"invalid port {port.published_port}: must be between 0 and 65535",
+        )

@@ -4,8 +4,7 @@ The messages are Docker's where Docker has one (swarmkit's controlapi, the CLI's
 """
 
 import ipaddress
-from collections.abc import Iterator
-from itertools import chain, combinations
+from itertools import combinations
 from typing import Final
 
 from swarmlet.model import label_places
@@ -15,7 +14,6 @@ from swarmlet.model.field_errors import (
     FieldProblems,
     label_problems,
     name_problems,
-    problem_if,
 )
 from swarmlet.model.labels import Place
 from swarmlet.model.networks import (
@@ -52,31 +50,22 @@ _DATA_PORTS: Final = range(1024, 49_152)
 
 
 def network_problems(spec: NetworkSpec) -> list[FieldProblem]:
-    return list(
-        chain(
-            name_problems(spec.name),
-            label_problems("Labels", spec.labels),
-            problem_if(
-                spec.driver not in {"", "overlay"},
-                "Driver",
-                f'"{spec.driver}" networks of the swarm are {NOT_YET}: the driver must be overlay',
-            ),
-            problem_if(
-                spec.scope not in {"", "swarm"},
-                "Scope",
-                "cannot downgrade network scope for overlay networks",
-            ),
-            problem_if(spec.enable_ipv6, "EnableIPv6", f"IPv6 in overlay networks is {NOT_YET}"),
-            problem_if(
-                spec.ingress and spec.attachable,
-                "Attachable",
-                "ingress network cannot be attachable",
-            ),
-            problem_if(spec.config_only, "ConfigOnly", f"config-only networks are {NOT_YET}"),
-            _mtu(spec),
-            _ipam(spec),
-        )
-    )
+    labels = label_problems("Labels", spec.labels)
+    return [*name_problems(spec.name), *labels, *_settings(spec), *_mtu(spec), *_ipam(spec)]
+
+
+def _settings(spec: NetworkSpec) -> FieldProblems:
+    if spec.driver not in {"", "overlay"}:
+        text = f'"{spec.driver}" networks of the swarm are {NOT_YET}: the driver must be overlay'
+        yield FieldProblem("Driver", text)
+    if spec.scope not in {"", "swarm"}:
+        yield FieldProblem("Scope", "cannot downgrade network scope for overlay networks")
+    if spec.enable_ipv6:
+        yield FieldProblem("EnableIPv6", f"IPv6 in overlay networks is {NOT_YET}")
+    if spec.ingress and spec.attachable:
+        yield FieldProblem("Attachable", "ingress network cannot be attachable")
+    if spec.config_only:
+        yield FieldProblem("ConfigOnly", f"config-only networks are {NOT_YET}")
 
 
 def network_warnings(spec: NetworkSpec) -> list[str]:
@@ -103,24 +92,18 @@ def _ipam(spec: NetworkSpec) -> FieldProblems:
     ipam = spec.ipam
     if ipam is None:
         return
-    yield from problem_if(
-        ipam.driver not in {"", "default"},
-        "IPAM.Driver",
-        f'"{ipam.driver}": IPAM drivers are {NOT_YET}',
-    )
-    yield from problem_if(
-        len(ipam.config) > 1, "IPAM.Config", f"several subnets in one network are {NOT_YET}"
-    )
+    if ipam.driver not in {"", "default"}:
+        yield FieldProblem("IPAM.Driver", f'"{ipam.driver}": IPAM drivers are {NOT_YET}')
+    if len(ipam.config) > 1:
+        yield FieldProblem("IPAM.Config", f"several subnets in one network are {NOT_YET}")
     for i, config in enumerate(ipam.config[:1]):
         yield from _range(f"IPAM.Config[{i}]", config)
 
 
 def _range(prefix: str, config: IpamConfig) -> FieldProblems:
     if not config.subnet:
-        needs_subnet = config.gateway or config.ip_range or config.auxiliary_addresses
-        yield from problem_if(
-            bool(needs_subnet), f"{prefix}.Subnet", "Invalid subnet: one is needed"
-        )
+        if config.gateway or config.ip_range or config.auxiliary_addresses:
+            yield FieldProblem(f"{prefix}.Subnet", "Invalid subnet: one is needed")
         return
     try:
         subnet = _network(config.subnet)
@@ -139,18 +122,17 @@ def _range(prefix: str, config: IpamConfig) -> FieldProblems:
     for name, address in sorted(config.auxiliary_addresses.items()):
         path = f"{prefix}.AuxiliaryAddresses.{name}"
         yield from _address(path, subnet, "auxiliary address", address)
-        yield from problem_if(
-            address == (config.gateway or str(subnet[1])), path, f"{address} is the gateway"
-        )
+        if address == (config.gateway or str(subnet[1])):
+            yield FieldProblem(path, f"{address} is the gateway")
 
 
 def _special_range_problems(path: str, subnet: ipaddress.IPv4Network) -> FieldProblems:
     for special_range in _SPECIAL_RANGES:
-        yield from problem_if(
-            special_range.overlaps(subnet),
-            path,
-            f"subnet {subnet} overlaps {special_range}, which is not for addresses of hosts",
-        )
+        if special_range.overlaps(subnet):
+            yield FieldProblem(
+                path,
+                f"subnet {subnet} overlaps {special_range}, which is not for addresses of hosts",
+            )
 
 
 def _network(text: str) -> ipaddress.IPv4Network:
@@ -178,11 +160,10 @@ def _part(path: str, subnet: ipaddress.IPv4Network, text: str) -> FieldProblems:
     except ValueError as exc:
         yield FieldProblem(path, f"ipam configuration: invalid range {text}{exc}")
         return
-    yield from problem_if(
-        not part.subnet_of(subnet),
-        path,
-        f"ipam configuration: subnet {subnet} does not contain range {text}",
-    )
+    if not part.subnet_of(subnet):
+        yield FieldProblem(
+            path, f"ipam configuration: subnet {subnet} does not contain range {text}"
+        )
 
 
 def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> FieldProblems:
@@ -191,10 +172,10 @@ def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> 
     except ValueError:
         yield FieldProblem(path, f"ipam configuration: invalid {kind} {text}")
         return
-    usable = subnet.network_address < address < subnet.broadcast_address
-    yield from problem_if(
-        not usable, path, f"ipam configuration: subnet {subnet} does not contain {kind} {text}"
-    )
+    if not subnet.network_address < address < subnet.broadcast_address:
+        yield FieldProblem(
+            path, f"ipam configuration: subnet {subnet} does not contain {kind} {text}"
+        )
 
 
 # --- the cluster's pools ------------------------------------------------------------------------
@@ -202,13 +183,12 @@ def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> 
 
 def pool_problems(pools: tuple[str, ...], size: int, port: int) -> list[FieldProblem]:
     """The problems of the network settings of ``swarm init``; 0 means the default."""
-    return list(chain(_pools(pools, size), _data_port(port)))
+    return [*_pools(pools, size), *_data_port(port)]
 
 
 def _pools(pools: tuple[str, ...], size: int) -> FieldProblems:
-    yield from problem_if(
-        not 0 <= size <= NARROWEST, "SubnetSize", f"subnet size is out of range: {size}"
-    )
+    if not 0 <= size <= NARROWEST:
+        yield FieldProblem("SubnetSize", f"subnet size is out of range: {size}")
     length = size or DEFAULT_SUBNET_SIZE
     networks: list[ipaddress.IPv4Network] = []
     for pool in pools or DEFAULT_POOLS:
@@ -217,28 +197,21 @@ def _pools(pools: tuple[str, ...], size: int) -> FieldProblems:
         except ValueError as exc:
             yield FieldProblem("DefaultAddrPool", f"invalid CIDR address: {pool}{exc}")
             continue
-        yield from problem_if(
-            network.prefixlen > length,
-            "DefaultAddrPool",
-            f'invalid CIDR: "{pool}". Subnet size is too small for pool: {length}',
-        )
+        if network.prefixlen > length:
+            yield FieldProblem(
+                "DefaultAddrPool",
+                f'invalid CIDR: "{pool}". Subnet size is too small for pool: {length}',
+            )
         yield from _special_range_problems("DefaultAddrPool", network)
         networks.append(network)
-    for first, other in _overlaps(networks):
-        yield FieldProblem("DefaultAddrPool", f"address pools {first} and {other} overlap")
-
-
-def _overlaps(
-    networks: list[ipaddress.IPv4Network],
-) -> Iterator[tuple[ipaddress.IPv4Network, ipaddress.IPv4Network]]:
-    return (
-        (network, other) for network, other in combinations(networks, 2) if network.overlaps(other)
-    )
+    for first, other in combinations(networks, 2):
+        if first.overlaps(other):
+            yield FieldProblem("DefaultAddrPool", f"address pools {first} and {other} overlap")
 
 
 def _data_port(port: int) -> FieldProblems:
-    yield from problem_if(
-        port != 0 and port not in _DATA_PORTS,
-        "DataPathPort",
-        f"Datapath port number is not in valid range ({_DATA_PORTS[0]}-{_DATA_PORTS[-1]}) : {port}",
-    )
+    if port != 0 and port not in _DATA_PORTS:
+        allowed = f"{_DATA_PORTS[0]}-{_DATA_PORTS[-1]}"
+        yield FieldProblem(
+            "DataPathPort", f"Datapath port number is not in valid range ({allowed}) : {port}"
+        )

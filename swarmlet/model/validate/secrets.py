@@ -1,16 +1,9 @@
 """Validates secrets and configs, and a container's references to them."""
 
 import re
-from itertools import chain
 from typing import Final
 
-from swarmlet.model.field_errors import (
-    NOT_YET,
-    FieldProblem,
-    FieldProblems,
-    label_problems,
-    problem_if,
-)
+from swarmlet.model.field_errors import NOT_YET, FieldProblem, FieldProblems, label_problems
 from swarmlet.model.secret_files import path_of
 from swarmlet.model.specs import (
     ConfigReference,
@@ -36,26 +29,20 @@ _NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_.-]{0,62}[a-zA-Z0-9])?")
 
 
 def secret_problems(spec: SecretSpec, data: bytes) -> list[FieldProblem]:
-    return list(
-        chain(
-            _name(spec.name),
-            label_problems("Labels", spec.labels),
-            problem_if(spec.driver is not None, "Driver", f"secret drivers are {NOT_YET}"),
-            _template_problems(spec.templating, data),
-            _size("secret", data, SECRET_BYTES),
-        )
-    )
+    problems = [*_name(spec.name), *label_problems("Labels", spec.labels)]
+    if spec.driver is not None:
+        problems.append(FieldProblem("Driver", f"secret drivers are {NOT_YET}"))
+    problems += _template_problems(spec.templating, data)
+    return [*problems, *_size("secret", data, SECRET_BYTES)]
 
 
 def config_problems(spec: ConfigSpec, data: bytes) -> list[FieldProblem]:
-    return list(
-        chain(
-            _name(spec.name),
-            label_problems("Labels", spec.labels),
-            _template_problems(spec.templating, data),
-            _size("config", data, CONFIG_BYTES),
-        )
-    )
+    return [
+        *_name(spec.name),
+        *label_problems("Labels", spec.labels),
+        *_template_problems(spec.templating, data),
+        *_size("config", data, CONFIG_BYTES),
+    ]
 
 
 def _name(name: str) -> FieldProblems:
@@ -85,11 +72,8 @@ def _template_problems(driver: Driver | None, data: bytes) -> FieldProblems:
 
 
 def _size(kind: str, data: bytes, limit: int) -> FieldProblems:
-    yield from problem_if(
-        not 0 < len(data) < limit,
-        "",
-        f"{kind} data must be larger than 0 and less than {limit} bytes",
-    )
+    if not 0 < len(data) < limit:
+        yield FieldProblem("", f"{kind} data must be larger than 0 and less than {limit} bytes")
 
 
 # --- references ---------------------------------------------------------------------------------
@@ -136,18 +120,18 @@ def _config(path: str, reference: ConfigReference) -> FieldProblems:
 
 
 def _target(kind: str, path: str, file: FileTarget) -> FieldProblems:
-    yield from problem_if(
-        not file.name, "", f"malformed file {kind} reference, invalid target file name provided"
-    )
-    yield from problem_if(
-        "\0" in file.name or file.name.endswith(("/", "/.", "/..")) or file.name in {".", ".."},
-        f"{path}.Name",
-        f'"{file.name[:200]}" is not the name of a file',
-    )
+    if not file.name:
+        yield FieldProblem(
+            "", f"malformed file {kind} reference, invalid target file name provided"
+        )
+    if "\0" in file.name or file.name.endswith(("/", "/.", "/..")) or file.name in {".", ".."}:
+        yield FieldProblem(f"{path}.Name", f'"{file.name[:200]}" is not the name of a file')
     for field, text in (("UID", file.uid), ("GID", file.gid)):
         is_valid = not text or (text.isascii() and text.isdigit() and int(text[:20]) <= _ID_MAX)
-        yield from problem_if(not is_valid, f"{path}.{field}", f'"{text[:40]}": a number is needed')
-    yield from problem_if(not 0 <= file.mode <= MODE_MAX, f"{path}.Mode", f"cannot be {file.mode}")
+        if not is_valid:
+            yield FieldProblem(f"{path}.{field}", f'"{text[:40]}": a number is needed')
+    if not 0 <= file.mode <= MODE_MAX:
+        yield FieldProblem(f"{path}.Mode", f"cannot be {file.mode}")
 
 
 def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> FieldProblems:
@@ -170,5 +154,6 @@ def _collisions(prefix: str, container: ContainerSpec) -> FieldProblems:
     for reference in references:
         path = path_of(reference)
         kind = "Secrets" if isinstance(reference, SecretReference) else "Configs"
-        yield from problem_if(path in targets, f"{prefix}.{kind}", f"duplicate mount point: {path}")
+        if path in targets:
+            yield FieldProblem(f"{prefix}.{kind}", f"duplicate mount point: {path}")
         targets.add(path)

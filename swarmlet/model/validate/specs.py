@@ -20,7 +20,6 @@ from swarmlet.model.field_errors import (
     integer_problems,
     label_problems,
     name_problems,
-    problem_if,
 )
 from swarmlet.model.labels import Place
 from swarmlet.model.quantities import LARGEST
@@ -28,7 +27,6 @@ from swarmlet.model.specs import (
     ClusterSpec,
     Labels,
     NodeSpec,
-    ResourceRequirements,
     RestartPolicy,
     ServiceMode,
     ServiceSpec,
@@ -41,20 +39,18 @@ from swarmlet.runtime.clock import SECOND
 
 
 def service_problems(spec: ServiceSpec) -> list[FieldProblem]:
-    return list(
-        chain(
-            name_problems(spec.name),
-            label_problems("Labels", spec.labels),
-            _mode(spec.mode),
-            _job(spec),
-            _labels(spec),
-            (FieldProblem(*problem) for problem in sidecars.field_problems(spec)),
-            _template(spec.task_template),
-            endpoint_problems(spec),
-            _update("UpdateConfig", spec.update_config, "update"),
-            _update("RollbackConfig", spec.rollback_config, "rollback"),
-        )
-    )
+    return [
+        *name_problems(spec.name),
+        *label_problems("Labels", spec.labels),
+        *_mode(spec.mode),
+        *_job(spec),
+        *_labels(spec),
+        *(FieldProblem(*problem) for problem in sidecars.field_problems(spec)),
+        *_template(spec.task_template),
+        *endpoint_problems(spec),
+        *_update("UpdateConfig", spec.update_config, "update"),
+        *_update("RollbackConfig", spec.rollback_config, "rollback"),
+    ]
 
 
 def _labels(spec: ServiceSpec) -> FieldProblems:
@@ -83,14 +79,12 @@ def _misplaced(labels: Labels, place: Place) -> Iterator[tuple[str, str]]:
 
 def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[FieldProblem]:
     """The problems of an update that changes a service's name or mode."""
-    return list(
-        chain(
-            problem_if(old.name != new.name, "", "renaming services is not supported"),
-            problem_if(
-                _modes(old.mode) != _modes(new.mode), "", "service mode change is not allowed"
-            ),
-        )
-    )
+    problems = []
+    if old.name != new.name:
+        problems.append(FieldProblem("", "renaming services is not supported"))
+    if _modes(old.mode) != _modes(new.mode):
+        problems.append(FieldProblem("", "service mode change is not allowed"))
+    return problems
 
 
 def _mode(mode: ServiceMode) -> FieldProblems:
@@ -115,10 +109,10 @@ def _modes(mode: ServiceMode) -> set[str]:
 
 def _job(spec: ServiceSpec) -> FieldProblems:
     """Refuse update and rollback settings on a job: an update runs the whole job again."""
-    if spec.is_job:
-        prefix = "Jobs may not have"
-        yield from problem_if(spec.update_config is not None, "", f"{prefix} an update config")
-        yield from problem_if(spec.rollback_config is not None, "", f"{prefix} a rollback config")
+    if spec.is_job and spec.update_config is not None:
+        yield FieldProblem("", "Jobs may not have an update config")
+    if spec.is_job and spec.rollback_config is not None:
+        yield FieldProblem("", "Jobs may not have a rollback config")
 
 
 # --- task template ------------------------------------------------------------------------------
@@ -126,21 +120,12 @@ def _job(spec: ServiceSpec) -> FieldProblems:
 
 def _template(task: TaskSpec) -> FieldProblems:
     path = "TaskTemplate"
-    yield from problem_if(
-        task.plugin_spec is not None or task.runtime == "plugin",
-        f"{path}.PluginSpec",
-        f"plugins are {NOT_YET}",
-    )
-    yield from problem_if(
-        task.network_attachment_spec is not None or task.runtime == "attachment",
-        f"{path}.NetworkAttachmentSpec",
-        f"network attachments are {NOT_YET}",
-    )
-    yield from problem_if(
-        task.runtime not in {"", "container", "plugin", "attachment"},
-        f"{path}.Runtime",
-        f'unknown runtime "{task.runtime}"',
-    )
+    if task.plugin_spec is not None or task.runtime == "plugin":
+        yield FieldProblem(f"{path}.PluginSpec", f"plugins are {NOT_YET}")
+    if task.network_attachment_spec is not None or task.runtime == "attachment":
+        yield FieldProblem(f"{path}.NetworkAttachmentSpec", f"network attachments are {NOT_YET}")
+    if task.runtime not in {"", "container", "plugin", "attachment"}:
+        yield FieldProblem(f"{path}.Runtime", f'unknown runtime "{task.runtime}"')
     if task.container_spec is None:
         yield FieldProblem(f"{path}.ContainerSpec", "is required")
     else:
@@ -167,34 +152,28 @@ def _update(path: str, config: UpdateConfig | None, option: str) -> FieldProblem
 
 def service_warnings(spec: ServiceSpec) -> list[str]:
     """Warnings for the settings of a service that are stored but cannot have their effect."""
-    warnings = chain(
-        _order_warnings("UpdateConfig", spec.update_config, spec),
-        _order_warnings("RollbackConfig", spec.rollback_config, spec),
-        _restart_warnings(spec),
-        _rerun_warnings(spec),
-        (f"Labels.{name}: {why}" for name, why in service_labels.warnings(spec)),
-        (f"Labels.{name}: {why}" for name, why in label_places.service_warnings(spec)),
-        _reservation_warnings(spec),
-        endpoint_warnings(spec),
-        mount_warnings(spec.task_template.container.mounts),
-        _swappiness_warnings(spec.task_template.resources),
-    )
-    return list(warnings)
+    return list(_warnings(spec))
 
 
-def _rerun_warnings(spec: ServiceSpec) -> Iterator[str]:
-    if RERUN.name in spec.labels and not spec.is_job:
-        yield f"Labels.{RERUN.name} has no effect: the service is no job"
-
-
-def _reservation_warnings(spec: ServiceSpec) -> Iterator[str]:
-    if spec.task_template.reservations.pids:
-        yield "TaskTemplate.Resources.Reservations.Pids has no effect: only a limit has one"
-
-
-def _restart_warnings(spec: ServiceSpec) -> Iterator[str]:
+def _warnings(spec: ServiceSpec) -> Iterator[str]:
+    template = spec.task_template
+    yield from _order_warnings("UpdateConfig", spec.update_config, spec)
+    yield from _order_warnings("RollbackConfig", spec.rollback_config, spec)
     if warning := restart_limit_warning(spec):
         yield f"TaskTemplate.RestartPolicy.Window: {warning}"
+    if RERUN.name in spec.labels and not spec.is_job:
+        yield f"Labels.{RERUN.name} has no effect: the service is no job"
+    for name, reason in chain(service_labels.warnings(spec), label_places.service_warnings(spec)):
+        yield f"Labels.{name}: {reason}"
+    if template.reservations.pids:
+        yield "TaskTemplate.Resources.Reservations.Pids has no effect: only a limit has one"
+    yield from endpoint_warnings(spec)
+    yield from mount_warnings(template.container.mounts)
+    if template.resources and template.resources.memory_swappiness not in {None, -1}:
+        yield (
+            "TaskTemplate.Resources.MemorySwappiness: nodes with cgroup v2 have no such setting, "
+            "and their Docker Engines ignore it"
+        )
 
 
 def restart_limit_warning(spec: ServiceSpec) -> str:
@@ -221,14 +200,6 @@ def restart_limit_warning(spec: ServiceSpec) -> str:
         f"window of {window} count, but {cause} they take more than {required}; "
         f"leave out the window, or make it clearly longer than {required}"
     )
-
-
-def _swappiness_warnings(needs: ResourceRequirements | None) -> Iterator[str]:
-    if needs is not None and needs.memory_swappiness not in {None, -1}:
-        yield (
-            "TaskTemplate.Resources.MemorySwappiness: nodes with cgroup v2 have no such setting, "
-            "and their Docker Engines ignore it"
-        )
 
 
 def _order_warnings(path: str, config: UpdateConfig | None, spec: ServiceSpec) -> Iterator[str]:
@@ -266,16 +237,13 @@ def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
     labels = label_problems("Labels", spec.labels)
     malformed = service_labels.malformed(spec.labels, Place.CLUSTER)
     values = (FieldProblem(f"Labels.{name}", reason) for name, reason in malformed.items())
-    return list(chain(labels, values, _times(spec), _authority(spec)))
+    return [*labels, *values, *_times(spec), *_authority(spec)]
 
 
 def _times(spec: ClusterSpec) -> FieldProblems:
     period = spec.dispatcher.heartbeat_period if spec.dispatcher else 0
-    yield from problem_if(
-        period != 0 and not _HEARTBEAT_MIN <= period <= LARGEST,
-        "Dispatcher.HeartbeatPeriod",
-        "heartbeat period must be at least 100ms",
-    )
+    if period != 0 and not _HEARTBEAT_MIN <= period <= LARGEST:
+        yield FieldProblem("Dispatcher.HeartbeatPeriod", "heartbeat period must be at least 100ms")
     yield from integer_problems(
         "Raft",
         spec.raft,
@@ -289,24 +257,23 @@ def _authority(spec: ClusterSpec) -> FieldProblems:
     ca = spec.ca_config
     yield from integer_problems("CAConfig", ca, "force_rotate")
     if ca is not None:
-        yield from problem_if(
-            ca.node_cert_expiry != 0 and not _CERT_MIN <= ca.node_cert_expiry <= LARGEST,
-            "CAConfig.NodeCertExpiry",
-            "minimum certificate expiry time is: 1h0m0s",
-        )
-        yield from problem_if(
-            bool(ca.external_cas),
-            "CAConfig.ExternalCAs",
-            "external CAs are not supported by swarmlet: use a CA of your own with --ca-cert "
-            "and --ca-key",
-        )
-        yield from problem_if(
-            bool(ca.signing_ca_key) and not ca.signing_ca_cert,
-            "CAConfig.SigningCACert",
-            "if a signing CA key is provided, the signing CA cert must also be provided",
-        )
-        yield from problem_if(
-            bool(ca.signing_ca_cert) and not ca.signing_ca_key and not ca.external_cas,
-            "CAConfig.SigningCAKey",
-            "the managers sign with the CA: its key must be provided too",
-        )
+        if ca.node_cert_expiry != 0 and not _CERT_MIN <= ca.node_cert_expiry <= LARGEST:
+            yield FieldProblem(
+                "CAConfig.NodeCertExpiry", "minimum certificate expiry time is: 1h0m0s"
+            )
+        if ca.external_cas:
+            yield FieldProblem(
+                "CAConfig.ExternalCAs",
+                "external CAs are not supported by swarmlet: use a CA of your own with --ca-cert "
+                "and --ca-key",
+            )
+        if ca.signing_ca_key and not ca.signing_ca_cert:
+            yield FieldProblem(
+                "CAConfig.SigningCACert",
+                "if a signing CA key is provided, the signing CA cert must also be provided",
+            )
+        if ca.signing_ca_cert and not ca.signing_ca_key and not ca.external_cas:
+            yield FieldProblem(
+                "CAConfig.SigningCAKey",
+                "the managers sign with the CA: its key must be provided too",
+            )
