@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from swarmlet.control.filters import is_eligible
 from swarmlet.model.naming import VERSION_LABEL, familiar_image_name
+from swarmlet.model.networks import is_ip_address
 from swarmlet.model.objects import Config, Secret, Service, Task
 from swarmlet.model.specs import DnsConfig, ServiceSpec, TaskSpec
-from swarmlet.model.validate.container import is_name_server
 from swarmlet.state.store import StoreView
 
 
@@ -152,7 +152,7 @@ def _without_placement(spec: TaskSpec) -> object:
     dns = spec.container.dns_config or DnsConfig()
     container = replace(
         spec.container,
-        dns_config=replace(dns, nameservers=tuple(filter(is_name_server, dns.nameservers))),
+        dns_config=replace(dns, nameservers=tuple(filter(is_ip_address, dns.nameservers))),
         image=familiar_image_name(spec.container.image),
         secrets=tuple(sorted(spec.container.secrets, key=repr)),
         configs=tuple(sorted(spec.container.configs, key=repr)),

@@ -1,12 +1,12 @@
 """The cluster's settings for the daemons' optional ports: remote access, metrics and web page."""
 
-import ipaddress
 import re
 from collections.abc import Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
 from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.networks import is_ip_address
 from swarmlet.model.quantities import quote_input
 
 #: Docker's default port for an API with TLS.
@@ -43,17 +43,9 @@ class BindAddress(NamedTuple):
     port: int
 
 
-def _is_ip_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
-
-
 def is_host(text: str) -> bool:
     """Whether a certificate can name this host."""
-    return _is_ip_address(text) or _HOST.fullmatch(text) is not None
+    return is_ip_address(text) or _HOST.fullmatch(text) is not None
 
 
 def _parse_address(default_port: int, text: str) -> BindAddress | None:
@@ -61,7 +53,7 @@ def _parse_address(default_port: int, text: str) -> BindAddress | None:
         return None
     if text and (match := _ADDRESS.fullmatch(text)):
         address, port = match["ipv6"] or match["ipv4"], int(match["port"] or default_port)
-        if 0 < port < 65_536 and (not address or _is_ip_address(address)):
+        if 0 < port < 65_536 and (not address or is_ip_address(address)):
             return BindAddress(address or match["name"] or "", port)
     raise ValueError(
         f"expected :{default_port}, an IP address, an interface or {ADVERTISED} with an optional "

@@ -143,3 +143,12 @@ _ADDRESS: Final = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 def is_address(text: str) -> bool:
     """Whether a text is an IPv4 address, and so is safe to put into a command."""
     return _ADDRESS.fullmatch(text) is not None
+
+
+def is_ip_address(text: str) -> bool:
+    """Whether a text is an IPv4 or an IPv6 address."""
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True

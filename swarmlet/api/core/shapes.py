@@ -15,7 +15,7 @@ from swarmlet.model import defaults
 from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.forwarding import Attachment, RouteRecord
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.networks import DEFAULT_SUBNET_SIZE
+from swarmlet.model.networks import DEFAULT_SUBNET_SIZE, is_ip_address
 from swarmlet.model.objects import (
     Cluster,
     Config,
@@ -41,7 +41,6 @@ from swarmlet.model.specs import (
     TaskSpec,
     UpdateConfig,
 )
-from swarmlet.model.validate import container as validate_container
 from swarmlet.model.validate import secrets
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security.ca import digest, issuer_info
@@ -260,9 +259,7 @@ def _make_readable(container: Json) -> None:
     """Drop invalid values that older versions stored: typed clients would reject the whole list."""
     dns = container.get("DNSConfig", {})
     if "Nameservers" in dns:
-        dns["Nameservers"] = [
-            server for server in dns["Nameservers"] if validate_container.is_name_server(server)
-        ]
+        dns["Nameservers"] = [server for server in dns["Nameservers"] if is_ip_address(server)]
     for mount in container.get("Mounts", ()):
         if mount.get("TmpfsOptions", {}).get("Mode", 0) > secrets.MODE_MAX:
             del mount["TmpfsOptions"]["Mode"]

@@ -1,7 +1,6 @@
 """Validates a container's spec. See :mod:`swarmlet.model.validate.specs`."""
 
 import base64
-import ipaddress
 import json
 import re
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from swarmlet.model.field_errors import (
     label_problems,
 )
 from swarmlet.model.naming import IMAGE_ID, VOLUME_NAME
+from swarmlet.model.networks import is_ip_address
 from swarmlet.model.quantities import LARGEST
 from swarmlet.model.specs import (
     AppArmor,
@@ -83,18 +83,9 @@ def _unsupported_fields(path: str, container: ContainerSpec) -> FieldProblems:
         yield FieldProblem(f"{path}.Privileges.CredentialSpec", f"credential specs are {NOT_YET}")
 
 
-def is_name_server(text: str) -> bool:
-    """Whether a text is valid as a name server: resolv.conf accepts only IP addresses."""
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
-
-
 def _name_servers(path: str, config: DnsConfig | None) -> FieldProblems:
     for i, server in enumerate(config.nameservers if config else ()):
-        if not is_name_server(server):
+        if not is_ip_address(server):
             yield FieldProblem(
                 f"{path}.Nameservers[{i}]", f'"{server[:80]}": a name server needs an IP address'
             )

@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.model.validate.container import is_name_server
+from swarmlet.model.networks import is_ip_address
 from swarmlet.net.detached.files import WatchedFile
 from swarmlet.net.dns import messages
 from swarmlet.net.dns.files import PORT
@@ -48,7 +48,7 @@ def parse_nameservers(text: str) -> tuple[str, ...]:
     servers = []
     for line in text.splitlines():
         match line.split():
-            case ["nameserver", address, *_] if is_name_server(address):
+            case ["nameserver", address, *_] if is_ip_address(address):
                 servers.append(address)
             case _:
                 pass
@@ -74,7 +74,7 @@ class Upstreams:
         """
         excluded = set(own_addresses)
         usable = [
-            a for a in configured if is_name_server(a) and a not in excluded and not _is_loopback(a)
+            a for a in configured if is_ip_address(a) and a not in excluded and not _is_loopback(a)
         ]
         if not usable:
             usable = [address for address in self._host_nameservers() if address not in excluded]
