@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from swarmlet.model.paths import name_first
 from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6, EVERYWHERE, PublishAddresses
 
 #: The port of ssh. With socket activation, a program other than sshd listens on it.
@@ -65,10 +66,7 @@ class PortConflict(NamedTuple):
     @property
     def node_list(self) -> str:
         """The nodes as text for a message, such as ``nodes a, b, c and 2 more``."""
-        omitted = len(self.nodes) - _MAX_NAMES
-        node_names = ", ".join(self.nodes[:_MAX_NAMES]) + (
-            f" and {omitted} more" if omitted > 0 else ""
-        )
+        node_names = name_first(self.nodes, _MAX_NAMES)
         return f"node {node_names}" if len(self.nodes) == 1 else f"nodes {node_names}"
 
     def __str__(self) -> str:

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.specs import ConfigReference, ContainerSpec, FileTarget, SecretReference
+from swarmlet.model.specs import ConfigReference, ContainerSpec, SecretReference
 
 #: The base folders of relative targets.
 SECRETS_AT: Final = "/run/secrets"
@@ -35,7 +35,15 @@ class ContainerFile(msgspec.Struct, frozen=True, kw_only=True):
 
 def files_of(container: ContainerSpec) -> list[ContainerFile]:
     return [
-        _file(kind, ident, name, reference.file, path_of(reference))
+        ContainerFile(
+            kind=kind,
+            ident=ident,
+            name=name,
+            path=path_of(reference),
+            uid=int(reference.file.uid or 0),
+            gid=int(reference.file.gid or 0),
+            mode=reference.file.mode & PERMISSIONS,
+        )
         for kind, ident, name, reference in _references(container)
         if reference.file is not None
     ]
@@ -61,15 +69,3 @@ def _references(
         yield "secret", secret.secret_id, secret.secret_name, secret
     for config in container.configs:
         yield "config", config.config_id, config.config_name, config
-
-
-def _file(kind: str, ident: str, name: str, target: FileTarget, path: str) -> ContainerFile:
-    return ContainerFile(
-        kind=kind,
-        ident=ident,
-        name=name,
-        path=path,
-        uid=int(target.uid or 0),
-        gid=int(target.gid or 0),
-        mode=target.mode & PERMISSIONS,
-    )

@@ -7,6 +7,7 @@ with line and column. No error quotes the template, which may be a secret.
 ``--format`` of the command line extends :class:`TemplateParser`.
 """
 
+import operator
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -411,10 +412,6 @@ def _or(first: TemplateValue, *others: TemplateValue) -> TemplateValue:
     return others[-1] if others else first
 
 
-def _not(value: TemplateValue) -> bool:
-    return not value
-
-
 def _eq(first: TemplateValue, second: TemplateValue, *others: TemplateValue) -> bool:
     return any(type(first) is type(other) and first == other for other in (second, *others))
 
@@ -474,7 +471,7 @@ def _printf(form: TemplateValue, *values: TemplateValue) -> str:
 FUNCTIONS: Final[Mapping[str, Callable[..., object]]] = {
     "and": _and,
     "or": _or,
-    "not": _not,
+    "not": operator.not_,
     "eq": _eq,
     "ne": _ne,
     "index": _index,
