@@ -25,15 +25,6 @@ def eviction_of(task: Task) -> Eviction:
     return task.eviction
 
 
-def is_queued(task: Task, reason: EvictionReason) -> bool:
-    """Whether a task is queued to be moved for the given reason, such as a drain."""
-    eviction = task.eviction
-    return eviction is not None and (eviction.reason, eviction.state) == (
-        reason,
-        EvictionState.QUEUED,
-    )
-
-
 def is_movable(task: Task) -> bool:
     """Whether a task is a running replica, and belongs to neither a job nor a global service."""
     return bool(task.slot) and task.job_iteration is None and task.status.state is TaskState.RUNNING

@@ -83,7 +83,7 @@ class Migrator:
         delay = self._policy.delay if queued else 0
         busy = sum(self._follow(task, delay) for task in tasks if task.is_leaving)
         if self._has_failed and self._policy.failure_action != "continue":
-            rest = (task for task in queued if evictions.is_queued(task, EvictionReason.REBALANCE))
+            rest = (t for t in queued if eviction_of(t).reason is EvictionReason.REBALANCE)
             for task in rest:
                 self.cancel(task, "another move of its service failed")
             return

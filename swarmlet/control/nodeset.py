@@ -7,6 +7,7 @@ same (tests/property). So it can be thrown away at any time, and a new leader bu
 import copy
 from typing import Final, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control.placement.preferences import PolicyIndex
@@ -24,7 +25,7 @@ _NO_RESOURCES: Final = Resources()
 _FAILED: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
 
 
-class NodeInfo:
+class NodeInfo(msgspec.Struct):
     """One node and the load of its tasks.
 
     ``tasks`` and ``services`` count the active tasks; resources and ports are held until a task has
@@ -33,31 +34,18 @@ class NodeInfo:
     their reservations. A pending task counts on the node that it is nominated for.
     """
 
-    __slots__ = (
-        "cpus", "excess_cpus", "excess_memory", "failures", "generic", "memory", "named", "node",
-        "ports", "services", "stopping", "tasks",
-    )  # fmt: skip
-
-    def __init__(self, node: Node) -> None:
-        self.node = node
-        self.tasks = 0
-        self.services: dict[str, int] = {}
-        self.cpus = 0
-        self.memory = 0
-        self.excess_cpus = 0
-        self.excess_memory = 0
-        self.stopping = 0
-        self.generic: dict[str, int] = {}
-        self.named: dict[NamedResource, int] = {}
-        self.ports: dict[HostPort, int] = {}
-        self.failures: dict[tuple[str, int], dict[str, Instant]] = {}
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, NodeInfo) and all(
-            getattr(self, name) == getattr(other, name) for name in self.__slots__
-        )
-
-    __hash__ = None  # type: ignore[assignment]  # mutable
+    node: Node
+    tasks: int = 0
+    services: dict[str, int] = {}
+    cpus: int = 0
+    memory: int = 0
+    excess_cpus: int = 0
+    excess_memory: int = 0
+    stopping: int = 0
+    generic: dict[str, int] = {}
+    named: dict[NamedResource, int] = {}
+    ports: dict[HostPort, int] = {}
+    failures: dict[tuple[str, int], dict[str, Instant]] = {}
 
     def copy(self) -> "NodeInfo":
         """A copy on which tasks can be added and removed without changing this load."""
@@ -147,16 +135,11 @@ class NodeSet:
     @classmethod
     def from_view(cls, view: StoreView) -> "NodeSet":
         nodes = cls()
-        nodes.reset(view)
-        return nodes
-
-    def reset(self, view: StoreView) -> None:
-        """Rebuild all loads from the state, because changes may have been missed."""
-        self.loads = {node.id: NodeInfo(node) for node in view.nodes()}
-        self._counted_tasks = {}
-        self.policies.update(view, (service.id for service in view.services()), cluster=True)
+        nodes.loads = {node.id: NodeInfo(node) for node in view.nodes()}
+        nodes.policies.update(view, (service.id for service in view.services()), cluster=True)
         for task in view.tasks():
-            self._add(task)
+            nodes._add(task)
+        return nodes
 
     def update(self, view: StoreView, change: ChangeSet) -> None:
         """Update the loads with the changes of a log entry. The cost grows with the change."""
@@ -200,12 +183,6 @@ class NodeSet:
         load = self.loads.get(task.node_id) if task is not None else None
         if task is not None and load is not None:
             _apply(load, task, -1)
-
-
-def load_without(view: StoreView, task: Task) -> NodeInfo | None:
-    """The load of a task's node once the task is gone."""
-    node = view.node(task.node_id)
-    return None if node is None else load_of(view, node, without=task.id)
 
 
 def load_of(view: StoreView, node: Node, *, without: str = "") -> NodeInfo:

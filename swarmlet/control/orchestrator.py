@@ -18,7 +18,6 @@ stopped. Three rules carry the module:
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, count, islice, takewhile
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -44,19 +43,6 @@ from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 from swarmlet.state.task_claims import JobSlots
 
 # --- orchestrator -------------------------------------------------------------------------------
-
-_NO_LIMIT: Final = 1 << 31
-
-
-def decide(
-    view: StoreView,
-    services: Iterable[str],
-    now: Instant,
-    new_id: Callable[[], str],
-    steady_since: Instant = ALWAYS_STEADY,
-) -> Decision:
-    """Bring the tasks of these services closer to their specs, from scratch and in one step."""
-    return Orchestrator(new_id, _NO_LIMIT).decide(view, services, now, steady_since)
 
 
 class Orchestrator:

@@ -9,8 +9,8 @@ from itertools import count, islice
 from typing import Final
 
 from swarmlet.control import evictions
-from swarmlet.control import migrator as control_migrator
 from swarmlet.control.decision import Decision
+from swarmlet.control.migrator import Migrator
 from swarmlet.control.placement import rebalancer
 from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.control.task_queue import TaskQueue
@@ -86,7 +86,7 @@ class Placer:
         service = view.service(service_id)
         if service is None:
             return Decision()
-        migrator = control_migrator.Migrator(view, service, self._queue.nodes, now, self._new_id)
+        migrator = Migrator(view, service, self._queue.nodes, now, self._new_id)
         migrator.decide()
         if migrator.blocked:
             self._stalled.add(service_id)

@@ -18,7 +18,7 @@ from swarmlet.control.autoscaling.edits import keep_replicas
 from swarmlet.control.decision import is_far_ahead, without_rpc_prefix
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
-from swarmlet.control.nodeset import load_without
+from swarmlet.control.nodeset import load_of
 from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
@@ -448,6 +448,6 @@ def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
 
 def fits_instead(view: StoreView, task: Task, other: Task) -> bool:
     """Whether ``task`` would fit on the node of ``other`` after ``other`` has ended."""
-    load = load_without(view, other)
+    node = view.node(other.node_id)
     needs = TaskRequirements.from_task(task).with_sidecars(view, task)
-    return load is not None and needs.failed_filter(load) is None
+    return node is not None and needs.failed_filter(load_of(view, node, without=other.id)) is None

@@ -57,17 +57,9 @@ class AddressPool:
         self.unowned = self._last - self._first + 1 - reserved_here
 
     @property
-    def owners(self) -> dict[str, str]:
-        return {self._text(offset): owner for offset, owner in self._owners.items()}
-
-    @property
     def holders(self) -> Collection[str]:
         """The owners of the allocated addresses, once for each address."""
         return self._owners.values()
-
-    @property
-    def allocated(self) -> int:
-        return len(self._owners)
 
     def free(self, now: Instant) -> int:
         """The number of addresses that can be allocated now. Does not change the pool."""

@@ -1,8 +1,5 @@
 """Checks the references of services to secrets and configs."""
 
-from collections.abc import Callable
-from typing import Final
-
 from swarmlet.errors import InvalidInput
 from swarmlet.model.https.routes import TLS_SECRET
 from swarmlet.model.objects import Config, Secret, Service
@@ -15,36 +12,21 @@ from swarmlet.state.tables import NamedTable
 FileReference = tuple[str, str]
 
 
-def _secrets(spec: ServiceSpec) -> list[FileReference]:
-    return [
-        (reference.secret_id, reference.secret_name)
-        for reference in spec.task_template.container.secrets
-    ]
-
-
-def _configs(spec: ServiceSpec) -> list[FileReference]:
-    return [
-        (reference.config_id, reference.config_name)
-        for reference in spec.task_template.container.configs
-    ]
-
-
-#: For each kind, the function that lists a spec's references.
-_REFERENCES: Final[dict[str, Callable[[ServiceSpec], list[FileReference]]]] = {
-    "secret": _secrets,
-    "config": _configs,
-}
+def _references(kind: str, spec: ServiceSpec) -> list[FileReference]:
+    container = spec.task_template.container
+    if kind == "secret":
+        return [(secret.secret_id, secret.secret_name) for secret in container.secrets]
+    return [(config.config_id, config.config_name) for config in container.configs]
 
 
 def referencing_services(view: StoreView, kind: str, ident: str) -> list[str]:
     """Names of the services that refer to a secret or a config, and so prevent its removal."""
-    references_of = _REFERENCES[kind]
     secret = view.secrets.get(ident) if kind == "secret" else None
     tls = TLS_SECRET + secret.spec.name if secret else None
     return sorted(
         service.spec.name
         for service in view.services()
-        if ident in dict(references_of(service.spec) + references_of(service.stable.spec))
+        if ident in dict(_references(kind, service.spec) + _references(kind, service.stable.spec))
         or any(route.tls == tls for route in view.routes.of(service.id))
     )
 
@@ -59,12 +41,12 @@ def missing_references(view: StoreView, new: Service, old: Service | None) -> Re
         "secret": view.secrets,
         "config": view.configs,
     }
-    for kind, references_of in _REFERENCES.items():
-        old_references = {reference for spec in before for reference in references_of(spec)}
+    for kind, table in tables.items():
+        old_references = {reference for spec in before for reference in _references(kind, spec)}
         missing = [
             name
-            for ident, name in references_of(new.spec)
-            if (ident, name) not in old_references and not _exists(tables[kind], ident, name)
+            for ident, name in _references(kind, new.spec)
+            if (ident, name) not in old_references and not _exists(table, ident, name)
         ]
         if missing:
             return Refusal(InvalidInput.code, _not_found(kind, missing))

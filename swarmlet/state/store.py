@@ -299,19 +299,13 @@ class StoreView:
     def services_in(self, network_id: str) -> Iterable[Service]:
         return self._services_by_network.get(network_id, {}).values()
 
-    def address_owners(self, network_id: str) -> dict[str, str]:
-        """The identifier of the service, task or container for each used address of a network."""
-        pool = self._pools.get(network_id)
-        return {} if pool is None else pool.owners
-
     def address_holders(self, network_id: str) -> Collection[str]:
-        """Identifiers of the owners of a network's addresses; cheaper than ``address_owners``."""
+        """The identifier of the service, task or container for each used address of a network."""
         pool = self._pools.get(network_id)
         return () if pool is None else pool.holders
 
     def allocated_addresses(self, network_id: str) -> int:
-        pool = self._pools.get(network_id)
-        return 0 if pool is None else pool.allocated
+        return len(self.address_holders(network_id))
 
     def free_addresses(self, network_id: str, now: Instant) -> int:
         """The number of addresses of a network that can be allocated now."""

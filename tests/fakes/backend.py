@@ -26,7 +26,7 @@ from swarmlet.api.backend import (
     RestoreResult,
 )
 from swarmlet.api.core import messages
-from swarmlet.control import forwarding, orchestrator, roles, updater
+from swarmlet.control import forwarding, roles, updater
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.core.convert import ATTACHED_LABEL
 from swarmlet.engine.core.networks import Endpoint
@@ -105,6 +105,7 @@ from swarmlet.state.lookup import find_network
 from swarmlet.state.store import ChangeSet, Store
 
 from tests.fakes.nodes import NodeNetwork, feature_context
+from tests.fakes.world import from_scratch
 
 START = Instant(1_763_814_522_422_455_520)
 
@@ -566,7 +567,7 @@ class FakeBackend:
     def _run_job(self, job: Service) -> None:
         """Run the orchestrator for a job, twice: stopped tasks make room for new ones."""
         for _ in range(2):
-            decision = orchestrator.decide(self.store, [job.id], self.now(), self.new_id)
+            decision = from_scratch(self.new_id).decide(self.store, [job.id], self.now())
             self.apply(*decision.commands)
             for task in list(self.store.tasks_of_service(job.id)):
                 if task.is_active and task.status.state is TaskState.PENDING:

@@ -1,7 +1,8 @@
 """A simulated cluster on one store: commands go straight to the state machine, agents obey."""
 
 from collections.abc import Callable, Iterable
-from itertools import count
+from ipaddress import IPv4Network
+from itertools import count, islice
 from typing import Literal, TypeVar
 
 from msgspec.structs import replace
@@ -341,7 +342,7 @@ class World:
 
     def orchestrate(self) -> Decision:
         services = [service.id for service in self.store.services()]
-        return orchestrator.decide(self.store, services, self.now, self.new_id, self.steady_since)
+        return from_scratch(self.new_id).decide(self.store, services, self.now, self.steady_since)
 
     def schedule(self) -> Decision:
         return scheduler.decide(self.store, self.now)
@@ -458,3 +459,18 @@ class World:
     def running(self, service_id: str = "web") -> list[Task]:
         tasks = self.store.tasks_of_service(service_id)
         return [task for task in tasks if task.status.state is TaskState.RUNNING]
+
+
+def from_scratch(new_id):
+    """An orchestrator that has seen no change yet, and decides everything in one step."""
+    return orchestrator.Orchestrator(new_id, 1 << 31)
+
+
+def address_owners(store, network_id):
+    """The ID of the service, task or container for each used address of a network."""
+    count = store.allocated_addresses(network_id)
+    hosts = map(str, IPv4Network(store.network(network_id).subnet)) if count else ()
+    used = ((host, owner) for host in hosts if (owner := store.address_owner(network_id, host)))
+    owners = dict(islice(used, count))
+    assert len(owners) == count
+    return owners

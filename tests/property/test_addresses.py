@@ -12,7 +12,7 @@ from swarmlet.state.ipam import REST, AddressPool
 from swarmlet.state.store import Store, ingress_ports
 
 from tests.examples import given_shared
-from tests.fakes.world import START
+from tests.fakes.world import START, address_owners
 from tests.property.commands import logs, resolved
 
 
@@ -38,7 +38,7 @@ def check(store: Store) -> None:
     """Assert the invariants of addresses, ports and node numbers."""
     assert max(holdings(store).values(), default=1) == 1
     for network in store.networks():
-        account = store.address_owners(network.id)
+        account = address_owners(store, network.id)
         assert account == {a: owner for n, a, owner in held(store) if n == network.id}
         pool, subnet = map(ipaddress.IPv4Network, (network.pool, network.subnet))
         for address, owner in account.items():
@@ -106,7 +106,7 @@ def test_removing_all_services_tasks_and_nodes_releases_all_addresses(log):
         fsm.apply(store, decode(encode((gone,), START)), store.index + 1)
     assert store.attached_containers() == []
     for network in store.networks():
-        assert store.address_owners(network.id) == {}
+        assert address_owners(store, network.id) == {}
         assert not list(store.services_in(network.id))
 
 

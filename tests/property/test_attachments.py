@@ -29,7 +29,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.store import Store
 
-from tests.fakes.world import START, a_network, a_node
+from tests.fakes.world import START, a_network, a_node, address_owners
 from tests.property.test_addresses import check
 
 NODES = ("n0", "n1")
@@ -220,6 +220,6 @@ def test_cluster_and_engines_agree_on_container_addresses_after_any_events(life)
     held = {
         (name, address)
         for name, ident in NETWORKS.items()
-        for address in cluster.store.address_owners(ident)
+        for address in address_owners(cluster.store, ident)
     }
     assert held == set(used)

@@ -2,7 +2,7 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.control import orchestrator, scheduler
+from swarmlet.control import scheduler
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import Node, NodeState, Task, TaskState
@@ -11,7 +11,7 @@ from swarmlet.state.commands import AnyCommand, CreateTasks, DeleteTasks, NewTas
 from swarmlet.state.store import SlotKey
 
 from tests.examples import given_shared
-from tests.fakes.world import World, a_node, a_service
+from tests.fakes.world import World, a_node, a_service, from_scratch
 from tests.property.commands import host_ports, labels, logs, nodes, placements
 from tests.property.test_state import Log, replay
 
@@ -274,7 +274,7 @@ def test_the_orchestrator_takes_all_task_ids_from_the_given_generator(log, later
         given_out.append(world.new_id())
         return given_out[-1]
 
-    decision = orchestrator.decide(world.store, services, world.now, new_id)
+    decision = from_scratch(new_id).decide(world.store, services, world.now)
     made = [task.id for command in decision.commands for task in _tasks(command)]
     assert made == given_out
 

@@ -17,7 +17,7 @@ from swarmlet.state.store import ChangeSet
 
 from tests.fakes.placement import policy
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.fakes.world import World, a_job, a_node, a_service
+from tests.fakes.world import World, a_job, a_node, a_service, from_scratch
 
 LIMIT = 2
 
@@ -77,7 +77,7 @@ class SteppedWorld(World):
 
     def check(self) -> None:
         self.catch_up()
-        expected = orchestrator.decide(self.store, ["web"], self.now, str)
+        expected = from_scratch(str).decide(self.store, ["web"], self.now)
         assert self.unlimited.decide(self.store, ["web"], self.now) == expected
 
     def end_task(self, number: int, state: TaskState) -> None:
@@ -130,7 +130,7 @@ def test_incremental_control_loops_decide_the_same_as_a_full_scan(mode, config, 
         actions[action](number)
         world.check()
         world.settle()
-        assert not orchestrator.decide(world.store, ["web"], world.now, str).commands
+        assert not from_scratch(str).decide(world.store, ["web"], world.now).commands
         assert not world.placeable()
         world.refresh()
         assert not scheduler.decide(world.store, world.now).commands
@@ -148,8 +148,8 @@ def test_pending_tasks_are_placed_once_they_fit_and_otherwise_get_a_reason(steps
         a_service("top", replicas=3, cpus=5, placement=ssd, labels=policy(priority=5)),
         a_service("near", replicas=4, labels=policy(affinity="name-web")),
     ]
-    world.orchestrate = lambda: orchestrator.decide(
-        world.store, [service.id for service in world.store.services()], world.now, world.new_id
+    world.orchestrate = lambda: from_scratch(world.new_id).decide(
+        world.store, [service.id for service in world.store.services()], world.now
     )
 
     def toggle(number: int) -> None:

@@ -11,6 +11,7 @@ from swarmlet.state.commands import AnyCommand, Batch, decode, encode
 from swarmlet.state.store import Store
 
 from tests.examples import given_shared
+from tests.fakes.world import address_owners
 from tests.property.commands import commands, instants, logs, resolved
 
 Log = list[tuple[Instant, tuple[AnyCommand, ...]]]
@@ -87,7 +88,7 @@ def test_a_snapshot_brings_back_tables_and_indexes(log):
     for name in _INDEXES:
         assert getattr(again, name) == getattr(store, name), name
     for network in store.networks():
-        assert again.address_owners(network.id) == store.address_owners(network.id)
+        assert address_owners(again, network.id) == address_owners(store, network.id)
 
 
 @given_shared(logs)
@@ -178,8 +179,6 @@ def test_incrementally_updated_node_loads_equal_those_computed_from_scratch(log,
         if number % stride == 0:
             nodes.update(store, store.take_change())
     nodes.update(store, store.take_change())
-    assert nodes.loads == NodeSet.from_view(store).loads
-    nodes.reset(store)
     assert nodes.loads == NodeSet.from_view(store).loads
 
 

@@ -19,7 +19,7 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import labels as schedules
 from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus
-from swarmlet.model.specs import Replicated, ServiceMode, ServiceSpec
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
@@ -261,7 +261,7 @@ def _forced_update(view: StoreView, service: Service, now: Instant) -> PutServic
     spec = replace(spec, task_template=replace(template, force_update=view.index))
     if not spec.is_global:
         replicas = schedules.CRONJOB_REPLICAS.get(spec.labels, spec.replicas or 1)
-        spec = replace(spec, mode=ServiceMode(replicated=Replicated(replicas=replicas)))
+        spec = spec.with_replicas(replicas)
     changed = updater.with_new_spec(service, spec, view, now)
     return PutService(service=changed, expect=service.version, author=THE_CLUSTER)
 

@@ -333,8 +333,7 @@ class _Planner:
         is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id
         place = labels.REPOSITORY.get(self._labels, "") if is_scheduled else ""
         key = repository_key(place) if place else op.repository
-        users = volumes.related_groups(self._view, key) if key else []
-        is_taken = any(other.repository == key for user in users for other in user.operations)
+        is_taken = key and volumes.repository_user(self._view, key)
         if is_taken or (is_scheduled and key and self._has_queued_request(key)):
             self._delays.append(REPOSITORY_RECHECK)
             return True

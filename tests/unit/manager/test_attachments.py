@@ -21,6 +21,7 @@ from swarmlet.rpc.core.messages import ForwardingUpdate
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.state.commands import DeleteNode, PutNetwork
 
+from tests.fakes.world import address_owners
 from tests.unit.manager.rig import Agent, Rig
 
 IDENT = "c" * 25
@@ -65,7 +66,7 @@ async def attach(handler: AttachmentHandler, by: str = "w1", **fields: object) -
 
 async def test_attach_returns_a_committed_address(rig, handler, autojump_clock):
     assert await attach(handler) == "10.9.0.2"
-    assert rig.replica.view.address_owners("net") == {"10.9.0.2": IDENT}
+    assert address_owners(rig.replica.view, "net") == {"10.9.0.2": IDENT}
     own = await handler.handle(ContainersRequest(), caller("w1"))
     assert isinstance(own, ContainersResponse)
     assert [c.name for c in own.containers] == ["box"]

@@ -17,7 +17,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.store import Store, ingress_ports
 
-from tests.fakes.world import World
+from tests.fakes.world import World, address_owners
 
 
 class CheckedWorld(World):
@@ -133,7 +133,7 @@ def _check_lookups(store, ever):
     for network in store.networks():
         held = ((a, owner.id) for owner in owners for a in owner.attachments if a.address)
         addresses = {a.address: owner for a, owner in held if a.network_id == network.id}
-        assert store.address_owners(network.id) == addresses
+        assert address_owners(store, network.id) == addresses
     _check_task_lookups(store, [task for task in ever.values() if isinstance(task, Task)])
 
 

@@ -21,7 +21,7 @@ from swarmlet.state.commands import (
 from swarmlet.state.fsm import apply
 from swarmlet.state.ipam import REST, AddressPool, first_free_subnet
 
-from tests.fakes.world import START, World, a_network, a_node, a_service
+from tests.fakes.world import START, World, a_network, a_node, a_service, address_owners
 
 
 @pytest.fixture
@@ -221,9 +221,9 @@ def test_task_holds_an_address_from_its_placement_until_it_ends(world):
     world.run()
     (task,) = world.running()
     assert [a.address for a in task.attachments] == ["10.0.0.3"]
-    assert world.store.address_owners("id-a") == {"10.0.0.2": "web", "10.0.0.3": task.id}
+    assert address_owners(world.store, "id-a") == {"10.0.0.2": "web", "10.0.0.3": task.id}
     world.report(task.id, TaskState.FAILED)
-    assert world.store.address_owners("id-a") == {"10.0.0.2": "web"}
+    assert address_owners(world.store, "id-a") == {"10.0.0.2": "web"}
 
 
 def test_tasks_in_a_full_network_stay_pending_with_a_reason_until_there_is_room(world):

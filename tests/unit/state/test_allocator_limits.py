@@ -17,7 +17,7 @@ from swarmlet.state.commands import (
 )
 
 from tests.fakes.routes import route_labels, routed
-from tests.fakes.world import a_network, a_node, a_service
+from tests.fakes.world import a_network, a_node, a_service, address_owners
 from tests.unit.state.checked import CheckedWorld, with_spec
 
 
@@ -270,7 +270,7 @@ def test_attaching_a_container_again_does_not_count_against_the_limits(monkeypat
     world = new_world()
     world.networks(a_network(subnet="10.9.0.0/30", attachable=True))
     world.ok(attach("box"), attach("box"), attach("box", "10.9.0.2"))
-    assert world.store.address_owners("id-net") == {"10.9.0.2": "box"}
+    assert address_owners(world.store, "id-net") == {"10.9.0.2": "box"}
 
 
 @pytest.mark.parametrize(("level", "address"), [(formats.V0_3, ""), (formats.V0_4, "10.9.0.4")])

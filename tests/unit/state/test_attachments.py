@@ -14,7 +14,7 @@ from swarmlet.state.commands import (
     ReportContainers,
 )
 
-from tests.fakes.world import World, a_network, a_node, a_service
+from tests.fakes.world import World, a_network, a_node, a_service, address_owners
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def refusal_message(outcomes: list[Outcome]) -> str:
 def test_a_container_gets_an_address_in_each_network(world):
     world.ok(a_container(at("open"), at("part")))
     assert addresses(world) == ["10.9.0.2", "10.9.1.128"]
-    assert world.store.address_owners("id-open") == {"10.9.0.2": "c1"}
+    assert address_owners(world.store, "id-open") == {"10.9.0.2": "c1"}
 
 
 def test_repeated_attach_changes_nothing_and_a_new_network_is_added(world):
@@ -100,7 +100,7 @@ def test_invalid_attachment_is_refused_with_its_reason(world, attachment, text):
     world.ok(a_container(at("open"), ident="c9", name="old"))
     assert text in refusal_message(world.do(a_container(at("part"), attachment)))
     assert world.store.container("c1") is None
-    assert world.store.address_owners("id-part") == {}
+    assert address_owners(world.store, "id-part") == {}
 
 
 def test_second_address_in_the_same_network_is_refused(world):
@@ -156,7 +156,7 @@ def test_a_container_leaves_one_network_or_all(world):
     assert addresses(world) == ["10.9.1.128"]
     world.ok(DetachContainers(node_id="n1", ids=("c1",)))
     assert world.store.container("c1") is None
-    assert world.store.address_owners("id-part") == {}
+    assert address_owners(world.store, "id-part") == {}
 
 
 def test_container_report_updates_its_status_and_keeps_its_addresses(world):

@@ -38,7 +38,7 @@ from swarmlet.state.commands import (
 from swarmlet.state.store import ChangeSet, full_change_set, ingress_ports
 
 from tests.fakes.routes import routed
-from tests.fakes.world import a_config, a_network, a_node, a_secret, a_service
+from tests.fakes.world import a_config, a_network, a_node, a_secret, a_service, address_owners
 from tests.unit.state.checked import CheckedWorld, with_spec
 
 
@@ -191,7 +191,7 @@ def test_a_removed_network_or_secret_leaves_nothing_behind(world):
     assert store.network_by_name("a") is store.secrets.by_name("key") is None
     assert [network.id for network in store.ingress_networks()] == ["id-ingress"]
     assert store.free_addresses("id-a", world.now) == store.allocated_addresses("id-a") == 0
-    assert (store.address_owners("id-a"), store.address_holders("id-a")) == ({}, ())
+    assert (address_owners(store, "id-a"), store.address_holders("id-a")) == ({}, ())
     assert "not found" in world.refusal(DeleteNetwork(id="id-a"))
     world.ok(DeleteNetwork(id="id-ingress"))
     assert store.ingress_networks() == []

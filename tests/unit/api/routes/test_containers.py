@@ -23,6 +23,7 @@ from swarmlet.state.commands import DetachContainers, PutService
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit
+from tests.fakes.world import address_owners
 from tests.unit.api.http_client import Reply, ask
 from tests.unit.api.routes.test_networks import WORKER, copy_of, engine_network, has
 from tests.unit.api.routes.test_swarm import create as create_service
@@ -261,7 +262,7 @@ async def test_a_create_that_the_engine_refuses_releases_its_address(api, backen
     refused = await create(api)
     assert (refused.status, refused.message) == (409, "Conflict.")
     assert attached(backend) == []
-    assert backend.store.address_owners(front) == {}
+    assert address_owners(backend.store, front) == {}
 
 
 async def test_an_address_that_is_taken_is_refused_with_its_owner(api, backend, engine, front):
