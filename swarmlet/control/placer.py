@@ -160,7 +160,7 @@ class _AutoRebalancer:
         self._postponed = plan.postponed
         return Decision(plan.commands(), recheck_at if plan.is_partial or self._postponed else None)
 
-    def _begin(self, view: StoreView) -> "tuple[RebalancePlan, Iterator[None]] | None":
+    def _begin(self, view: StoreView) -> tuple[RebalancePlan, Iterator[None]] | None:
         services = list(
             view.services() if self._plans_all else filter(None, map(view.service, self._postponed))
         )

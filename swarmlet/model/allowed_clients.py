@@ -93,7 +93,7 @@ def allowed_ranges(labels: Mapping[str, str], protocol: str, port: int) -> tuple
     return (*map(str, ipv4), *map(str, ipv6)) or None
 
 
-def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Refuse a client limit that cannot be enforced: the port would silently stay open."""
     for entry in ALLOW.get(spec.labels, ()):
         if entry.port and not any(entry.names(*port.key) for port in spec.ports):
@@ -120,7 +120,7 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
         )
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     if has_routes(spec):
         yield ALLOW.name, "does not limit the service's HTTP routes, which swarmlet.policy.from can"
     elif not spec.ports:

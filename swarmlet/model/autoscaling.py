@@ -226,7 +226,7 @@ def replica_range(labels: Mapping[str, str]) -> tuple[int, int] | None:
     return MIN.get(labels, 1), MAX.get(labels, 1)
 
 
-def scaling_policy(spec: "ServiceSpec") -> ScalingPolicy | None:
+def scaling_policy(spec: ServiceSpec) -> ScalingPolicy | None:
     """The scaling policy of a service; None if it has none, or an invalid one."""
     labels = spec.labels
     bounds = replica_range(labels)
@@ -253,19 +253,19 @@ def scaling_policy(spec: "ServiceSpec") -> ScalingPolicy | None:
     )
 
 
-def is_asleep(spec: "ServiceSpec") -> bool:
+def is_asleep(spec: ServiceSpec) -> bool:
     """Whether the service is scaled to zero and wakes on demand."""
     policy = None if spec.replicas else scaling_policy(spec)
     return policy is not None and policy.sleeps
 
 
-def is_load_balanced(spec: "ServiceSpec") -> bool:
+def is_load_balanced(spec: ServiceSpec) -> bool:
     """Whether the service has clients, and all of them pass a node's load balancer."""
     has_clients = bool(spec.ports or spec.effective_networks) or has_routes(spec)
     return has_clients and not spec.is_dnsrr and not spec.has_host_ports
 
 
-def _targets(spec: "ServiceSpec") -> Iterator[ScalingTarget]:
+def _targets(spec: ServiceSpec) -> Iterator[ScalingTarget]:
     reserved, limits = spec.task_template.reservations, spec.task_template.limits
     for metric, amount, base in (
         ("cpu", CPU.read(spec.labels), reserved.nano_cpus or limits.nano_cpus),
@@ -281,7 +281,7 @@ def _targets(spec: "ServiceSpec") -> Iterator[ScalingTarget]:
         yield ScalingTarget("query", QUERY_TARGET.get(spec.labels, 1))
 
 
-def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     labels, targets = spec.labels, list(_targets(spec))
     bounds = replica_range(labels)
     if bounds is None:
@@ -310,7 +310,7 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
             yield f"swarmlet.scale.{target.metric}", reason
 
 
-def _target_problem(spec: "ServiceSpec", target: ScalingTarget) -> str:
+def _target_problem(spec: ServiceSpec, target: ScalingTarget) -> str:
     if not target.value:
         return (
             f"a percentage needs a {target.metric} reservation or limit; set one, or give an amount"
@@ -324,7 +324,7 @@ def _target_problem(spec: "ServiceSpec", target: ScalingTarget) -> str:
     return ""
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     labels, limits = spec.labels, spec.task_template.limits
     if replica_range(labels) is None:
         first = next(label.name for label in _LABELS if label.name in labels)

@@ -77,7 +77,7 @@ def _is_true(text: str) -> bool:
         return False
 
 
-def shutdown_delay(spec: "ServiceSpec") -> int:
+def shutdown_delay(spec: ServiceSpec) -> int:
     """Nanoseconds that a task keeps running after the API stops listing it, if others serve."""
     if spec.is_job:
         return 0
@@ -85,7 +85,7 @@ def shutdown_delay(spec: "ServiceSpec") -> int:
     return SHUTDOWN_DELAY.get(spec.labels, TRAEFIK_DELAY if traefik and not traefik.uses_vip else 0)
 
 
-def is_behind_proxy(spec: "ServiceSpec") -> bool:
+def is_behind_proxy(spec: ServiceSpec) -> bool:
     """Whether a service's labels show that a reverse proxy routes to it."""
     return traefik_labels(spec.labels) is not None or shutdown_delay(spec) > 0
 
@@ -93,7 +93,7 @@ def is_behind_proxy(spec: "ServiceSpec") -> bool:
 # --- warnings -----------------------------------------------------------------------------------
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     if spec.is_job:
         if SHUTDOWN_DELAY.name in spec.labels:
             yield SHUTDOWN_DELAY.name, "has no effect: the tasks of a job stop without a delay"
@@ -120,9 +120,7 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
         )
 
 
-def _task_address_warnings(
-    spec: "ServiceSpec", traefik: TraefikLabels
-) -> Iterator[tuple[str, str]]:
+def _task_address_warnings(spec: ServiceSpec, traefik: TraefikLabels) -> Iterator[tuple[str, str]]:
     """Warn of load balancer features that have no effect because Traefik picks tasks itself."""
     remedy = f"set the label {traefik.lbswarm}=true"
     if spec.is_dnsrr:
@@ -148,7 +146,7 @@ _STICKY: Final = ".loadbalancer.sticky"
 _COOKIE: Final = f"traefik.http.services.NAME{_STICKY}.cookie=true"
 
 
-def _vip_warnings(spec: "ServiceSpec", traefik: TraefikLabels) -> Iterator[tuple[str, str]]:
+def _vip_warnings(spec: ServiceSpec, traefik: TraefikLabels) -> Iterator[tuple[str, str]]:
     """Warn of settings that fail when Traefik sends all requests to the virtual address."""
     remedy = f"remove the label {traefik.lbswarm}"
     if spec.is_dnsrr:
@@ -171,7 +169,7 @@ def _vip_warnings(spec: "ServiceSpec", traefik: TraefikLabels) -> Iterator[tuple
         yield cookie, f"Traefik knows only the virtual address, so clients do not stick; {remedy}"
 
 
-def _rollback_stops_all(spec: "ServiceSpec") -> bool:
+def _rollback_stops_all(spec: ServiceSpec) -> bool:
     """Whether a rollback would stop all tasks first, although updates are start-first."""
     update, rollback = spec.update_config, spec.rollback_config
     if (

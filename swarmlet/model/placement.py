@@ -151,13 +151,13 @@ def placement_labels(labels: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in labels.items() if name.startswith(PREFIX)}
 
 
-def full_names(spec: "ServiceSpec", name: str) -> tuple[str, ...]:
+def full_names(spec: ServiceSpec, name: str) -> tuple[str, ...]:
     """The service names to try for a name in an affinity label: ``STACK_name``, then ``name``."""
     stack = spec.labels.get(STACK_LABEL)
     return (f"{stack}_{name}", name) if stack else (name,)
 
 
-def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     policy = placement_policy(spec.labels, {})
     for label in (AFFINITY, SOFT_AFFINITY):
         for name in label.get(spec.labels, ()):
@@ -167,7 +167,7 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
                 yield label.name, f"{name} is also in an anti-affinity; remove one of the two"
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     for name in (STRATEGY.name, PREFER.name):
         if spec.is_global and name in spec.labels:
             yield name, "has no effect on a global service"

@@ -62,7 +62,7 @@ PROMETHEUS: Final = Label(
 )
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     server = PROMETHEUS.read(spec.labels)
     if server is None or server.host == "localhost" or ":" in server.host:
         return

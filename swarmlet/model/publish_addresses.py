@@ -85,14 +85,14 @@ def publish_addresses(labels: Mapping[str, str]) -> PublishAddresses:
     return addresses if labels.get(IPV6.name, default) == "true" else addresses._replace(ipv6="")
 
 
-def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     is_wanted, addresses = IPV6.read(spec.labels) == "true", spec.labels.get(ADDRESS.name)
     if IPV6.name in spec.labels and addresses is not None and is_wanted != (":" in addresses):
         names = "no" if is_wanted else "an"
         yield IPV6.name, f"{ADDRESS.name} names {names} IPv6 address; remove one of the two labels"
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     if IPV6.name in spec.labels and spec.has_host_ports:
         yield IPV6.name, "has no effect on ports in mode host, which the engine opens"
 

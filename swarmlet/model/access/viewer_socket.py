@@ -44,13 +44,13 @@ def normalize_path(path: str) -> str:
     return posixpath.normpath("/" + path.lstrip("/"))
 
 
-def is_replaced(mount: "Mount") -> bool:
+def is_replaced(mount: Mount) -> bool:
     """Whether the viewer's socket takes the place of a mount."""
     is_socket = mount.type == "bind" and normalize_path(mount.source) in _ADMIN_SOCKETS
     return is_socket or normalize_path(mount.target) in DOCKER_SOCKETS
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     container = spec.task_template.container
     for mount in container.mounts if is_requested(container.labels) else ():
         folder = normalize_path(mount.source).rstrip("/") + "/"

@@ -52,6 +52,6 @@ TRUSTED_PROXIES: Final = Label(
 GROUP: Final = LabelGroup((NODES, TRUSTED_PROXIES))
 
 
-def runs_proxy(cluster_labels: Mapping[str, str], node: "Node") -> bool:
+def runs_proxy(cluster_labels: Mapping[str, str], node: Node) -> bool:
     """Whether a node is selected to serve the cluster's HTTP routes, and so gets their keys."""
     return node_matches(NODES.get(cluster_labels, ()), node)

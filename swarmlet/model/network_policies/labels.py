@@ -168,14 +168,14 @@ def has_policy(labels: Mapping[str, str]) -> bool:
     return FROM.name in labels or TO.name in labels or closes_host(labels)
 
 
-def needs_address(spec: "ServiceSpec") -> bool:
+def needs_address(spec: ServiceSpec) -> bool:
     """Whether a service has a policy and names no network. Rules match overlay addresses only."""
     if SIDECAR_LABEL in spec.labels:
         return False  # it has those of its main task
     return has_policy(spec.labels) and not spec.effective_networks
 
 
-def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Refuse a policy that the nodes cannot enforce."""
     if not has_policy(spec.labels):
         return
@@ -193,13 +193,13 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
             yield TO.name, f"{rule} contradicts {HOST.name}={CLOSED}; set that label to open"
 
 
-def with_closed_host(spec: "ServiceSpec") -> "ServiceSpec":
+def with_closed_host(spec: ServiceSpec) -> ServiceSpec:
     """The spec with a closed host, unless it has that label or its settings contradict it."""
     closed = replace(spec, labels={HOST.name: CLOSED} | spec.labels)
     return spec if any(_problems(closed)) else closed
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     sources = FROM.read(spec.labels)
     if MODE.name in spec.labels and sources is None and TO.name not in spec.labels:
         yield MODE.name, f"has no effect without {FROM.name} or {TO.name}"

@@ -89,7 +89,7 @@ class SchedulePolicy(NamedTuple):
     timeout: int
 
 
-def schedule_policy(spec: "ServiceSpec") -> SchedulePolicy | None:
+def schedule_policy(spec: ServiceSpec) -> SchedulePolicy | None:
     """The schedule policy of a service; None if it has no valid schedule."""
     labels = spec.labels
     is_cronjob = SCHEDULE.name not in labels
@@ -123,26 +123,26 @@ def has_schedule(labels: dict[str, str]) -> bool:
     return SCHEDULE.name in labels or bool(is_cronjob)
 
 
-def is_cronjob_tool(spec: "ServiceSpec") -> bool:
+def is_cronjob_tool(spec: ServiceSpec) -> bool:
     name = spec.task_template.container.image.partition("@")[0].rpartition("/")[2]
     return name.partition(":")[0] == "swarm-cronjob" and (spec.is_global or spec.replicas > 0)
 
 
-def _runs_to_completion(spec: "ServiceSpec") -> bool:
+def _runs_to_completion(spec: ServiceSpec) -> bool:
     restart = spec.task_template.restart_policy
     condition = restart.condition if restart else ""
     is_idle = not spec.is_global and spec.replicas == 0
     return spec.is_job or condition == "none" or (condition == "on-failure" and is_idle)
 
 
-def _retries(spec: "ServiceSpec") -> int:
+def _retries(spec: ServiceSpec) -> int:
     restart = spec.task_template.restart_policy
     if restart is None or restart.condition == "none":
         return 0
     return restart.max_attempts or (DEFAULT_RETRIES if restart.condition == "on-failure" else 0)
 
 
-def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     if SCHEDULE.name in spec.labels and not _runs_to_completion(spec):
         yield SCHEDULE.name, "only a job has a schedule; use the mode replicated-job or global-job"
     policy = schedule_policy(spec)
@@ -155,7 +155,7 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
             yield name, "a scheduled job is neither scaled nor released in steps; remove this label"
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     for source in (SCHEDULE, _CRONJOB_SCHEDULE):
         if source.read(spec.labels) and (reason := step_warning(spec.labels[source.name])):
             yield source.name, reason
@@ -171,7 +171,7 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     yield from cronjob_warnings(spec)
 
 
-def cronjob_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def cronjob_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Warnings for the swarm-cronjob labels that swarmlet ignores. They are never errors."""
     for label in (CRONJOB_ENABLE, _CRONJOB_SCHEDULE, _SKIP_RUNNING, CRONJOB_REPLICAS):
         if reason := label.problem(spec.labels):

@@ -205,25 +205,25 @@ def is_opted_out(labels: Mapping[str, str]) -> bool:
     return labels.get(POLICY.name) == "none"
 
 
-def is_managed(spec: "ServiceSpec") -> bool:
+def is_managed(spec: ServiceSpec) -> bool:
     """Whether a service's tasks must stay with their volumes. Any volume label implies this."""
     is_unlabelled = spec.labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
     return not (is_unlabelled or is_opted_out(spec.labels) or spec.is_global)
 
 
-def is_local_volume(mount: "Mount") -> bool:
+def is_local_volume(mount: Mount) -> bool:
     """Whether a mount names a volume that is a plain folder of the engine."""
     driver = mount.volume_options.driver_config if mount.volume_options else None
     is_plain = driver is None or (driver.name in {"", "local"} and not driver.options)
     return mount.type == "volume" and bool(mount.source) and is_plain
 
 
-def has_local_data(spec: "TaskSpec", labels: Mapping[str, str]) -> bool:
+def has_local_data(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
     """Whether a task would leave data behind on its node. ``labels`` are its service's."""
     return not is_opted_out(labels) and any(map(_holds_local_data, spec.container.mounts))
 
 
-def _holds_local_data(mount: "Mount") -> bool:
+def _holds_local_data(mount: Mount) -> bool:
     if mount.type in {"", "bind"}:
         return not mount.read_only and not mount.source.endswith(".sock")
     driver = mount.volume_options.driver_config if mount.volume_options else None
@@ -233,11 +233,11 @@ def _holds_local_data(mount: "Mount") -> bool:
     return driver.name in {"", "local"} and kind != "tmpfs" and kind not in _NETWORK_FILE_SYSTEMS
 
 
-def _local_sources(spec: "ServiceSpec") -> list[str]:
+def _local_sources(spec: ServiceSpec) -> list[str]:
     return [m.source for m in spec.task_template.container.mounts if is_local_volume(m)]
 
 
-def exclusive_sources(spec: "ServiceSpec") -> list[str]:
+def exclusive_sources(spec: ServiceSpec) -> list[str]:
     """The names of a service's writable local volumes that its replicas do not share."""
     return [
         mount.source
@@ -248,7 +248,7 @@ def exclusive_sources(spec: "ServiceSpec") -> list[str]:
     ]
 
 
-def contested_sources(owner: "ServiceSpec", other: "ServiceSpec") -> list[str]:
+def contested_sources(owner: ServiceSpec, other: ServiceSpec) -> list[str]:
     """The managed volumes of ``owner`` that ``other`` can write to, and does not follow."""
     if not (is_managed(owner) and (other.is_global or is_opted_out(other.labels))):
         return []
@@ -265,7 +265,7 @@ def _is_stable(source: str) -> bool:
     return bool(re.fullmatch(VOLUME_NAME, re.sub(STABLE_TEMPLATE, "x", source)))
 
 
-def unmanaged_warnings(spec: "ServiceSpec") -> Iterator[str]:
+def unmanaged_warnings(spec: ServiceSpec) -> Iterator[str]:
     """Warn if a task may start on another node with an empty volume."""
     rules = (rule.replace(" ", "") for rule in spec.task_template.effective_placement.constraints)
     is_pinned = any(rule.startswith(("node.hostname==", "node.id==")) for rule in rules)
@@ -277,7 +277,7 @@ def unmanaged_warnings(spec: "ServiceSpec") -> Iterator[str]:
         )
 
 
-def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     labels = spec.labels
     given = [label.name for label in GROUP.labels if label.name in labels]
     if is_opted_out(labels):
@@ -301,7 +301,7 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
         yield REPOSITORY.name, f"needs {SECRET.name}, a secret with a line RESTIC_PASSWORD=…"
 
 
-def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     first = next(label.name for label in GROUP.labels if label.name in spec.labels)
     if not is_managed(spec):
         return
