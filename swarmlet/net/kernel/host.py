@@ -7,6 +7,7 @@ import contextlib
 import errno
 import json
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.detached import files
-from swarmlet.net.kernel import ip_forward, iptables, rtnetlink
+from swarmlet.net.kernel import iptables, rtnetlink
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.iptables import IptablesChains
 from swarmlet.net.kernel.monitor import InterfaceIndexes
@@ -38,8 +39,7 @@ from swarmlet.net.plan.links import (
     SetNeighbour,
     Vxlan,
 )
-from swarmlet.net.plan.policy_routing import first_priority
-from swarmlet.net.plan.routing import MINIMUM_SYSCTLS, host_sysctls
+from swarmlet.net.plan.routing import MINIMUM_SYSCTLS, first_priority, host_sysctls
 from swarmlet.runtime import fallback
 from swarmlet.runtime.checkpoints import checkpoint, paced
 from swarmlet.runtime.pacing import compute
@@ -137,7 +137,7 @@ class Kernel:
         if _exists(self._saved_sysctls_path) and not _exists(self._may_block_path):
             return False  # it was a router before version 0.3, and the operator may rely on that
         was_off = "0" in (_settings([_FORWARD]).get(_FORWARD), self._saved_sysctls().get(_FORWARD))
-        return ip_forward.is_ours_alone(switched_on=was_off or _exists(self._switched_on_path))
+        return is_forwarding_ours_alone(switched_on=was_off or _exists(self._switched_on_path))
 
     async def read_bridges(self) -> BridgeState:
         output = await self._commands.check_output("ip", "-j", "-d", "link", "show")
@@ -493,3 +493,40 @@ def _settings(keys: Iterable[str]) -> dict[str, str]:
         with contextlib.suppress(OSError):
             values[key] = (_SYSCTLS / key).read_bytes().decode().strip()
     return values
+
+
+# --- who has enabled IP forwarding --------------------------------------------------------------
+
+_ROOT: Final = Path("/")
+
+#: The file in ``sysctl.d`` by which ``doctor --fix`` switches forwarding on at each boot.
+_OWN_SYSCTL_FILE: Final = "99-swarmlet.conf"
+
+#: The files that may switch forwarding on for sysctl, ufw and systemd-networkd.
+_SETTINGS_FILES: Final = (
+    "etc/sysctl.conf",
+    *(f"{top}/sysctl.d/*.conf" for top in ("etc", "run", "usr/local/lib", "usr/lib")),
+    "etc/ufw/sysctl.conf",
+    "etc/systemd/networkd.conf",
+    "etc/systemd/network/*.network",
+)
+
+_SWITCHES_ON: Final = re.compile(
+    rb"^\s*(?:-?net[./]ipv4[./](?:ip_forward|conf[./]all[./]forwarding)\s*=\s*1"
+    rb"|(?:IPForward|IPv4Forwarding|IPMasquerade)\s*=\s*(?:1|yes|true|on|ipv4|both))\s*$",
+    re.MULTILINE,
+)
+
+
+def is_forwarding_ours_alone(*, switched_on: bool, root: Path = _ROOT) -> bool:
+    """Whether only swarmlet enabled IP forwarding: by ``swarmlet doctor``, or ``switched_on``."""
+    if not switched_on and not (root / "etc/sysctl.d" / _OWN_SYSCTL_FILE).exists():
+        return False
+    paths = (path for pattern in _SETTINGS_FILES for path in root.glob(pattern))
+    return not any(_switches_on(path) for path in paths if path.name != _OWN_SYSCTL_FILE)
+
+
+def _switches_on(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return _SWITCHES_ON.search(path.read_bytes()) is not None
+    return False

@@ -7,7 +7,7 @@ A packet is ours if it enters or leaves by our links, or if we redirected it. An
 network's subnet is not enough: a neighbour of the host may have it too.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from swarmlet.model.publish_addresses import RELAY_TARGET
@@ -94,7 +94,7 @@ FROM_TUNNEL: Final = "from_tunnel"
 FROM_TASK: Final = "from_task"
 
 
-def published_ports_chain(ports: Iterable[BridgePort]) -> NftChain:
+def _published(ports: Iterable[BridgePort]) -> NftChain:
     """The chain that redirects ports of this host: to services first, then to local containers.
 
     The newest container comes first, because the port of its predecessor may still be listed.
@@ -142,7 +142,7 @@ def ip_chains(
         "let": ALLOW,
         "let_external": _ALLOW_EXTERNAL,
         "arriving": _ARRIVING,
-        "published": published_ports_chain(()),
+        "published": _published(host.ports.values()),
         "tunnel": _tunnel(host.underlay),
         FROM_PEER: _FROM_PEERS,
         FROM_TASK: _FROM_TASKS,
@@ -587,3 +587,60 @@ def _leak(encrypted_vtep: str) -> NftChain:
         "ct status dnat",
     )
     return NftChain(tuple(f"{match} drop" for match in matches))
+
+
+# --- bridges ------------------------------------------------------------------------------------
+# Table ``bridge swarmlet`` stops frames between the ports of our bridges. The bridge answers ARP
+# for every neighbour, so all packets go through the rules of the IP layer.
+
+#: The kernel treats a frame of VLAN 0 as untagged, but rules cannot see its payload.
+_TAGGED: Final = "ether type { 8021q, 8021ad }"
+
+#: A port with a known owner may send only from the addresses that its engine assigned.
+_OWNED: Final = NftChain(
+    (
+        f"{_TAGGED} drop",
+        "iifname . ether saddr != @macs drop",
+        "ether type ip iifname . ip saddr != @pins drop",
+        "ether type arp iifname . arp saddr ether != @macs drop",
+        "ether type arp iifname . arp saddr ip != @pins drop",
+    )
+)
+
+
+def bridge_chains(subnets: Sequence[str]) -> dict[str, NftChain]:
+    """The bridge chains of a node whose bridges have these subnets.
+
+    They apply to all bridges of the host, so they match no other subnet.
+    """
+    local = f"{{ {', '.join(subnets)} }}"
+    unclaimed = (
+        f"ether type ip ip saddr {local} ip saddr != @unclaimed drop",
+        f"ether type arp arp saddr ip {local} arp saddr ip != @unclaimed drop",
+    )
+    fields = ("arp saddr ip", "arp daddr ip", "ip saddr", "ip daddr")
+    return {
+        # Before bridge-nf's connection tracking (-200) and before MAC learning, so a forged packet
+        # creates no flow and diverts no traffic.
+        "ports": NftChain(
+            ("iifname @owned goto owned", "goto strange"),
+            "type filter hook prerouting priority -300",
+        ),
+        "owned": _OWNED,
+        # Unidentified ports and other programs' bridges may not use a known port's addresses.
+        "strange": NftChain(
+            (
+                f"ether daddr @gateways {_TAGGED} drop",
+                "ether saddr @taken drop",
+                "ether type arp arp saddr ether @taken drop",
+                *(unclaimed if subnets else ()),
+            )
+        ),
+        "across": NftChain(
+            (
+                f"meta mark and {REDIRECTED:#x} != 0 accept",
+                *(f"{field} {local} drop" for field in fields if subnets),
+            ),
+            "type filter hook forward priority -10",
+        ),
+    }

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.plan import bridge_filtering, filtering, sets, traffic, tunnels
+from swarmlet.net.plan import filtering, sets, traffic, tunnels
 from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
 from swarmlet.net.plan.client_limits import ClientLimit, client_limits, limit_chains
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
@@ -193,13 +193,12 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
                 encrypts_all=topology.encryption is Encryption.ON,
             )
             | filtering.nat_tunnel_chains(topology.data_port, tunnels.lanes_across_nat(topology))
-            | {"published": filtering.published_ports_chain(host.ports.values())}
             | old_marks.chains,
         ),
         bridge=replace(
             BRIDGE_TABLE,
             sets=sets.bridge_sets(host, local),
-            chains=bridge_filtering.bridge_chains(sorted(b.subnet for b in bridges.values())),
+            chains=filtering.bridge_chains(sorted(b.subnet for b in bridges.values())),
         ),
         bridges=bridges,
     )

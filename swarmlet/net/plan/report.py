@@ -13,8 +13,8 @@ from swarmlet.model.networks import node_address
 from swarmlet.net.plan.constants import FIRST_TABLE, vtep_mac
 from swarmlet.net.plan.links import LinkState, Tunnel, destination_text
 from swarmlet.net.plan.planner import ForwardingPlan
-from swarmlet.net.plan.policy_routing import return_path_rule
 from swarmlet.net.plan.revisions import diff
+from swarmlet.net.plan.routing import return_path_rule
 from swarmlet.net.plan.ruleset import ObservedTable, expected_listing
 from swarmlet.runtime.checkpoints import paced
 

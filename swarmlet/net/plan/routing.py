@@ -1,21 +1,28 @@
 """Plans the VXLAN device, neighbours, routes, policy rules and sysctls of a node."""
 
 import functools
+import ipaddress
 from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import Reachability
-from swarmlet.model.networks import NodeAddressKind, node_address
+from swarmlet.model.networks import NODE_ADDRESSES, NodeAddressKind, node_address
 from swarmlet.net.plan.constants import (
     BEFORE_ENGINE_CHAIN,
     DEVICE,
+    ENCRYPTED,
     ENCRYPTED_DEVICE,
     ENGINE_CHAIN,
+    ENTRY,
+    FIRST_ENCRYPTED_TABLE,
+    FIRST_RULE,
     FIRST_TABLE,
     FORWARD_CHAIN,
     INPUT_CHAIN,
+    REPLY,
+    RULE_PRIORITIES,
     TUNNEL_INPUT,
     VNI,
     VXLAN_OVERHEAD,
@@ -31,7 +38,6 @@ from swarmlet.net.plan.links import (
     RuleMatch,
     Vxlan,
 )
-from swarmlet.net.plan.policy_routing import policy_rules
 from swarmlet.net.plan.topology import Bridge, Topology, path_mtu, reply_mtu
 
 
@@ -62,7 +68,7 @@ def plan_links(
         addresses=peers.addresses | encrypted.addresses,
         fdb=peers.fdb | encrypted.fdb,
         neighbours=peers.neighbours | encrypted.neighbours,
-        rules=_rules(topology, host.first_rule, encrypts=bool(encrypted.devices)),
+        rules=_policy_rules(topology, host.first_rule, encrypts=bool(encrypted.devices)),
         routes=peers.routes | encrypted.routes,
         sysctls=sysctls,
         accept=_accept(host, has_tunnels=bool(encrypted.tunnels)),
@@ -78,16 +84,6 @@ def _accept(host: HostNetworkFacts, *, has_tunnels: bool) -> frozenset[str]:
     if host.accept_chain == ENGINE_CHAIN:
         return places | {BEFORE_ENGINE_CHAIN, FORWARD_CHAIN}
     return places | frozenset(filter(None, [host.accept_chain]))
-
-
-@functools.lru_cache(maxsize=8)
-def _rules(topology: Topology, first: int, *, encrypts: bool) -> dict[RuleMatch, str]:
-    return policy_rules(
-        first,
-        [n for n in topology.peers if n != topology.me],
-        topology.keyed if encrypts else (),
-        (network.subnet for network in topology.networks.values()),
-    )
 
 
 @functools.lru_cache(maxsize=8)
@@ -180,4 +176,58 @@ def bridge_sysctls(device: str) -> dict[str, str]:
         f"{conf}/proxy_arp": "1",
         f"{conf}/proxy_arp_pvlan": "1",
         f"net/ipv4/neigh/{device}/proxy_delay": "0",
+    }
+
+
+# --- policy rules -------------------------------------------------------------------------------
+# Replies return through the node that their client came in by. A VPN's rules catch packets whatever
+# their marks, so ours come before those of other programs.
+
+#: We do not overtake rules below this priority. A rule that is added without a priority goes before
+#: the host's first one, and wg-quick needs two free numbers there to keep its order.
+_LOWEST_OVERTAKEN: Final = 32
+
+
+def first_priority(foreign: Iterable[int]) -> int:
+    """The priority of our first policy rule, given the priorities of other programs' rules."""
+    earlier = (priority - RULE_PRIORITIES for priority in foreign if priority >= _LOWEST_OVERTAKEN)
+    return min(FIRST_RULE, min(earlier, default=FIRST_RULE))
+
+
+@functools.lru_cache(maxsize=8)
+def _policy_rules(topology: Topology, first: int, *, encrypts: bool) -> dict[RuleMatch, str]:
+    """Our policy rules from priority ``first`` on. Unmarked packets skip the rules for peers."""
+    subnets = (network.subnet for network in topology.networks.values())
+    rules = _main_table_rules(first + 4, subnets) if first < FIRST_RULE else {}
+    peers = [n for n in topology.peers if n != topology.me]
+    if not peers:
+        return rules
+    encrypted = REPLY | ENCRYPTED
+    rules |= {
+        RuleMatch(first, f"fwmark 0/{REPLY:#x}"): f"goto {first + 3}",
+        # Encrypted replies must not fall through to the main table.
+        RuleMatch(first + 2, f"fwmark {encrypted:#x}/{encrypted:#x}"): "unreachable",
+        RuleMatch(first + 3): "nop",
+    }
+    rules |= {return_path_rule(first, n): f"lookup {FIRST_TABLE + n}" for n in peers}
+    return rules | {
+        return_path_rule(first, ENCRYPTED | n): f"lookup {FIRST_ENCRYPTED_TABLE + n}"
+        for n in (topology.keyed if encrypts else ())
+    }
+
+
+def return_path_rule(first: int, number: int) -> RuleMatch:
+    """The policy rule that matches replies to clients who entered through node ``number``."""
+    return RuleMatch(first + 1, f"fwmark {REPLY | number:#x}/{REPLY | ENCRYPTED | ENTRY:#x}")
+
+
+def _main_table_rules(priority: int, subnets: Iterable[str]) -> dict[RuleMatch, str]:
+    """Policy rules that give our routes to tasks and nodes precedence over a VPN's routes."""
+    ranges = ipaddress.collapse_addresses(map(ipaddress.IPv4Network, subnets))
+    suppressed = {str(block): max(block.prefixlen - 1, 0) for block in ranges}
+    # Only routes to single nodes: a tailnet may have other addresses of that range.
+    suppressed[NODE_ADDRESSES] = 31
+    return {
+        RuleMatch(priority, f"to {block}"): f"lookup main suppress_prefixlength {length}"
+        for block, length in suppressed.items()
     }

@@ -1,7 +1,7 @@
 """Whether a host forwards packets for swarmlet alone."""
 
 import pytest
-from swarmlet.net.kernel.ip_forward import is_ours_alone
+from swarmlet.net.kernel.host import is_forwarding_ours_alone
 
 ON = "net.ipv4.ip_forward = 1\n"
 
@@ -26,4 +26,4 @@ def test_ip_forwarding_is_not_attributed_to_swarmlet_if_the_operator_enabled_it(
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)
-    assert is_ours_alone(switched_on=switched_on, root=tmp_path) is is_ours
+    assert is_forwarding_ours_alone(switched_on=switched_on, root=tmp_path) is is_ours
