@@ -35,9 +35,7 @@ class NameTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     tables: ForwardingTables
     listen: tuple[str, ...] = ()
-    nameservers: dict[str, tuple[str, ...]] = msgspec.field(
-        default_factory=dict[str, tuple[str, ...]]
-    )
+    nameservers: dict[str, tuple[str, ...]] = {}
     port: int = PORT
 
 

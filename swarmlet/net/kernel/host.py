@@ -159,8 +159,7 @@ class Kernel:
     async def ensure_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
         """Create or change tunnels. ``private`` has keys by public key. Raises TunnelFailed."""
         for change in changes.tunnels:
-            key = change.wanted.key if change.wanted else ""
-            await self.wireguard.configure(change, private.get(key, ""))
+            await self.wireguard.configure(change, private.get(change.wanted.key, ""))
 
     async def apply(self, changes: LinkChanges) -> None:
         """Make the link, sysctl and iptables changes due before nft's. Tries all despite errors."""
@@ -176,8 +175,8 @@ class Kernel:
     async def finish(self, changes: LinkChanges) -> None:
         """Remove the links, routes and iptables rules that the new nft rules no longer use."""
         failures = await self._batch("ip", changes.removals, missing_ok=True)
-        for change in changes.gone_tunnels:
-            await self.wireguard.remove(change.name)
+        for name in changes.gone_tunnels:
+            await self.wireguard.remove(name)
         for chain in changes.no_accept:
             failures += await iptables.remove_rule(self._commands, chain)
         _raise(failures)

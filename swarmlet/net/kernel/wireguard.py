@@ -79,7 +79,6 @@ class WireGuard:
     async def configure(self, change: TunnelChange, private: str) -> None:
         """Create or change an interface. Raises TunnelFailed."""
         desired, name = change.wanted, change.name
-        assert desired is not None
         if change.recreate:
             if change.exists:
                 await self.remove(name)

@@ -104,7 +104,7 @@ class DnsIndex:
         """Index ``tables``. ``nameservers`` has the custom name servers of tasks, by task id."""
         self._nameservers = nameservers or {}
         self._networks = tables.networks
-        self._subnets = {n: _Subnet(network.subnet) for n, network in tables.networks.items()}
+        self._subnets = {n: _numbers(network.subnet) for n, network in tables.networks.items()}
         self._tasks = {
             attachment.address: task
             for task in tables.tasks.values()
@@ -304,24 +304,16 @@ def _lower(*names: str) -> list[str]:
 # --- addresses ----------------------------------------------------------------------------------
 
 
-class _Subnet:
-    """A subnet with a fast membership test for addresses as integers. -1 is in no subnet."""
-
-    __slots__ = ("_first", "_last")
-
-    def __init__(self, subnet: str) -> None:
-        try:
-            network = ipaddress.IPv4Network(subnet, strict=False)
-        except ValueError:  # not assigned yet, so it is empty
-            self._first, self._last = 0, -1
-        else:
-            self._first, self._last = int(network[0]), int(network[-1])
-
-    def __contains__(self, number: int) -> bool:
-        return self._first <= number <= self._last
+def _numbers(subnet: str) -> range:
+    """The addresses of a subnet as integers, for a fast membership test. -1 is in no subnet."""
+    try:
+        network = ipaddress.IPv4Network(subnet, strict=False)
+    except ValueError:  # not assigned yet, so it is empty
+        return range(0)
+    return range(int(network[0]), int(network[-1]) + 1)
 
 
-_NODES: Final = _Subnet(NODE_POOL)
+_NODES: Final = _numbers(NODE_POOL)
 
 
 def _number(address: str) -> int:

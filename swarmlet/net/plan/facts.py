@@ -70,7 +70,7 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     bridge_nf: bool = False
     accept_chain: str = ""
     guarded: frozenset[str] = frozenset()
-    ports: dict[str, BridgePort] = msgspec.field(default_factory=dict[str, BridgePort])
+    ports: dict[str, BridgePort] = {}
     gateways: frozenset[str] = frozenset()
     tunnel: LocalTunnel | None = None
     no_tunnel: str = ""

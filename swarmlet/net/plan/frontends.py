@@ -31,14 +31,14 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
     for a backend.
     """
 
-    balanced: dict[str, Backends] = msgspec.field(default_factory=dict[str, Backends])
-    chains: dict[str, NftChain] = msgspec.field(default_factory=dict[str, NftChain])
-    vips: dict[str, Goto] = msgspec.field(default_factory=dict[str, Goto])
-    ports: dict[PortKey, Goto] = msgspec.field(default_factory=dict[PortKey, Goto])
-    ports_at: dict[PortKey, Goto] = msgspec.field(default_factory=dict[PortKey, Goto])
-    udp_targets: dict[str, int] = msgspec.field(default_factory=dict[str, int])
-    held: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    problems: list[str] = msgspec.field(default_factory=list[str])
+    balanced: dict[str, Backends] = {}
+    chains: dict[str, NftChain] = {}
+    vips: dict[str, Goto] = {}
+    ports: dict[PortKey, Goto] = {}
+    ports_at: dict[PortKey, Goto] = {}
+    udp_targets: dict[str, int] = {}
+    held: dict[str, str] = {}
+    problems: list[str] = []
 
 
 def build_frontends(

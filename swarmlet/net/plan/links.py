@@ -104,7 +104,7 @@ class Tunnel(msgspec.Struct, frozen=True):
     port: int
     mtu: int
     up: bool = True
-    peers: dict[str, TunnelPeer] = msgspec.field(default_factory=dict[str, TunnelPeer])
+    peers: dict[str, TunnelPeer] = {}
 
 
 class LinkState(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,14 +117,14 @@ class LinkState(msgspec.Struct, frozen=True, kw_only=True):
     may send a packet back to its sender.
     """
 
-    devices: dict[str, Vxlan] = msgspec.field(default_factory=dict[str, Vxlan])
-    tunnels: dict[str, Tunnel] = msgspec.field(default_factory=dict[str, Tunnel])
+    devices: dict[str, Vxlan] = {}
+    tunnels: dict[str, Tunnel] = {}
     addresses: frozenset[OnDevice] = frozenset()
-    fdb: dict[OnDevice, str] = msgspec.field(default_factory=dict[OnDevice, str])
-    neighbours: dict[OnDevice, str] = msgspec.field(default_factory=dict[OnDevice, str])
-    rules: dict[RuleMatch, str] = msgspec.field(default_factory=dict[RuleMatch, str])
-    routes: Routes = msgspec.field(default_factory=Routes)
-    sysctls: dict[str, str] = msgspec.field(default_factory=dict[str, str])
+    fdb: dict[OnDevice, str] = {}
+    neighbours: dict[OnDevice, str] = {}
+    rules: dict[RuleMatch, str] = {}
+    routes: Routes = {}
+    sysctls: dict[str, str] = {}
     accept: frozenset[str] = frozenset()
     misplaced: frozenset[str] = frozenset()
     hairpin: frozenset[str] = frozenset()
@@ -175,16 +175,16 @@ LinkCommand = str | RouteCommand | EnableHairpin | SetNeighbour | PinMac
 
 
 class TunnelChange(msgspec.Struct, frozen=True, kw_only=True):
-    """A change to a WireGuard interface. ``wanted`` None removes it, ``recreate`` replaces it.
+    """A change to a WireGuard interface. ``recreate`` replaces it.
 
     ``peers`` are new or changed; ``gone`` has the keys of the peers to remove.
     """
 
     name: str
-    wanted: Tunnel | None
+    wanted: Tunnel
     exists: bool
     recreate: bool = False
-    peers: dict[str, TunnelPeer] = msgspec.field(default_factory=dict[str, TunnelPeer])
+    peers: dict[str, TunnelPeer] = {}
     gone: tuple[str, ...] = ()
 
 
@@ -194,14 +194,14 @@ class LinkChanges(msgspec.Struct, frozen=True, kw_only=True):
     So a route exists before connections are sent to it, and until they no longer are.
     """
 
-    tunnels: list[TunnelChange] = msgspec.field(default_factory=list[TunnelChange])
-    ip: list[LinkCommand] = msgspec.field(default_factory=list[LinkCommand])
-    bridge: list[str] = msgspec.field(default_factory=list[str])
-    sysctls: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    accept: list[str] = msgspec.field(default_factory=list[str])
-    removals: list[LinkCommand] = msgspec.field(default_factory=list[LinkCommand])
-    gone_tunnels: list[TunnelChange] = msgspec.field(default_factory=list[TunnelChange])
-    no_accept: list[str] = msgspec.field(default_factory=list[str])
+    tunnels: list[TunnelChange] = []
+    ip: list[LinkCommand] = []
+    bridge: list[str] = []
+    sysctls: dict[str, str] = {}
+    accept: list[str] = []
+    removals: list[LinkCommand] = []
+    gone_tunnels: list[str] = []
+    no_accept: list[str] = []
 
 
 def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
@@ -236,11 +236,7 @@ def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
         sysctls=dict(_new(actual.sysctls, desired.sysctls)),
         accept=sorted(desired.accept - (actual.accept - actual.misplaced)),
         removals=[*map(RouteCommand, paced(gone_routes)), *_removals(actual, desired)],
-        gone_tunnels=[
-            TunnelChange(name=name, wanted=None, exists=True)
-            for name in actual.tunnels
-            if name not in desired.tunnels
-        ],
+        gone_tunnels=[name for name in actual.tunnels if name not in desired.tunnels],
         no_accept=sorted(actual.accept - desired.accept),
     )
 

@@ -48,7 +48,7 @@ class BasePlan(msgspec.Struct, frozen=True, kw_only=True):
     links: LinkState = LinkState()
     ip: NftTable = IP_TABLE
     bridge: NftTable = BRIDGE_TABLE
-    bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
+    bridges: dict[str, Bridge] = {}
 
 
 class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,11 +59,9 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     links: LinkState = LinkState()
-    rules: dict[str, NftTable] = msgspec.field(default_factory=dict[str, NftTable])
-    bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
-    balanced: dict[str, tuple[WeightedBackend, ...]] = msgspec.field(
-        default_factory=dict[str, tuple[WeightedBackend, ...]]
-    )
+    rules: dict[str, NftTable] = {}
+    bridges: dict[str, Bridge] = {}
+    balanced: dict[str, tuple[WeightedBackend, ...]] = {}
     limits: tuple[ClientLimit, ...] = ()
     problems: tuple[str, ...] = ()
     tables: ForwardingTables = ForwardingTables()
@@ -170,9 +168,9 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
     topology, control_port, host, local, needs_tunnels = inputs
     bridges = {
         n: bridge_of(topology.networks[n], host.underlay_mtu, topology.encryption)
-        for n in _local_networks(local)
+        for n in sorted({network for addresses in local.values() for network in addresses})
     }
-    encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=needs_tunnels)
+    encrypted = tunnels.plan_tunnel_links(topology, required=needs_tunnels)
     old_marks = entry_marks(topology)
     return BasePlan(
         inputs=inputs,
@@ -202,10 +200,6 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
         ),
         bridges=bridges,
     )
-
-
-def _local_networks(local: sets.LocalAddresses) -> list[str]:
-    return sorted({network for addresses in local.values() for network in addresses})
 
 
 def newly_dead_addresses(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:

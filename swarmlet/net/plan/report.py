@@ -224,10 +224,8 @@ def _rule_differences(
 
 
 def _field_differences(actual: msgspec.Struct, desired: msgspec.Struct) -> str:
-    pairs = zip(
-        msgspec.structs.asdict(actual).items(), msgspec.structs.asdict(desired).items(), strict=True
-    )
-    return ", ".join(f"{k} is {a}, not {b}" for (k, a), (_, b) in pairs if a != b)
+    found, wanted = msgspec.structs.asdict(actual), msgspec.structs.asdict(desired)
+    return ", ".join(f"{k} is {found[k]}, not {wanted[k]}" for k in found if found[k] != wanted[k])
 
 
 def _set_differences(kind: str, actual: AbstractSet[K], desired: AbstractSet[K]) -> Iterator[str]:

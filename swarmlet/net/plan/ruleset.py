@@ -168,8 +168,8 @@ class NftChain(msgspec.Struct, frozen=True):
 class NftTable(msgspec.Struct, frozen=True):
     family: str
     name: str
-    sets: dict[str, NftSet] = msgspec.field(default_factory=dict[str, NftSet])
-    chains: dict[str, NftChain] = msgspec.field(default_factory=dict[str, NftChain])
+    sets: dict[str, NftSet] = {}
+    chains: dict[str, NftChain] = {}
 
     @property
     def ref(self) -> str:
@@ -348,8 +348,8 @@ def _element_changes(old: NftTable, new: NftTable) -> Iterator[ElementCommand]:
 class ObservedTable(msgspec.Struct, frozen=True):
     """A table as listed by the kernel: set elements, rule digests by chain, and base chains."""
 
-    sets: dict[str, dict[str, str]] = msgspec.field(default_factory=dict[str, dict[str, str]])
-    chains: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict[str, tuple[str, ...]])
+    sets: dict[str, dict[str, str]] = {}
+    chains: dict[str, tuple[str, ...]] = {}
     hooks: frozenset[str] = frozenset()
 
 

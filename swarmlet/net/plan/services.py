@@ -40,13 +40,13 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     tasks: tuple[str, ...] = ()
-    addresses: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    local: dict[str, dict[str, str]] = msgspec.field(default_factory=dict[str, dict[str, str]])
-    live: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    routes: Routes = msgspec.field(default_factory=Routes)
+    addresses: dict[str, str] = {}
+    local: dict[str, dict[str, str]] = {}
+    live: dict[str, str] = {}
+    routes: Routes = {}
     encrypted_nodes: frozenset[int] = frozenset()
     frontends: Frontends = Frontends()
-    metered: dict[str, MeteredService] = msgspec.field(default_factory=dict[str, MeteredService])
+    metered: dict[str, MeteredService] = {}
     claims: int = 0
     shards: tuple["ServicePlan", ...] = ()
     pools: tuple[Pool, ...] = ()
@@ -65,7 +65,7 @@ class ServicePlans(msgspec.Struct, frozen=True, kw_only=True):
 
     topology: Topology | None = None
     tables: ForwardingTables = ForwardingTables()
-    each: dict[str, ServicePlan] = msgspec.field(default_factory=dict[str, ServicePlan])
+    each: dict[str, ServicePlan] = {}
     whole: ServicePlan = ServicePlan()
     conflicts: tuple[str, ...] = ()
 
@@ -312,9 +312,8 @@ def _part(
         if encrypted and addresses.keys() & encrypted and (task.node != own_number or is_published)
     }
     if service and service.on_demand and encrypted & {a.network_id for a in service.attachments}:
-        encrypted_nodes.add(
-            own_number
-        )  # or each wake-up would build the tunnels of all nodes again
+        # Otherwise each wake-up would build the tunnels of all nodes again.
+        encrypted_nodes.add(own_number)
     return ServicePlan(
         tasks=tuple(task.id for task in tasks),
         addresses={

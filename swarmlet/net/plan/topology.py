@@ -4,6 +4,7 @@ import bisect
 import functools
 import ipaddress
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -109,7 +110,7 @@ class Topology:
         self.problems: list[str] = []
         self.peers = {
             peer.number: peer
-            for peer in sorted(peers, key=_identifier)
+            for peer in sorted(peers, key=attrgetter("id"))
             if 0 < peer.number < 4096 and is_address(peer.addr)
         }
         self.networks = dict(self._usable(networks))
@@ -137,7 +138,7 @@ class Topology:
     def _usable(self, networks: Iterable[NetworkRecord]) -> Iterator[tuple[str, NetworkRecord]]:
         accepted: list[tuple[ipaddress.IPv4Network, NetworkRecord]] = []
         ranges: list[tuple[int, int]] = []  # their first and last addresses, sorted
-        for network in sorted(networks, key=_identifier):
+        for network in sorted(networks, key=attrgetter("id")):
             subnet = _subnet(network.subnet)
             if subnet is None or not is_address(network.gateway) or not network.id.isalnum():
                 self.problems.append(f"network {network.name}: no usable subnet")
@@ -199,7 +200,3 @@ class Topology:
 
 #: Returns the same object for the same records, so that dependent caches hit.
 cached_topology = functools.lru_cache(maxsize=8)(Topology)
-
-
-def _identifier(record: PeerRecord | NetworkRecord) -> str:
-    return record.id

@@ -76,7 +76,7 @@ def tunnel_problems(
 
 
 @functools.lru_cache(maxsize=8)
-def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) -> LinkState:
+def plan_tunnel_links(topology: Topology, *, required: bool) -> LinkState:
     """The devices, tunnels and routes for encrypted networks.
 
     ``required``: their packets may have to pass between this node and others.
@@ -93,7 +93,7 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
     routes |= dict.fromkeys(vteps.values(), NextHop(device, source=vtep))
     mtu = reply_mtu(topology, encrypted=True)
     routes |= {reply_route(FIRST_ENCRYPTED_TABLE + n): via_node(n, device, mtu=mtu) for n in vteps}
-    tunnels = dict(_tunnels(topology, underlay_mtu, own_tunnel))
+    tunnels = dict(_tunnels(topology, own_tunnel))
     own_address = node_address(topology.me, _LANE_ADDRESS_KINDS[own_tunnel.keys.lane])
     lane_device = LANE_DEVICES[own_tunnel.keys.lane]
     for n, lane in _peer_lanes(topology):
@@ -107,7 +107,7 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
                 port=topology.data_port,
                 local="",
                 mac=vtep_mac(topology.me),
-                mtu=underlay_mtu - ENCRYPTION_OVERHEAD - VXLAN_OVERHEAD,
+                mtu=topology.underlay_mtu - ENCRYPTION_OVERHEAD - VXLAN_OVERHEAD,
             )
         },
         tunnels=tunnels,
@@ -129,9 +129,7 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
     )
 
 
-def _tunnels(
-    topology: Topology, underlay_mtu: int, own_tunnel: LocalTunnel
-) -> Iterator[tuple[str, Tunnel]]:
+def _tunnels(topology: Topology, own_tunnel: LocalTunnel) -> Iterator[tuple[str, Tunnel]]:
     """This node's WireGuard interfaces, one per key (two in a rotation), with all peers' keys."""
     ports = lane_ports(topology.data_port)
     for lane, key in enumerate(own_tunnel.keys.lanes):
@@ -143,7 +141,7 @@ def _tunnels(
             Tunnel(
                 key=key,
                 port=ports[lane],
-                mtu=underlay_mtu - ENCRYPTION_OVERHEAD,
+                mtu=topology.underlay_mtu - ENCRYPTION_OVERHEAD,
                 peers={
                     peer.tunnel.lanes[peer_lane]: TunnelPeer(
                         endpoint="" if peer.behind_nat else f"{peer.addr}:{ports[peer_lane]}",

@@ -62,10 +62,6 @@ class KernelModel:
                 raise AssertionError(words)
 
     def tunnel(self, change: TunnelChange) -> None:
-        if change.wanted is None:
-            del self.tunnels[change.name]
-            self.remove_device(change.name)
-            return
         assert change.exists == (change.name in self.tunnels)
         if change.recreate:
             self.remove_device(change.name)
@@ -126,8 +122,9 @@ def apply_changes(links: LinkState, changes: LinkChanges) -> LinkState:
                 continue
             noun, verb, *words = str(line).split()
             getattr(model, "bridge" if noun == "fdb" else noun)(verb, *words)
-    for tunnel in changes.gone_tunnels:
-        model.tunnel(tunnel)
+    for name in changes.gone_tunnels:
+        del model.tunnels[name]
+        model.remove_device(name)
     return replace(
         model.links(),
         sysctls=model.sysctls | changes.sysctls,

@@ -252,21 +252,19 @@ class _ChainBuilder:
 
     def _add_entrances(self) -> None:
         """Add the chains for published ports whose connections are not yet redirected to a task."""
+        # A client that has come through the overlay was judged by its node.
+        trusted = f"ct original zone != {_literal((0, *self._inputs.older))} return"
         jumps = defaultdict[tuple[str, int], list[str]](list)
         for index, (service, port, where) in enumerate(self._entrances):
             if service.policy and service.policy.sources is not None:
                 name = f"{service_chain(FROM_MAP, service.id)}_{index}"
-                self._add(name, (*self._trusted_at_port(), *self._from_rules(service, port)))
+                self._add(name, (trusted, *self._from_rules(service, port)))
                 jumps[port.protocol, port.published].append(f"{where}jump {name}")
         chains = {key: Goto("policy_port_{}_{}".format(*key)) for key in jumps}
         for key, chain in chains.items():
             self._add(chain.chain, jumps[key])
         types = (NftType.PROTOCOL, NftType.PORT)
         self._result.sets["policy_ports"] = NftSet(types, chains, NftType.VERDICT)
-
-    def _trusted_at_port(self) -> Iterator[str]:
-        """The rule for a client that has come through the overlay, and was judged by its node."""
-        yield f"ct original zone != {_literal((0, *self._inputs.older))} return"
 
     # --- routes ---------------------------------------------------------------------------------
 

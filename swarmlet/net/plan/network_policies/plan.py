@@ -1,14 +1,14 @@
 """Plans the rules of network policies: their chains, and the sets of addresses that these match."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables, ServiceRecord
-from swarmlet.model.networks import NodeAddressKind, is_address, node_address
+from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.plan.network_policies import chains
 from swarmlet.net.plan.network_policies.chains import PolicyChains, PolicyInputs
 from swarmlet.net.plan.revisions import DictRevision, diff
@@ -140,15 +140,11 @@ def _node_sets(topology: Topology) -> dict[str, NftSet]:
             *([] if peer.behind_nat else [peer.addr]),
         )
         by_version[bool(peer.network_version)] |= dict.fromkeys(addresses, "")
-    gateways = dict.fromkeys(_gateways(topology), "")
+    gateways = {network.gateway: "" for network in topology.networks.values()}
     return {
         chains.NODES_SET: NftSet(_ADDRESS, by_version[True] | by_version[False] | gateways),
         chains.ENFORCERS_SET: NftSet(_ADDRESS, by_version[True]),
     }
-
-
-def _gateways(topology: Topology) -> Iterator[str]:
-    return (n.gateway for n in topology.networks.values() if is_address(n.gateway))
 
 
 def owners(members: Mapping[str, PolicyMember]) -> dict[str, str]:
