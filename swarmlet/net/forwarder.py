@@ -630,7 +630,7 @@ class Forwarder:
 
 
 def _own_identity(tables: ForwardingTables) -> tuple[int, str]:
-    return tables.me, next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
+    return tables.me, own.addr if (own := tables.own_peer) else ""
 
 
 def _expected_rules(desired: ForwardingPlan) -> dict[str, ObservedTable]:

@@ -84,12 +84,21 @@ class Flow(NamedTuple):
         return self.reply_address != self.server
 
 
-async def delete_flows(commands: CommandRunner, stale: Callable[[Flow], bool]) -> int:
-    """Delete the UDP and redirected flows for which ``stale`` is true; return their count.
+class ConnectionTuple(NamedTuple):
+    """The packed IPv4 addresses and the ports of a TCP connection."""
+
+    client: bytes
+    client_port: int
+    server: bytes
+    server_port: int
+
+
+async def delete_flows(commands: CommandRunner, stale: Callable[[Flow], bool]) -> None:
+    """Delete the UDP and redirected flows for which ``stale`` is true.
 
     The next packet of a deleted flow begins a new one, and gets a backend again.
     """
-    return await trio.to_thread.run_sync(_delete_flows, stale, limiter=commands.limiter)
+    await trio.to_thread.run_sync(_delete_flows, stale, limiter=commands.limiter)
 
 
 @contextmanager
@@ -161,27 +170,22 @@ def _reply_addresses(entry: dict[int, bytes]) -> dict[int, bytes]:
     return dict(parse_attributes(reply.get(_TUPLE_IP, b"")))
 
 
-def original_tuple(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
-    """A flow's original source address and port, and destination address and port."""
-    return _tuple(entry[_ORIGINAL])
+def flow_tuples(entry: dict[int, bytes]) -> tuple[ConnectionTuple, ConnectionTuple]:
+    """A TCP flow as its client addresses it, and as its server does in replies."""
+    return _tuple(entry[_ORIGINAL]), _tuple(entry[_REPLY])
 
 
-def reply_tuple(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
-    """The source address and port, and the destination address and port, of a flow's replies."""
-    return _tuple(entry[_REPLY])
-
-
-def _tuple(encoded: bytes) -> tuple[bytes, int, bytes, int]:
+def _tuple(encoded: bytes) -> ConnectionTuple:
     parts = dict(parse_attributes(encoded))
     addresses = dict(parse_attributes(parts[_TUPLE_IP]))
     ports = dict(parse_attributes(parts[_TUPLE_PROTOCOL]))
     source, destination = (
         int.from_bytes(ports[kind], "big") for kind in (_SOURCE_PORT, _DESTINATION_PORT)
     )
-    return addresses[_IP_SOURCE], source, addresses[_IP_DESTINATION], destination
+    return ConnectionTuple(addresses[_IP_SOURCE], source, addresses[_IP_DESTINATION], destination)
 
 
-def _delete_flows(stale: Callable[[Flow], bool]) -> int:
+def _delete_flows(stale: Callable[[Flow], bool]) -> None:
     with conntrack_socket() as sock:
         # A new connection from the same port replaces a closed one, often under the same
         # identifier. If that happened after the dump, the deletion would hit the new one.
@@ -189,7 +193,6 @@ def _delete_flows(stale: Callable[[Flow], bool]) -> int:
         stale_flows = [flow for flow in filter(None, map(_flow, entries)) if stale(flow)]
         for flow in stale_flows:
             request(sock, _DELETE, flow.key)
-        return len(stale_flows)
 
 
 def _send_request(

@@ -57,13 +57,13 @@ _FIELDS: Final[dict[str, Json]] = {
 }
 
 
-def translate_listing(listing: str, table: str) -> list[Json]:
+def translate_listing(listing: str) -> list[Json]:
     """The chains and rules of a filter table as entries of nft's JSON. Raises ValueError."""
     lines = [words for words in map(shlex.split, listing.splitlines()) if len(words) > 1]
     chains = {words[1] for words in lines if words[0] == "-N"}
     entries: list[Json] = []
     for command, name, *rest in lines:
-        place = {"family": "ip", "table": table}
+        place = {"family": "ip", "table": IPTABLES}
         if command == "-P" and name == "INPUT":
             base = {"type": "filter", "hook": "input", "policy": "".join(rest).lower()}
             entries.append({"chain": {**place, "name": name, **base}})
@@ -169,7 +169,7 @@ def required_packets(
             "input",
             on_underlay | {"meta l4proto": "tcp", "tcp dport": control_port},
         ),
-        *_task_packets(TrafficKind.TASKS, DEVICE, _NEW_CONNECTION),
+        *_task_packets(TrafficKind.TASKS, DEVICE),
         Packet(TrafficKind.NAMES, "input", _NEW_CONNECTION | _DNS_QUERY),
     ]
     if encrypted:
@@ -185,7 +185,7 @@ def required_packets(
             Packet(TrafficKind.ENCRYPTED, "input", tunnel | {"meta iifname": device})
             for device in LANE_DEVICES
         ]
-        samples += _task_packets(TrafficKind.ENCRYPTED, ENCRYPTED_DEVICE, _NEW_CONNECTION)
+        samples += _task_packets(TrafficKind.ENCRYPTED, ENCRYPTED_DEVICE)
     return samples
 
 
@@ -198,14 +198,12 @@ _DNS_QUERY: Final[dict[str, str | int]] = {
 }
 
 
-def _task_packets(
-    traffic: TrafficKind, device: str, new_connection: Mapping[str, str | int]
-) -> Iterator[Packet]:
+def _task_packets(traffic: TrafficKind, device: str) -> Iterator[Packet]:
     """Sample packets in both directions between a bridge and a VXLAN device."""
     bridge = f"{BRIDGE_PREFIX}any"
     for inbound, outbound in ((device, bridge), (bridge, device)):
         interfaces: dict[str, str | int] = {"meta iifname": inbound, "meta oifname": outbound}
-        yield Packet(traffic, "forward", {**new_connection, "ct mark": ACCEPTED, **interfaces})
+        yield Packet(traffic, "forward", {**_NEW_CONNECTION, "ct mark": ACCEPTED, **interfaces})
 
 
 class FirewallRuleset:
@@ -230,7 +228,7 @@ class FirewallRuleset:
 
     def use_iptables(self, listing: str) -> None:
         """Judge the filter table of iptables by ``iptables -S``. Raises ValueError."""
-        for entry in translate_listing(listing, IPTABLES):
+        for entry in translate_listing(listing):
             self._add(entry)
         if self._rules.get(("ip", IPTABLES, "INPUT")):  # else that table may be another program's
             self._bases.pop(("ip", "filter", "INPUT"), None)

@@ -106,7 +106,7 @@ class Kernel:
         self._may_block_path = directory / _MAY_BLOCK_TRANSIT
 
     async def read_state(
-        self, tables: ForwardingTables, sysctls: dict[str, str] | None = None
+        self, tables: ForwardingTables, sysctls: Iterable[str] = ()
     ) -> KernelState:
         """Read the host's facts and links, and the sysctls that are named in ``sysctls``."""
         output = await self._commands.check_output(
@@ -122,13 +122,15 @@ class Kernel:
                 d for d in devices if d.get("ifname") in LANE_DEVICES
             )
             observed = await compute(
-                lambda: _parse_state(tables, documents, chains, sysctls or {}), is_long=is_long
+                lambda: _parse_state(tables, documents, chains), is_long=is_long
             )
             blocks_transit = not chains.drops_forwarded and self._forwards_for_us_alone()
             return replace(
                 observed,
-                facts=replace(observed.facts, blocks_transit=blocks_transit),
-                links=replace(observed.links, tunnels=tunnels),
+                facts=replace(
+                    observed.facts, blocks_transit=blocks_transit, bridge_nf=self.bridge_nf()
+                ),
+                links=replace(observed.links, tunnels=tunnels, sysctls=self.read_sysctls(sysctls)),
             )
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
@@ -182,15 +184,21 @@ class Kernel:
         _raise(failures)
 
     def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
-        """Read sysctls for a comparison with the plan. Those of missing devices are left out."""
-        return _compared_settings(keys)
+        """Read sysctls for a comparison with the plan. Those of missing devices are left out.
+
+        One that exceeds its planned minimum counts as planned, and so stays.
+        """
+        values = _settings(keys)
+        for key in values.keys() & MINIMUM_SYSCTLS.keys():
+            values[key] = min(values[key], MINIMUM_SYSCTLS[key], key=int)
+        return values
 
     def has_device(self, name: str) -> bool:
         return (_SYSCTLS / "net/ipv4/conf" / name).exists()
 
     def bridge_nf(self) -> bool:
         """Whether packets inside of bridges pass iptables now."""
-        return _bridge_nf()
+        return _settings([_BRIDGE_NF]).get(_BRIDGE_NF) == "1"
 
     def write_sysctls(self, sysctls: dict[str, str]) -> list[str]:
         """Write sysctls and save the original host-wide ones; return the failures."""
@@ -283,10 +291,7 @@ def _raise(failures: list[str]) -> None:
 
 
 def _parse_state(
-    tables: ForwardingTables,
-    documents: list[list[dict[str, Any]]],
-    chains: IptablesChains,
-    sysctls: dict[str, str],
+    tables: ForwardingTables, documents: list[list[dict[str, Any]]], chains: IptablesChains
 ) -> KernelState:
     devices, routes, rules, neighbours, fdb = documents
     bridges = _bridges(devices)
@@ -317,7 +322,6 @@ def _parse_state(
             },
             rules=dict(map(_rule, filter(_is_own_rule, rules))),
             routes=dict(map(_route, _drain(routes))),
-            sysctls=_compared_settings(sysctls),
             accept=chains.accept,
             misplaced=chains.misplaced,
             hairpin=_hairpin(devices),
@@ -363,7 +367,6 @@ def _facts(
         has_address=holder is not None,
         underlay=underlay["ifname"] if underlay and '"' not in underlay["ifname"] else "",
         underlay_mtu=min(underlay["mtu"], 9000) if underlay else DEFAULT_MTU,
-        bridge_nf=_bridge_nf(),
         accept_chain=chains.accept_chain,
         guarded=chains.guarded,
         ports=_ports(devices),
@@ -371,15 +374,11 @@ def _facts(
     )
 
 
-def _bridge_nf() -> bool:
-    return _settings([_BRIDGE_NF]).get(_BRIDGE_NF) == "1"
-
-
 def _underlay_device(
     tables: ForwardingTables, devices: list[dict[str, Any]]
 ) -> dict[str, Any] | None:
     """The device that has this node's advertised address."""
-    own_addr = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
+    own_addr = own.addr if (own := tables.own_peer) else ""
     return next((d for d in devices if any(a["local"] == own_addr for a in _addresses(d))), None)
 
 
@@ -476,14 +475,6 @@ def _write_settings(sysctls: Iterable[tuple[str, str]]) -> list[str]:
         except OSError as exc:
             failures.append(f"{key}: {exc.strerror}")
     return failures
-
-
-def _compared_settings(keys: Iterable[str]) -> dict[str, str]:
-    """Read sysctls. One that exceeds its planned minimum counts as planned, and so stays."""
-    values = _settings(keys)
-    for key in values.keys() & MINIMUM_SYSCTLS.keys():
-        values[key] = min(values[key], MINIMUM_SYSCTLS[key], key=int)
-    return values
 
 
 def _settings(keys: Iterable[str]) -> dict[str, str]:

@@ -259,16 +259,12 @@ def _classify_link(body: bytes, indexes: InterfaceIndexes) -> KernelChange:
     if index in indexes.bridges and flags & _IFF_UP:
         return KernelChange.PORTS
     attrs = dict(parse_attributes(body[16:]))
-    name = _text(attrs.get(_IFLA_IFNAME, b""))
+    name = attrs.get(_IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
     master = int.from_bytes(attrs.get(_IFLA_MASTER, b""), sys.byteorder)
     # The underlay counts because its MTU may have changed.
     if index == indexes.underlay or name in OUR_DEVICES or name.startswith(BRIDGE_PREFIX):
         return KernelChange.LINKS
     return KernelChange.PORTS if master in indexes.bridges else KernelChange.NONE
-
-
-def _text(value: bytes) -> str:
-    return value.rstrip(b"\0").decode(errors="replace")
 
 
 # --- when to resync -----------------------------------------------------------------------------

@@ -16,16 +16,16 @@ from swarmlet.model.forwarding import RefusalCount
 from swarmlet.model.network_policies.decision import Party, PartyKind, PolicySide, decide
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import (
+    ConnectionTuple,
     Flow,
     conntrack_socket,
     delete_flows,
     dump_flows,
+    flow_tuples,
     is_open_or_reset,
-    original_tuple,
-    reply_tuple,
 )
 from swarmlet.net.kernel.nft import Nft
-from swarmlet.net.kernel.stale_flows import ConnectionTuple, probe_clients
+from swarmlet.net.kernel.stale_flows import probe_clients
 from swarmlet.net.plan.constants import PROTOCOL_NUMBERS
 from swarmlet.net.plan.network_policies.chains import COUNTER_PREFIX, counter_name
 from swarmlet.net.plan.network_policies.plan import owners
@@ -78,7 +78,7 @@ def _open_ends(addresses: set[str], ports: set[int], local: set[str]) -> list[Co
     ends: list[ConnectionTuple] = []
     with conntrack_socket() as sock:
         for entry in filter(is_open_or_reset, dump_flows(sock)):
-            request, reply = (ConnectionTuple(*f(entry)) for f in (original_tuple, reply_tuple))
+            request, reply = flow_tuples(entry)
             client, server = socket.inet_ntoa(request.client), socket.inet_ntoa(reply.client)
             if client in addresses or server in addresses or request.server_port in ports:
                 ends += (request, reply) if server in local else (request,)

@@ -11,7 +11,7 @@ from bisect import bisect
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from socket import IPPROTO_UDP
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
 
 import trio
 from msgspec.structs import replace
@@ -21,12 +21,13 @@ from swarmlet.model.forwarding import Reachability
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import (
+    ConnectionTuple,
     Flow,
     conntrack_socket,
     delete_flows,
     dump_flows,
+    flow_tuples,
     is_open,
-    original_tuple,
     reply_source,
     set_members,
 )
@@ -238,15 +239,6 @@ _TCP: Final = struct.Struct("!HHIIBBHHH")
 _ACK: Final = 0x10
 
 
-class ConnectionTuple(NamedTuple):
-    """The packed IPv4 addresses and the ports of a TCP connection."""
-
-    client: bytes
-    client_port: int
-    server: bytes
-    server_port: int
-
-
 async def stalled_connections(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
 ) -> list[ConnectionTuple]:
@@ -278,7 +270,7 @@ def _clients(tasks: Collection[str]) -> list[ConnectionTuple]:
     packed_addresses = set(map(socket.inet_aton, tasks))
     with conntrack_socket() as sock:
         return [
-            ConnectionTuple(*original_tuple(entry))
+            flow_tuples(entry)[0]
             for entry in dump_flows(sock)
             if reply_source(entry) in packed_addresses and is_open(entry)
         ]

@@ -357,7 +357,7 @@ async def test_idle_clients_are_probed_only_when_their_tasks_node_is_lost(
     """Also when a full comparison runs in the same step."""
     probed: list[set[str]] = []
 
-    def clients(addresses: set[str]) -> list[stale_flows.ConnectionTuple]:
+    def clients(addresses: set[str]) -> list[object]:
         probed.append(set(addresses))
         return []
 

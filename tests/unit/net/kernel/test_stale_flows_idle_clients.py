@@ -5,7 +5,7 @@ import socket
 
 from swarmlet.net.kernel import stale_flows
 from swarmlet.net.kernel.commands import CommandRunner
-from swarmlet.net.kernel.stale_flows import ConnectionTuple
+from swarmlet.net.kernel.conntrack import ConnectionTuple
 from swarmlet.net.plan.icmp import checksum
 
 CONNECTION = ConnectionTuple(
