@@ -8,7 +8,6 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -26,9 +25,6 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     started: int
     boot: str
     version: str
-
-
-_RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 
 
 def replace(path: Path, data: bytes) -> Path:
@@ -91,7 +87,7 @@ def this_process(version: str) -> ProcessRecord:
 def read_record(path: Path) -> ProcessRecord | None:
     """Read a process record from a file; None unless that process is still running."""
     try:
-        record = _RECORD_DECODER.decode(fallback.locate(path).read_bytes())
+        record = msgspec.json.decode(fallback.locate(path).read_bytes(), type=ProcessRecord)
         alive = record.boot == _boot() and record.started == _start_ticks(record.pid)
     except (OSError, ValueError, msgspec.MsgspecError):
         return None
@@ -102,8 +98,7 @@ def _start_ticks(pid: int) -> int:
     """The start time of a process in clock ticks: field 22 in proc_pid_stat(5)."""
     state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     if state in "ZX":
-        msg = f"process {pid} has ended"
-        raise ProcessLookupError(msg)
+        raise ProcessLookupError(f"process {pid} has ended")
     return int(fields[18])
 
 

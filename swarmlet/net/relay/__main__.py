@@ -44,7 +44,7 @@ class RelayProcess:
         self._selector = selectors.DefaultSelector()
         self._server = RelayServer(self._selector)
         self._table = files.WatchedFile(table)
-        self._socket_file = control.socket_file(table.parent)
+        self._socket_file = table.parent / control.SOCKET
 
     def start(self, record: Path) -> None:
         """Take the sockets of a running relay, and open the others."""

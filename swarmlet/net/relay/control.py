@@ -1,12 +1,11 @@
 """How the daemon and a successor talk to the relay: a table of ports, and a control socket."""
 
 import socket
-from pathlib import Path
 from typing import Final
 
 TABLE: Final = "relay.table"
 RECORD: Final = "relay.json"
-_SOCKET: Final = "relay.sock"
+SOCKET: Final = "relay.sock"
 
 #: Request: reload the table. The answer is a JSON list of problems.
 REFRESH: Final = b"refresh"
@@ -20,7 +19,3 @@ MESSAGE_SIZE: Final = 65_536
 
 def new_socket() -> socket.socket:
     return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-
-
-def socket_file(directory: Path) -> Path:
-    return directory / _SOCKET

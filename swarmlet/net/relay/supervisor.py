@@ -103,7 +103,7 @@ class RelaySupervisor(ProcessSupervisor):
     async def stop(self) -> None:
         """End the relay, and remove its files."""
         await super().stop()
-        fallback.remove(control.socket_file(self.table.parent))
+        fallback.remove(self.table.parent / control.SOCKET)
 
     async def problems(self, *, fix: bool = False) -> tuple[str, ...]:
         """Why some IPv6 clients are not served. With ``fix``, a relay that hangs is replaced."""
@@ -123,7 +123,7 @@ class RelaySupervisor(ProcessSupervisor):
             suppress(OSError, msgspec.DecodeError),
             trio.move_on_after(ANSWER_TIMEOUT),
             trio.socket.from_stdlib_socket(control.new_socket()) as sock,
-            short_socket_path(fallback.locate(control.socket_file(self.table.parent))) as address,
+            short_socket_path(fallback.locate(self.table.parent / control.SOCKET)) as address,
         ):
             await sock.connect(address)
             await sock.send(control.REFRESH)
