@@ -149,6 +149,14 @@ class Rig:
 
         return await eventually(reached, what=f"{task.name} {state.name}")
 
+    def is_cleaned_up(self) -> bool:
+        """Whether the worker has removed all unassigned tasks and unknown containers."""
+        handles = self.worker._handles
+        return not handles.orphans and not any(handle.gone for handle in handles)
+
+    def task_ids(self) -> set[str]:
+        return self.worker._handles.ids()
+
     def container_id(self, task: Assignment) -> str:
         container = self.worker._handles.get(task.task_id).observed.container
         assert container is not None

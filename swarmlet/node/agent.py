@@ -12,7 +12,7 @@ from swarmlet.agent.description import describe_node
 from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.agent.networks.controller import NetworkManager
-from swarmlet.agent.networks.peer_health import PeerMonitor
+from swarmlet.agent.networks.peer_health import monitor_peers
 from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.agent.session import AgentSession
@@ -163,9 +163,6 @@ class Agent:
         self.usage_collector = UsageCollector(
             node_file.node_id, self._worker.running, engine, clock=now
         )
-        self._peer_monitor = PeerMonitor(
-            self.session.disconnected_for, self.networking.probe_peers, self._set_unreachable
-        )
         transport.obstacle = self._obstacle
 
     def _set_unreachable(self, numbers: frozenset[int]) -> None:
@@ -191,7 +188,12 @@ class Agent:
             await nursery.start(self._worker.run)
             nursery.start_soon(self._node_file.last_leader.run)
             nursery.start_soon(self.attachments.run)
-            nursery.start_soon(self._peer_monitor.run)
+            nursery.start_soon(
+                monitor_peers,
+                self.session.disconnected_for,
+                self.networking.probe_peers,
+                self._set_unreachable,
+            )
             nursery.start_soon(self._traffic.run)
             nursery.start_soon(self.usage_collector.run)
             self._started.set()

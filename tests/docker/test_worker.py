@@ -41,7 +41,7 @@ async def rig(engine_host, tmp_path):
     async with running(engine_host.socket, tmp_path) as rig:
         yield rig
         rig.assign(full=True)
-        await eventually(lambda: not rig.worker.tasks() and not rig.worker.busy)
+        await eventually(lambda: not rig.task_ids() and rig.is_cleaned_up())
 
 
 def output(host: EngineHost, container: str) -> str:
@@ -353,7 +353,7 @@ async def test_an_unassigned_task_loses_its_container(rig):
     await rig.until(assignment, TaskState.RUNNING)
     (mount,) = (await rig.inspect(assignment))["Mounts"]
     rig.assign(gone=(assignment.task_id,))
-    await eventually(lambda: assignment.task_id not in rig.worker.tasks() and not rig.worker.busy)
+    await eventually(lambda: assignment.task_id not in rig.task_ids() and rig.is_cleaned_up())
     with pytest.raises(NotFound):
         await rig.inspect(assignment)
     assert mount["Name"]
@@ -508,7 +508,7 @@ async def _absent(rig: Rig, name: str) -> bool:
 
 async def _clear(rig: Rig) -> None:
     rig.assign(full=True)
-    await eventually(lambda: not rig.worker.tasks() and not rig.worker.busy)
+    await eventually(lambda: not rig.task_ids() and rig.is_cleaned_up())
 
 
 async def test_a_task_adopts_the_container_that_was_already_created_for_it(engine_host, tmp_path):

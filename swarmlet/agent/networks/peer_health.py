@@ -91,40 +91,32 @@ class PeerProbeHistory:
         return frozenset(n for n, state in self._peers.items() if state.is_silent or state.misses)
 
 
-class PeerMonitor:
-    """Probes the other nodes periodically, and reports the silent ones to ``on_change``.
+async def monitor_peers(
+    disconnected_for: Callable[[], Seconds],
+    probe: Callable[[Collection[int] | None], Awaitable[ProbeReplies]],
+    on_change: Callable[[frozenset[int]], None],
+) -> NoReturn:
+    """Probe the other nodes periodically, and report the silent ones to ``on_change``.
 
     ``disconnected_for`` returns the time without a manager. ``probe`` probes the given nodes, or
     all nodes for None.
     """
-
-    def __init__(
-        self,
-        disconnected_for: Callable[[], Seconds],
-        probe: Callable[[Collection[int] | None], Awaitable[ProbeReplies]],
-        on_change: Callable[[frozenset[int]], None],
-    ) -> None:
-        self._disconnected_for = disconnected_for
-        self._probe_peers = probe
-        self._on_change = on_change
-
-    async def run(self) -> NoReturn:
-        history, next_round = PeerProbeHistory(), trio.current_time()
-        while True:
-            is_alone = self._disconnected_for() >= ALONE_AFTER
-            if is_alone or trio.current_time() >= next_round:
-                replies = await self._probe_peers(None)
-                self._on_change(history.record_round(replies))
-                pause = IDLE_ROUND * max(1, len(replies) / PEERS_PER_IDLE_ROUND)
-                next_round = coarse_deadline(pause) - ROUND / 2  # the tick before is due
-            elif doubted := history.doubted():
-                replies = await self._probe_peers(doubted)
-                self._on_change(history.record_round(replies, is_partial=True))
-            # Nothing is due before the next round, or before the node can count as alone.
-            now = trio.current_time()
-            due = min(next_round, now + ALONE_AFTER - self._disconnected_for() - ROUND / 2)
-            is_urgent = is_alone or history.doubted()
-            await trio.sleep_until(next_tick(now if is_urgent else max(now, due), ROUND))
+    history, next_round = PeerProbeHistory(), trio.current_time()
+    while True:
+        is_alone = disconnected_for() >= ALONE_AFTER
+        if is_alone or trio.current_time() >= next_round:
+            replies = await probe(None)
+            on_change(history.record_round(replies))
+            pause = IDLE_ROUND * max(1, len(replies) / PEERS_PER_IDLE_ROUND)
+            next_round = coarse_deadline(pause) - ROUND / 2  # the tick before is due
+        elif doubted := history.doubted():
+            replies = await probe(doubted)
+            on_change(history.record_round(replies, is_partial=True))
+        # Nothing is due before the next round, or before the node can count as alone.
+        now = trio.current_time()
+        due = min(next_round, now + ALONE_AFTER - disconnected_for() - ROUND / 2)
+        is_urgent = is_alone or history.doubted()
+        await trio.sleep_until(next_tick(now if is_urgent else max(now, due), ROUND))
 
 
 # --- probes -------------------------------------------------------------------------------------

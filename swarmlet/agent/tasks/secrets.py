@@ -21,7 +21,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 
 from swarmlet.errors import PreparationFailed
@@ -31,9 +30,6 @@ from swarmlet.model.specs import ContainerSpec
 from swarmlet.model.template_expansion import TemplateContext
 from swarmlet.model.templates import TemplateLookup
 from swarmlet.rpc.core.messages import Assignment, Payloads
-
-log = structlog.get_logger(__name__)
-
 
 _SHARED: Final = "shared"
 

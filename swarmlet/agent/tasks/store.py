@@ -85,8 +85,7 @@ class TaskStorage:
 
 def _decode(raw: bytes) -> list[StoredTask]:
     if not raw:
-        msg = "it is empty"
-        raise ValueError(msg)
+        raise ValueError("it is empty")
     if raw[0] != VERSION:
         msg = f"it has version {raw[0]}, but this version of swarmlet reads version {VERSION}"
         raise ValueError(msg)
@@ -167,9 +166,6 @@ class TaskHandles:
 
     def __len__(self) -> int:
         return len(self._by_id)
-
-    def __contains__(self, task_id: str) -> bool:
-        return task_id in self._by_id
 
     def get(self, task_id: str) -> TaskHandle | None:
         """The handle of a task; None for an unknown task or an orphan."""

@@ -87,7 +87,6 @@ class Worker:
         alone_after: Seconds = ALONE_AFTER,
         parallel: int = PARALLEL,
     ) -> None:
-        self.parallel = parallel
         self._report = report
         self._networks = networks
         self._payload_store = payload_store
@@ -184,10 +183,6 @@ class Worker:
             if handle.observed.status is not None and not handle.gone
         }
 
-    def tasks(self) -> dict[str, Assignment]:
-        """The tasks that are assigned to this node, including ended ones."""
-        return {handle.task.task_id: handle.task for handle in self._handles if not handle.gone}
-
     async def alive(self) -> tuple[str, ...]:
         """The IDs of the tasks that have a process, also of those that are missing on the disk.
 
@@ -208,11 +203,6 @@ class Worker:
             for task, container in pairs
             if container is not None and container.running
         ]
-
-    @property
-    def busy(self) -> bool:
-        """Whether containers of unassigned or unknown tasks still have to be removed."""
-        return any(handle.gone for handle in self._handles) or bool(self._handles.orphans)
 
     # --- assignments ----------------------------------------------------------------------------
 

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from swarmlet.agent.networks.peer_health import (
     IDLE_ROUND,
     MAX_ANSWERS,
-    PeerMonitor,
     PeerProbeHistory,
     avoid_silent,
+    monitor_peers,
     probe_peers,
     separate_tunnels,
     tunnel_of,
@@ -153,7 +153,6 @@ class Node:
         self.answers = True
         self.probes = 0
         self.silent: frozenset[int] = frozenset()
-        self.monitor = PeerMonitor(self.alone, self.probe, self.on_change)
 
     def alone(self) -> Seconds:
         since = self.alone_since
@@ -172,7 +171,7 @@ class Node:
 async def test_a_silent_peer_is_avoided_until_it_answers(nursery, autojump_clock, is_alone, within):
     node = Node()
     node.alone_since = trio.current_time() if is_alone else None
-    nursery.start_soon(node.monitor.run)
+    nursery.start_soon(monitor_peers, node.alone, node.probe, node.on_change)
     await trio.sleep(60)
     for answers, silent in ((False, {2}), (True, set())):
         node.answers = answers
@@ -192,7 +191,7 @@ async def test_the_total_probe_rate_does_not_grow_with_the_number_of_healthy_pee
             return dict.fromkeys(range(peers), True)
 
         with trio.move_on_after(1200):
-            await PeerMonitor(lambda: Seconds(0), probe, lambda _: None).run()
+            await monitor_peers(lambda: Seconds(0), probe, lambda _: None)
         return sum(rounds[1:])
 
     assert 0 < await count_probes(600) <= 1.1 * await count_probes(60)
@@ -206,7 +205,7 @@ async def test_a_silent_peer_of_a_large_cluster_is_probed_between_full_rounds(au
         return {n: n != 2 or len(probes) > 5 for n in only or range(500)}
 
     with trio.move_on_after(60):
-        await PeerMonitor(lambda: Seconds(0), probe, changes.append).run()
+        await monitor_peers(lambda: Seconds(0), probe, changes.append)
     assert probes.count(None) == 1
     assert {2} in changes
     assert not changes[-1]

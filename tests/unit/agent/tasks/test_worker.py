@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 from swarmlet.agent.tasks import monitor, store
 from swarmlet.agent.tasks.store import StoredTask, TaskStorage
+from swarmlet.agent.tasks.worker import PARALLEL
 from swarmlet.engine.client import Engine
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Driver, HealthConfig, Mount, VolumeOptions
@@ -67,8 +68,8 @@ async def test_parallel_engine_calls_stay_within_the_limit(rig, fake):
         rig.assign(*tasks)
         for assignment in tasks:
             await rig.until(assignment, TaskState.RUNNING)
-    creates = rig.worker.parallel // 3
-    assert 2 <= fake.most_at_once <= rig.worker.parallel + creates
+    creates = PARALLEL // 3
+    assert 2 <= fake.most_at_once <= PARALLEL + creates
 
 
 async def test_a_create_whose_response_is_lost_makes_only_one_container(rig, fake):
