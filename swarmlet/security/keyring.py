@@ -7,7 +7,6 @@ files, because the former keys may have been stored in plaintext. Those are kept
 """
 
 import base64
-import binascii
 import os
 from pathlib import Path
 from typing import Final
@@ -58,7 +57,7 @@ def _parse(unlock_key: str) -> bytes:
     text = unlock_key.strip()
     try:
         key = base64.b64decode(text.removeprefix(PREFIX) + "=", validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         key = b""
     if not text.startswith(PREFIX) or len(key) != sealed.KEY_BYTES:
         raise InvalidInput(
@@ -165,10 +164,9 @@ class Keyring:
 
     def _decode(self, plain: bytes) -> _KeyringContents:
         try:
-            keys = msgspec.msgpack.decode(plain, type=_KeyringContents)
+            return msgspec.msgpack.decode(plain, type=_KeyringContents)
         except (ValueError, msgspec.DecodeError) as exc:
             raise self._damaged_error() from exc
-        return keys
 
     def _damaged_error(self) -> Damaged:
         return Damaged(
