@@ -7,6 +7,7 @@ import contextlib
 import errno
 import json
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.detached import files
-from swarmlet.net.kernel import ip_forward, iptables, rtnetlink
+from swarmlet.net.kernel import iptables, rtnetlink
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.iptables import IptablesChains
 from swarmlet.net.kernel.monitor import InterfaceIndexes
@@ -38,8 +39,7 @@ from swarmlet.net.plan.links import (
     SetNeighbour,
     Vxlan,
 )
-from swarmlet.net.plan.policy_routing import first_priority
-from swarmlet.net.plan.routing import MINIMUM_SYSCTLS, host_sysctls
+from swarmlet.net.plan.routing import MINIMUM_SYSCTLS, first_priority, host_sysctls
 from swarmlet.runtime import fallback
 from swarmlet.runtime.checkpoints import checkpoint, paced
 from swarmlet.runtime.pacing import compute
@@ -106,7 +106,7 @@ class Kernel:
         self._may_block_path = directory / _MAY_BLOCK_TRANSIT
 
     async def read_state(
-        self, tables: ForwardingTables, sysctls: dict[str, str] | None = None
+        self, tables: ForwardingTables, sysctls: Iterable[str] = ()
     ) -> KernelState:
         """Read the host's facts and links, and the sysctls that are named in ``sysctls``."""
         output = await self._commands.check_output(
@@ -122,13 +122,15 @@ class Kernel:
                 d for d in devices if d.get("ifname") in LANE_DEVICES
             )
             observed = await compute(
-                lambda: _parse_state(tables, documents, chains, sysctls or {}), is_long=is_long
+                lambda: _parse_state(tables, documents, chains), is_long=is_long
             )
             blocks_transit = not chains.drops_forwarded and self._forwards_for_us_alone()
             return replace(
                 observed,
-                facts=replace(observed.facts, blocks_transit=blocks_transit),
-                links=replace(observed.links, tunnels=tunnels),
+                facts=replace(
+                    observed.facts, blocks_transit=blocks_transit, bridge_nf=self.bridge_nf()
+                ),
+                links=replace(observed.links, tunnels=tunnels, sysctls=self.read_sysctls(sysctls)),
             )
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
@@ -137,7 +139,7 @@ class Kernel:
         if _exists(self._saved_sysctls_path) and not _exists(self._may_block_path):
             return False  # it was a router before version 0.3, and the operator may rely on that
         was_off = "0" in (_settings([_FORWARD]).get(_FORWARD), self._saved_sysctls().get(_FORWARD))
-        return ip_forward.is_ours_alone(switched_on=was_off or _exists(self._switched_on_path))
+        return is_forwarding_ours_alone(switched_on=was_off or _exists(self._switched_on_path))
 
     async def read_bridges(self) -> BridgeState:
         output = await self._commands.check_output("ip", "-j", "-d", "link", "show")
@@ -159,8 +161,7 @@ class Kernel:
     async def ensure_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
         """Create or change tunnels. ``private`` has keys by public key. Raises TunnelFailed."""
         for change in changes.tunnels:
-            key = change.wanted.key if change.wanted else ""
-            await self.wireguard.configure(change, private.get(key, ""))
+            await self.wireguard.configure(change, private.get(change.wanted.key, ""))
 
     async def apply(self, changes: LinkChanges) -> None:
         """Make the link, sysctl and iptables changes due before nft's. Tries all despite errors."""
@@ -176,22 +177,28 @@ class Kernel:
     async def finish(self, changes: LinkChanges) -> None:
         """Remove the links, routes and iptables rules that the new nft rules no longer use."""
         failures = await self._batch("ip", changes.removals, missing_ok=True)
-        for change in changes.gone_tunnels:
-            await self.wireguard.remove(change.name)
+        for name in changes.gone_tunnels:
+            await self.wireguard.remove(name)
         for chain in changes.no_accept:
             failures += await iptables.remove_rule(self._commands, chain)
         _raise(failures)
 
     def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
-        """Read sysctls for a comparison with the plan. Those of missing devices are left out."""
-        return _compared_settings(keys)
+        """Read sysctls for a comparison with the plan. Those of missing devices are left out.
+
+        One that exceeds its planned minimum counts as planned, and so stays.
+        """
+        values = _settings(keys)
+        for key in values.keys() & MINIMUM_SYSCTLS.keys():
+            values[key] = min(values[key], MINIMUM_SYSCTLS[key], key=int)
+        return values
 
     def has_device(self, name: str) -> bool:
         return (_SYSCTLS / "net/ipv4/conf" / name).exists()
 
     def bridge_nf(self) -> bool:
         """Whether packets inside of bridges pass iptables now."""
-        return _bridge_nf()
+        return _settings([_BRIDGE_NF]).get(_BRIDGE_NF) == "1"
 
     def write_sysctls(self, sysctls: dict[str, str]) -> list[str]:
         """Write sysctls and save the original host-wide ones; return the failures."""
@@ -284,10 +291,7 @@ def _raise(failures: list[str]) -> None:
 
 
 def _parse_state(
-    tables: ForwardingTables,
-    documents: list[list[dict[str, Any]]],
-    chains: IptablesChains,
-    sysctls: dict[str, str],
+    tables: ForwardingTables, documents: list[list[dict[str, Any]]], chains: IptablesChains
 ) -> KernelState:
     devices, routes, rules, neighbours, fdb = documents
     bridges = _bridges(devices)
@@ -318,7 +322,6 @@ def _parse_state(
             },
             rules=dict(map(_rule, filter(_is_own_rule, rules))),
             routes=dict(map(_route, _drain(routes))),
-            sysctls=_compared_settings(sysctls),
             accept=chains.accept,
             misplaced=chains.misplaced,
             hairpin=_hairpin(devices),
@@ -364,7 +367,6 @@ def _facts(
         has_address=holder is not None,
         underlay=underlay["ifname"] if underlay and '"' not in underlay["ifname"] else "",
         underlay_mtu=min(underlay["mtu"], 9000) if underlay else DEFAULT_MTU,
-        bridge_nf=_bridge_nf(),
         accept_chain=chains.accept_chain,
         guarded=chains.guarded,
         ports=_ports(devices),
@@ -372,15 +374,11 @@ def _facts(
     )
 
 
-def _bridge_nf() -> bool:
-    return _settings([_BRIDGE_NF]).get(_BRIDGE_NF) == "1"
-
-
 def _underlay_device(
     tables: ForwardingTables, devices: list[dict[str, Any]]
 ) -> dict[str, Any] | None:
     """The device that has this node's advertised address."""
-    own_addr = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
+    own_addr = own.addr if (own := tables.own_peer) else ""
     return next((d for d in devices if any(a["local"] == own_addr for a in _addresses(d))), None)
 
 
@@ -479,17 +477,46 @@ def _write_settings(sysctls: Iterable[tuple[str, str]]) -> list[str]:
     return failures
 
 
-def _compared_settings(keys: Iterable[str]) -> dict[str, str]:
-    """Read sysctls. One that exceeds its planned minimum counts as planned, and so stays."""
-    values = _settings(keys)
-    for key in values.keys() & MINIMUM_SYSCTLS.keys():
-        values[key] = min(values[key], MINIMUM_SYSCTLS[key], key=int)
-    return values
-
-
 def _settings(keys: Iterable[str]) -> dict[str, str]:
     values: dict[str, str] = {}
     for key in keys:
         with contextlib.suppress(OSError):
             values[key] = (_SYSCTLS / key).read_bytes().decode().strip()
     return values
+
+
+# --- who has enabled IP forwarding --------------------------------------------------------------
+
+_ROOT: Final = Path("/")
+
+#: The file in ``sysctl.d`` by which ``doctor --fix`` switches forwarding on at each boot.
+_OWN_SYSCTL_FILE: Final = "99-swarmlet.conf"
+
+#: The files that may switch forwarding on for sysctl, ufw and systemd-networkd.
+_SETTINGS_FILES: Final = (
+    "etc/sysctl.conf",
+    *(f"{top}/sysctl.d/*.conf" for top in ("etc", "run", "usr/local/lib", "usr/lib")),
+    "etc/ufw/sysctl.conf",
+    "etc/systemd/networkd.conf",
+    "etc/systemd/network/*.network",
+)
+
+_SWITCHES_ON: Final = re.compile(
+    rb"^\s*(?:-?net[./]ipv4[./](?:ip_forward|conf[./]all[./]forwarding)\s*=\s*1"
+    rb"|(?:IPForward|IPv4Forwarding|IPMasquerade)\s*=\s*(?:1|yes|true|on|ipv4|both))\s*$",
+    re.MULTILINE,
+)
+
+
+def is_forwarding_ours_alone(*, switched_on: bool, root: Path = _ROOT) -> bool:
+    """Whether only swarmlet enabled IP forwarding: by ``swarmlet doctor``, or ``switched_on``."""
+    if not switched_on and not (root / "etc/sysctl.d" / _OWN_SYSCTL_FILE).exists():
+        return False
+    paths = (path for pattern in _SETTINGS_FILES for path in root.glob(pattern))
+    return not any(_switches_on(path) for path in paths if path.name != _OWN_SYSCTL_FILE)
+
+
+def _switches_on(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return _SWITCHES_ON.search(path.read_bytes()) is not None
+    return False

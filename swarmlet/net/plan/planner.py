@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.plan import bridge_filtering, filtering, sets, traffic, tunnels
+from swarmlet.net.plan import filtering, sets, traffic, tunnels
 from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
 from swarmlet.net.plan.client_limits import ClientLimit, client_limits, limit_chains
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
@@ -48,7 +48,7 @@ class BasePlan(msgspec.Struct, frozen=True, kw_only=True):
     links: LinkState = LinkState()
     ip: NftTable = IP_TABLE
     bridge: NftTable = BRIDGE_TABLE
-    bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
+    bridges: dict[str, Bridge] = {}
 
 
 class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,11 +59,9 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     links: LinkState = LinkState()
-    rules: dict[str, NftTable] = msgspec.field(default_factory=dict[str, NftTable])
-    bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
-    balanced: dict[str, tuple[WeightedBackend, ...]] = msgspec.field(
-        default_factory=dict[str, tuple[WeightedBackend, ...]]
-    )
+    rules: dict[str, NftTable] = {}
+    bridges: dict[str, Bridge] = {}
+    balanced: dict[str, tuple[WeightedBackend, ...]] = {}
     limits: tuple[ClientLimit, ...] = ()
     problems: tuple[str, ...] = ()
     tables: ForwardingTables = ForwardingTables()
@@ -170,9 +168,9 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
     topology, control_port, host, local, needs_tunnels = inputs
     bridges = {
         n: bridge_of(topology.networks[n], host.underlay_mtu, topology.encryption)
-        for n in _local_networks(local)
+        for n in sorted({network for addresses in local.values() for network in addresses})
     }
-    encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=needs_tunnels)
+    encrypted = tunnels.plan_tunnel_links(topology, required=needs_tunnels)
     old_marks = entry_marks(topology)
     return BasePlan(
         inputs=inputs,
@@ -193,20 +191,15 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
                 encrypts_all=topology.encryption is Encryption.ON,
             )
             | filtering.nat_tunnel_chains(topology.data_port, tunnels.lanes_across_nat(topology))
-            | {"published": filtering.published_ports_chain(host.ports.values())}
             | old_marks.chains,
         ),
         bridge=replace(
             BRIDGE_TABLE,
             sets=sets.bridge_sets(host, local),
-            chains=bridge_filtering.bridge_chains(sorted(b.subnet for b in bridges.values())),
+            chains=filtering.bridge_chains(sorted(b.subnet for b in bridges.values())),
         ),
         bridges=bridges,
     )
-
-
-def _local_networks(local: sets.LocalAddresses) -> list[str]:
-    return sorted({network for addresses in local.values() for network in addresses})
 
 
 def newly_dead_addresses(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:

@@ -13,8 +13,8 @@ from swarmlet.model.networks import node_address
 from swarmlet.net.plan.constants import FIRST_TABLE, vtep_mac
 from swarmlet.net.plan.links import LinkState, Tunnel, destination_text
 from swarmlet.net.plan.planner import ForwardingPlan
-from swarmlet.net.plan.policy_routing import return_path_rule
 from swarmlet.net.plan.revisions import diff
+from swarmlet.net.plan.routing import return_path_rule
 from swarmlet.net.plan.ruleset import ObservedTable, expected_listing
 from swarmlet.runtime.checkpoints import paced
 
@@ -224,10 +224,8 @@ def _rule_differences(
 
 
 def _field_differences(actual: msgspec.Struct, desired: msgspec.Struct) -> str:
-    pairs = zip(
-        msgspec.structs.asdict(actual).items(), msgspec.structs.asdict(desired).items(), strict=True
-    )
-    return ", ".join(f"{k} is {a}, not {b}" for (k, a), (_, b) in pairs if a != b)
+    found, wanted = msgspec.structs.asdict(actual), msgspec.structs.asdict(desired)
+    return ", ".join(f"{k} is {found[k]}, not {wanted[k]}" for k in found if found[k] != wanted[k])
 
 
 def _set_differences(kind: str, actual: AbstractSet[K], desired: AbstractSet[K]) -> Iterator[str]:
