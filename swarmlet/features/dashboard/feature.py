@@ -1,14 +1,286 @@
-"""The dashboard feature: its stream route and its usage monitor."""
+"""``GET /swarmlet/board``: streams the dashboard's data, then its changes (docs/design/cli.md).
 
+Each line is built after the previous one was sent, from all changes up to then. So a slow client
+gets fewer lines, and only the IDs of changed objects are buffered for it.
+"""
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from operator import attrgetter
 from typing import Final
 
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from swarmlet.api import streaming
+from swarmlet.api.backend import Backend
+from swarmlet.api.core import dashboard
+from swarmlet.api.core.dashboard import NO_FACTS, BoardTables, RouteFacts
+from swarmlet.api.core.json_stream import Fragments, json_array, json_object
+from swarmlet.api.handler import (
+    ApiCall,
+    ApiResponse,
+    check_staleness,
+    fresh_view,
+    require_cluster,
+    stale_reason,
+)
 from swarmlet.api.routing import VIEW, routes
 from swarmlet.features.base import Feature
-from swarmlet.features.dashboard import routes as handlers
-from swarmlet.features.dashboard.node import UsageMonitor
+from swarmlet.features.dashboard.node import UsageMonitor, UsageSubscription
+from swarmlet.features.https.statistics import RouteStatistics
+from swarmlet.features.https.status.node import RouteChecker
+from swarmlet.features.problems.node import ProblemFinder
+from swarmlet.manager.event_log import EventPage
+from swarmlet.model.dashboard import (
+    LIVE_STEP,
+    Board,
+    BoardEvent,
+    ProblemList,
+    RaftStatus,
+    UsageSample,
+)
+from swarmlet.model.https.reports import NameReport
+from swarmlet.model.objects import Task
+from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.store import ChangeSet, StoreView, full_change_set
+
+#: Longest interval between two lines, in seconds: the period of usage samples.
+TICK: Final = LIVE_STEP / SECOND
+
+#: Shortest interval between two lines, in seconds. It batches bursts of changes.
+PACE: Final = 0.2
+
+#: Limit of events per line. The newest are kept.
+MAX_EVENTS: Final = 200
+
+#: Waits for a change; see :meth:`swarmlet.api.backend.Backend.changes`.
+ChangeWaiter = Callable[[], Awaitable[tuple[ChangeSet, bool]]]
+
+
+# --- route facts ----------------------------------------------------------------------------------
+
+
+#: Seconds between lookups of the names, and the least if there is a new name.
+LOOKUP_EVERY: Final = 60.0
+MIN_LOOKUP_PAUSE: Final = 5.0
+#: Seconds for which a dashboard's first line waits for the lookups.
+FIRST_LOOKUP_TIMEOUT: Final = 1.0
+
+
+class RouteFactCollector:
+    def __init__(self, backend: Backend, nursery: trio.Nursery) -> None:
+        self._backend = backend
+        self._nursery = nursery
+        self._names: dict[str, NameReport] = {}
+        self._looked_up_at: float | None = None
+        self._has_names = trio.Event()
+
+    async def collect(self) -> RouteFacts:
+        """The present facts. A cluster without routes causes no call."""
+        hosts = frozenset(self._backend.view().routes.hosts())
+        if not hosts:
+            return RouteFacts()
+        now, last = trio.current_time(), self._looked_up_at
+        pause = LOOKUP_EVERY if hosts <= self._names.keys() else MIN_LOOKUP_PAUSE
+        if last is None or now >= last + pause:
+            self._looked_up_at = now
+            self._nursery.start_soon(self._look_up, hosts)
+        loads = await self._backend.part(RouteStatistics).fetch()
+        if last is None:
+            with trio.move_on_at(now + FIRST_LOOKUP_TIMEOUT):
+                await self._has_names.wait()
+        return RouteFacts(loads, self._names)
+
+    async def _look_up(self, hosts: frozenset[str]) -> None:
+        survey = await self._backend.part(RouteChecker).survey(self._backend.view(), hosts)
+        self._names = dict(await run_steps((host, survey.name_report(host)) for host in hosts))
+        self._has_names.set()
+
+
+# --- routes ---------------------------------------------------------------------------------------
+
+
+async def stream_board(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/board``: stream the rows of the dashboard. Managers only.
+
+    ``problems=1`` adds the list of problems. With ``eager=1``, a line with all rows comes first,
+    without waiting for usage and for the figures of routes.
+    """
+    await fresh_view(call)
+    headers = [(b"Content-Type", b"application/json")]
+    return ApiResponse(headers=headers, stream=_BoardStream(call).run)
+
+
+class _BoardStream:
+    def __init__(self, call: ApiCall) -> None:
+        self._call = call
+        self._backend = call.backend
+        self._stale_reason = next(iter(call.stale_reasons), "")
+        self._tables = BoardTables()
+        self._event_position = 0
+        self._raft: RaftStatus | None = None
+        self._route_facts = NO_FACTS
+        self._problems = ProblemWatch(call.backend) if call.flag("problems") else None
+        self._sent_problems: ProblemList | None = None
+
+    async def run(self) -> None:
+        """Send lines until the client disconnects, or this node is no longer a manager."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._call.exchange.watch_client)
+            if self._problems:
+                nursery.start_soon(self._problems.refresh_forever)
+            if self._call.flag("eager"):
+                await self._send_line(ChangeSet(), None, full=True)
+            with (
+                self._backend.changes() as next_change,
+                self._backend.part(UsageMonitor).subscribe() as usage,
+            ):
+                await usage.wait_ready()
+                collector = RouteFactCollector(self._backend, nursery)
+                await self._stream_changes(next_change, usage, collector)
+
+    async def _stream_changes(
+        self, next_change: ChangeWaiter, usage: UsageSubscription, collector: RouteFactCollector
+    ) -> None:
+        tick = math.inf
+        while True:
+            change, was_reset = ChangeSet(), False
+            with trio.move_on_at(tick) as timeout_scope:
+                change, was_reset = await next_change()
+            if timeout_scope.cancelled_caught:
+                self._stale_reason = await check_staleness(self._backend)
+            if was_reset:
+                self._tables, self._event_position, self._raft = BoardTables(), 0, None
+            sampled = was_reset or timeout_scope.cancelled_caught
+            if sampled:
+                tick = trio.current_time() + TICK
+                self._route_facts = await collector.collect()
+            if change or sampled:
+                await self._send_line(change, usage if sampled else None, full=was_reset)
+            await trio.sleep(PACE)
+
+    async def _send_line(
+        self, change: ChangeSet, usage: UsageSubscription | None, *, full: bool
+    ) -> None:
+        problems = await self._problems.current() if self._problems else None
+        is_new = full or problems != self._sent_problems
+        self._sent_problems = problems
+        line = self._line(change, usage, problems if is_new else None, full=full)
+        await streaming.send_fragments(self._call, line)
+
+    def _line(
+        self,
+        change: ChangeSet,
+        usage: UsageSubscription | None,
+        problems: ProblemList | None,
+        *,
+        full: bool,
+    ) -> Fragments:
+        """Encode the changes since the last line as a :class:`Board`."""
+        view, raft = self._backend.view(), self._backend.raft_status()
+        change = full_change_set(view) if full else change
+        delta = self._tables.apply_change(
+            view, change, self._backend.manager_health(), self._route_facts
+        )
+        previous_raft, self._raft = self._raft, raft
+        head = Board(
+            at=self._backend.now(),
+            whole=full,
+            cluster=require_cluster(self._backend).spec.name or "default",
+            doubt=stale_reason(self._backend) or self._stale_reason,
+            role=self._call.caller.role,
+            raft=None if raft == previous_raft else raft,
+            problems=problems,
+        )
+        body = {
+            "rows": json_object({table: json_array(rows) for table, rows in delta.rows.items()}),
+            "gone": delta.gone,
+            "samples": json_array(self._samples(usage, with_past=full) if usage else ()),
+            "events": json_array(self._events(view, delta.troubled)),
+        }
+        yield from json_object(msgspec.to_builtins(head) | body)
+        yield b"\n"
+
+    def _samples(self, usage: UsageSubscription, *, with_past: bool) -> Iterator[UsageSample]:
+        if with_past:
+            yield from map(self._visible_usage, usage.history())
+        yield self._visible_usage(usage.current(self._backend.now()))
+
+    def _visible_usage(self, sample: UsageSample) -> UsageSample:
+        if self._call.caller.sees_all_stacks:
+            return sample
+        view = self._backend.view()
+        return replace(
+            sample,
+            services={
+                ident: used for ident, used in sample.services.items() if view.service(ident)
+            },
+            tasks={ident: used for ident, used in sample.tasks.items() if view.task(ident)},
+        )
+
+    def _events(self, view: StoreView, problem_tasks: list[Task]) -> Iterator[BoardEvent | None]:
+        events = self._new_events(view)
+        for task in problem_tasks:
+            events.append(dashboard.describe_task(task, view))
+            if len(events) > 2 * MAX_EVENTS:
+                events = _newest(events)
+            yield None
+        yield from _newest(events)
+
+    def _new_events(self, view: StoreView) -> list[BoardEvent]:
+        """The events since the last line. Events that the log has already dropped are skipped."""
+        event_log = self._backend.event_log()
+        page = event_log.page(self._event_position) if event_log else EventPage(0, ())
+        self._event_position = page.end
+        events = (event for event in page.events if event.is_visible_to(self._call.caller))
+        return [dashboard.describe_event(event, view) for event in events]
+
+
+def _newest(events: list[BoardEvent]) -> list[BoardEvent]:
+    return sorted(events, key=attrgetter("at"))[-MAX_EVENTS:]
+
+
+# --- problem watch --------------------------------------------------------------------------------
+
+
+#: Seconds between two requests for what the leader measures.
+REFRESH_EVERY: Final = 5.0
+
+#: A search is repeated after this many times its duration at the earliest.
+_PAUSE_FACTOR: Final = 10
+
+
+class ProblemWatch:
+    """Searches the state for problems, less often in a cluster where that takes long."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._finder = backend.part(ProblemFinder)
+        self._is_complete = False
+        self._latest = ProblemList()
+        self._due_at = float("-inf")
+
+    async def refresh_forever(self) -> None:
+        """Request the problems of disks, managers and routes from the leader, until cancelled."""
+        while True:
+            self._is_complete = await self._finder.refresh()
+            await trio.sleep(REFRESH_EVERY if self._is_complete else 1)
+
+    async def current(self) -> ProblemList:
+        """The problems that the dashboard's caller sees."""
+        started_at = trio.current_time()
+        if started_at >= self._due_at:
+            found = tuple(await self._finder.find(self._backend.view()))
+            self._latest = ProblemList(found=found, is_complete=self._is_complete)
+            self._due_at = started_at + min(_PAUSE_FACTOR * (trio.current_time() - started_at), 5)
+        return self._latest
+
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/board", VIEW, handlers.stream_board),
+    ("GET", "/swarmlet/board", VIEW, stream_board),
 )
 
 DASHBOARD: Final = Feature(routes=ROUTES, parts=(UsageMonitor,))

@@ -1,25 +1,292 @@
-"""The image store feature: its routes, its node part and its leader task."""
+"""The routes of the cluster's image store, and the engine routes that it intercepts."""
 
-from typing import Final
+from __future__ import annotations
 
+import os
+import socket
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec.structs import replace
+
+from swarmlet.api import streaming
+from swarmlet.api.access import policy
+from swarmlet.api.core import json_stream
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.routes import nodes
+from swarmlet.api.routes.images import ask_registry
 from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, routes
+from swarmlet.control.images import holders as image_holders
+from swarmlet.control.images import store as decisions
+from swarmlet.engine.connection import splice
+from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.features.base import Feature
-from swarmlet.features.images import routes as handlers
 from swarmlet.features.images.node import NodeImages
+from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
+from swarmlet.model.objects import Node, StoredImage
+from swarmlet.model.specs import Role
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import lookup
+from swarmlet.state.store import StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.features.images.service import ImageService
+
+#: Timeout in seconds for copying a node's images before its forced removal. Clients wait 60 s.
+REMOVAL_TIMEOUT: Final = 45.0
+
+#: Idle seconds after which a prune deletes an unfinished push.
+ABANDONED_AFTER: Final = 60.0
+
+
+async def _store(call: ApiCall) -> ImageService:
+    return await call.backend.part(NodeImages).service()
+
+
+def _running_store(call: ApiCall) -> ImageService | None:
+    with suppress(Unavailable):
+        return call.backend.part(NodeImages).running
+    return None
+
+
+# --- the engine's routes ------------------------------------------------------------------------
+
+
+async def inspect_distribution(call: ApiCall) -> ApiResponse | None:
+    """``GET /distribution/{name}/json``, which clients use to resolve a tag to a digest.
+
+    An image pushed to the cluster takes precedence over a registry. A tag in the pull-through
+    cache may be stale, so it is used only if its registry fails and the client passes ``cached``.
+    """
+    response = await _inspect_stored(call, call.params["name"])
+    if response is None and not call.caller.is_admin:  # only an admin's request is passed on
+        return ApiResponse(await ask_registry(call, call.params["name"]))
+    return response
+
+
+async def _inspect_stored(call: ApiCall, name: str) -> ApiResponse | None:
+    try:
+        image = (await fresh_view(call)).images.resolve(name)
+    except Unavailable:
+        return None
+    policy.require_image(call, name)
+    if image is None or decisions.image_source(call.backend.view(), _pinned(name, image)) is None:
+        return None
+    source = {"Source": "store"}
+    if image.cached and "@" not in name:
+        if not call.flag("cached"):
+            return None
+        try:
+            return ApiResponse(await ask_registry(call, name))
+        except SwarmletError as exc:
+            source = {"Source": "cache", "RegistryError": exc.message}
+    size = image.blobs[image.digest]
+    return ApiResponse(
+        {
+            "Descriptor": {"mediaType": image.media_type, "digest": image.digest, "size": size},
+            "Platforms": [{"architecture": p.architecture, "os": p.os} for p in image.platforms],
+            **source,
+        }
+    )
+
+
+def _pinned(name: str, image: StoredImage) -> str:
+    return f"{name.partition('@')[0]}@{image.digest}"
+
+
+async def add_store_login(call: ApiCall) -> None:
+    """Add the login to an engine's push or pull if the image is in this node's store."""
+    image = call.params.get("name") or call.query.get("fromImage", "")
+    address, request = image.partition("/")[0], call.exchange.request
+    if address not in STORE_ADDRESSES or call.backend.local_state().state != "active":
+        return
+    service = await _store(call)
+    if service.address.partition(":")[2] == address.partition(":")[2]:  # else it is not ours
+        header = b"x-registry-auth"
+        others = [pair for pair in request.headers if pair[0] != header]
+        request.headers = [*others, (header, service.registry_auth.encode())]
+
+
+# --- this node's store --------------------------------------------------------------------------
+
+
+async def get_login(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/images/login``: start this node's store, and return its credentials."""
+    service = await _store(call)
+    return ApiResponse(
+        {
+            "Address": service.address,
+            "Username": STORE_USER,
+            "Password": service.password,
+            "EngineSocket": str(service.engine.socket_path),
+        }
+    )
+
+
+async def connect(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/images/connect``: turn this connection into one to the image store."""
+    service = await _store(call)
+    if not call.exchange.request.upgrade:
+        raise InvalidInput("this route needs the headers Connection: Upgrade and Upgrade: tcp")
+    await call.raw_body()
+
+    async def require_repository(repository: str) -> None:
+        policy.require_repository(call, repository)
+
+    check = None if call.caller.is_admin else require_repository
+    if check:
+        await fresh_view(call)
+    client = await call.exchange.hijack(101, [(b"Connection", b"Upgrade"), (b"Upgrade", b"tcp")])
+    if isinstance(plain := call.exchange.connection, trio.SocketStream):
+        await service.serve_client(socket.socket(fileno=os.dup(plain.socket.fileno())), check)
+        return ApiResponse(status=101)
+    near, far = socket.socketpair()
+    with trio.socket.from_stdlib_socket(near) as own:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(service.serve_client, far, check)
+            await splice(client, trio.SocketStream(own))
+            nursery.cancel_scope.cancel()
+    return ApiResponse(status=101)
+
+
+async def get_usage(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/images/usage``: the size of this node's store, in bytes."""
+    service = _running_store(call)
+    return ApiResponse({"Size": await service.disk_usage() if service else 0})
+
+
+async def sweep(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/images/sweep``: delete the blobs that this node need not keep."""
+    if (service := _running_store(call)) is None:
+        return ApiResponse({"SpaceReclaimed": 0})
+    before = await service.disk_usage()
+    await service.sweep(lease_life=ABANDONED_AFTER)
+    return ApiResponse({"SpaceReclaimed": max(before - await service.disk_usage(), 0)})
+
+
+# --- the catalog --------------------------------------------------------------------------------
+
+
+async def list_images(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/images``: the visible images; a multi-platform image is listed once."""
+    view = await fresh_view(call)
+    users: dict[str, set[str]] = {}
+    for image_id, service in await run_steps(decisions.image_users(view)):
+        users.setdefault(image_id, set()).add(service)
+    images = view.images.ordered()
+    parts = decisions.index_parts(images) - users.keys()
+    listed = [image for image in images if image.tags or image.id not in parts]
+    uses = Counter(digest for image in listed for digest in image.blobs)
+    if not call.caller.sees_all_stacks:
+        own = policy.own_repositories(call, {image.repository for image in listed})
+        listed = [image for image in listed if image.id in users or image.repository in own]
+    entries = (
+        _image_to_json(view, image)
+        | {
+            "Services": sorted(users.get(image.id, ())),
+            "UniqueSize": sum(size for digest, size in image.blobs.items() if uses[digest] == 1),
+        }
+        for image in listed
+    )
+    return await streaming.respond_json(call, json_stream.json_array(entries))
+
+
+def _image_to_json(view: StoreView, image: StoredImage) -> Json:
+    live = decisions.live_holders(view, image)
+    return {
+        "Repository": image.repository,
+        "Digest": image.digest,
+        "Tags": image.tags,
+        "Size": sum(image.blobs.values()),
+        "Platforms": [f"{platform.os}/{platform.architecture}" for platform in image.platforms],
+        "PushedAt": rfc3339(image.updated_at),
+        "Cached": image.cached,
+        "WantedCopies": decisions.wanted_copies(view),
+        "Nodes": [
+            {"ID": node.id, "Hostname": node.hostname, "Up": node.id in live}
+            for node in map(view.node, image.holders)
+            if node
+        ],
+    }
+
+
+async def remove_image(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/images/{name}``: remove an image, unless services (``KeptFor``) use it."""
+    await fresh_view(call)
+    reference = ImageReference.parse(call.params["name"])
+    catalog = (await _store(call)).catalog()
+    users = await catalog.remove(reference.repository, reference.digest or reference.tag)
+    return ApiResponse({"KeptFor": users}) if users else ApiResponse(status=204)
+
+
+async def prune_images(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/images/prune``: remove unused images; tagged ones only with ``all``."""
+    deleted: list[str] = []
+    if call.backend.view().images:
+        catalog = (await _store(call)).catalog()
+        deleted = await catalog.prune(tagged=call.checked_flag("all"))
+    return ApiResponse({"ImagesDeleted": deleted})
+
+
+# --- drain and removal of nodes -----------------------------------------------------------------
+
+
+async def await_hand_over(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/image-copies``: wait for a drained node's images to be copied.
+
+    ``Pending``: call again. ``Problem``: why copying failed. ``Failed``: though a node is active.
+    """
+    view = await fresh_view(call)
+    node = lookup.find_node(view, call.params["id"])
+    pending, problem = False, ""
+    if any(node.id in image.holders for image in view.images.ordered()):
+        try:
+            progress = await (await _store(call)).await_hand_over(node.id)
+            pending, problem = progress.pending, progress.problem
+        except Unavailable as exc:  # for example from a leader with an older version
+            if lost := image_holders.last_copies(view := call.backend.view(), node.id):
+                problem = f"{image_holders.describe_loss(view, node.id, lost)}: {exc.message}"
+    failed = bool(problem) and any(other.schedulable for other in call.backend.view().nodes())
+    return ApiResponse({"Pending": pending, "Problem": problem, "Failed": failed})
+
+
+async def remove_node(call: ApiCall) -> ApiResponse:
+    """``DELETE /nodes/{id}``: the core route, but a forced removal first copies images away."""
+    node = lookup.find_node(await fresh_view(call), call.params["id"])
+    warnings = await _hand_over(call, node) if call.flag("force") else []
+    await nodes.remove_node(replace(call, params={"id": node.id}))  # its name may change meanwhile
+    return ApiResponse({"Warnings": warnings} if warnings else None)
+
+
+async def _hand_over(call: ApiCall, node: Node) -> list[str]:
+    """Copy the images of a worker that is being removed to other nodes. Returns warnings."""
+    view = call.backend.view()
+    if node.role is Role.MANAGER or not any(node.id in i.holders for i in view.images.ordered()):
+        return []
+    if node.id not in view.down_nodes():
+        with suppress(SwarmletError):
+            await (await _store(call)).hand_over(node.id, REMOVAL_TIMEOUT)
+    lost = image_holders.last_copies(call.backend.view(), node.id)
+    loss = image_holders.describe_loss(call.backend.view(), node.id, lost)
+    return [f"{loss}; push again before a task needs another node"] if lost else []
+
 
 ROUTES: Final = routes(
-    ("GET", "/distribution/{name}/json", DEPLOY, handlers.inspect_distribution),
-    ("GET", "/swarmlet/nodes/{id}/image-copies", ADMIN, handlers.await_hand_over),
-    ("GET", "/swarmlet/images", VIEW, handlers.list_images),
-    ("GET", "/swarmlet/images/usage", VIEW_ALL, handlers.get_usage),
-    ("POST", "/swarmlet/images/login", ADMIN, handlers.get_login),
-    ("POST", "/swarmlet/images/connect", DEPLOY, handlers.connect),
-    ("POST", "/swarmlet/images/prune", ADMIN, handlers.prune_images),
-    ("POST", "/swarmlet/images/sweep", ADMIN, handlers.sweep),
-    ("DELETE", "/swarmlet/images/{name}", ADMIN, handlers.remove_image),
-    ("POST", "/images/create", ADMIN, handlers.add_store_login),
-    ("POST", "/images/{name}/push", ADMIN, handlers.add_store_login),
-    ("DELETE", "/nodes/{id}", ADMIN, handlers.remove_node),
+    ("GET", "/distribution/{name}/json", DEPLOY, inspect_distribution),
+    ("GET", "/swarmlet/nodes/{id}/image-copies", ADMIN, await_hand_over),
+    ("GET", "/swarmlet/images", VIEW, list_images),
+    ("GET", "/swarmlet/images/usage", VIEW_ALL, get_usage),
+    ("POST", "/swarmlet/images/login", ADMIN, get_login),
+    ("POST", "/swarmlet/images/connect", DEPLOY, connect),
+    ("POST", "/swarmlet/images/prune", ADMIN, prune_images),
+    ("POST", "/swarmlet/images/sweep", ADMIN, sweep),
+    ("DELETE", "/swarmlet/images/{name}", ADMIN, remove_image),
+    ("POST", "/images/create", ADMIN, add_store_login),
+    ("POST", "/images/{name}/push", ADMIN, add_store_login),
+    ("DELETE", "/nodes/{id}", ADMIN, remove_node),
 )
 
 IMAGES: Final = Feature(routes=ROUTES, parts=(NodeImages,))

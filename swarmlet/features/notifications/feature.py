@@ -1,19 +1,203 @@
-"""The parts of notifications."""
+"""The API of notifications: receivers and silences. It is for admins, and returns no whole URL."""
 
+from itertools import count
 from typing import Final
 
+import msgspec
+
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
 from swarmlet.api.routing import ADMIN, routes
+from swarmlet.control.notifications import heartbeat
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.base import Feature
-from swarmlet.features.notifications import routes as handlers
 from swarmlet.features.notifications.node import ReceiverTester
+from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
+from swarmlet.model.notifications.records import (
+    MAX_SILENCE,
+    NotificationReceiver,
+    ReceiverForm,
+    Silence,
+    SilenceScope,
+)
+from swarmlet.model.stacks import stack_of
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats
+from swarmlet.state.commands import AddReceiver, DeleteReceiver, PutSilence
+from swarmlet.state.lookup import find_node, find_service, node_name
+from swarmlet.state.notifications import waiting_messages
+from swarmlet.state.store import StoreView
+
+_MAX_CLUSTER_NAME: Final = 60
+
+
+class _ReceiverBody(msgspec.Struct, rename="pascal"):
+    url: str = msgspec.field(default="", name="URL")
+    name: str = ""
+    form: str = ""
+    cluster_name: str = ""
+
+
+class _SilenceBody(msgspec.Struct, rename="pascal"):
+    scope: SilenceScope = SilenceScope.CLUSTER
+    name: str = ""
+    #: In nanoseconds.
+    duration: int = 0
+
+
+async def _writable_view(call: ApiCall) -> StoreView:
+    view = await fresh_view(call)
+    if view.format < formats.V0_3:
+        raise FailedPrecondition(
+            "notifications need swarmlet 0.3 on all managers", advice="upgrade the other managers"
+        )
+    return view
+
+
+async def show_notifications(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/notifications``: the receivers and the silences."""
+    view, now = await fresh_view(call), call.backend.now()
+    obstacle = ""
+    if view.receivers:
+        obstacle = heartbeat.heartbeat_obstacle(view, now)
+    silences = (silence for silence in view.silences.ordered().values() if silence.until > now)
+    return ApiResponse(
+        {
+            "Receivers": [_receiver_to_json(view, r) for r in view.receivers.ordered().values()],
+            "Silences": [_silence_to_json(view, silence) for silence in silences],
+            "HeartbeatObstacle": obstacle,
+        }
+    )
+
+
+def _receiver_to_json(view: StoreView, receiver: NotificationReceiver) -> Json:
+    return {
+        "Name": receiver.name,
+        "Form": receiver.form,
+        "Address": parse_receiver_url(receiver.url).shown,
+        "ClusterName": receiver.cluster_name,
+        "Waiting": len(waiting_messages(view, receiver)),
+        "Dropped": receiver.dropped,
+        "Error": receiver.error,
+        "FailingSince": rfc3339(receiver.failing_since) if receiver.error else None,
+    }
+
+
+def _silence_to_json(view: StoreView, silence: Silence) -> Json:
+    name = node_name(view, silence.target) if silence.scope is SilenceScope.NODE else silence.target
+    return {"Scope": silence.scope, "Name": name, "Until": rfc3339(silence.until)}
+
+
+async def create_receiver(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/receivers/create``: add a receiver of notifications."""
+    body = await call.body(_ReceiverBody)
+    try:
+        url = parse_receiver_url(body.url)
+    except ValueError as error:
+        raise InvalidInput(str(error)) from None
+    if body.form not in {"", *ReceiverForm}:
+        raise InvalidInput(f"the form must be one of {', '.join(ReceiverForm)}")
+    if body.name and not RECEIVER_NAME.fullmatch(body.name):
+        raise InvalidInput("the name of a receiver has 1 to 40 letters, digits, - and _")
+    if len(body.cluster_name) > _MAX_CLUSTER_NAME or not body.cluster_name.isprintable():
+        raise InvalidInput(
+            f"the cluster's name is one line of up to {_MAX_CLUSTER_NAME} characters"
+        )
+    view = await _writable_view(call)
+    form = ReceiverForm(body.form or url.certain_form or ReceiverForm.JSON)
+    names = (f"{form}-{number}".removesuffix("-1") for number in count(1))
+    receiver = NotificationReceiver(
+        name=body.name or next(name for name in names if name not in view.receivers),
+        url=body.url,
+        form=form,
+        cluster_name=body.cluster_name or _cluster_name(call),
+    )
+    await call.backend.propose(AddReceiver(receiver=receiver))
+    view = call.backend.view()
+    return ApiResponse(_receiver_to_json(view, view.receivers.get(receiver.name, receiver)), 201)
+
+
+def _cluster_name(call: ApiCall) -> str:
+    """The name that the newest receiver uses; else one from the cluster's spec or ID."""
+    if receivers := call.backend.view().receivers.values():
+        return max(receivers, key=lambda receiver: receiver.version).cluster_name
+    cluster = require_cluster(call.backend)
+    is_named = cluster.spec.name not in {"", "default"}
+    return cluster.spec.name if is_named else f"swarmlet {cluster.id[:SHORT_ID]}"
+
+
+async def _existing_name(call: ApiCall) -> str:
+    name = call.params["name"]
+    if name not in (await fresh_view(call)).receivers:
+        shown = name if RECEIVER_NAME.fullmatch(name) else "of that name"
+        raise NotFound(f"there is no receiver {shown}", advice="see swarmlet notify ls")
+    return name
+
+
+async def delete_receiver(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/receivers/{name}``: remove a receiver of notifications."""
+    await call.backend.propose(DeleteReceiver(name=await _existing_name(call)))
+    return ApiResponse()
+
+
+async def try_receiver(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/receivers/{name}/test``: the receiver's answer to a test message."""
+    name = await _existing_name(call)
+    result = await call.backend.part(ReceiverTester).test(name)
+    return ApiResponse({"OK": result.ok, "Answer": result.answer})
+
+
+async def create_silence(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/silences/create``: hold back notifications; replaces an earlier silence."""
+    body = await call.body(_SilenceBody)
+    if not 0 < body.duration <= MAX_SILENCE:
+        raise InvalidInput("a silence lasts more than 0 seconds, and at most 30 days")
+    view = await _writable_view(call)
+    until = Instant(call.backend.now() + body.duration)
+    silence = Silence(scope=body.scope, target=_target(view, body), until=until)
+    await call.backend.propose(PutSilence(silence=silence))
+    return ApiResponse(_silence_to_json(view, silence), 201)
+
+
+async def end_silence(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/silences/end``: end a silence, also that of a removed object."""
+    body, view = await call.body(_SilenceBody), await fresh_view(call)
+    silences = {
+        silence.target: silence
+        for silence in view.silences.values()
+        if silence.scope is body.scope and silence.until > call.backend.now()
+    }
+    silence = silences.get(body.name) or silences.get(_target(view, body))
+    if silence is None:
+        subject = f"{body.scope} {body.name}" if body.name else "the whole cluster"
+        raise NotFound(f"there is no silence for {subject}", advice="see swarmlet notify ls")
+    await call.backend.propose(
+        PutSilence(silence=msgspec.structs.replace(silence, until=Instant(0)))
+    )
+    return ApiResponse()
+
+
+def _target(view: StoreView, body: _SilenceBody) -> str:
+    """The node's ID or the name that a silence stores. Raises NotFound for a misspelled one."""
+    if bool(body.name) == (body.scope is SilenceScope.CLUSTER):
+        raise InvalidInput("a silence has a Name exactly if its Scope is node, stack or service")
+    if body.scope is SilenceScope.NODE:
+        return find_node(view, body.name).id
+    if body.scope is SilenceScope.SERVICE:
+        return find_service(view, body.name).spec.name
+    if body.name and all(stack_of(service.spec) != body.name for service in view.services()):
+        raise NotFound(f"there is no stack {body.name[:80]}", advice="see swarmlet stack ls")
+    return body.name
+
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/notifications", ADMIN, handlers.show_notifications),
-    ("POST", "/swarmlet/receivers/create", ADMIN, handlers.create_receiver),
-    ("DELETE", "/swarmlet/receivers/{name}", ADMIN, handlers.delete_receiver),
-    ("POST", "/swarmlet/receivers/{name}/test", ADMIN, handlers.try_receiver),
-    ("POST", "/swarmlet/silences/create", ADMIN, handlers.create_silence),
-    ("POST", "/swarmlet/silences/end", ADMIN, handlers.end_silence),
+    ("GET", "/swarmlet/notifications", ADMIN, show_notifications),
+    ("POST", "/swarmlet/receivers/create", ADMIN, create_receiver),
+    ("DELETE", "/swarmlet/receivers/{name}", ADMIN, delete_receiver),
+    ("POST", "/swarmlet/receivers/{name}/test", ADMIN, try_receiver),
+    ("POST", "/swarmlet/silences/create", ADMIN, create_silence),
+    ("POST", "/swarmlet/silences/end", ADMIN, end_silence),
 )
 
 NOTIFICATIONS: Final = Feature(routes=ROUTES, parts=(ReceiverTester,))

@@ -1,15 +1,105 @@
-"""The placement feature: the rebalance routes and the usage recorder."""
+"""``/swarmlet/rebalance``: plan, start, follow and cancel the moves of a rebalance."""
 
+from itertools import chain
 from typing import Final
 
+import msgspec
+
+from swarmlet.api.backend import Json
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import ADMIN, VIEW_ALL, routes
+from swarmlet.control import evictions
+from swarmlet.control.placement.rebalancer import RebalancePlan
+from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
-from swarmlet.features.placement import routes as handlers
+from swarmlet.model import placement
+from swarmlet.model.defaults import update_policy
+from swarmlet.model.objects import EvictionState, Task
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import formats
+from swarmlet.state.lookup import find_service, node_name
+from swarmlet.state.store import StoreView, task_batches
+
+
+class RebalanceBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The body of ``POST /swarmlet/rebalance``. An empty ``services`` means all services."""
+
+    services: tuple[str, ...] = ()
+    dry_run: bool = False
+
+
+async def start_rebalance(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/rebalance``: start a rebalance, and return the planned moves."""
+    view = await fresh_view(call)
+    body = await call.body(RebalanceBody)
+    if view.format < formats.V0_2 and not body.dry_run:
+        raise FailedPrecondition(placement.NEEDS_UPGRADE, advice="upgrade all managers first")
+    _require_idle(view)
+    named = {find_service(view, name) for name in set(body.services)}
+    plan = RebalancePlan(view, named or view.services())
+    await run_steps(plan.compute())
+    if plan.moves and not body.dry_run:
+        _require_idle(call.backend.view())
+        await call.backend.propose(*plan.commands())
+    moves = sorted(plan.moves, key=lambda move: (move.task.service_name, move.task.slot))
+    entries = [_move_to_json(view, task, target) for task, target in moves]
+    return ApiResponse({"Moves": entries, "Skipped": plan.skipped, "Partial": plan.is_partial})
+
+
+def _require_idle(view: StoreView) -> None:
+    if task := next(evictions.rebalancing_tasks(view), None):
+        raise FailedPrecondition(
+            f"a rebalance is still moving tasks of {task.service_name}",
+            advice="wait for it, or end it with swarmlet rebalance --cancel",
+        )
+
+
+def _move_to_json(view: StoreView, task: Task, target: str) -> Json:
+    service = view.service(task.service_id)
+    start_first = service is not None and update_policy(service.spec.update_config).start_first
+    return {
+        "ID": task.id,
+        "Name": evictions.slot_name(task),
+        "From": node_name(view, task.node_id),
+        "To": node_name(view, target),
+        "Order": "start-first" if start_first else "stop-first",
+    }
+
+
+async def inspect_rebalance(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/rebalance``: the tasks still to move, and why other moves were cancelled."""
+    view = await fresh_view(call)
+    open_ = [task.id for task in evictions.rebalancing_tasks(view)]
+    cancelled = await run_steps(map(_cancelled_moves, task_batches(view.tasks())))
+    return ApiResponse({"Open": open_, "Cancelled": dict(chain.from_iterable(cancelled))})
+
+
+def _cancelled_moves(tasks: list[Task]) -> list[tuple[str, str]]:
+    return [
+        (task.id, task.eviction.message)
+        for task in tasks
+        if task.eviction and task.eviction.state is EvictionState.CANCELLED
+    ]
+
+
+async def cancel_rebalance(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/rebalance``: drop the moves that have not started."""
+    annotations = [
+        evictions.advance(
+            task, EvictionState.CANCELLED, f"the move of {evictions.slot_name(task)} was cancelled"
+        )
+        for task in evictions.rebalancing_tasks(await fresh_view(call))
+        if not task.is_leaving
+    ]
+    if annotations:
+        await call.backend.propose(*evictions.annotation_commands(annotations))
+    return ApiResponse({"Cancelled": len(annotations)})
+
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/rebalance", VIEW_ALL, handlers.inspect_rebalance),
-    ("POST", "/swarmlet/rebalance", ADMIN, handlers.start_rebalance),
-    ("DELETE", "/swarmlet/rebalance", ADMIN, handlers.cancel_rebalance),
+    ("GET", "/swarmlet/rebalance", VIEW_ALL, inspect_rebalance),
+    ("POST", "/swarmlet/rebalance", ADMIN, start_rebalance),
+    ("DELETE", "/swarmlet/rebalance", ADMIN, cancel_rebalance),
 )
 
 PLACEMENT: Final = Feature(routes=ROUTES)

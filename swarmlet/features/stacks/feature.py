@@ -1,19 +1,325 @@
-"""The routes of the deployments of stacks."""
+"""``/swarmlet/stacks/{name}``: the history of a stack, its open deployment, and rollbacks."""
 
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Final, Literal
 
+import msgspec
+
+from swarmlet.api import streaming
+from swarmlet.api.access import policy
+from swarmlet.api.core import shapes
+from swarmlet.api.core.json_stream import json_array
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.routes import admission, service_history
 from swarmlet.api.routing import DEPLOY, VIEW, routes
+from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks.rollback import Action, Step
+from swarmlet.control.stacks.supervisor import begin_rollback
+from swarmlet.control.stacks.verdict import Readiness, Verdict, judge, written_failure
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.features.base import Feature
-from swarmlet.features.stacks import routes as handlers
+from swarmlet.model.https.routes import tls_secrets
+from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
+from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
+from swarmlet.model.volumes.labels import has_local_data, is_managed
+from swarmlet.model.volumes.mount_changes import changed_volume_warnings
+from swarmlet.runtime.backoff import retry_on_conflict
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import formats
+from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
+from swarmlet.state.stacks import earlier_specs, is_removed, stack_services
+from swarmlet.state.store import StoreView
+
+#: A stored failure message is cut to this length.
+_MESSAGE_CHARS: Final = 500
+
+_UNCHANGED: Final = frozenset({Action.KEEP, Action.SKIP_JOB})
+
+
+class DeploymentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """A new deployment: the names of the services that must run, and a timeout in nanoseconds."""
+
+    services: tuple[str, ...] = ()
+    obsolete: tuple[str, ...] = ()
+    atomic: bool = False
+    timeout: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
+
+
+class ProgressBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    state: Literal["applying", "converging", "succeeded", "failed"]
+    message: str = ""
+
+
+class RollbackBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """A rollback request. ``to`` defaults to the newest earlier version that succeeded."""
+
+    to: int | None = None
+    dry_run: bool = False
+
+
+# --- history ------------------------------------------------------------------------------------
+
+
+async def list_deployments(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/stacks/{name}/deployments``: a stack's history, the newest first."""
+    view = await fresh_view(call)
+    return await streaming.respond_json(call, json_array(_entries(view, _history(view, call))))
+
+
+def _history(view: StoreView, call: ApiCall) -> tuple[Deployment, ...]:
+    """The deployments of a stack. Raises NotFound if it has neither services nor a history."""
+    _require_supported(view)
+    stack = call.params["name"]
+    history = view.deployments.get(stack, ())
+    if is_removed(view, stack) or not (history or any(stack_services(view, stack))):
+        raise NotFound(f"there is no stack {stack}", advice="swarmlet stack ls lists the stacks")
+    return history
+
+
+def _require_supported(view: StoreView) -> None:
+    if view.format < formats.V0_3:
+        raise NotSupported(
+            "a manager with an older release of swarmlet cannot store the history of stacks",
+            advice="upgrade swarmlet on all managers; until then, use service history and "
+            "service rollback",
+        )
+
+
+def _entries(view: StoreView, history: Sequence[Deployment]) -> Iterator[Json | None]:
+    for deployment in reversed(history):
+        changes = []
+        for name, change in deployment.changes.items():
+            changes.append(_change_to_json(name, change))
+            yield None
+        yield _to_json(view, deployment) | {"Changes": changes}
+
+
+def _to_json(view: StoreView, deployment: Deployment) -> dict[str, Json]:
+    started, ended = deployment.started_at, deployment.ended_at
+    return {
+        "ID": deployment.id,
+        "Version": deployment.number,
+        "State": deployment.state,
+        "Message": deployment.message,
+        "Author": service_history.author_to_json(deployment.author, view),
+        "StartedAt": shapes.rfc3339(started) if started else None,
+        "EndedAt": shapes.rfc3339(ended) if ended else None,
+        "Atomic": deployment.atomic,
+        "ReturnsTo": deployment.returns_to,
+    }
+
+
+def _change_to_json(name: str, change: ServiceChange) -> Json:
+    before, after = decode_spec(change.before), decode_spec(change.after)
+    action = Action.UPDATE if before and after else Action.CREATE if after else Action.REMOVE
+    return {"Service": name, "Action": action, "Differences": _differences(before, after)}
+
+
+def _differences(before: ServiceSpec | None, after: ServiceSpec | None) -> list[Json]:
+    fields = service_history.spec_differences(before, after) if before and after else ()
+    return list(map(service_history.difference_to_json, fields))
+
+
+async def list_needed_files(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/stacks/{name}/files``: the secrets and configs of rollbacks and backups."""
+    view = await fresh_view(call)
+    keys = {BACKUP_SECRET.get(service.spec.labels, "") for service in view.services()}
+    ids = {secret.id for secret in view.secrets.all() if keys & {secret.id, secret.spec.name}}
+    for spec in await run_steps(earlier_specs(view, call.params["name"])):
+        container = spec.task_template.container
+        ids.update(secret.secret_id for secret in container.secrets)
+        ids.update(config.config_id for config in container.configs)
+        certificates = map(view.secrets.by_name, tls_secrets(spec.labels).values())
+        ids.update(secret.id for secret in certificates if secret)
+    return ApiResponse(sorted(ids))
+
+
+async def delete_deployments(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/stacks/{name}/deployments``: delete the history of a stack."""
+    stack = call.params["name"]
+    if stack in (await fresh_view(call)).deployments:
+        await call.backend.propose(DeleteDeployments(stack=stack))
+    return ApiResponse()
+
+
+# --- one deployment -----------------------------------------------------------------------------
+
+
+async def begin_deployment(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/stacks/{name}/deployments``: start a deployment, and return its ID."""
+    _require_supported(await fresh_view(call))
+    body = await call.body(DeploymentBody)
+    deployment = Deployment(
+        id=call.backend.new_id(),
+        author=await service_history.identify_author(call),
+        atomic=body.atomic,
+        timeout=body.timeout,
+        services=body.services,
+        obsolete=body.obsolete,
+        by_deployer=not call.caller.is_admin,
+    )
+    for name in body.obsolete:
+        policy.require_changeable(call, call.backend.view().service_by_name(name))
+    await call.backend.propose(BeginDeployment(stack=call.params["name"], deployment=deployment))
+    return ApiResponse({"ID": deployment.id}, 201)
+
+
+async def inspect_deployment(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/stacks/{name}/deployments/{id}``: the progress of a deployment."""
+    view, stack = await fresh_view(call), call.params["name"]
+    deployment = _find(view, stack, call.params["id"])
+    is_open = deployment.state.is_open
+    verdict = judge(view, stack, deployment) if is_open else Verdict(Readiness.RUNNING)
+    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.progress is Readiness.IN_RELEASE}
+    return ApiResponse(_to_json(view, deployment) | progress)
+
+
+def _find(view: StoreView, stack: str, ident: str) -> Deployment:
+    for deployment in view.deployments.get(stack, ()):
+        if deployment.id == ident:
+            return deployment
+    raise NotFound(f"stack {stack} has no deployment {ident}")
+
+
+async def report_progress(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/stacks/{name}/deployments/{id}``: update the newest deployment's state."""
+    view, body = await fresh_view(call), await call.body(ProgressBody)
+    stack, ident = call.params["name"], call.params["id"]
+    deployment, state = _find(view, stack, ident), DeploymentState(body.state)
+    if not (call.caller.is_admin or deployment.by_deployer):  # a failure may start a rollback
+        raise NotAllowed(f"version {deployment.number} of stack {stack} is an admin's deployment")
+    # Prefer the leader's wording of a failure, so that the history is consistent.
+    failure = written_failure(view, deployment) if state is DeploymentState.FAILED else ""
+    message = (failure or body.message)[:_MESSAGE_CHARS]
+    command = SetDeploymentState(stack=stack, id=ident, state=state, message=message)
+    await call.backend.propose(command)
+    return ApiResponse()
+
+
+# --- rollback -----------------------------------------------------------------------------------
+
+
+async def roll_back(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/stacks/{name}/rollback``: start a rollback, and return its plan.
+
+    ``ID`` names the new deployment. It is "" in a dry run, or if there is nothing to do.
+    """
+    return await retry_on_conflict(lambda: _roll_back(call))
+
+
+async def _roll_back(call: ApiCall) -> ApiResponse:
+    body, stack = await call.body(RollbackBody), call.params["name"]
+    view = await fresh_view(call)
+    history = _history(view, call)
+    target = rollback.default_target(stack, history) if body.to is None else body.to
+    if target or not body.dry_run:
+        rollback.require_version(stack, history, target)
+    steps = rollback.plan(view, stack, history, target, automatic=False)
+    by_deployer, now = not call.caller.is_admin, call.backend.now()
+    steps = rollback.confined(call.unfiltered.view(), steps, by_deployer=by_deployer)
+    denials = rollback.denials(call.unfiltered.view(), stack, steps, now) if by_deployer else []
+    obstacles = [*rollback.obstacles(view, stack, steps, now), *map(str, denials)]
+    warnings = list(_warnings(view, history, target, steps))
+    if not obstacles:  # admission would repeat the first of them in other words
+        obstacles, notices = await _admit(call, steps)
+        warnings += notices
+    response: dict[str, Json] = {
+        "ID": "",
+        "ReturnsTo": target,
+        "Steps": list(map(_step_to_json, steps)),
+        "Obstacles": obstacles,
+        "Warnings": list(dict.fromkeys(warnings)),
+    }
+    if body.dry_run or all(step.action in _UNCHANGED for step in steps):
+        return ApiResponse(response)
+    policy.refuse(call, f"return stack {stack} to version {target}", denials)
+    _require_possible(view, stack, target, steps, obstacles)
+    ident, author = call.backend.new_id(), await service_history.identify_author(call)
+    command = begin_rollback(
+        stack, history, target, steps, ident=ident, author=author, by_deployer=by_deployer
+    )
+    await call.backend.propose(command)
+    return ApiResponse(response | {"ID": ident})
+
+
+async def _admit(call: ApiCall, steps: Sequence[Step]) -> tuple[list[str], list[str]]:
+    """The refusals and the warnings of the specs that a rollback restores."""
+    refusals, warnings, planned = list[str](), list[str](), rollback.planned_specs(steps)
+    for step in steps:
+        if step.restored is None:
+            continue
+        try:
+            admitted = await admission.admit(
+                call, step.restored, step.service, is_restored=True, planned=planned
+            )
+            warnings += admitted.warnings
+        except (FailedPrecondition, InvalidInput, NotAllowed) as exc:
+            refusals.append(f"{step.name}: {exc.message}" + (exc.advice and f" ({exc.advice})"))
+    return refusals, warnings
+
+
+def _require_possible(
+    view: StoreView, stack: str, target: int, steps: Sequence[Step], obstacles: Sequence[str]
+) -> None:
+    removed = {step.name for step in steps if step.action is Action.REMOVE}
+    remaining = (s for s in stack_services(view, stack) if s.spec.name not in removed)
+    if not any(step.action is Action.CREATE for step in steps) and not any(remaining):
+        raise FailedPrecondition(
+            f"version {target} of stack {stack} has no services",
+            advice=f"to remove the stack: swarmlet stack rm {stack}",
+        )
+    if obstacles:
+        raise FailedPrecondition(
+            f"stack {stack} cannot return to version {target}, nothing was changed: "
+            + "; ".join(obstacles),
+            advice="solve that and repeat the command, or deploy the stack file of that time",
+        )
+
+
+def _step_to_json(step: Step) -> Json:
+    present = step.service.spec if step.service else None
+    differences = _differences(present, step.spec) if step.action is Action.UPDATE else []
+    return {"Service": step.name, "Action": step.action, "Differences": differences}
+
+
+def _warnings(
+    view: StoreView, history: Sequence[Deployment], target: int, steps: Sequence[Step]
+) -> Iterator[str]:
+    for deployment in history:
+        if deployment.number == target and deployment.state is DeploymentState.FAILED:
+            yield f"version {target} had failed: {deployment.message}"
+    for step in steps:
+        if (spec := step.spec) is None:
+            continue
+        if step.action is Action.KEEP and "@" in spec.template.container.image:
+            yield from _image_warnings(view, spec)
+        elif step.restored:
+            yield from _image_warnings(view, spec)
+            if step.service is not None:
+                yield from changed_volume_warnings(step.service.spec, spec)
+            elif has_local_data(spec.task_template, spec.labels) and not is_managed(spec):
+                yield f"{step.name} has no volume policy: it may start on a node without its data"
+
+
+def _image_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    image = spec.task_template.container.image
+    name = spec.labels.get(IMAGE_LABEL, image)
+    if "@" not in image:
+        yield f"{image} was deployed without a digest, so tasks get what this name means now"
+    elif (tagged := view.images.resolve(name)) and not image.endswith(tagged.digest):
+        yield f"the tag {name} still names a later image, which the next deployment would use"
+
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/stacks/{name}/deployments", VIEW, handlers.list_deployments),
-    ("POST", "/swarmlet/stacks/{name}/deployments", DEPLOY, handlers.begin_deployment),
-    ("DELETE", "/swarmlet/stacks/{name}/deployments", DEPLOY, handlers.delete_deployments),
-    ("GET", "/swarmlet/stacks/{name}/deployments/{id}", VIEW, handlers.inspect_deployment),
-    ("POST", "/swarmlet/stacks/{name}/deployments/{id}", DEPLOY, handlers.report_progress),
-    ("GET", "/swarmlet/stacks/{name}/files", DEPLOY, handlers.list_needed_files),
-    ("POST", "/swarmlet/stacks/{name}/rollback", DEPLOY, handlers.roll_back),
+    ("GET", "/swarmlet/stacks/{name}/deployments", VIEW, list_deployments),
+    ("POST", "/swarmlet/stacks/{name}/deployments", DEPLOY, begin_deployment),
+    ("DELETE", "/swarmlet/stacks/{name}/deployments", DEPLOY, delete_deployments),
+    ("GET", "/swarmlet/stacks/{name}/deployments/{id}", VIEW, inspect_deployment),
+    ("POST", "/swarmlet/stacks/{name}/deployments/{id}", DEPLOY, report_progress),
+    ("GET", "/swarmlet/stacks/{name}/files", DEPLOY, list_needed_files),
+    ("POST", "/swarmlet/stacks/{name}/rollback", DEPLOY, roll_back),
 )
 
 STACKS: Final = Feature(routes=ROUTES)

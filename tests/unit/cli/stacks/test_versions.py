@@ -217,7 +217,7 @@ async def test_a_rollback_without_a_version_to_go_to_changes_nothing(
 
 
 async def test_managers_of_an_older_release_refuse_only_an_atomic_deployment(cluster, monkeypatch):
-    monkeypatch.setattr("swarmlet.features.stacks.routes.formats", SimpleNamespace(V0_3=99))
+    monkeypatch.setattr("swarmlet.features.stacks.feature.formats", SimpleNamespace(V0_3=99))
     refused = await cluster.deploy("--atomic", worker="app:2")
     assert "--no-atomic" in error_of(refused)
     assert cluster.world.images()["shop_worker"] == "app:1"

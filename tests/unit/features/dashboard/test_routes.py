@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace
 from swarmlet.api.core import dashboard as api_board
 from swarmlet.api.http.http1 import HttpLimits
-from swarmlet.features.dashboard import routes as board
+from swarmlet.features.dashboard import feature as board
 from swarmlet.model.dashboard import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import (

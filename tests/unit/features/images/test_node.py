@@ -27,4 +27,4 @@ def test_the_daemon_does_not_import_the_store_until_it_is_used():
     script = "import sys, swarmlet.daemon; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
     loaded = {name.rpartition(".")[2] for name in modules if ".features.images." in name}
-    assert loaded == {"feature", "messages", "node", "routes"}
+    assert loaded == {"feature", "messages", "node"}
