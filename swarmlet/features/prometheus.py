@@ -10,6 +10,7 @@ import trio
 from swarmlet.features import http_client
 from swarmlet.model.prometheus import PrometheusServer, QueryFailed
 from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.runtime.plain_text import one_line
 
 #: Timeout in seconds for a whole query, and the size limit of its response in bytes.
 QUERY_TIMEOUT: Final = 5.0
@@ -112,7 +113,7 @@ def _data(status: int, body: bytes) -> _Data:
 
 
 def _shortened(text: str) -> str:
-    return "".join(c if c.isprintable() else " " for c in text[:_MAX_ERROR])
+    return one_line(text[:_MAX_ERROR])
 
 
 def _only_series(data: _Data) -> _Series:

@@ -81,7 +81,6 @@ class ImageService:
         self.password = _load_password(root / "store.json")
         self.engine = context.engine
         self._nodes = context.nodes
-        self._manager = context.manager
         self._context = context
         self._nursery = nursery
         blobs = BlobStore(root)
@@ -295,7 +294,7 @@ class ImageService:
 
     def catalog(self) -> ImageCatalog:
         """The image catalog of this node's manager. Raises Unavailable on a worker."""
-        manager = self._manager()
+        manager = self._context.manager()
         if manager is None or manager.replica.view.cluster is None:
             raise Unavailable("this node is not a manager")
         if self._catalog is None or self._catalog.manager is not manager:

@@ -33,7 +33,7 @@ from swarmlet.model.logs.lines import (
     instant_of,
     log_time,
 )
-from swarmlet.model.logs.settings import LogSettings, read_log_settings
+from swarmlet.model.logs.settings import read_log_settings
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState, Task, slot_number
 from swarmlet.rpc.channel import Channel, OlderPeer, stream_errors
@@ -96,7 +96,7 @@ class ClusterLog:
             await send(LogBatch(entries, [self.new_tasks.pop(i) for i in sorted(new_ids)]))
 
         async def send_notices(since: bytes = BEGINNING) -> None:
-            settings = _settings(self.call.backend.view())
+            settings = read_log_settings(self.call.backend.view().cluster_labels)
             notices, self.notices = [*self.gaps.take(settings, since), *self.notices], []
             if notices:
                 await send(LogBatch(notices=notices))
@@ -163,10 +163,6 @@ class ClusterLog:
                     node_ids.add(node_id)
                     nursery.start_soon(_NodeLog(self, node_id, is_new=True).run, new_lines.clone())
         self.finish.set()
-
-
-def _settings(view: StoreView) -> LogSettings:
-    return read_log_settings(view.cluster.spec.labels if view.cluster else {})
 
 
 async def _collect(
@@ -336,7 +332,7 @@ class _NodeLog:
         if node.status.state is not NodeState.DOWN or not node.status.since:
             return request.filter.overlaps(log_time(node.created_at), END)
         # Its tasks ran at most until it went down, or until they were removed after that.
-        retention = _settings(self._backend.view()).retention
+        retention = read_log_settings(self._backend.view().cluster_labels).retention
         return self._backend.now() - node.status.since < retention and request.filter.overlaps(
             log_time(node.created_at), log_time(node.status.since)
         )

@@ -17,6 +17,7 @@ from swarmlet.model.logs.lines import BEGINNING, END, LogEntry, LogFilter, log_t
 from swarmlet.model.quantities import quote_input
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.lookup import node_name
+from swarmlet.state.store import StoreView
 
 #: The most lines that ``last`` may select, and the most names and searched bytes in a request.
 MAX_LAST: Final = 10_000
@@ -54,26 +55,21 @@ class LogUpdate(msgspec.Struct, rename="pascal", omit_defaults=True):
     missing: list[LogNotice] = []
 
 
-class JsonLog:
-    def __init__(self, log: ClusterLog) -> None:
-        self._log = log
+async def _send_json(log: ClusterLog) -> None:
+    async def send(batch: LogBatch) -> None:
+        lines = await run_step(lambda: list(map(_line_json, batch.entries)))
+        tasks = [_task_json(log.call.backend.view(), task) for task in batch.tasks]
+        update = LogUpdate(tasks, lines, [*batch.notices])
+        await log.call.exchange.send(msgspec.json.encode(update) + b"\n")
 
-    async def run(self, send: Callable[[LogUpdate], Awaitable[None]]) -> None:
-        """Send the log; with ``follow``, until its tasks have ended or the call is cancelled."""
+    await log.run(send)
 
-        async def convert(batch: LogBatch) -> None:
-            lines = await run_step(lambda: list(map(_line_json, batch.entries)))
-            await send(LogUpdate(list(map(self._task_json, batch.tasks)), lines, [*batch.notices]))
 
-        await self._log.run(convert)
-
-    def _task_json(self, logged: LoggedTask) -> TaskJson:
-        view, origin = self._log.call.backend.view(), logged.origin
-        task, node = view.task(origin.task_id), node_name(view, logged.node_id)
-        has_ended = task is None or not task.is_active or task.status.state.ended
-        return TaskJson(
-            origin.task_id, slot_name(origin, node), origin.service_name, node, has_ended
-        )
+def _task_json(view: StoreView, logged: LoggedTask) -> TaskJson:
+    origin = logged.origin
+    task, node = view.task(origin.task_id), node_name(view, logged.node_id)
+    has_ended = task is None or not task.is_active or task.status.state.ended
+    return TaskJson(origin.task_id, slot_name(origin, node), origin.service_name, node, has_ended)
 
 
 def _line_json(entry: LogEntry) -> LineJson:
@@ -84,8 +80,9 @@ def _line_json(entry: LogEntry) -> LineJson:
     return LineJson(entry.time.decode(errors="replace"), entry.task_id, entry.stream, text, data)
 
 
-async def open_log(call: ApiCall, query: Mapping[str, str]) -> JsonLog:
-    """Select logs by the parameters of this route. Raises InvalidInput and NotFound."""
+async def read_logs(call: ApiCall) -> ApiResponse:
+    """Stream the selected lines in the order of time, and notices about missing ones."""
+    query = call.query
     services, stacks, tasks = (
         list(filter(None, query.get(name, "").split(","))) for name in ("service", "stack", "task")
     )
@@ -94,7 +91,11 @@ async def open_log(call: ApiCall, query: Mapping[str, str]) -> JsonLog:
     lines = _parse_filter(query)
     view = await fresh_view(call)
     selection = await select_logs(call, view, services=services, stacks=stacks, tasks=tasks)
-    return JsonLog(ClusterLog(call, selection, lines, follow=_is_on(query, "follow")))
+    log = ClusterLog(call, selection, lines, follow=_is_on(query, "follow"))
+    return ApiResponse(
+        headers=[(b"Content-Type", b"application/x-ndjson")],
+        stream=lambda: stream_to_client(call, lambda: _send_json(log)),
+    )
 
 
 def _is_on(query: Mapping[str, str], name: str) -> bool:
@@ -134,16 +135,3 @@ async def stream_to_client(call: ApiCall, run: Callable[[], Awaitable[None]]) ->
         nursery.start_soon(call.exchange.watch_client)
         await run()
         nursery.cancel_scope.cancel()
-
-
-async def read_logs(call: ApiCall) -> ApiResponse:
-    """Stream the selected lines in the order of time, and notices about missing ones."""
-    log = await open_log(call, call.query)
-
-    async def send(update: LogUpdate) -> None:
-        await call.exchange.send(msgspec.json.encode(update) + b"\n")
-
-    return ApiResponse(
-        headers=[(b"Content-Type", b"application/x-ndjson")],
-        stream=lambda: stream_to_client(call, lambda: log.run(send)),
-    )

@@ -58,9 +58,7 @@ async def _writable_view(call: ApiCall) -> StoreView:
 async def show_notifications(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/notifications``: the receivers and the silences."""
     view, now = await fresh_view(call), call.backend.now()
-    obstacle = ""
-    if view.receivers:
-        obstacle = heartbeat.heartbeat_obstacle(view, now)
+    obstacle = heartbeat.heartbeat_obstacle(view, now) if view.receivers else ""
     silences = (silence for silence in view.silences.ordered().values() if silence.until > now)
     return ApiResponse(
         {

@@ -94,7 +94,7 @@ class NodeSurvey:
         survey = await self._context.part(RouteChecker).survey(view, ())
         reports = {report.node: report for report in survey.nodes}
         for node in view.nodes():
-            report = reports.get(node.hostname or node.id)
+            report = reports.get(node.display_name)
             if report and report.state not in _NO_VERDICT:
                 ident = ProblemKind.PROXY_FAILED.id_for(node.id)
                 self._store(ident, measured.proxy_problem(node, report))

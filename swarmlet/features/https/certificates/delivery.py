@@ -94,7 +94,7 @@ class CertificateCourier:
                 recipient.changed.set()
             self._digests = digests
             self._pems = {host: cert.key + cert.chain for host, cert in served.items()}
-        labels = view.cluster.spec.labels if view.cluster else {}
+        labels = view.cluster_labels
         live = (node for node in view.nodes() if node.id not in view.down_nodes())
         roles = {node.id: runs_proxy(labels, node) for node in live} if view.certificates else {}
         for node_id, recipient in list(self._recipients.items()):

@@ -26,8 +26,7 @@ class CertificateRows:
 
     @property
     def settings(self) -> AcmeSettings:
-        cluster = self.view.cluster
-        return AcmeSettings.of(cluster.spec.labels if cluster else {}, self._default_directory)
+        return AcmeSettings.of(self.view.cluster_labels, self._default_directory)
 
     @property
     def issuers(self) -> CertificateIssuers:

@@ -69,11 +69,10 @@ class RouteChecker(NodePart):
                 checks[node.id] = check
 
         addresses: dict[str, tuple[str, ...]] = {}
-        resolve_all = self._lookups.resolve_all
         with trio.move_on_after(TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(for_each_node, nodes, check_node)
-                addresses = await resolve_all(hosts)
+                addresses = await self._lookups.resolve_all(hosts)
         return surveys.RouteSurvey(view, checks, addresses)
 
     async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:

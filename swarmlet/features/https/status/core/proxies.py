@@ -18,7 +18,7 @@ def node_report(
     node: Node, cluster_labels: Mapping[str, str], check: ProxyCheck | str
 ) -> NodeProxyReport:
     """The report about a node's proxy. ``check`` is the node's check, or the error of the call."""
-    name = node.hostname or node.id
+    name = node.display_name
     if not runs_proxy(cluster_labels, node):
         return NodeProxyReport(name, ProxyState.EXCLUDED)
     if node.status.state is NodeState.DOWN:
