@@ -16,6 +16,7 @@ from swarmlet.manager.event_log import EventLog
 from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener
+from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
@@ -69,13 +70,13 @@ class InitRequest(msgspec.Struct, frozen=True, kw_only=True):
     spec: ClusterSpec = ClusterSpec()
 
 
-class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A validated ``POST /swarmlet/restore``; ``force`` ignores a still running old cluster."""
+class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
+    """The body of ``POST /swarmlet/restore``; ``force`` ignores a still running old cluster."""
 
     state: bytes
     listen_addr: str = ""
     advertise_addr: str = ""
-    data_addr: str = ""
+    data_addr: str = msgspec.field(default="", name="DataPathAddr")
     force: bool = False
 
 

@@ -1,15 +1,11 @@
 """Filters what an engine reports about containers for viewers and deployers."""
 
-from typing import Any
-
 import msgspec
 
 from swarmlet.api.access import view as scoped_view
-from swarmlet.api.handler import ApiCall, manager_view
+from swarmlet.api.handler import ApiCall, Json, manager_view
 from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL, task_id_of
 from swarmlet.model.access.roles import ClientRole
-
-Json = Any
 
 
 def shows_container(call: ApiCall, summary: Json) -> bool:

@@ -269,7 +269,7 @@ def node_row(node: Node, health: ManagerHealth | None) -> NodeRow:
     resources = description.resources if description else Resources()
     return NodeRow(
         id=node.id,
-        name=node.hostname or node.id,
+        name=node.display_name,
         role=node.spec.role,
         state=node.status.state,
         availability=node.spec.availability,

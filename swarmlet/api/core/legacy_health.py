@@ -6,12 +6,12 @@ the fields that health depends on are converted.
 
 import datetime as dt
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from swarmlet.api.core import service_status
-from swarmlet.api.core.json_stream import join_fragments
+from swarmlet.api.core.json_stream import Json, join_fragments
 from swarmlet.model.objects import (
     JobStatus,
     Node,
@@ -28,8 +28,6 @@ from swarmlet.model.objects import (
 from swarmlet.model.specs import NodeSpec, Platform, Resources, ServiceSpec, TaskSpec
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import Store
-
-Json = Any
 
 #: The API shows no spec versions, only which tasks are up to date.
 _OUTDATED: Final = 0

@@ -1,18 +1,15 @@
 """Overlay networks in the Engine API's form: the cluster's, and the copies that an engine has."""
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object, sort_incrementally
-from swarmlet.api.core.shapes import ipam_config_to_json, rfc3339
+from swarmlet.api.core.shapes import Json, ipam_config_to_json, rfc3339
 from swarmlet.control import forwarding
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.model.objects import AttachedContainer, Network, NodeState, Service, Task
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
-
-Json = dict[str, Any]
-
 
 _OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
 

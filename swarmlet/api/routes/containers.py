@@ -5,7 +5,7 @@ request goes to the engine (:mod:`swarmlet.agent.networks.attachments`).
 """
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -13,7 +13,7 @@ import msgspec
 from swarmlet.api.access.containers import shows_container
 from swarmlet.api.core import filters, messages, network_shapes
 from swarmlet.api.core.versions import require_supported
-from swarmlet.api.handler import ApiCall, ApiResponse, manager_view
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, manager_view
 from swarmlet.api.routes import networks, pruning
 from swarmlet.api.routes.network_lookup import EngineNetworks
 from swarmlet.control import forwarding
@@ -34,8 +34,6 @@ from swarmlet.model.forwarding import Attachment, NetworkRecord
 from swarmlet.model.labels import Place
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import AttachedContainer, Network, Task
-
-Json = Any
 
 # From this API version on, a create takes several networks, each with a MAC address.
 _HAS_ENDPOINT_LIST: Final = (1, 44)

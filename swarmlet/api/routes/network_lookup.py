@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.core import messages, network_shapes
+from swarmlet.api.core.shapes import Json
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotAllowed, NotFound
@@ -22,9 +23,6 @@ from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.validate import endpoint
 from swarmlet.state import lookup
 from swarmlet.state.store import StoreView
-
-Json = network_shapes.Json
-
 
 NetworkAttachments = tuple[NetworkAttachment, ...]
 

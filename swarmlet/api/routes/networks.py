@@ -16,6 +16,7 @@ from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, messages
 from swarmlet.api.core import network_shapes as shapes
+from swarmlet.api.core.shapes import Json
 from swarmlet.api.core.versions import require_supported
 from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import pruning
@@ -41,8 +42,6 @@ from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import commands, lookup, stacks
 from swarmlet.state import ingress as ingress_state
 from swarmlet.state.store import StoreView
-
-Json = shapes.Json
 
 # Seconds beyond their grace period that a network's removal waits for its last tasks to stop:
 # clients remove a stack's services and its networks in one go.

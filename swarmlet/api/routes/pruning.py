@@ -5,22 +5,18 @@ ours and the user's together (moby, ``MatchKVList``).
 """
 
 from collections.abc import Mapping
-from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.api.backend import Json
 from swarmlet.api.core import bodies, filters, network_shapes
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.engine.core import convert
 from swarmlet.errors import EngineError
+from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.runtime.clock import SECOND
-
-Json = dict[str, Any]
-
-# The engine's predefined networks. Podman has no filter for them.
-_PREDEFINED: Final = frozenset({"bridge", "host", "none"})
 
 
 async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[Json]:
@@ -81,7 +77,7 @@ async def prune_engine_networks(call: ApiCall) -> list[str]:
     return [
         network["Name"]
         for network in await list_engine_objects(call, "/networks")
-        if network["Name"] not in _PREDEFINED
+        if network["Name"] not in NODE_LOCAL  # Podman has no filter for them
         and not network_shapes.is_local_overlay(network)
         and await pruner.try_remove(
             f"/networks/{network['Id']}",

@@ -212,24 +212,8 @@ async def create_backup(call: ApiCall) -> ApiResponse:
     return ApiResponse(headers=[(b"Content-Type", b"application/json")], stream=send)
 
 
-class RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    state: bytes
-    listen_addr: str = ""
-    advertise_addr: str = ""
-    data_path_addr: str = ""
-    force: bool = False
-
-
 async def restore_backup(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/restore``: make this node the only manager of a cluster from a backup."""
     raw = await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
-    body = bodies.decode_body(raw, RestoreBody)
-    request = RestoreRequest(
-        state=body.state,
-        listen_addr=body.listen_addr,
-        advertise_addr=body.advertise_addr,
-        data_addr=body.data_path_addr,
-        force=body.force,
-    )
-    result = await call.backend.lifecycle.restore(request)
+    result = await call.backend.lifecycle.restore(bodies.decode_body(raw, RestoreRequest))
     return ApiResponse({"NodeID": result.node_id, "Former": result.former})

@@ -9,14 +9,14 @@ import math
 import os
 from collections.abc import Callable, Iterator
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import parse_qs
 
 import msgspec
 import trio
 
 from swarmlet import __version__
-from swarmlet.api.backend import Backend
+from swarmlet.api.backend import Backend, Json
 from swarmlet.api.core import messages, shapes
 from swarmlet.api.core.versions import NEWEST, OLDEST
 from swarmlet.api.handler import ApiCall, ApiResponse, error_response, manager_view
@@ -38,8 +38,6 @@ if TYPE_CHECKING:
     from swarmlet.obs import exposition
 else:
     exposition = LazyModule("swarmlet.obs.exposition")
-
-Json = dict[str, Any]
 
 
 _NEWEST: Final = format_version(NEWEST)
