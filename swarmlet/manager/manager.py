@@ -144,7 +144,7 @@ class Manager:
         self._is_named_manager = is_named_manager
         self._unknown_managers: dict[str, Peer] = {}
         self._unknown_manager_called = Wakeup()
-        self._leader: Leader | None = None
+        self.leader: Leader | None = None
         self._peers = ConnectionRegistry()
         self._probe = probe
 
@@ -161,10 +161,6 @@ class Manager:
             await nursery.start(self.member.run)
             task_status.started()
             await self._follow_leadership(nursery)
-
-    @property
-    def leader(self) -> Leader | None:
-        return self._leader
 
     def is_voter(self) -> bool:
         return any(m.voter and m.id == self.node_id for m in self.member.members())
@@ -185,7 +181,7 @@ class Manager:
 
         Only the leader has the workers' ports; if it does not answer, the default port is assumed.
         """
-        if self._leader is None:
+        if self.leader is None:
             with trio.move_on_after(ADDRESSES_TIMEOUT), suppress(SwarmletError):
                 answer = await self.proposer.send_to_leader(AddressesRequest())
                 assert isinstance(answer, AddressesResponse)
@@ -197,7 +193,7 @@ class Manager:
         return self._as_peers(node for node in nodes if node.status.state is not NodeState.DOWN)
 
     def _as_peers(self, nodes: Iterable[Node]) -> list[Peer]:
-        ports = self._leader.dispatcher.ports if self._leader else {}
+        ports = self.leader.dispatcher.ports if self.leader else {}
         default = DEFAULT_CONTROL_PORT
         return [
             Peer(n.id, n.manager_addr or f"{daemon_host(n)}:{ports.get(n.id, default)}")
@@ -212,7 +208,7 @@ class Manager:
         picks the same few nodes, preferring those that are not down.
         """
         nodes = self.replica.view.nodes()
-        if self._leader is not None:
+        if self.leader is not None:
             silent = (NodeState.DISCONNECTED, NodeState.DOWN)
             lost_nodes = [node for node in nodes if node.status.state in silent]
             lost_nodes.sort(key=lambda n: n.id)
@@ -316,7 +312,7 @@ class Manager:
                 await lineage.begin_epoch(term, last_before)
             except (NotLeader, OutcomeUnknown):
                 return
-            self._leader = leader
+            self.leader = leader
             self.members.roles.formats = leader.dispatcher.supported_formats
             checker = consistency.ConsistencyChecker(
                 self.node_id,
@@ -332,8 +328,8 @@ class Manager:
                     nursery.start_soon(lineage.await_format)
                     await leader.run(previous="" if previous == self.node_id else previous)
             finally:
-                if self._leader is leader:  # a later term may have replaced it
-                    self._leader = None
+                if self.leader is leader:  # a later term may have replaced it
+                    self.leader = None
                     self.members.roles.formats = dict
                     self.reachability.reset()
 
@@ -357,7 +353,7 @@ class Manager:
         """Serve an agent's session, or redirect the agent to the leader."""
         if not caller.node_id:
             raise NotAllowed("an agent needs a certificate")
-        leader = self._leader
+        leader = self.leader
         if leader is not None:
             with self.split_detector.admit(caller):
                 host = self._host_of(caller)
@@ -441,9 +437,9 @@ class Manager:
         """Allow a caller with an expired certificate only to renew it."""
         if not isinstance(request, RenewRequest):
             raise NotAllowed(f"the certificate of node {node_id} has expired")
-        if self._leader is None:  # only the leader tracks liveness
+        if self.leader is None:  # only the leader tracks liveness
             raise NotLeader(self.member.leadership.leader)
-        await self._leader.require_latest_certificate(
+        await self.leader.require_latest_certificate(
             node_id, expired, instance=request.instance, probe=self._probe
         )
 

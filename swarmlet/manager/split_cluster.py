@@ -16,6 +16,7 @@ from swarmlet.errors import NotAllowed
 from swarmlet.manager.replica import Replica
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 from swarmlet.runtime.polling import poll_until
+from swarmlet.state.lookup import node_name
 
 log = structlog.get_logger()
 
@@ -57,7 +58,7 @@ class SplitClusterDetector:
         rival_ids = self._member.split_peers()
         if not rival_ids:
             return ""
-        names = ", ".join(map(self._name, rival_ids))
+        names = ", ".join(node_name(self._replica.view, ident) for ident in rival_ids)
         own = "this manager"
         alone, rest = (own, names) if self._member.forced_new_cluster else (names, own)
         summary = (
@@ -66,10 +67,6 @@ class SplitClusterDetector:
         return (
             f"there are two clusters, each with changes that the other lacks: {summary}; {WAY_OUT}"
         )
-
-    def _name(self, node_id: str) -> str:
-        node = self._replica.view.node(node_id)
-        return (node and node.hostname) or node_id
 
     def _is_same_cluster(self, node_id: str) -> bool:
         return node_id not in self._member.split_peers()

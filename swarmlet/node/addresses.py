@@ -210,16 +210,13 @@ def has_default_route() -> bool:
 
 
 def _default_source() -> str:
-    """The source address of the default route. Connecting a UDP socket sends nothing."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(("192.0.2.1", 9))  # TEST-NET-1 (RFC 5737)
-        except OSError as exc:
-            raise InvalidInput(
-                "could not choose an IP address to advertise: this machine has no default route",
-                advice="give one with --advertise-addr",
-            ) from exc
-        return str(probe.getsockname()[0])
+    """The source address of the default route. Raises InvalidInput if there is none."""
+    if address := source_address("192.0.2.1"):  # TEST-NET-1 (RFC 5737)
+        return address
+    raise InvalidInput(
+        "could not choose an IP address to advertise: this machine has no default route",
+        advice="give one with --advertise-addr",
+    )
 
 
 #: Interfaces that swarmlet or a Docker Engine creates.

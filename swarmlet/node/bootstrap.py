@@ -10,7 +10,7 @@ from swarmlet.model.networks import DEFAULT_POOLS, INGRESS, NODE_POOL, NetworkSp
 from swarmlet.model.objects import Cluster, Network, Node, NodeStatus
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
 from swarmlet.node import addresses, join
-from swarmlet.runtime.clock import Rng, WallClock
+from swarmlet.runtime.clock import Instant, Rng, WallClock
 from swarmlet.security import ca, ca_rotation, keyring, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.state import fsm, snapshot
@@ -52,14 +52,6 @@ def bootstrap_cluster(
     """
     cluster_id, node_id = ids.new_id(rng), ids.new_id(rng)
     root = ca_rotation.initial_root(request.spec, now())
-    key = ca.new_key()
-    cert = ca.issue(
-        root,
-        ca.signing_request(key),
-        ca.CertificateSubject(node_id, Role.MANAGER, cluster_id),
-        now=now(),
-        lifetime=defaults.cert_expiry(request.spec),
-    )
     cluster = Cluster(
         id=cluster_id,
         spec=_with_default_name(ca_rotation.without_key(request.spec)),
@@ -70,15 +62,10 @@ def bootstrap_cluster(
         data_port=request.data_port,
         unlock_key=keyring.unlock_key_for(request.spec),
     )
-    node = Node(
-        id=node_id,
-        spec=NodeSpec(role=Role.MANAGER, availability=request.availability),
-        role=Role.MANAGER,
-        status=NodeStatus(addr=addresses.split_host_port(advertise_addr)[0], since=now()),
-        manager_addr=advertise_addr,
-    )
+    spec = NodeSpec(role=Role.MANAGER, availability=request.availability)
+    node = _first_manager(node_id, spec, advertise_addr, now())
     return ClusterBootstrap(
-        Identity(node_id, Role.MANAGER, cluster_id, key.decode(), cert, root.cert),
+        _identity(cluster, node_id, now=now),
         (
             PutCluster(cluster=cluster, expect=0),
             PutNode(node=node, expect=0),
@@ -159,13 +146,7 @@ def restore_cluster(
     cluster = replace(store.cluster, id=ids.new_id(rng))
     labels = next((n.spec.labels for n in store.nodes() if n.hostname == hostname), {})
     spec = NodeSpec(role=Role.MANAGER, availability=Availability.ACTIVE, labels=labels)
-    node = Node(
-        id=node_id,
-        spec=spec,
-        role=Role.MANAGER,
-        status=NodeStatus(addr=addresses.split_host_port(advertise_addr)[0], since=timestamp),
-        manager_addr=advertise_addr,
-    )
+    node = _first_manager(node_id, spec, advertise_addr, timestamp)
     commands: tuple[AnyCommand, ...] = (
         *(DeleteNode(id=old.id, expect=old.version) for old in store.nodes()),
         PutCluster(cluster=cluster, expect=cluster.version),
@@ -175,6 +156,11 @@ def restore_cluster(
     assert not any(outcomes), outcomes
     identity = _identity(cluster, node_id, now=now)
     return ClusterBootstrap(identity, state=snapshot.snapshot_store(store)(), index=store.index)
+
+
+def _first_manager(node_id: str, spec: NodeSpec, addr: str, since: Instant) -> Node:
+    status = NodeStatus(addr=addresses.split_host_port(addr)[0], since=since)
+    return Node(id=node_id, spec=spec, role=Role.MANAGER, status=status, manager_addr=addr)
 
 
 def _identity(cluster: Cluster, node_id: str, *, now: WallClock) -> Identity:

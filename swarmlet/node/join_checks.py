@@ -1,4 +1,7 @@
-"""Network checks for a join: before the cluster stores the node, and once more afterwards."""
+"""Network checks for a join: before the cluster stores the node, and once more afterwards.
+
+A machine with only IPv6 is refused when it creates a cluster, too.
+"""
 
 import os
 from collections.abc import AsyncIterator
@@ -9,11 +12,11 @@ import trio
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
-from swarmlet.model.paths import is_public, obstacle
+from swarmlet.model.paths import GIVE_IPV4, NEEDS_IPV4, is_public, obstacle
 from swarmlet.model.specs import Role
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.node import addresses, transport
-from swarmlet.node.ipv4_checks import refuse_ipv6_address
 from swarmlet.node.state_dir import NodeFile
 from swarmlet.rpc.calls import JoinCheckResponse
 from swarmlet.state import formats
@@ -158,3 +161,30 @@ def data_path_failure(
         f"in the network of {local.addr} with its --advertise-addr; if both addresses are right, "
         f"open {tables.data_port}/udp between them",
     )
+
+
+async def refuse_ipv6_only_machine(advertised: str) -> None:
+    """Raise FailedPrecondition if this machine has IPv6 addresses and none of IPv4.
+
+    ``advertised`` is the address that it is told to advertise, or "".
+    """
+    host = addresses.split_host_port(advertised)[0]
+    if addresses.has_default_route() if not host else host.replace(".", "").isdigit():
+        return
+    commands = CommandRunner()
+    if await addresses.list_interfaces(commands, version=4):
+        return
+    if await addresses.list_interfaces(commands, version=6):
+        raise FailedPrecondition(
+            f"this machine has only IPv6 addresses, but {NEEDS_IPV4}", advice=GIVE_IPV4
+        )
+
+
+def refuse_ipv6_address(addr: str, data_addr: str) -> None:
+    """Raise FailedPrecondition if other nodes would send packets of networks to an IPv6 address."""
+    host = addresses.split_host_port(addr)[0]
+    if ":" in host and not data_addr:
+        raise FailedPrecondition(
+            f"this machine would join with the IPv6 address {host}, but {NEEDS_IPV4}",
+            advice="name an IPv4 address of this machine with --advertise-addr or --data-path-addr",
+        )

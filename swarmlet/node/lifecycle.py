@@ -39,8 +39,7 @@ from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.wireguard import WireGuard
 from swarmlet.node import addresses, join, join_checks, transport
-from swarmlet.node.ipv4_checks import refuse_ipv6_address, refuse_ipv6_only_machine
-from swarmlet.node.join_checks import Joiner
+from swarmlet.node.join_checks import Joiner, refuse_ipv6_address, refuse_ipv6_only_machine
 from swarmlet.node.manager_role import (
     NO_STATE,
     RoleManager,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -10,15 +10,11 @@ import trio
 
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.agent.tasks.secrets import PayloadStore
-from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.api.core import messages
-from swarmlet.config import DaemonConfig
-from swarmlet.engine.client import Engine
 from swarmlet.errors import AFTER_ROLLBACK, NotASwarmManager, SwarmLocked, Unavailable, first_error
 from swarmlet.node.daemon_ports import DaemonPortKeeper, PortSettings
 from swarmlet.node.membership import Membership
 from swarmlet.node.state_dir import StateDir
-from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.security.identity import Identity
 from swarmlet.state.commands import AnyCommand
 
@@ -34,31 +30,22 @@ LEARN_TIMEOUT: Final = 2.0
 class MembershipState:
     """Holds at most one membership, and runs it from its start to its end."""
 
-    def __init__(  # noqa: PLR0913 - constructed in one place
+    def __init__(
         self,
-        config: DaemonConfig,
         state: StateDir,
         payloads: PayloadStore,
-        *,
         ports: DaemonPortKeeper,
-        viewer_sockets: ViewerSockets,
-        engine: Engine,
-        now: WallClock,
-        rng: Rng,
+        build_membership: Callable[[Identity], Membership],
     ) -> None:
         self.membership: Membership | None = None
         #: This node's identity while it is a manager that waits for its unlock key.
         self.locked: Identity | None = None
         #: Why the membership ended without a local ``leave``, or "".
         self.error = ""
-        self._config = config
+        self.build_membership = build_membership
         self._state = state
         self._payloads = payloads
         self._ports = ports
-        self._viewer_sockets = viewer_sockets
-        self._engine = engine
-        self._clock = now
-        self._rng = rng
         self._scope = trio.CancelScope()
         self._ended = trio.Event()
         self._ended.set()  # until a membership begins there is none to wait for
@@ -100,19 +87,6 @@ class MembershipState:
             raise first_error(group) or group from None
         self.membership = membership
         return membership
-
-    def build_membership(self, identity: Identity) -> Membership:
-        return Membership(
-            self._config,
-            self._state,
-            identity,
-            payloads=self._payloads,
-            ports=self._ports,
-            viewer_sockets=self._viewer_sockets,
-            engine=self._engine,
-            now=self._clock,
-            rng=self._rng,
-        )
 
     async def _run_membership(
         self,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,7 @@ from swarmlet.node import addresses, metrics
 from swarmlet.node.daemon_ports import DaemonPortKeeper
 from swarmlet.node.lifecycle import MembershipOperations
 from swarmlet.node.manager_role import manager_health, raft_status
+from swarmlet.node.membership import Membership
 from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import StateDir
 from swarmlet.obs.metrics import MetricSample
@@ -64,16 +66,18 @@ class LocalNode:
         self.audit_log = state.audit_log
         self.viewer_sockets = ViewerSockets(Path(config.socket).with_suffix(".ro"))
         self.ports = DaemonPortKeeper(config)
-        self._membership_state = MembershipState(
+        build_membership = partial(
+            Membership,
             config,
             state,
-            payloads,
+            payloads=payloads,
             ports=self.ports,
             viewer_sockets=self.viewer_sockets,
             engine=engine,
             now=now,
             rng=rng,
         )
+        self._membership_state = MembershipState(state, payloads, self.ports, build_membership)
         self.lifecycle = MembershipOperations(
             config, state, self._membership_state, engine=engine, now=now, rng=rng
         )
@@ -89,15 +93,12 @@ class LocalNode:
             await self._membership_state.membership.send_goodbye(reason)
 
     def part(self, kind: type[Part]) -> Part:
-        """This node's feature component of class ``kind``. Raises Unavailable outside a cluster."""
         return self._membership_state.member().features.part(kind)
 
     def nodes(self) -> NodeCalls:
-        """Calls to other nodes. Raises Unavailable outside a cluster."""
         return self._membership_state.member().nodes
 
     def own_id(self) -> str:
-        """This node's ID; "" outside a cluster."""
         state = self._membership_state
         if state.locked is not None:
             return state.locked.node_id
@@ -141,14 +142,12 @@ class LocalNode:
             raise
 
     def view(self) -> StoreView:
-        """This manager's replica. Raises NotASwarmManager."""
         manager = self._membership_state.manager()
         if manager.replica.view.cluster is None:
             raise Unavailable("this manager does not have the cluster's state yet; try again")
         return manager.replica.view
 
     def state(self) -> Callable[[], bytes]:
-        """A function that encodes the replicated state. Raises NotASwarmManager, Unavailable."""
         self.view()
         return self._membership_state.manager().replica.snapshot()
 
@@ -162,17 +161,14 @@ class LocalNode:
         return manager_health(self._membership_state.manager())
 
     def has_lease(self) -> bool:
-        """Whether this leader's lease allows reads without a barrier. Raises NotASwarmManager."""
         return self._membership_state.manager().member.has_lease()
 
     async def barrier(self, *, within: float | None = None) -> None:
-        """Wait until the replica is current. Raises NoQuorum, LeaderTimeout or ReplicaBehind."""
         with self._use_manager() as manager:
             await manager.proposer.barrier(within=within)
 
     @contextmanager
     def changes(self) -> Iterator[Callable[[], Awaitable[tuple[ChangeSet, bool]]]]:
-        """Yield a function that waits for changes of the replica. Raises NotASwarmManager."""
         manager = self._membership_state.manager()
         with manager.replica.watch() as watch:
 
@@ -186,18 +182,15 @@ class LocalNode:
             yield changed
 
     def event_log(self) -> EventLog | None:
-        """The latest events of the cluster; None on a node that is no manager."""
         membership = self._membership_state.membership
         manager = membership.role_manager.manager if membership else None
         return manager.replica.event_log if manager else None
 
     async def service_notes(self, service: Service) -> Sequence[tuple[str, str]]:
-        """The (topic, text) lines that features add to the output of ``swarmlet service why``."""
         parts = self._membership_state.member().features.parts
         return [note for part in parts for note in await part.service_notes(service)]
 
     def raft_status(self) -> RaftStatus:
-        """This manager's Raft status. Raises NotASwarmManager."""
         return raft_status(self._membership_state.manager())
 
     async def metric_samples(self) -> Sequence[MetricSample]:
@@ -217,11 +210,9 @@ class LocalNode:
         return {ident for ident, status in statuses.items() if not status.state.ended}
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
-        """An HTTP client for a node's engine. Raises Unavailable if the node is down."""
         return await self._membership_state.member().engine_of(node_id)
 
     async def propose(self, *commands: AnyCommand) -> None:
-        """Commit commands; raises the first refusal, NoQuorum, or OutcomeUnknown."""
         with self._use_manager() as manager:
             await manager.proposer.propose(*commands)
 
@@ -231,7 +222,6 @@ class LocalNode:
             await manager.members.update_node(node_id, expect, spec)
 
     async def wait_role(self, node_id: str, role: Role) -> None:
-        """Wait until a promotion or demotion is complete. Raises Unavailable after a while."""
         await self._membership_state.member().role_manager.wait_role(node_id, role)
 
     async def transfer_leadership(self, node_id: str) -> None:
@@ -248,11 +238,9 @@ class LocalNode:
             await part.members.rotate_tokens(worker=worker, manager=manager)
 
     def attachments(self) -> AttachmentManager:
-        """Connects this node's plain containers to overlay networks. Raises Unavailable."""
         return self._membership_state.member().agent.attachments
 
     def publishing_services(self) -> Sequence[ServiceRecord]:
-        """The services whose ports are published on this host's addresses."""
         membership = self._membership_state.membership
         if membership is None:
             return ()
@@ -261,7 +249,6 @@ class LocalNode:
         return [s for _, s in services if not s.publish_address or s.publish_address in local_addrs]
 
     async def listeners(self) -> Mapping[str, Collection[Listener]]:
-        """The programs that listen on each node's host, by node ID."""
         return await self._membership_state.member().listener_survey.listeners()
 
 
@@ -332,7 +319,7 @@ def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipF
         has_leader=manager.member.leadership.leader is not None,
         autolock=bool(view.cluster and view.cluster.unlock_key),
         changing_roles={
-            node.hostname or node.id: node.spec.role
+            node.display_name: node.spec.role
             for node in view.nodes()
             if not manager.members.roles.is_complete(node.id, node.spec.role)
         },

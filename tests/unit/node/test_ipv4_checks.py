@@ -6,7 +6,7 @@ from swarmlet.host.core import checks
 from swarmlet.host.core.facts import HostFacts, ReachFacts
 from swarmlet.model.paths import GIVE_IPV4, NEEDS_IPV4
 from swarmlet.node import addresses
-from swarmlet.node.ipv4_checks import refuse_ipv6_address, refuse_ipv6_only_machine
+from swarmlet.node.join_checks import refuse_ipv6_address, refuse_ipv6_only_machine
 
 
 @pytest.mark.parametrize("advertised", ["", "eth0", "2001:db8::1", "[2001:db8::1]:2377"])
