@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.model import host_access, quantities
 from swarmlet.model.quantities import quote_input
@@ -13,6 +13,7 @@ from swarmlet.stack.merge import HOSTS
 from swarmlet.stack.reader import (
     NAMESPACE_LABEL,
     FieldReader,
+    Json,
     omit_empty,
     standard_fields,
     valid_fields,
@@ -20,9 +21,6 @@ from swarmlet.stack.reader import (
 from swarmlet.stack.references import FileObjectKind
 from swarmlet.stack.resources import FileObjectConverter, MountConverter
 from swarmlet.stack.spec_parts import split_command
-
-Json = Any
-
 
 # --- container ----------------------------------------------------------------------------------
 
@@ -112,9 +110,7 @@ class ContainerConverter:
         argv, node = self._argv("entrypoint"), self._reader.fields.get("entrypoint")
         if node is not None and node.value in ("", []):
             message = 'the entry point of the image stays, as in Swarm; [""] removes it'
-            self._reader.findings.warn(
-                self._reader.mark("entrypoint"), self._reader.path_of("entrypoint"), message
-            )
+            self._reader.warn("entrypoint", message)
         return argv
 
     def _argv(self, key: str) -> list[str]:

@@ -82,7 +82,7 @@ def _parse_depends_on(
             message = (
                 f"nobody waits for it: there is no service {name}, or its profile is off{hint}"
             )
-            depends_on.findings.warn(depends_on.mark(name), depends_on.path_of(name), message)
+            depends_on.warn(name, message)
     return tuple(parsed)
 
 

@@ -119,7 +119,7 @@ class YamlNode:
         return self.value
 
 
-def load_file(path: str, folder: str = "", findings: Diagnostics | None = None) -> list[YamlNode]:
+def load_file(path: str, folder: str, findings: Diagnostics) -> list[YamlNode]:
     """Read the documents of one stack file; ``-`` is standard input. Raises StackError.
 
     Its relative paths start at ``folder``, by default the file's own folder.
@@ -169,18 +169,10 @@ def decode_text(raw: bytes, name: str) -> str:
         raise StackError([Diagnostic(mark, "", "not UTF-8 text; save the file as UTF-8")]) from exc
 
 
-def load(raw: bytes, name: str, folder: str = "/", findings: Diagnostics | None = None) -> YamlNode:
-    """Parse a stack file and return its first document; see :func:`load_all`."""
-    return load_all(raw, name, folder, findings)[0]
-
-
-def load_all(
-    raw: bytes, name: str, folder: str = "/", findings: Diagnostics | None = None
-) -> list[YamlNode]:
+def load_all(raw: bytes, name: str, folder: str, findings: Diagnostics) -> list[YamlNode]:
     """Parse the documents of one stack file. Raises StackError for a fatal error.
 
-    Other errors (a duplicate key, say) are recorded in ``findings``; without ``findings`` they
-    raise StackError too.
+    Other errors (a duplicate key, say) are recorded in ``findings``.
     """
     text = decode_text(raw, name)
     source = SourceFile(name, lines_of(text), folder)
@@ -188,14 +180,10 @@ def load_all(
     if too_deep is not None:
         mark = LineIndex(source, text).at(too_deep.start())
         raise StackError([Diagnostic(mark, "", f"nested more than {MAX_DEPTH} levels deep")])
-    collected = findings or Diagnostics()
     try:
-        roots = _Composer(source, text, collected).documents()
+        return _Composer(source, text, findings).documents()
     except yaml.YAMLError as exc:
-        raise StackError([*collected.problems, describe_yaml_error(exc, source, text)]) from exc
-    if findings is None and collected.problems:
-        raise StackError(collected.problems)
-    return roots
+        raise StackError([*findings.problems, describe_yaml_error(exc, source, text)]) from exc
 
 
 def _file_error(source: SourceFile, message: str) -> StackError:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -22,7 +22,7 @@ from swarmlet.stack.labels import warn_of_ignored_labels
 from swarmlet.stack.load import MAX_NODES, YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, sort_diagnostics
 from swarmlet.stack.project import Project
-from swarmlet.stack.reader import FieldReader
+from swarmlet.stack.reader import FieldReader, Json
 from swarmlet.stack.references import CONFIG, SECRET
 from swarmlet.stack.resources import (
     FileObjectConverter,
@@ -34,9 +34,6 @@ from swarmlet.stack.resources import (
 from swarmlet.stack.service import ServiceConverter
 from swarmlet.stack.sidecars import check_groups, with_groups
 from swarmlet.stack.spec_parts import count_ports
-
-Json = Any
-
 
 # --- plan ---------------------------------------------------------------------------------------
 
@@ -175,8 +172,7 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
         spec = specs[f"{namespace}_{name}"]
         service_spec = msgspec.convert(_with_placeholder_ids(spec), ServiceSpec)
         if warning := restart_limit_warning(service_spec):
-            policy = reader.child("deploy").child("restart_policy")
-            findings.warn(policy.mark("window"), policy.path_of("window"), warning)
+            reader.child("deploy").child("restart_policy").warn("window", warning)
         locations = label_locations(reader)
         if "network_mode" in reader:
             locations[OF.name] = reader.mark("network_mode"), reader.path_of("network_mode")
@@ -189,7 +185,7 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
             if location := locations.get(problem.path.partition("Labels.")[2]):
                 findings.report(*location, problem.message)
             elif key in reader:
-                findings.report(reader.mark(key), reader.path_of(key), problem.message)
+                reader.refuse(key, problem.message)
             else:
                 findings.report(services.mark(name), reader.path, str(problem))
         _publish(name, spec, reader, published)
@@ -208,7 +204,7 @@ def _validate_networks(root: YamlNode, stack: Stack, namespace: str, findings: D
             continue
         for problem in network_problems(msgspec.convert(body, NetworkSpec)):
             if "ipam" in reader and problem.path.startswith("IPAM"):
-                findings.report(reader.mark("ipam"), reader.path_of("ipam"), problem.message)
+                reader.refuse("ipam", problem.message)
             else:
                 findings.report(section.mark(name), reader.path, str(problem))
 

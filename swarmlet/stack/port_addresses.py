@@ -4,7 +4,8 @@ from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 
 from swarmlet.model.publish_addresses import ADDRESS, ANY_IPV4, IPV6, parse_addresses
-from swarmlet.stack.spec_parts import Json, PortBinding
+from swarmlet.stack.reader import Json
+from swarmlet.stack.spec_parts import PortBinding
 
 
 def _identity(index: int, binding: PortBinding) -> Hashable:

@@ -9,6 +9,7 @@ from typing import Final
 from unicodedata import combining, east_asian_width, normalize
 
 from swarmlet.errors import SwarmletError
+from swarmlet.runtime.plain_text import one_line
 
 #: Longer lines are cut to the part around the error.
 LINE_LIMIT: Final = 120
@@ -80,7 +81,7 @@ class Diagnostic:
             return self.line
         fits = mark.col + min(mark.length, _BEFORE) <= LINE_LIMIT
         first = 0 if fits else mark.col - _BEFORE
-        part = _printable(line[first : first + LINE_LIMIT])
+        part = one_line(line[first : first + LINE_LIMIT])
         column = mark.col - first
         excerpt = "…" * (first > 0) + part + "…" * (first + len(part) < len(line))
         blanks = " " * ((first > 0) + _width(part[:column]))
@@ -93,10 +94,8 @@ class Diagnostic:
     def line(self) -> str:
         """The message in one line, after its file, line, column and path."""
         mark = self.mark
-        path = f"{_printable(self.path)}: " if self.path else ""
-        return (
-            f"{mark.source.name}:{mark.line + 1}:{mark.col + 1}: {path}{_printable(self.message)}"
-        )
+        path = f"{one_line(self.path)}: " if self.path else ""
+        return f"{mark.source.name}:{mark.line + 1}:{mark.col + 1}: {path}{one_line(self.message)}"
 
 
 @dataclass(slots=True)
@@ -186,8 +185,3 @@ def _width(text: str) -> int:
     """The width of a text in terminal columns."""
     wide = sum(east_asian_width(c) in "WF" for c in text)
     return len(text) + wide - sum(combining(c) != 0 for c in text)
-
-
-def _printable(text: str) -> str:
-    """Replace each control character with a space, which keeps the columns aligned."""
-    return "".join(c if c.isprintable() else " " for c in text)

@@ -25,6 +25,7 @@ from swarmlet.stack.problems import (
     StackError,
     did_you_mean,
 )
+from swarmlet.stack.variables import Environment
 
 # --- project ------------------------------------------------------------------------------------
 
@@ -43,8 +44,6 @@ _TOO_LARGE: Final = (
 
 #: The name of a profile that stands for all.
 EVERY: Final = "*"
-
-Environment = Mapping[str, str]
 
 
 class Project(NamedTuple):

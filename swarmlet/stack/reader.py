@@ -76,10 +76,14 @@ class FieldReader:
         if key in self.fields:
             self.findings.report(self.mark(key), self.path_of(key), reason)
 
+    def warn(self, key: str, message: str) -> None:
+        """Warn about a field, if the field is present."""
+        if key in self.fields:
+            self.findings.warn(self.mark(key), self.path_of(key), message)
+
     def ignore(self, key: str, reason: str) -> None:
         """Warn that a field has no effect, if the field is present."""
-        if key in self.fields:
-            self.findings.warn(self.mark(key), self.path_of(key), f"has no effect: {reason}")
+        self.warn(key, f"has no effect: {reason}")
 
     def text(self, key: str) -> str | None:
         """The text of a scalar field as written; None if it is absent or null."""

@@ -3,19 +3,16 @@
 from collections.abc import Mapping
 from functools import partial
 from ipaddress import ip_network
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.model.networks import MTU, NODE_LOCAL
 from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
 from swarmlet.stack.problems import SourceLocation
-from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty, standard_fields
+from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, Json, omit_empty, standard_fields
 from swarmlet.stack.references import FileObjectKind, build_reference
 from swarmlet.stack.spec_parts import convert_tmpfs, mount_fields, unknown_mount_options
-
-Json = Any
-
 
 # --- mounts -------------------------------------------------------------------------------------
 
@@ -68,9 +65,7 @@ def external_name(reader: FieldReader, name: str) -> str | None:
         return None
     for key in reader.fields.keys() - {"external", "name"}:
         if not key.startswith("x-"):
-            reader.findings.warn(
-                reader.mark(key), reader.path_of(key), "has no effect: external: it exists already"
-            )
+            reader.ignore(key, "external: it exists already")
     return reader.child("external").text("name") or reader.text("name") or name
 
 

@@ -6,7 +6,7 @@ is reported at its location and parsing continues, so that all errors are found 
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.model import quantities
 from swarmlet.model.naming import IMAGE_LABEL
@@ -17,13 +17,10 @@ from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.extensions import convert_extensions
 from swarmlet.stack.labels import read_labels, warn_of_overridden_labels
 from swarmlet.stack.port_addresses import address_labels, labels_before_ipv6, unique_ports
-from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
+from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, Json, omit_empty
 from swarmlet.stack.resources import NetworkConverter
 from swarmlet.stack.sidecars import sidecar_labels
 from swarmlet.stack.spec_parts import convert_ports, convert_restart, unknown_port_mode
-
-Json = Any
-
 
 # --- service ------------------------------------------------------------------------------------
 
@@ -188,9 +185,7 @@ class ServiceConverter:
         message = (
             f"{policy} has no effect: others wait until it completes, so it runs once, as a job"
         )
-        self._reader.findings.warn(
-            self._reader.mark("restart"), self._reader.path_of("restart"), message
-        )
+        self._reader.warn("restart", message)
         return True
 
     def _placement(self) -> Json:
@@ -246,8 +241,7 @@ class ServiceConverter:
         ]
         labels, warning = address_labels(bindings)
         if warning:
-            reader = self._reader
-            reader.findings.warn(reader.mark("ports"), reader.path_of("ports"), warning)
+            self._reader.warn("ports", warning)
         return unique_ports(bindings), labels
 
 

@@ -1,15 +1,14 @@
 """``network_mode: service:NAME``: its labels, its checks, and the order in which groups deploy."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.model import sidecars
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.stack.dependencies import Dependency, DependencyCondition
 from swarmlet.stack.extensions import label_locations
-from swarmlet.stack.reader import FieldReader
+from swarmlet.stack.reader import FieldReader, Json
 
-Json = Any
 Dependencies = Mapping[str, Sequence[Dependency]]
 
 _PREFIX: Final = "service:"

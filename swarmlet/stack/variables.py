@@ -139,7 +139,7 @@ class _DotenvParser:
         self._position = 0
 
     def __iter__(self) -> Iterator[_RawVariable]:
-        self._consume(_NOTHING)
+        self._skip_blanks_and_comments()
         while self._position < len(self._text):
             mark = self._line_index.at(self._position)
             try:
@@ -147,7 +147,7 @@ class _DotenvParser:
             except ValueError as exc:
                 self._findings.report(mark, "", str(exc))
                 self._line()
-            self._consume(_NOTHING)
+            self._skip_blanks_and_comments()
 
     def _next(self, mark: SourceLocation) -> _RawVariable:
         """Parse the variable at the current position. Raises ValueError."""
@@ -177,10 +177,9 @@ class _DotenvParser:
         start, self._position = self._position, end if end >= 0 else len(self._text)
         return self._text[start : self._position].rstrip("\r")
 
-    def _consume(self, pattern: re.Pattern[str]) -> str:
-        match = pattern.match(self._text, self._position)
-        self._position = match.end() if match else self._position
-        return match[0] if match else ""
+    def _skip_blanks_and_comments(self) -> None:
+        if match := _NOTHING.match(self._text, self._position):
+            self._position = match.end()
 
 
 # --- variables ----------------------------------------------------------------------------------

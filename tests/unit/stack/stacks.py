@@ -5,7 +5,9 @@ from contextlib import chdir
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from swarmlet.stack.load import load_all
 from swarmlet.stack.plan import Stack, validate_stack
+from swarmlet.stack.problems import Diagnostics, StackError
 from swarmlet.stack.project import load_project
 
 #: The default name of a stack file.
@@ -34,3 +36,12 @@ def stack_of(
             profiles=profiles,
         )
         return validate_stack(project, "shop")
+
+
+def load(raw, name):
+    """The first document of a file. Raises StackError for any problem."""
+    findings = Diagnostics()
+    first, *_ = load_all(raw, name, "/", findings)
+    if findings.problems:
+        raise StackError(findings.problems)
+    return first

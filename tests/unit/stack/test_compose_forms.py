@@ -13,14 +13,13 @@ from hypothesis import strategies as st
 from swarmlet.model.spec_diff import comparable
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.interpolation import substitute
-from swarmlet.stack.load import load
 from swarmlet.stack.merge import merge_trees
 from swarmlet.stack.plan import validate_stack
 from swarmlet.stack.problems import Diagnostics, SourceFile, StackError
 from swarmlet.stack.project import load_project
 from swarmlet.stack.variables import parse_dotenv
 
-from tests.unit.stack.stacks import stack_of
+from tests.unit.stack.stacks import load, stack_of
 
 Json = Any
 

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from swarmlet.stack.dump import dump_stack
-from swarmlet.stack.load import MAX_BYTES, YamlNode, load, load_file
+from swarmlet.stack.load import MAX_BYTES, YamlNode, load_file
 from swarmlet.stack.plan import validate_stack
 from swarmlet.stack.problems import Diagnostics, StackError
 from swarmlet.stack.project import Project, load_project
 
-from tests.unit.stack.stacks import stack_of
+from tests.unit.stack.stacks import load, stack_of
 
 
 def _value(text: str) -> object:
@@ -105,7 +105,7 @@ def test_hostile_files_fail_with_one_error_within_a_second(raw):
 @pytest.mark.parametrize("path", ["/nonexistent/x.yml", "/", "\0"])
 def test_a_file_that_cannot_be_read_is_a_stack_error(path):
     with pytest.raises(StackError, match="1 problem"):
-        load_file(path)
+        load_file(path, "", Diagnostics())
 
 
 _YAML = st.text(

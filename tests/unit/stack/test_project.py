@@ -5,12 +5,11 @@ from typing import Any
 import pytest
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 from swarmlet.stack.dump import dump_stack
-from swarmlet.stack.load import load
 from swarmlet.stack.plan import Stack, validate_stack
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project
 
-from tests.unit.stack.stacks import stack_of
+from tests.unit.stack.stacks import load, stack_of
 
 Json = Any
 
