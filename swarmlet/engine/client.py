@@ -5,6 +5,7 @@ Calls raise the errors of :mod:`swarmlet.engine.http`.
 
 import contextlib
 import json
+import math
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from pathlib import Path
@@ -110,9 +111,9 @@ class Engine:
         request = EngineRequest("POST", "/images/create", query={"fromImage": image, "tag": tag})
         if plain_http:
             request = (await self.dialect()).pull_from_loopback(name, request)
-        async with self.http.stream_objects(
-            request._replace(headers=_auth(auth), read_timeout=PULL_SILENCE)
-        ) as messages:
+        headers = {"X-Registry-Auth": auth} if auth else {}
+        request = request._replace(headers=headers, read_timeout=PULL_SILENCE)
+        async with self.http.stream_objects(request) as messages:
             async for message in messages:
                 if "error" in message:
                     raise EngineError(str(message["error"]), status=500)
@@ -135,7 +136,7 @@ class Engine:
     async def remove_image(self, name: str) -> None:
         """Untag an image, and delete it if that was its last name. Raises EngineError if in use."""
         path = f"/images/{_name(name)}"
-        await self.http.call(EngineRequest("DELETE", path, read_timeout=CHANGE_TIMEOUT))
+        await self.http.call(_change("DELETE", path))
 
     # --- containers -----------------------------------------------------------------------------
 
@@ -151,21 +152,13 @@ class Engine:
     async def create(self, name: str, body: Mapping[str, Json]) -> str:
         """Create a container; returns its identifier."""
         response = await self.http.call(
-            EngineRequest(
-                "POST",
-                "/containers/create",
-                query={"name": name},
-                body=body,
-                read_timeout=CHANGE_TIMEOUT,
-            )
+            _change("POST", "/containers/create", query={"name": name}, body=body)
         )
         return str(response["Id"])
 
     async def start(self, container: str) -> None:
         """Start a container; does nothing if it already runs."""
-        await self.http.call(
-            EngineRequest("POST", f"/containers/{container}/start", read_timeout=CHANGE_TIMEOUT)
-        )
+        await self.http.call(_change("POST", f"/containers/{container}/start"))
 
     async def inspect(self, container: str) -> Json:
         details = await self.http.call(EngineRequest("GET", f"/containers/{container}/json"))
@@ -215,9 +208,7 @@ class Engine:
 
     async def create_volume(self, name: str, labels: Mapping[str, str]) -> None:
         body = {"Name": name, "Labels": dict(labels)}
-        await self.http.call(
-            EngineRequest("POST", "/volumes/create", body=body, read_timeout=CHANGE_TIMEOUT)
-        )
+        await self.http.call(_change("POST", "/volumes/create", body=body))
 
     async def remove_volume(self, name: str) -> None:
         """Remove a volume with its data; does nothing if it does not exist."""
@@ -230,7 +221,7 @@ class Engine:
 
         Without ``grace`` the container's own stop timeout applies, and the call has no timeout.
         """
-        query = {} if grace is None else {"t": str(_ceil_seconds(grace))}
+        query = {} if grace is None else {"t": str(math.ceil(grace))}  # whole seconds, never 0
         timeout = FOREVER if grace is None else Seconds(grace + STOP_MARGIN)
         await self.http.call(
             EngineRequest(
@@ -286,12 +277,7 @@ class Engine:
         """Remove a container and its anonymous volumes by force, if it exists."""
         with contextlib.suppress(NotFound):
             await self.http.call(
-                EngineRequest(
-                    "DELETE",
-                    f"/containers/{container}",
-                    query={"force": "1", "v": "1"},
-                    read_timeout=CHANGE_TIMEOUT,
-                )
+                _change("DELETE", f"/containers/{container}", query={"force": "1", "v": "1"})
             )
 
     # --- networks -------------------------------------------------------------------------------
@@ -330,9 +316,7 @@ class Engine:
     async def remove_network(self, network: str) -> None:
         """Remove a network if it exists. Raises EngineError if containers use it."""
         with contextlib.suppress(NotFound):
-            await self.http.call(
-                EngineRequest("DELETE", f"/networks/{network}", read_timeout=CHANGE_TIMEOUT)
-            )
+            await self.http.call(_change("DELETE", f"/networks/{network}"))
 
     async def connect(self, network: str, container: str, address: str) -> None:
         """Connect a container to a further network, at a given address."""
@@ -340,24 +324,13 @@ class Engine:
             "Container": container,
             "EndpointConfig": {"IPAMConfig": {"IPv4Address": address}},
         }
-        await self.http.probe(
-            EngineRequest(
-                "POST", f"/networks/{network}/connect", body=body, read_timeout=CHANGE_TIMEOUT
-            )
-        )
+        await self.http.probe(_change("POST", f"/networks/{network}/connect", body=body))
 
     async def disconnect(self, network: str, container: str) -> None:
         """Disconnect a container from a network by force; ignores a missing one."""
         body = {"Container": container, "Force": True}
         with contextlib.suppress(NotFound):
-            await self.http.probe(
-                EngineRequest(
-                    "POST",
-                    f"/networks/{network}/disconnect",
-                    body=body,
-                    read_timeout=CHANGE_TIMEOUT,
-                )
-            )
+            await self.http.probe(_change("POST", f"/networks/{network}/disconnect", body=body))
 
     # --- events ---------------------------------------------------------------------------------
 
@@ -409,6 +382,12 @@ async def _events(
     raise EngineUnavailable("the Docker Engine ended its stream of events")
 
 
+def _change(
+    method: str, path: str, *, query: Mapping[str, str] | None = None, body: Json = None
+) -> EngineRequest:
+    return EngineRequest(method, path, query, body, read_timeout=CHANGE_TIMEOUT)
+
+
 def _name(image: str) -> str:
     """Quote an image's name as a path: slashes, colons and @ stay."""
     return quote(image, safe="/:@")
@@ -422,12 +401,3 @@ def _image_and_tag(name: str) -> tuple[str, str]:
     if not colon or "/" in tag:  # the colon of a registry's port
         return name, "latest"
     return head, tag
-
-
-def _auth(auth: str) -> dict[str, str]:
-    return {"X-Registry-Auth": auth} if auth else {}
-
-
-def _ceil_seconds(grace: Seconds) -> int:
-    """Round a grace period up to the engine's whole seconds, so that it never becomes 0."""
-    return int(-(-grace // 1))

@@ -2,7 +2,9 @@
 
 import base64
 import datetime as dt
-from collections.abc import Callable, Collection, Mapping, Sequence
+import math
+import re
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -76,7 +78,7 @@ def create_body(
         "Tty": spec.tty,
         "OpenStdin": spec.open_stdin,
         "StopSignal": spec.stop_signal,
-        "StopTimeout": int(-(-stop_seconds(task.spec) // 1)),
+        "StopTimeout": math.ceil(stop_seconds(task.spec)),
         "HostConfig": _host_config(task, spec, files, api),
     }
     if spec.command:  # Docker's rule: the command replaces the entry point, and drops its Cmd
@@ -523,30 +525,18 @@ def _check(config: Json) -> HealthCheck | None:
     )
 
 
+_TIME: Final = re.compile(r"(?P<seconds>.{19})(?:\.(?P<decimals>\d+))?(?P<zone>Z|[+-]\d\d:\d\d)")
+
+
 def parse_instant(text: str) -> Instant:
     """Read the engine's RFC 3339 time with up to nine decimals; its year 1 means never."""
     if not text or text.startswith("0001-"):
         return Instant(0)
-    seconds, _, rest = text.removesuffix("Z").partition(".")
-    digits = rest[:9].rstrip("+-:") if rest.isdigit() else "".join(_leading_digits(rest))
-    zone = dt.UTC
-    moment = dt.datetime.fromisoformat(seconds[:19]).replace(tzinfo=zone)
-    offset = _offset(text)
-    nanos = int(digits.ljust(9, "0")) if digits else 0
-    return Instant((int(moment.timestamp()) - offset) * 1_000_000_000 + nanos)
-
-
-def _leading_digits(text: str) -> str:
-    return text[: next((i for i, c in enumerate(text) if not c.isdigit()), len(text))]
-
-
-def _offset(text: str) -> int:
-    """Seconds east of Greenwich, from the end of an RFC 3339 time."""
-    if text.endswith("Z"):
-        return 0
-    sign: Callable[[int], int] = (lambda n: -n) if text[-6:-5] == "-" else (lambda n: n)
-    hours, _, minutes = text[-5:].partition(":")
-    return sign(int(hours) * 3600 + int(minutes) * 60)
+    if (match := _TIME.fullmatch(text)) is None:
+        raise ValueError(f"{text!r} is no time of RFC 3339")
+    moment = dt.datetime.fromisoformat(match["seconds"] + match["zone"])
+    nanos = int((match["decimals"] or "")[:9].ljust(9, "0"))
+    return Instant(int(moment.timestamp()) * 1_000_000_000 + nanos)
 
 
 def task_id_of(summary: Mapping[str, Any]) -> str:
