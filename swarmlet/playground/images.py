@@ -14,6 +14,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from swarmlet.model.constraints import normalize_architecture
+
 BUSYBOX: Final = Path("/bin/busybox")
 #: The stacks in ``examples/`` use the last tag.
 TAGS: Final = ("busybox:lab", "busybox:latest", "busybox:1.37")
@@ -47,7 +49,7 @@ def build_archive(
 ) -> bytes:
     """Return a ``docker save`` archive with one layer. Equal input gives equal bytes."""
     config = {
-        "architecture": _architecture(),
+        "architecture": normalize_architecture(platform.machine()),
         "os": "linux",
         "created": "2024-01-01T00:00:00Z",
         "config": settings,
@@ -102,8 +104,3 @@ def _is_static(program: Path) -> bool:
     size, count = struct.unpack_from("<HH", data, 54)
     kinds = [struct.unpack_from("<I", data, first + i * size)[0] for i in range(count)]
     return 3 not in kinds
-
-
-def _architecture() -> str:
-    machine = platform.machine()
-    return {"x86_64": "amd64", "aarch64": "arm64"}.get(machine, machine)

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from swarmlet.client.api import Client
+from swarmlet.display.amounts import format_count
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.playground import (
     api_calls,
@@ -46,7 +47,7 @@ from swarmlet.playground.layout import (
     host_names,
     replacement_address,
 )
-from swarmlet.playground.progress import StepReporter, pluralize
+from swarmlet.playground.progress import StepReporter
 from swarmlet.playground.state import HostRecord, HostStatus, PlaygroundRecord, read_host_status
 from swarmlet.runtime import systemd
 
@@ -186,7 +187,7 @@ class Playground:
         """Create and start the playground's hosts; with ``init``, form a cluster of them."""
         names = [host.name for host in self.record.hosts]
         with self.progress.step(
-            f"made network {', '.join(self.record.networks)} for {pluralize(len(names), 'host')}"
+            f"made network {', '.join(self.record.networks)} for {format_count(len(names), 'host')}"
         ):
             self.layout.run_dir.mkdir(parents=True)
             self.layout.resolv_conf.write_text("nameserver 127.0.0.1\n")
@@ -197,14 +198,14 @@ class Playground:
         if self.record.ssh:
             empty_hosts.write_client_files(self.layout, self.record)
         started = "empty host" if self.record.ssh else "Docker Engine"
-        with self.progress.step(f"started {pluralize(len(names), started)}"):
+        with self.progress.step(f"started {format_count(len(names), started)}"):
             self._run_on_hosts(names, self._start_engine)
         self._load_busybox(names)
         if self.record.daemon is not None:
-            with self.progress.step(f"started {pluralize(len(names), 'daemon')}"):
+            with self.progress.step(f"started {format_count(len(names), 'daemon')}"):
                 self._run_on_hosts(names, self._start_daemon)
         if self.record.daemon is not None and init:
-            with self.progress.step(f"formed a cluster of {pluralize(len(names), 'node')}"):
+            with self.progress.step(f"formed a cluster of {format_count(len(names), 'node')}"):
                 behind_nat = [h.name for h in self.record.hosts if not self.record.advertised(h)]
                 api_calls.form_cluster(self.layout, self.record.hosts, behind_nat)
         self.record = msgspec.structs.replace(self.record, phase="ready")

@@ -36,8 +36,3 @@ class ConsoleStepReporter(StepReporter):
     def _finish(self, line: str) -> None:
         clear = console.TrustedText("\r\x1b[K" if console.is_terminal(err=True) else "")
         console.echo(console.join(clear, line), err=True)
-
-
-def pluralize(number: int, noun: str) -> str:
-    """Format a count with its noun: ``1 host``, ``2 hosts``."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

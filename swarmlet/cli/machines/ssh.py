@@ -185,13 +185,9 @@ class SshSession:
     def _errors(self) -> str:
         return os.pread(self._stderr.fileno(), _KEPT_BYTES, 0).decode(errors="replace")
 
-    def end_input(self) -> None:
-        """Close the remote program's input, at which it cleans up and exits."""
-        self._input.close()
-
     def close(self, *, wait: bool = True) -> None:
         """End the session. With ``wait``, the remote program may exit first."""
-        self.end_input()
+        self._input.close()  # at this, the remote program cleans up and exits
         with suppress(subprocess.TimeoutExpired):
             self._ssh.wait(_EXIT_WITHIN if wait else 0)
         self._ssh.terminate()

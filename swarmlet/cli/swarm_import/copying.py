@@ -2,6 +2,7 @@
 
 import datetime as dt
 import json
+import stat
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
@@ -9,7 +10,6 @@ from typing import Final, NamedTuple
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.swarm_import.core.data import container_name, is_plain, writers
 from swarmlet.cli.swarm_import.core.facts import DataPlace
-from swarmlet.cli.swarm_import.core.files import compare_listings
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.model.volumes.requests import ASIDE_LABEL
@@ -66,6 +66,23 @@ def _listing(machine: MachineSession, path: str, *, digests: bool) -> dict[str, 
     return {name: entry for frame in frames for name, entry in json.loads(frame).items()}
 
 
+def _changes(
+    source: Mapping[str, Json], target: Mapping[str, Json]
+) -> tuple[dict[str, Json], list[str]]:
+    """The entries to write, in the source's order, and the names to remove; none if equal."""
+    changed = {name for name, entry in source.items() if target.get(name) != entry}
+    remove = sorted(target.keys() - source.keys(), reverse=True)
+    if not (changed or remove):
+        return {}, []
+    # Any change alters the time of its folder, and a file that is written anew loses its links.
+    write = {
+        name: entry
+        for name, entry in source.items()
+        if name in changed or stat.S_ISDIR(entry.get("mode", 0)) or entry.get("link") in changed
+    }
+    return write, remove
+
+
 def copy_folder(
     source: MachineFolder, target: MachineFolder, labels: Mapping[str, str], *, final: bool
 ) -> int:
@@ -87,7 +104,7 @@ def copy_folder(
         with ThreadPoolExecutor(1) as pool:
             pending = pool.submit(_listing, target.machine, target_path, digests=digests)
             listing = _listing(source.machine, source_path, digests=digests)
-            write, remove = compare_listings(listing, pending.result())
+            write, remove = _changes(listing, pending.result())
         if not listing:
             raise CliError(f"{source.title} is gone")
         if write or remove:

@@ -47,7 +47,3 @@ class FrameDecoder:
             start = end
         del self._buffer[:start]
         return payloads
-
-    @property
-    def empty(self) -> bool:
-        return not self._buffer

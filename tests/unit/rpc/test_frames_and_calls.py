@@ -43,7 +43,7 @@ def test_payloads_survive_any_fragmentation(payloads, sizes):
         decoded += decoder.feed(stream[at : at + step])
         at, turn = at + step, turn + 1
     assert decoded == payloads
-    assert decoder.empty
+    assert decoder.feed(encode_frame(b"next")) == [b"next"]
 
 
 def test_oversized_frame_is_refused_before_it_is_buffered():
