@@ -103,7 +103,8 @@ def role_change_pending(name: str, role: Role, seconds: float) -> Unavailable:
     """The error for a promotion or demotion that was accepted, and is not complete."""
     cause, undo = "the other managers must have a quorum without it", "promote"
     if role is Role.MANAGER:
-        cause, undo = f"it needs 2377/tcp both ways, and the log of {name} says more", "demote"
+        cause = "it needs the nodes' port (2377/tcp by default) both ways, and its log says more"
+        undo = "demote"
     return Unavailable(
         f"node {name} has not become a {role} within {seconds:g} s; the cluster keeps trying",
         advice=f"{cause}; swarmlet node {undo} {name} takes the change back",

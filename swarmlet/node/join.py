@@ -192,8 +192,8 @@ async def join_cluster(
     )
     advice = next(
         (error.advice for error in failures.values() if isinstance(error, PeerExpired)),
-        "check the address, and check that port 2377/tcp of the manager is open; or give the "
-        "address of another manager",
+        "check the address, and check that the manager's port (2377/tcp by default) is open; or "
+        "give the address of another manager",
     )
     raise JoinUnreachable(f"no manager answers: {'; '.join(reasons)}", advice=advice)
 

@@ -564,8 +564,9 @@ def _roles(context: CheckContext) -> CheckOutcome:
         for name, role in sorted(changing.items())
     )
     fix = (
-        "a promoted node must run the managers' release and reach them at 2377/tcp in both "
-        "directions (its log says more); a demotion waits until the other managers have a quorum"
+        "a promoted node must run the managers' release, and needs the nodes' port (2377/tcp by "
+        "default) both ways; its log says more; a demotion waits until the other managers have a "
+        "quorum"
     )
     return WARNING, "; ".join(states), fix
 

@@ -466,6 +466,10 @@ async def test_an_unfinished_promotion_gives_503_also_when_the_request_is_repeat
         assert reply.status == status
 
 
+def test_the_advice_for_an_unfinished_promotion_allows_for_another_port():
+    assert "(2377/tcp by default)" in role_change_pending("worker1", Role.MANAGER, 20).advice
+
+
 async def test_leadership_can_be_transferred_to_a_manager_but_not_to_a_worker(api, backend):
     backend.add_node("worker1")
     refused = await ask(api, "POST", "/swarmlet/nodes/worker1/lead")

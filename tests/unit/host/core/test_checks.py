@@ -191,6 +191,11 @@ def test_unfinished_promotions_and_demotions_are_reported():
     )
 
 
+def test_the_advice_for_an_unfinished_promotion_allows_for_another_port():
+    member = replace(MANAGER, changing_roles={"w1": "manager"})
+    assert "(2377/tcp by default)" in results_of(replace(WELL, member=member))["roles"].fix
+
+
 def test_archived_raft_logs_are_mentioned_without_failing_the_membership_check():
     member = MembershipFacts(state="active", set_aside=("/var/lib/swarmlet/set-aside/1",))
     outcome = results_of(replace(WELL, member=member))["membership"]
