@@ -78,8 +78,7 @@ class Restic:
 
     def is_known(self) -> bool:
         """Whether the newest true state has a backup of each volume that gets backups."""
-        machines = set(self.world.machines.values()) - self.world.checks.doubted
-        views = [m.manager.replica.view for m in machines if m.manager]
+        views = (m.manager.replica.view for m in self.world._trusted_managers())
         newest = max(views, key=lambda view: view.index, default=None)
         groups = [g for g in newest.volumes.ordered() if g.id != "logs"] if newest else []
         return bool(groups) and all(group.backups for group in groups)
