@@ -564,9 +564,8 @@ def _roles(context: CheckContext) -> CheckOutcome:
         for name, role in sorted(changing.items())
     )
     fix = (
-        "a promoted node must run the managers' release, and needs the nodes' port (2377/tcp by "
-        "default) both ways; its log says more; a demotion waits until the other managers have a "
-        "quorum"
+        "a promoted node must run the managers' release, and its port (2377/tcp by default) must "
+        "be open both ways; read its log; a demotion waits until the other managers have a quorum"
     )
     return WARNING, "; ".join(states), fix
 

@@ -466,7 +466,7 @@ async def test_an_unfinished_promotion_gives_503_also_when_the_request_is_repeat
         assert reply.status == status
 
 
-def test_the_advice_for_an_unfinished_promotion_allows_for_another_port():
+def test_a_promotion_that_times_out_names_port_2377_only_as_the_default():
     assert "(2377/tcp by default)" in role_change_pending("worker1", Role.MANAGER, 20).advice
 
 

@@ -191,7 +191,7 @@ def test_unfinished_promotions_and_demotions_are_reported():
     )
 
 
-def test_the_advice_for_an_unfinished_promotion_allows_for_another_port():
+def test_doctor_names_port_2377_only_as_the_default_when_a_promotion_is_stuck():
     member = replace(MANAGER, changing_roles={"w1": "manager"})
     assert "(2377/tcp by default)" in results_of(replace(WELL, member=member))["roles"].fix
 
