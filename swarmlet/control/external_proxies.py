@@ -5,7 +5,7 @@ Meanwhile the leader withholds the stop from the task's node (:mod:`swarmlet.man
 
 from collections.abc import Iterator
 
-from swarmlet.control.forwarding import is_serving, is_stopping
+from swarmlet.control.forwarding import is_stopping
 from swarmlet.model.external_proxies import SHUTDOWN_DELAY, shutdown_delay
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.quantities import format_duration
@@ -34,7 +34,7 @@ def _service_delay(service: Service) -> int:
 def is_served(view: StoreView, service_id: str) -> bool:
     """Whether a service has a serving task. If not, a delay would only hold up the successors."""
     down = view.down_nodes()
-    return any(is_serving(t) and t.node_id not in down for t in view.active_tasks(service_id))
+    return any(t.serves and t.node_id not in down for t in view.active_tasks(service_id))
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:

@@ -161,7 +161,7 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         node=host.number,
         hostname=_hostname(view, task, host) or _default_hostname(task),
         attachments=task.attachments,
-        serving=is_serving(task),
+        serving=task.serves,
         weight=0 if is_canary else _weight(task),
         canary_weight=_weight(task) if is_canary else 0,
     )
@@ -200,12 +200,6 @@ def _hostname(view: StoreView, task: Task, host: Node) -> str:
 def _default_hostname(task: Task) -> str:
     """The engine's default hostname of a container, which programs may send to their peers."""
     return task.container_id[:SHORT_ID]
-
-
-def is_serving(task: Task) -> bool:
-    """Whether a task may get new connections: its whole group is healthy, and it is to stay."""
-    runs = task.is_up
-    return runs and task.desired <= TaskState.RUNNING and not task.missing_members
 
 
 def is_stopping(task: Task) -> bool:

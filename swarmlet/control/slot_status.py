@@ -15,7 +15,6 @@ from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
-from swarmlet.control.forwarding import is_serving
 from swarmlet.control.sidecars.status import awaits_update, suits_group
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
@@ -225,7 +224,7 @@ class SlotEvaluator:
         if slot.canary is not None:
             yield SlotCondition.CANARY
             self._watch_progress(slot, service, slot.canary)
-            if is_serving(slot.canary):
+            if slot.canary.serves:
                 yield SlotCondition.CANARY_SERVING
             elif is_unschedulable(slot.canary):
                 yield SlotCondition.CANARY_PENDING

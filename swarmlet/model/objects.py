@@ -98,7 +98,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 
     ``halted``: the task has no process now and gets no traffic, but may resume in the same
     container: its engine went down, or the cause of its exit is not known yet. ``failed_check`` is
-    the output of its health check, while that fails or if it ended the task.
+    the output of its health check, while that fails or if it ended the task. ``unready`` says why
+    a healthy container takes no clients: it does not listen, or its readiness check fails.
     """
 
     state: TaskState
@@ -108,6 +109,7 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     container: ContainerStatus | None = None
     halted: bool = False
     failed_check: str = ""
+    unready: str = ""
 
     @property
     def reason(self) -> str:
@@ -193,7 +195,8 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     time of 0 is unset. ``job_iteration`` is the run of its job; None outside jobs.
     ``nominated_node`` reserves room for a pending task that has preempted others. ``usage`` is the
     measured or expected usage, if its service is placed by usage. A sidecar's task has the ID of
-    its ``main_task``, and that task has a ``group``.
+    its ``main_task``, and that task has a ``group``. ``unready_since`` is when a running task
+    stopped serving, until it serves again.
     """
 
     service_id: str
@@ -217,6 +220,7 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     usage: Resources | None = None
     main_task: str = ""
     group: TaskGroup | None = None
+    unready_since: Instant = Instant(0)
 
     @property
     def reservations(self) -> Resources:
@@ -284,6 +288,12 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     def is_up(self) -> bool:
         """Whether the task runs, and its container is not halted."""
         return self.status.state is _RUNNING and not self.status.halted
+
+    @property
+    def serves(self) -> bool:
+        """Whether the task takes clients: it and its sidecars are ready, and it is to stay."""
+        is_ready = self.is_up and not self.status.unready and not self.missing_members
+        return is_ready and self.desired <= _RUNNING
 
     @property
     def is_leaving(self) -> bool:

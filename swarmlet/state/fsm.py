@@ -638,6 +638,9 @@ def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:
 
 def _write_task(store: Store, task: Task, now: Instant) -> Task:
     task = _finalize(replace(task, version=store.index, updated_at=now), now)
+    is_unready = task.is_active and task.status.state is TaskState.RUNNING and not task.serves
+    if is_unready != bool(task.unready_since) and store.effective_format >= formats.V0_4:
+        task = replace(task, unready_since=now if is_unready else Instant(0))
     store.put_task(task)
     return task
 

@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.control import restart
-from swarmlet.control.forwarding import is_serving
 from swarmlet.model.autoscaling import ScalingPolicy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.runtime.clock import SECOND, Instant
@@ -65,7 +64,7 @@ class LoadCounter:
 
     def add(self, task: Task, figures: Mapping[str, float]) -> None:
         """Count a task, unless it has no process or its node is down."""
-        if not is_serving(task) or task.node_id in self._view.down_nodes():
+        if not task.serves or task.node_id in self._view.down_nodes():
             return
         self.serving += 1
         is_busy = False

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control import updater
-from swarmlet.control.forwarding import is_serving
 from swarmlet.control.https.requests import RequestTable
 from swarmlet.control.releases import status as release
 from swarmlet.control.releases.request_analysis import (
@@ -360,7 +359,7 @@ def _serving_tasks(view: StoreView, service: Service) -> tuple[list[Task], list[
     groups: tuple[list[Task], list[Task]] = ([], [])
     for task in view.active_tasks(service.id):
         group = groups[task.spec_version >= first]
-        if len(group) < MAX_TASKS and is_serving(task):
+        if len(group) < MAX_TASKS and task.serves:
             group.append(task)
     return groups
 

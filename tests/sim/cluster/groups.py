@@ -1,6 +1,5 @@
 """A user who makes and changes a service with sidecars, and the checks of groups (promise 18)."""
 
-from swarmlet.control.forwarding import is_serving
 from swarmlet.model.objects import TaskState
 from swarmlet.model.sidecars import OF
 
@@ -109,7 +108,7 @@ class GroupUser:
                     running.add(task.main_task)
             waiting = (task.id for task in mains if task.status.state < TaskState.RUNNING)
             self._members.update((sidecar.id, ident) for ident in (*running, *waiting))
-            for task in filter(is_serving, mains):
+            for task in (main for main in mains if main.serves):
                 is_whole = task.id in running or (sidecar.id, task.id) not in self._members
                 self._require(is_whole, f"{task.name} serves without {sidecar.spec.name}")
 

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 import trio
 from swarmlet.consensus.interface import RaftSettings
-from swarmlet.control.forwarding import is_serving
 
 from tests.sim.cluster.ablations import ABLATIONS
 from tests.sim.cluster.groups import GroupUser
@@ -110,7 +109,7 @@ class StoryWorld(World):
         """Create a service, and wait until the managers know that its replicas run."""
         ident = (await self.request("POST", "/services/create", spec))["ID"]
         replicas = spec["Mode"]["Replicated"]["Replicas"]
-        await self.until(lambda: sum(map(is_serving, self.view.active_tasks(ident))) >= replicas)
+        await self.until(lambda: sum(t.serves for t in self.view.active_tasks(ident)) >= replicas)
 
     @contextmanager
     def isolated(self, *machines: Machine):

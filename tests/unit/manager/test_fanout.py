@@ -198,7 +198,7 @@ async def test_nodes_converge_on_their_records(rig, large, seed, autojump_clock,
                 continue
             await trio.sleep(PATIENCE / 2)
             assert {t.id for t in view.tasks() if forwarding.is_stopping(t)} <= agents.stopped
-            assert {t.id for t in view.tasks() if forwarding.is_serving(t)} <= {*agents.assigned}
+            assert {t.id for t in view.tasks() if t.serves} <= {*agents.assigned}
             for node_id, records in agents.records.items():
                 assert records.tables.services | records.tables.tasks == expected(view, node_id)
     updates = [update for node_id in NODES for update in agents.updates[node_id]]

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.autoscaling.autoscaler import wake_command
-from swarmlet.control.forwarding import is_serving
 from swarmlet.control.health import evaluate_health
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.orchestrator import Orchestrator
@@ -70,7 +69,7 @@ def start(world, *services):
 
 def serving(world):
     down = world.store.down_nodes()
-    return [task for task in world.wanted() if is_serving(task) and task.node_id not in down]
+    return [task for task in world.wanted() if task.serves and task.node_id not in down]
 
 
 def images(world, ident="log"):

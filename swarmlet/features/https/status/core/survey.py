@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.control.forwarding import is_serving
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.features.https.proxy.core.messages import ProxyCheck
 from swarmlet.features.https.status.core.names import name_report
@@ -73,7 +72,7 @@ class RouteSurvey:
         self, view: StoreView, service: Service, loads: RouteLoads | None = None
     ) -> Iterator[RouteReport]:
         """A report for each host name of each route of a service."""
-        running = [task for task in view.active_tasks(service.id) if is_serving(task)]
+        running = [task for task in view.active_tasks(service.id) if task.serves]
         # A task that began before the service's first route may be in no network.
         tasks = [task for task in running if task.attachments]
         for position, route in enumerate(view.routes.of(service.id)):
