@@ -114,6 +114,7 @@ ROOT: Final[CommandTree] = {
             "rollback": _entry(
                 "service.change:rollback", "Return to an earlier version of a service"
             ),
+            "override": _entry("service.change:override", "Let work that waits for a budget go on"),
             "rm": _entry("service.change:rm", "Remove services and their tasks"),
             "inspect": _entry("service.show:inspect", "Show details of services"),
             "logs": _entry("logs:service", "Show the logs of services"),

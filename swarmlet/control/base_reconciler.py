@@ -6,7 +6,8 @@ from itertools import islice
 from typing import Final
 
 from swarmlet.control import lost_nodes
-from swarmlet.control.decision import change_commands, earlier, shut_down
+from swarmlet.control.budgets import RECHECK, Gate
+from swarmlet.control.decision import change_commands, earlier
 from swarmlet.control.slot_index import SlotIndex
 from swarmlet.control.slot_status import SlotCondition, SlotStatus
 from swarmlet.model.objects import Service, Task, TaskState
@@ -24,7 +25,7 @@ class BaseReconciler:
     Each kind of change covers at most ``limit`` slots; the others follow in the next decision.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the inputs of one decision
         self,
         view: StoreView,
         service: Service,
@@ -33,7 +34,9 @@ class BaseReconciler:
         *,
         index: SlotIndex,
         limit: int,
+        gate: Gate,
     ) -> None:
+        self._gate = gate
         self.index = index
         self.limit = limit
         self.view = view
@@ -42,6 +45,7 @@ class BaseReconciler:
         self.now = now
         self.wake_at: Instant | None = index.expires_at
         self._new_id = new_id
+        self._waits_for = ""
         self._changes: list[TaskChange] = []
         #: By spec version.
         self._new = defaultdict[int, list[NewTask]](list)
@@ -68,8 +72,15 @@ class BaseReconciler:
         """The first ``limit`` slots that are in the given condition, such as RUNNING or EMPTY."""
         return list(islice(self.index.slots(condition), self.limit))
 
-    def stop(self, task: Task) -> None:
-        self._changes.append(shut_down(task.id))
+    def stop(self, task: Task) -> bool:
+        """Stop a task. Returns False, and tries again later, while its budget forbids that."""
+        change = self._gate.stop(task)
+        if change is None:
+            self.requeue_at(Instant(self.now + RECHECK))
+            self._waits_for = self._gate.waits_for
+        else:
+            self._changes.append(change)
+        return change is not None
 
     def remove_task(self, task: Task) -> None:
         """Mark a task for removal, together with its record and its container."""

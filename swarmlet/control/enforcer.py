@@ -11,13 +11,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.control import evictions, lost_nodes
+from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import (
     ALWAYS_STEADY,
     Decision,
     DirtyKey,
     build_decision,
     change_commands,
-    shut_down,
 )
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
@@ -50,12 +50,16 @@ def decide(
     annotations: list[TaskAnnotation] = []
     wakeups: dict[DirtyKey, Instant] = {}
     templates: dict[str, TaskTemplate] = {}
+    gate = Gate(view, now)
     for node_id in sorted(set(nodes)):
         for task in _tasks_to_evict(view, node_id, now, steady_since, templates):
-            if not _drains_gradually(view, task):
-                changes.append(shut_down(task.id))
-            elif eviction := _drain_eviction(task, now):
-                annotations.append(evictions.record(task, eviction))
+            if _drains_gradually(view, task):
+                if eviction := _drain_eviction(task, now):
+                    annotations.append(evictions.record(task, eviction))
+            elif stop := gate.stop(task):
+                changes.append(stop)
+            else:
+                wakeups[node_id] = Instant(now + RECHECK)
         orphaned_at = _orphan_deadline(view, node_id, now, steady_since)
         if orphaned_at is None:
             continue

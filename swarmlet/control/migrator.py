@@ -14,7 +14,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control import evictions, fallback, lost_nodes, restart, scheduler, updater
-from swarmlet.control.decision import change_commands, earlier, shut_down
+from swarmlet.control.budgets import RECHECK, Gate
+from swarmlet.control.decision import change_commands, earlier
 from swarmlet.control.evictions import eviction_of, slot_name
 from swarmlet.control.filters import explain
 from swarmlet.control.nodeset import NodeSet
@@ -46,8 +47,8 @@ _STEP: Final = 100
 class Migrator:
     """Computes the next commands that move one service's tasks to other nodes.
 
-    ``blocked`` lists the moves whose target node lacks room, each with the reason, if the service
-    has no other move in progress.
+    ``blocked`` lists the moves that lack room or that a budget holds, each with the reason, if the
+    service has no other move in progress.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Migrator:
         self._nodes = nodes
         self._now = now
         self._new_id = new_id
+        self._gate = Gate(view, now)
         self._policy = update_policy(service.stable.spec.update_config)
         self._annotations: list[TaskAnnotation] = []
         self._inherited: list[TaskAnnotation] = []
@@ -115,12 +117,20 @@ class Migrator:
         self._annotations.append(evictions.advance(task, EvictionState.CANCELLED, message))
 
     def _finish(self, task: Task, message: str = "") -> None:
-        self._stop(task)
-        self._annotations.append(evictions.advance(task, EvictionState.DONE, message))
+        if self._stop(task):
+            self._annotations.append(evictions.advance(task, EvictionState.DONE, message))
 
-    def _stop(self, task: Task) -> None:
-        if task.is_active:
-            self._changes.append(shut_down(task.id))
+    def _stop(self, task: Task) -> bool:
+        """Stop a task if it is active. Returns False while its budget forbids that."""
+        if self._obstacle_to_stop(task):
+            return False
+        self._changes += filter(None, [self._gate.stop(task)] if task.is_active else [])
+        return True
+
+    def _obstacle_to_stop(self, task: Task) -> str:
+        if reason := self._gate.obstacle(task):
+            self.wake_at = earlier(self.wake_at, Instant(self._now + RECHECK))
+        return reason and f"it would have to wait for {reason}"
 
     def _has_passed(self, since: Instant, period: int) -> bool:
         """Whether a period is over; it also is if the clock was set back to before it."""
@@ -157,7 +167,11 @@ class Migrator:
             if self._has_passed(successor.running_at, max(delay, self._policy.monitor)):
                 self._finish(task)
             return not self._has_passed(successor.running_at, delay)
-        elif task.is_active and self._has_drained_for(task, DRAIN_DEADLINE):
+        elif (
+            task.is_active
+            and self._has_drained_for(task, DRAIN_DEADLINE)
+            and not self._obstacle_to_stop(task)
+        ):
             self._finish(task, f"{slot_name(task)} stops: its successor did not start in time")
         else:
             self._await_start(task, successor)
@@ -178,7 +192,7 @@ class Migrator:
                 )
         elif deadline is not None and deadline <= self._now:
             self._stop(successor)
-            self._fail(task, "its successor did not start in time")
+            self._fail(task, self._obstacle_to_stop(task) or "its successor did not start in time")
         else:
             self.wake_at = earlier(self.wake_at, deadline)
             if not self._policy.start_first and successor.status.state >= TaskState.READY:
@@ -190,7 +204,10 @@ class Migrator:
             self._has_failed = True
             self.cancel(task, reason)
         elif task.is_active:
-            host, failures = node_name(self._view, task.node_id), eviction.failures + 1
+            host, failures = (
+                node_name(self._view, task.node_id),
+                min(eviction.failures + 1, MAX_FAILURES),
+            )
             message = (
                 f"{slot_name(task)} did not leave {host} "
                 f"(attempt {failures} of {MAX_FAILURES}): {reason}"
@@ -220,9 +237,11 @@ class Migrator:
             return self._start_at_target(task, eviction.target)
         if not evictions.is_drained(self._view, task):
             self._annotations.append(evictions.advance(task, EvictionState.CANCELLED))
+        elif not self._policy.start_first and self._obstacle_to_stop(task):
+            return False
         elif not eviction.message or self._has_passed(eviction.at, RETRY_DELAY):
             starting = self._adopt_successor(task)
-            if eviction.failures < MAX_FAILURES:
+            if eviction.failures < MAX_FAILURES or self._obstacle_to_stop(task):
                 self._begin(task, starting or self._create(task), "another node")
             else:
                 # The task may hold a lock that its successor needs. The restart policy counts the
@@ -270,6 +289,9 @@ class Migrator:
             return False
         if not self._policy.start_first and self._starting:
             return True
+        if not self._policy.start_first and (obstacle := self._obstacle_to_stop(task)):
+            self.blocked.append((task, obstacle))
+            return False
         successor = replace(task, spec=self._service.spec.template, generic_resources=())
         successor = as_unplaced(self._view, successor)
         needs = scheduler.requirements(self._view, self._nodes.policies, successor)

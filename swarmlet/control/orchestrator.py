@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from swarmlet.control import dirty
 from swarmlet.control.base_reconciler import BaseReconciler
+from swarmlet.control.budgets import Gate
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision, earlier
 from swarmlet.control.nodeset import host_ports
 from swarmlet.control.ranking import preference_rank
@@ -77,7 +78,7 @@ class Orchestrator:
         commands: list[AnyCommand] = []
         wakeups: dict[DirtyKey, Instant] = {}
         deferred: set[DirtyKey] = set()
-        room = self._limit
+        room, gate = self._limit, Gate(view, now)
         for service_id in sorted(set(services), key=self._order):
             if room <= 0:
                 deferred.add(service_id)
@@ -108,7 +109,9 @@ class Orchestrator:
                 deferred.add(service_id)
                 continue
             reconciler_type = _reconciler_for(service.spec)
-            plan = reconciler_type(view, service, now, self._new_id, index=index, limit=self._limit)
+            plan = reconciler_type(
+                view, service, now, self._new_id, index=index, limit=self._limit, gate=gate
+            )
             plan.reconcile()
             commands += plan.commands()
             room -= plan.size

@@ -12,6 +12,7 @@ from typing import Final
 from swarmlet.control import updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
+from swarmlet.control.budgets import Gate
 from swarmlet.control.releases import canaries
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import (
@@ -21,7 +22,7 @@ from swarmlet.control.slot_status import (
     SlotStatus,
 )
 from swarmlet.control.updater import fits_instead
-from swarmlet.model.objects import Service, Task
+from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, PutService
 from swarmlet.state.store import SlotKey, StoreView
@@ -41,7 +42,7 @@ class ServiceReconciler(BaseReconciler):
     ``new_slots`` more that never had a task.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the inputs of one decision
         self,
         view: StoreView,
         service: Service,
@@ -50,8 +51,9 @@ class ServiceReconciler(BaseReconciler):
         *,
         index: SlotIndex,
         limit: int,
+        gate: Gate,
     ) -> None:
-        super().__init__(view, service, now, new_id, index=index, limit=limit)
+        super().__init__(view, service, now, new_id, index=index, limit=limit, gate=gate)
         self.cutoff: SlotPosition = (SlotRank.UNUSED, 0, "")
         self.new_slots = 0
         self._evaluator = SlotEvaluator(view, service, now, index.steady_since)
@@ -73,7 +75,11 @@ class ServiceReconciler(BaseReconciler):
             return
         is_scaled = self.scale()
         actionable = self.first_slots(SlotCondition.ACTIONABLE)
-        self._changes += [change for slot in actionable for change in slot.stops]
+        for change in (change for slot in actionable for change in slot.stops):
+            if change.desired is TaskState.SHUTDOWN and (task := self.view.task(change.id)):
+                self.stop(task)
+            else:
+                self._changes.append(change)
         if is_scaled and len(actionable) == self.index.count(SlotCondition.ACTIONABLE):
             self._update()
         for slot in actionable:
@@ -157,6 +163,8 @@ class ServiceReconciler(BaseReconciler):
             self._update_command = step.check_completion(
                 skipped, self._count(SlotCondition.SKIPPED)
             )
+        elif self._waits_for:
+            self._update_command = step.report_reason(self._waits_for)
         else:
             waiting = SlotCondition.SKIPPED if self._is_untried else SlotCondition.WAITING
             slot = next(self.index.slots(waiting), None)
@@ -227,11 +235,11 @@ class ServiceReconciler(BaseReconciler):
         for slot in islice(queue, self.limit):
             if 0 < policy.parallelism <= busy:
                 break
-            busy += SlotCondition.BUSY not in slot.conditions
             if policy.start_first and self.keeps_running(_task(slot)):
                 self._create(slot.key, self.now, predecessor=slot.task)
-            else:
-                self._replace(_task(slot))
+            elif not self._replace(_task(slot)):
+                continue  # a later slot may serve nobody, and so be free to stop
+            busy += SlotCondition.BUSY not in slot.conditions
 
     def _queued_slots(self, parallelism: int) -> Iterator[SlotStatus]:
         """The slots yet to be updated, lowest first, in small batches that share a node."""
@@ -260,14 +268,14 @@ class ServiceReconciler(BaseReconciler):
                 replicas[task.node_id] = sum(
                     t.service_id == task.service_id and t.is_active for t in others
                 )
-            if replicas[task.node_id] > max_replicas:
-                self.stop(task)
+            if replicas[task.node_id] > max_replicas and self.stop(task):
                 self._replaced_slots.add(task.slot_key)
 
-    def _replace(self, task: Task, version: Service | None = None) -> None:
-        self.stop(task)
-        self._replaced_slots.add(task.slot_key)
-        self._create(task.slot_key, self.now, version=version)
+    def _replace(self, task: Task, version: Service | None = None) -> bool:
+        if is_stopped := self.stop(task):
+            self._replaced_slots.add(task.slot_key)
+            self._create(task.slot_key, self.now, version=version)
+        return is_stopped
 
 
 def _task(slot: SlotStatus) -> Task:

@@ -20,7 +20,8 @@ from msgspec.structs import replace
 from swarmlet.control import connectivity, evictions
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling import sleepers
-from swarmlet.control.decision import Decision, change_commands, shut_down
+from swarmlet.control.budgets import RECHECK, Gate
+from swarmlet.control.decision import Decision, change_commands, earlier, shut_down
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
 from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.control.lost_nodes import is_down
@@ -91,6 +92,7 @@ def decide(
     scheduling.undo()
     # A released address is reusable only after a delay, whose end changes no state.
     wake_at = Instant(now + REST) if scheduling.full_networks else None
+    wake_at = earlier(wake_at, Instant(now + RECHECK) if scheduling.awaits_budget else None)
     commands = evictions.annotation_commands(scheduling.annotations) + change_commands(
         scheduling.changes
     )
@@ -188,6 +190,7 @@ class _SchedulingPass:
         self.changes: list[TaskChange] = []
         self.annotations: list[TaskAnnotation] = []
         self.full_networks: set[str] = set()  # without a free address for a task
+        self.awaits_budget = False  # a task could preempt others, were it not for their budget
         self._view = view
         self._nodes = nodes
         self._free_addresses: dict[str, int] = {}  # addresses left, by network
@@ -359,7 +362,7 @@ class _SchedulingPass:
         if not self._may_preempt(needs):
             return 0
         preemptor = self._preemptor or control_preemption.Preemptor(
-            self._view, self._nodes.policies, needs, self._evicted
+            self._view, self._nodes.policies, needs, self._evicted, self._now
         )
         self._preemptor = preemptor
         is_first = not any(needs.service_id in load.services for load in self._nodes.loads.values())
@@ -368,6 +371,7 @@ class _SchedulingPass:
         for count, task in enumerate(tasks):
             preemption = preemptor.choose(candidates)
             if preemption is None:
+                self.awaits_budget |= preemptor.has_spared
                 return count
             self._nominate(task, preemption)
             preemptor.take_spares(allowed=False)
@@ -391,7 +395,7 @@ class _SchedulingPass:
                 reason=EvictionReason.PREEMPTION, state=EvictionState.DONE, message=message
             )
             self.annotations.append(evictions.record(victim, eviction))
-            self.changes.append(shut_down(victim.id))
+            self.changes += filter(None, [Gate(self._view, self._now, self._evicted).stop(victim)])
             self._evicted.add(victim.id)
         load.add_task(task)
         self._reservations.append((load, task))

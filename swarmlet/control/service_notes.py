@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import allowed_clients, connectivity, external_proxies, fallback
+from swarmlet.control import allowed_clients, connectivity, external_proxies, fallback, planned_work
 from swarmlet.control.autoscaling.autoscaler import scaling_notes
 from swarmlet.control.https import certificate_status, route_notes
 from swarmlet.control.images import store as images
@@ -60,4 +60,5 @@ def service_notes(view: StoreView, service: Service) -> tuple[tuple[str, str], .
 
 def timed_notes(view: StoreView, service: Service, now: Instant) -> list[tuple[str, str]]:
     """The notes that change with time alone."""
-    return [("volume", line) for line in volume_notes.service_risks(view, service, now)]
+    sources = {"volume": volume_notes.service_risks, "budget": planned_work.notes}
+    return [(topic, line) for topic in sources for line in sources[topic](view, service, now)]

@@ -12,6 +12,7 @@ import msgspec
 
 from swarmlet.control import fallback, lost_nodes, restart, updater
 from swarmlet.control.autoscaling import sleepers
+from swarmlet.control.budgets import BROKEN_AFTER
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
@@ -531,10 +532,21 @@ class SlotEvaluator:
             if stands_in and self._is_due(slot, updater.progress_deadline(self._service, task)):
                 stands_in = False  # no update waits for ever
             yield SlotCondition.STAND_IN if stands_in else SlotCondition.EXPENDABLE
+        elif self._was_broken(slot, task):
+            yield SlotCondition.EXPENDABLE
         elif slot.attempt is None:
             yield SlotCondition.QUEUED
         elif self._is_due(slot, self.next_start(slot.key, from_end=True)):
             yield SlotCondition.RETRY
+
+    def _was_broken(self, slot: SlotStatus, task: Task) -> bool:
+        """Whether a task has not served since before the update. Such members may need each other.
+
+        One that fails later keeps its turn: the new version may be the cause.
+        """
+        status = self._service.update_status
+        is_earlier = status is not None and 0 < task.unready_since < status.started_at
+        return is_earlier and self._is_due(slot, task.unready_since + BROKEN_AFTER)
 
 
 def is_running(task: Task) -> bool:

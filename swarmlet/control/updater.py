@@ -23,6 +23,7 @@ from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.autoscaling import is_asleep
+from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import (
     PROGRESS_GRACE,
     UpdatePolicy,
@@ -134,7 +135,11 @@ def with_previous_spec(
     aborted = service.release is not None
     target = spec or (service.stable.spec if aborted else previous_spec(service))
     status = UpdateStatus(
-        state=UpdateState.ROLLBACK_STARTED, started_at=now, message=message, aborted=aborted
+        state=UpdateState.ROLLBACK_STARTED,
+        started_at=now,
+        message=message,
+        aborted=aborted,
+        budget=budget_labels(service.spec.labels),
     )
     return replace(
         service,

@@ -5,6 +5,7 @@ from typing import Final
 from swarmlet.features.access.feature import ACCESS
 from swarmlet.features.audit.feature import AUDIT
 from swarmlet.features.autoscaling.feature import AUTOSCALING
+from swarmlet.features.budgets.feature import BUDGETS
 from swarmlet.features.daemon_ports.feature import DAEMON_PORTS
 from swarmlet.features.dashboard.feature import DASHBOARD
 from swarmlet.features.diagnostics.feature import DIAGNOSTICS
@@ -25,6 +26,7 @@ FEATURES: Final = (
     ACCESS,
     AUDIT,
     AUTOSCALING,
+    BUDGETS,
     DAEMON_PORTS,
     DASHBOARD,
     DIAGNOSTICS,

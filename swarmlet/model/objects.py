@@ -196,7 +196,7 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     ``nominated_node`` reserves room for a pending task that has preempted others. ``usage`` is the
     measured or expected usage, if its service is placed by usage. A sidecar's task has the ID of
     its ``main_task``, and that task has a ``group``. ``unready_since`` is when a running task
-    stopped serving, until it serves again.
+    stopped serving, until it serves again. Since ``overridden_at``, its budget does not hold it.
     """
 
     service_id: str
@@ -221,6 +221,7 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     main_task: str = ""
     group: TaskGroup | None = None
     unready_since: Instant = Instant(0)
+    overridden_at: Instant = Instant(0)
 
     @property
     def reservations(self) -> Resources:
@@ -361,6 +362,8 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     fallback: Fallback | None = None
     #: Steps of its release, counted from 1, that have passed by their time alone.
     untested_steps: tuple[int, ...] = ()
+    #: For a rollback: the budget's labels in the version that it undoes.
+    budget: Labels = {}
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

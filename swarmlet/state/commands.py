@@ -286,6 +286,11 @@ class TaskChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     node_id: str | None = None
     status: TaskStatus | None = None
     late_at: Instant | None = None
+    #: For a planned stop: a budget's services, and how many members must be left (:mod:`.budgets`).
+    leaves: tuple[tuple[str, ...], int] | None = None
+
+
+formats.SINCE[TaskChange] = {"leaves": formats.V0_4}
 
 
 class ChangeTasks(Command, frozen=True, kw_only=True):
@@ -301,6 +306,10 @@ class TaskAnnotation(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     eviction: Eviction | None = None
     nominated_node: str | None = None
     usage: Resources | None = None
+    is_overridden: bool = False
+
+
+formats.SINCE[TaskAnnotation] = {"is_overridden": formats.V0_4}
 
 
 class AnnotateTasks(Command, frozen=True, kw_only=True):

@@ -43,6 +43,7 @@ V0_3: Final = 7
 #: The format of swarmlet 0.4. A standby copy names a plain container that would block its takeover.
 #: Every address that counts as free is allocated, also if the clocks of managers differ.
 #: A service that keeps some of its routes gets no spec that rules routes out.
+#: Tasks say whether they serve, and a planned stop is refused if too few members would be left.
 V0_4: Final = 8
 #: The newest format that this version reads.
 NEWEST: Final = V0_4
@@ -60,6 +61,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "starts_first": V0_3,
         "fallback": V0_3,
         "untested_steps": V0_3,
+        "budget": V0_4,
     },
     ScalingStatus: {"busy": V0_3, "data_nodes": V0_3},
     NodeDescription: {
@@ -77,6 +79,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "main_task": V0_3,
         "group": V0_3,
         "unready_since": V0_4,
+        "overridden_at": V0_4,
     },
     TaskStatus: {"failed_check": V0_3, "unready": V0_4},
     BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},

@@ -7,6 +7,7 @@ applied the same log holds the same bytes (tests/property).
 
 from collections.abc import Iterable
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
@@ -33,6 +34,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state import (
     access,
     allocator,
+    budgets,
     commands,
     formats,
     history,
@@ -73,9 +75,11 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     if batch.format > store.format:  # features of services may have waited for it
         store.change.services.update(service.id for service in store.services())
     store.format = max(store.format, batch.format)
-    outcomes = [APPLY_FUNCTIONS[type(c)](store, c, batch.at) for c in batch.commands]
+    # The commands after a refused stop may build on it, so they are refused too.
+    allowed = takewhile(lambda command: not budgets.overdraws(store, command), batch.commands)
+    outcomes = [APPLY_FUNCTIONS[type(c)](store, c, batch.at) for c in allowed]
     store.effective_format = store.format
-    return outcomes
+    return outcomes + [STALE] * (len(batch.commands) - len(outcomes))
 
 
 def _metadata(store: Store, old: StoreObject | None, now: Instant) -> dict[str, Any]:
@@ -526,6 +530,8 @@ def _annotate_tasks(store: Store, command: commands.AnnotateTasks, now: Instant)
             _announce_eviction(store, task, annotation.eviction)
         if annotation.nominated_node is not None:
             fields["nominated_node"] = annotation.nominated_node
+        if annotation.is_overridden:
+            fields["overridden_at"] = now
         if annotation.usage is not None:
             fields["usage"] = None if annotation.usage == Resources() else annotation.usage
         _update_task(store, task, now, **fields)

@@ -64,6 +64,8 @@ def update(app: App, /, node: str, **given: Json) -> None:
         _edit(spec, given)
         return True
 
+    if given["availability"] == "drain":
+        _warn_of_drain(app, node)
     edit_node(app, node, edit)
     warn_of_ignored_labels(app, [label.partition("=")[0] for label in given["label_add"]], "node")
     app.out(node)
@@ -138,6 +140,7 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
     limit = parse_timeout(timeout) if wait else None
 
     def drain_node(name: str) -> None:
+        _warn_of_drain(app, name, waits=wait)
         edit_node(app, name, _set("Availability", "drain"))
         if wait:
             _wait_empty(app, name, limit)
@@ -146,6 +149,18 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
 
     for_each_name(app, node, drain_node)
+
+
+def drain_budgets(app: App, node_id: str) -> Json:
+    """Fetch the lines of what a drain is ``Waiting`` for, and its ``Warnings``."""
+    found = app.client.find(f"/swarmlet/nodes/{quote_segment(node_id)}/budgets")
+    return found or {"Waiting": [], "Warnings": []}
+
+
+def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
+    budgets = drain_budgets(app, resolve_node(app, name)["ID"])
+    for line in budgets["Warnings"] + ([] if waits else budgets["Waiting"]):
+        app.warn(one_line(line))
 
 
 def volume_losses(app: App, node_id: str) -> list[Json]:
@@ -187,6 +202,7 @@ def _wait_for_image_copies(app: App, name: str, limit: float | None) -> None:
 def _wait_empty(app: App, name: str, limit: float | None) -> None:
     node_id = resolve_node(app, name)["ID"]
     shown: set[str] = set()
+    held: list[str] = []
     poller, left, last_up = polling.RetryingPoller(app, app.note), 1, app.monotonic()
 
     def require_up() -> None:
@@ -205,9 +221,10 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
         count = sum(task.status.state in LIVE for task in node_tasks)
         # The last changes of a volume are copied after its tasks have stopped.
         moving = app.client.find(f"/swarmlet/nodes/{node_id}/moving-volumes") or ()
-        for line in (line for line in moving if line not in shown):
+        held[:] = drain_budgets(app, node_id)["Waiting"] if count else ()
+        for line in (line for line in (*moving, *held) if line not in shown):
             app.note(one_line(line))
-        shown.update(moving)
+        shown.update(moving, held)
         # A node that has shut down stops its tasks, but cannot report that. Volumes may remain.
         if (
             count
@@ -232,7 +249,8 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
         last_known,
         describe=lambda remaining: f"{name}: {polling.format_task_count(remaining)} still running",
         late=lambda remaining: DidNotConverge(
-            f"{name} still runs {remaining} tasks", advice=f"swarmlet node ps {name}"
+            "; ".join((f"{name} still runs {remaining} tasks", *map(one_line, held[:1]))),
+            advice=f"swarmlet node ps {name}",
         ),
         limit=limit,
     )

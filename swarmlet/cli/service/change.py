@@ -283,6 +283,19 @@ def _roll_back(
     print_warnings(app, app.client.post(path, spec, query, headers))
 
 
+@click.command(epilog=example("swarmlet service override db"))
+@click.argument("service", type=SERVICE)
+@pass_app
+def override(app: App, service: str) -> None:
+    """Let the updates, drains and moves that wait for a service's min-available go on.
+
+    This may take the application down. Later work waits again.
+    """
+    ident = quote_segment(services.get_service(app, service)["ID"])
+    names = app.client.post(f"/swarmlet/services/{ident}/override")["Tasks"]
+    app.out(f"{', '.join(dict.fromkeys(names))} may stop despite the budget.")
+
+
 @click.command(epilog=example("swarmlet service rm web"))
 @click.argument("service", nargs=-1, required=True, type=SERVICE)
 @pass_app

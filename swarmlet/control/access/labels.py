@@ -146,7 +146,7 @@ def _each(rule: LabelRule, prefix: str, names: str) -> dict[str, LabelRule]:
 RULES: Final[Mapping[str, LabelRule]] = {
     STACK_LABEL: _own_stack,
     IMAGE_LABEL: _allowed,
-    **_each(_allowed, "swarmlet.", "shm-size job.rerun schedule"),
+    **_each(_allowed, "swarmlet.", "shm-size job.rerun schedule min-available budget"),
     **_each(_allowed, "swarmlet.lb.", "sticky weight drain shutdown-delay"),
     **_each(_allowed, "swarmlet.schedule.", "zone missed overlap suspend timeout"),
     **_each(_allowed, "swarm.cronjob.", "enable schedule replicas skip-running"),

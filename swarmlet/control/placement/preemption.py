@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from swarmlet.control.autoscaling.sleepers import spare_replicas
+from swarmlet.control.budgets import Gate
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import NodeInfo
 from swarmlet.control.placement.preferences import PolicyIndex
@@ -19,6 +20,7 @@ from swarmlet.control.restart import runs_once
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.volumes.labels import has_local_data
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.sidecars import group_spec
 from swarmlet.state.store import StoreView
 
@@ -41,8 +43,16 @@ class Preemptor:
     """
 
     def __init__(
-        self, view: StoreView, policies: PolicyIndex, needs: TaskRequirements, evicted: set[str]
+        self,
+        view: StoreView,
+        policies: PolicyIndex,
+        needs: TaskRequirements,
+        evicted: set[str],
+        now: Instant,
     ) -> None:
+        #: Whether a budget has kept a task from being preempted.
+        self.has_spared = False
+        self._now = now
         self._view = view
         self._policies = policies
         self._needs = needs
@@ -97,10 +107,11 @@ class Preemptor:
     def _victims(self, load: NodeInfo) -> list[Task] | None:
         """The tasks to preempt on a node, low priority and young first; None if none would do."""
         trial = after_stops(self._view, load, self._evicted)
-        lower = []
-        for task in self._possible_victims(load):
+        gate = Gate(self._view, self._now, self._evicted)
+        lower = list(filter(gate.stop, self._possible_victims(load)))
+        self.has_spared |= bool(gate.waits_for)
+        for task in lower:
             trial.add_task(task, -1)
-            lower.append(task)
         if self._needs.failed_filter(trial) is not None:
             return None
         victims = []

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes import settings as volume_settings
 from swarmlet.model.cron import NEVER
@@ -134,6 +135,8 @@ def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> 
     if op in group.operations:
         preparation = _PREPARATIONS.get(op.kind) if op.phase is OperationPhase.PREPARE else None
         return f"{where}: {preparation or _PHASES[op.phase]}"
+    if op.kind is OperationKind.MOVE and (held := _budget_line(view, group)):
+        return f"{where}: {held}"
     user = volumes.repository_user(view, op.repository) if op.repository else None
     return f"{where}: waiting" + (f" for {user.title} to leave the repository" if user else "")
 
@@ -147,12 +150,20 @@ def progress(view: StoreView, group: VolumeGroup) -> list[str]:
     if shown or not volumes.moves_with_drain(view, group):
         shown.sort(key=lambda op: not op.request_id)
         return [operation_line(view, group, op) for op in shown]
+    if held := _budget_line(view, group):
+        return [held]
     last = group.result(OperationKind.MOVE)
     if last and last.failures:
         return [last.message]
     primary = view.node(group.primary)
     limit = " and is not behind NAT too" if primary and primary.behind_nat else ""
     return [f"waiting for a node that suits its tasks{limit}"]
+
+
+def _budget_line(view: StoreView, group: VolumeGroup) -> str:
+    """What a move waits for, if a budget holds the tasks. Overrides do not count without a time."""
+    reason = Gate(view, Instant(0)).obstacle(*volumes.tasks_of(view, *group.names))
+    return reason and f"waiting for {reason}; swarmlet service override lets it go on"
 
 
 def drain_lines(view: StoreView, node_id: str) -> Iterator[str]:

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control import restart
+from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import change_commands, shut_down
 from swarmlet.control.volumes import grouping, operations, protection, settings
 from swarmlet.control.volumes.operations import without_operation, write
@@ -65,10 +66,16 @@ class VolumePlan(NamedTuple):
     delay: int | None = None
 
 
-def stop_tasks(view: StoreView, tasks: list[Task], new_id: Callable[[], str]) -> list[AnyCommand]:
-    """Stop tasks and replace them in the same slots: a volume's name may hold the slot's number."""
+def stop_tasks(
+    view: StoreView, tasks: list[Task], new_id: Callable[[], str], gate: Gate | None = None
+) -> list[AnyCommand]:
+    """Stop tasks and replace them in the same slots: a volume's name may hold the slot's number.
+
+    Planned stops go through their ``gate``, which must allow them.
+    """
     stopped = {task.id for task in tasks}
-    commands = list(change_commands([shut_down(task.id) for task in tasks if task.is_active]))
+    stops = ((gate and gate.stop(task)) or shut_down(task.id) for task in tasks if task.is_active)
+    commands = list(change_commands(list(stops)))
     for key in sorted(
         {task.slot_key for task in tasks if task.job_iteration is None and not task.main_task}
     ):
@@ -222,7 +229,14 @@ class _Planner:
         ]
         if op and op.phase is Phase.INSTALL and op.kind is not Kind.MOVE:
             to_stop += self._given_up_tasks()
-        return stop_tasks(self._view, to_stop, self._inputs.new_id)
+        gate = Gate(self._view, self._now) if op and op.kind is Kind.MOVE else None
+        return stop_tasks(self._view, to_stop, self._inputs.new_id, gate)
+
+    def _awaits_budget(self) -> bool:
+        """Whether a move must wait, because a budget holds the tasks that it would stop."""
+        is_held = bool(Gate(self._view, self._now).obstacle(*self._tasks))
+        self._delays += [RECHECK] if is_held else []
+        return is_held
 
     def _given_up_tasks(self) -> Iterator[Task]:
         """Failed tasks that their restart policy does not replace, to retry on the new data."""
@@ -298,7 +312,8 @@ class _Planner:
         if op.kind is Kind.FAILOVER and not op.request_id and self._has_primary():
             event = f"node {node_name(view, group.primary)} is back; no failover"
             return write(replace(group, operation=None), event)
-        if view.node(op.target) is None:
+        is_held = op.kind is Kind.MOVE and not op.attempt and self._awaits_budget()
+        if is_held or view.node(op.target) is None:
             return write(replace(group, operation=None))
         is_waiting, is_restored = op.failed and not op.attempt, self._is_requested(Kind.RESTORE)
         if is_waiting and (self._has_primary() or is_restored or self._failover()):
@@ -329,7 +344,9 @@ class _Planner:
         return op.kind in {Kind.BACKUP, Kind.RESTORE} and self._has_stamps(op.target)
 
     def _must_queue(self, op: VolumeOperation) -> bool:
-        """Whether an operation must wait for its repository. Users' requests go first."""
+        """Whether an operation must wait for a budget, or its repository. Users go first there."""
+        if op.kind is Kind.MOVE:
+            return self._awaits_budget()
         is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id
         place = labels.REPOSITORY.get(self._labels, "") if is_scheduled else ""
         key = repository_key(place) if place else op.repository

@@ -71,18 +71,20 @@ async def plan_action(api: LocalApi, cluster: ClusterModel, request: ActionReque
         raise NotFound(f"{quote_input(request.target)} no longer exists")
     if reason := action.refuse(cluster, row):
         raise FailedPrecondition(f"{row.name}: {reason}")
-    effects = [*action.describe(cluster, [row]), *await _volume_losses(api, request, row)]
+    effects = [*action.describe(cluster, [row]), *await _drain_risks(api, request, row)]
     # The version is that of the described row, so a later change makes the action fail.
     request = msgspec.structs.replace(request, version=getattr(row, "version", 0))
     command = ("swarmlet", *action.command(row, PLACEHOLDER))
     return ActionPlan(request, action.verb, row.name, effects, command, action.prompt)
 
 
-async def _volume_losses(api: LocalApi, request: ActionRequest, row: BoardRow) -> list[str]:
+async def _drain_risks(api: LocalApi, request: ActionRequest, row: BoardRow) -> list[str]:
     if request.action != "drain":
         return []
     losses = await api.call("GET", api_path("/swarmlet/nodes/{}/volume-losses", row.id))
-    return [f"! {loss['Message']}" for loss in losses]
+    budgets = await api.call("GET", api_path("/swarmlet/nodes/{}/budgets", row.id))
+    lines = (*(loss["Message"] for loss in losses), *budgets["Warnings"], *budgets["Waiting"])
+    return [f"! {line}" for line in lines]
 
 
 async def _plan_stack_rollback(api: LocalApi, request: ActionRequest) -> ActionPlan:

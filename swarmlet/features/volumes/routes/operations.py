@@ -14,6 +14,7 @@ from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.access import volumes as volume_policy
 from swarmlet.control.access.denials import StackScope
+from swarmlet.control.planned_work import risk_warnings
 from swarmlet.control.volumes import grouping, notes, operations, settings, user_requests
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import (
@@ -40,6 +41,7 @@ from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import tasks_of
 
 _MAX_COMMAND: Final = 10_000
 
@@ -116,6 +118,8 @@ async def _submit(
 
     group = await retry_on_conflict(write, tries=TRIES)
     warnings = [] if group.version else [f"from now on, tasks that mount {group.title} follow it"]
+    if (op := _open_request(group, ident)) and op.kind is OperationKind.MOVE:
+        warnings += risk_warnings(backend.view(), tasks_of(backend.view(), *group.names))
     return ApiResponse({"ID": ident if _open_request(group, ident) else "", "Warnings": warnings})
 
 

@@ -1,0 +1,131 @@
+"""Whether planned work may stop a task now: updates, drains, moves and preemption all ask here.
+
+A budget's members are the slots of one service, or of all services of a stack that name it. A stop
+may not take the number of those that serve below the minimum, or lower it further. A task that
+serves nobody may always stop, so a budget does not block its own repair.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.control.decision import shut_down
+from swarmlet.control.evictions import slot_name
+from swarmlet.control.filters import is_eligible
+from swarmlet.model.budgets import MIN_AVAILABLE, NAME
+from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.specs import Labels
+from swarmlet.model.stacks import stack_of
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state.budgets import member_of, serving_slots
+from swarmlet.state.commands import TaskChange
+from swarmlet.state.store import SlotKey, StoreView
+
+#: Work that waits for a budget asks again after this time.
+RECHECK: Final = SECOND
+#: A task counts as broken after it has not served for this long. Until then it may be a voter that
+#: is unready only during an election, and the others need it.
+BROKEN_AFTER: Final = 30 * SECOND
+#: An override ends after this time, so that a forgotten one does not weaken later work.
+OVERRIDE_LASTS: Final = 3600 * SECOND
+
+_MAX_NAMES: Final = 3
+
+
+class Budget(NamedTuple):
+    """``minimum`` of the ``size`` members of these services must serve."""
+
+    service_ids: tuple[str, ...]
+    size: int
+    minimum: int
+
+
+def _labels(service: Service) -> Labels:
+    """The labels of a service's budget. A rollback keeps the budget of the version it undoes."""
+    status, own = service.update_status, service.spec.labels
+    is_inherited = service.has_open_update and MIN_AVAILABLE.name not in own
+    return status.budget if status and is_inherited else own
+
+
+def budget_of(view: StoreView, service: Service | None) -> Budget | None:
+    """A service's budget, if it has one. The highest minimum of its members counts."""
+    if service is None or not MIN_AVAILABLE.read(_labels(service)):
+        return None
+    members = [service]
+    if name := NAME.read(_labels(service)):
+        in_stack = (s for s in view.services() if stack_of(s.spec) == stack_of(service.spec))
+        members = [s for s in in_stack if NAME.read(_labels(s)) == name]
+    size = sum(member_count(view, member) for member in members)
+    minimums = filter(None, (MIN_AVAILABLE.read(_labels(member)) for member in members))
+    return Budget(tuple(sorted(m.id for m in members)), size, max(m.of(size) for m in minimums))
+
+
+def member_count(view: StoreView, service: Service) -> int:
+    """The replicas of a service. A global one keeps its members on drained and lost nodes."""
+    if not service.spec.is_global:
+        return service.spec.replicas
+    return sum(
+        is_eligible(service.spec.task_template, node)
+        and (node.schedulable or bool(view.tasks_in_slot((service.id, 0, node.id))))
+        for node in view.nodes()
+    )
+
+
+class Gate:
+    """The planned stops of one decision, which add up. ``stopped`` has the IDs of earlier ones."""
+
+    def __init__(self, view: StoreView, now: Instant, stopped: Iterable[str] = ()) -> None:
+        self._view = view
+        self._now = now
+        self._stopped = set(stopped)
+        #: The latest :meth:`obstacle` that refused a stop.
+        self.waits_for = ""
+
+    def stop(self, task: Task) -> TaskChange | None:
+        """The change that stops a task, or None while its budget forbids that."""
+        if reason := self.obstacle(task):
+            self.waits_for = reason
+            return None
+        member = member_of(self._view, task)
+        self._stopped.add(member.id)
+        budget = budget_of(self._view, self._view.service(member.service_id))
+        if budget is None:
+            return shut_down(task.id)
+        left = len(serving_slots(self._view, budget.service_ids, self._stopped))
+        return replace(shut_down(task.id), leaves=(budget.service_ids, min(budget.minimum, left)))
+
+    def obstacle(self, *tasks: Task) -> str:
+        """What a stop of all these tasks must wait for; "" if they may stop now."""
+        view = self._view
+        members = [member_of(view, task) for task in tasks]
+        gone = self._stopped.union(member.id for member in members) if len(tasks) > 1 else None
+        for member in filter(self._is_protected, members):
+            if budget := budget_of(view, view.service(member.service_id)):
+                left = serving_slots(view, budget.service_ids, gone or {member.id, *self._stopped})
+                if len(left) < budget.minimum and member.slot_key not in left:
+                    return self._describe(budget, left | {m.slot_key for m in members})
+        return ""
+
+    def _is_protected(self, task: Task) -> bool:
+        """Whether others may rely on a task, and no person has let it go."""
+        is_lost = task.node_id in self._view.down_nodes() or not self._view.node(task.node_id)
+        is_broken = 0 < task.unready_since <= self._now - BROKEN_AFTER
+        is_let_go = task.overridden_at and abs(self._now - task.overridden_at) < OVERRIDE_LASTS
+        return task.is_active and task.is_up and not (is_lost or is_broken or is_let_go)
+
+    def _describe(self, budget: Budget, present: set[SlotKey]) -> str:
+        rule = f"{budget.minimum} of {budget.size} must serve"
+        names = sorted(set(self._absent(budget, present)))
+        if len(names) > _MAX_NAMES:
+            names[_MAX_NAMES:] = [f"{len(names) - _MAX_NAMES} more"]
+        if budget.minimum >= budget.size:
+            return f"an override, since {rule}"
+        return f"{', '.join(names) or 'more members'} to serve, since {rule}"
+
+    def _absent(self, budget: Budget, present: set[SlotKey]) -> Iterator[str]:
+        for service_id in budget.service_ids:
+            for task in self._view.tasks_of_service(service_id):
+                if task.slot_key not in present and task.desired < TaskState.REMOVE:
+                    node = None if task.slot else self._view.node(task.node_id)
+                    yield slot_name(task) + (f" on {node.display_name}" if node else "")

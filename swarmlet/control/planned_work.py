@@ -1,0 +1,128 @@
+"""Notes on planned work: what waits for a budget, and what is at risk without one."""
+
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from swarmlet.control.budgets import Gate, budget_of, member_count
+from swarmlet.control.evictions import is_drained, slot_name
+from swarmlet.control.filters import is_eligible
+from swarmlet.control.task_template import TaskTemplate
+from swarmlet.control.updater import active_policy
+from swarmlet.model.budgets import MIN_AVAILABLE
+from swarmlet.model.objects import Service, Task
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes.labels import exclusive_sources
+from swarmlet.model.volumes.records import OperationKind
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import volumes
+from swarmlet.state.budgets import serving_slots
+from swarmlet.state.sidecars import sidecars_of
+from swarmlet.state.store import StoreView
+
+_MAX_LINES: Final = 3
+
+# --- with a budget ------------------------------------------------------------------------------
+
+
+def due_tasks(view: StoreView, service: Service) -> list[Task]:
+    """The running tasks of a service that an update, a drain or a move has yet to stop."""
+    outdated = {task.id for task in _outdated(view, service)}
+    for sidecar in sidecars_of(view, service):
+        outdated.update(task.main_task for task in _outdated(view, sidecar))
+    return [
+        task
+        for task in sorted(view.active_tasks(service.id), key=lambda task: task.slot_key)
+        if task.is_up and (task.id in outdated or _must_leave(view, service, task))
+    ]
+
+
+def _outdated(view: StoreView, service: Service) -> Iterable[Task]:
+    template = TaskTemplate(view, service)
+    tasks = view.active_tasks(service.id) if service.is_updating else ()
+    return (task for task in tasks if not template.is_up_to_date(task))
+
+
+def _must_leave(view: StoreView, service: Service, task: Task) -> bool:
+    node = view.node(task.node_id)
+    return (
+        is_drained(view, task)
+        or (node is not None and not is_eligible(service.spec.task_template, node))
+        or (task.eviction is not None and task.eviction.is_open)
+        or any(
+            group.requested and group.requested.kind is OperationKind.MOVE
+            for group in volumes.groups_of(view, task)
+        )
+    )
+
+
+def waiting_lines(view: StoreView, tasks: Iterable[Task], now: Instant) -> Iterator[str]:
+    """For each of these tasks that its budget holds: for whom, and how a person goes on."""
+    for task in tasks:
+        if not task.main_task and (reason := Gate(view, now).obstacle(task)):
+            advice = f"to stop it now: swarmlet service override {task.service_name}"
+            yield f"{slot_name(task)} waits for {reason}; {advice}"
+
+
+def notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
+    """The lines of ``service why`` about a service's budget."""
+    if budget := budget_of(view, service):
+        serving = len(serving_slots(view, budget.service_ids))
+        yield f"{serving} of {budget.size} members serve; planned work leaves {budget.minimum}"
+        yield from islice(waiting_lines(view, due_tasks(view, service), now), _MAX_LINES)
+
+
+# --- without a budget ---------------------------------------------------------------------------
+
+
+def _fellows(view: StoreView, service: Service | None) -> list[Service]:
+    """The services that seem to form a cluster with this one, and have no budget; [] if none do.
+
+    Their members have volumes of their own. Several services must share a stack and an image.
+    """
+    if service is None or not exclusive_sources(service.spec) or budget_of(view, service):
+        return []
+    if service.spec.replicas > 1:
+        return [service]
+    specs = filter(None, (service.spec, service.previous_spec))
+    stack, images = stack_of(service.spec), {spec.template.container.image for spec in specs}
+    fellows = [
+        other
+        for other in (view.services() if stack else (service,))
+        if stack_of(other.spec) == stack
+        and other.spec.template.container.image in images
+        and exclusive_sources(other.spec)
+    ]
+    return fellows if sum(member_count(view, fellow) for fellow in fellows) > 2 else []
+
+
+def risk_warnings(view: StoreView, tasks: Collection[Task]) -> list[str]:
+    """Warnings if stopping these tasks leaves half or fewer of the members with own volumes."""
+    warnings, stopped = set[str](), {task.id for task in tasks}
+    for service_id in {task.service_id for task in tasks if task.serves}:
+        fellows = _fellows(view, view.service(service_id))
+        size = sum(member_count(view, fellow) for fellow in fellows)
+        left = len(serving_slots(view, (fellow.id for fellow in fellows), stopped))
+        if fellows and 2 * left <= size:
+            names = ", ".join(sorted(fellow.spec.name for fellow in fellows))
+            warnings.add(
+                f"this leaves {left} of {size} members of {names}, which is no majority; "
+                f"with the label {MIN_AVAILABLE.name}=majority, planned work waits"
+            )
+    return sorted(warnings)
+
+
+def update_warnings(view: StoreView, service: Service | None) -> list[str]:
+    """The :func:`risk_warnings` of an update that has just begun, at its worst moment."""
+    fellows = _fellows(view, service) if service and service.is_updating else []
+    tasks: list[Task] = []
+    for fellow in fellows:
+        policy = active_policy(fellow)
+        stopping = (
+            task
+            for task in _outdated(view, fellow)
+            if task.serves
+            and (not policy.start_first or volumes.must_stop_first(view, fellow, task))
+        )
+        tasks += islice(stopping, policy.parallelism or None)
+    return risk_warnings(view, tasks)

@@ -1,0 +1,1 @@
+"""Budgets: how many members of a service must serve during planned work."""

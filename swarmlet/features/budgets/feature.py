@@ -1,0 +1,50 @@
+"""The routes that say what a drain waits for, and that override a budget."""
+
+from typing import Final
+
+from swarmlet.api.access import policy
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routing import ADMIN, DEPLOY, routes
+from swarmlet.control import evictions, planned_work
+from swarmlet.control.budgets import budget_of
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.base import Feature
+from swarmlet.state import formats
+from swarmlet.state.commands import TaskAnnotation
+from swarmlet.state.lookup import find_node, find_service
+from swarmlet.state.sidecars import main_of
+
+
+async def inspect_drain(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/budgets``: what a drain would wait for, and what it would risk."""
+    view = await fresh_view(call)
+    tasks = [t for t in view.tasks_on_node(find_node(view, call.params["id"]).id) if t.is_active]
+    waiting = sorted(planned_work.waiting_lines(view, tasks, call.backend.now()))
+    return ApiResponse({"Waiting": waiting, "Warnings": planned_work.risk_warnings(view, tasks)})
+
+
+async def override(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/services/{id}/override``: let planned work go on despite the budget."""
+    view = await fresh_view(call)
+    service = find_service(view, call.params["id"])
+    service = main_of(view, service) or service
+    policy.require_changeable(call, service)
+    if view.format < formats.V0_4:
+        raise formats.older_manager("cannot store an override")
+    tasks = planned_work.due_tasks(view, service) if budget_of(view, service) else []
+    if not tasks:
+        raise FailedPrecondition(
+            f"no update, drain or move waits for a budget of {service.spec.name}",
+            advice=f"swarmlet service why {service.spec.name} shows what it waits for",
+        )
+    annotations = [TaskAnnotation(id=task.id, is_overridden=True) for task in tasks]
+    await call.backend.propose(*evictions.annotation_commands(annotations))
+    return ApiResponse({"Tasks": list(map(evictions.slot_name, tasks))})
+
+
+BUDGETS: Final = Feature(
+    routes=routes(
+        ("GET", "/swarmlet/nodes/{id}/budgets", ADMIN, inspect_drain),
+        ("POST", "/swarmlet/services/{id}/override", DEPLOY, override),
+    )
+)

@@ -1,0 +1,39 @@
+"""Counts the members of a budget that serve.
+
+The leader's loops decide independently, and a former leader's command may come late. So a planned
+stop names how many members it leaves, and the state machine counts again before it applies one.
+"""
+
+from collections.abc import Container, Iterable
+
+from swarmlet.model.objects import NodeState, Task
+from swarmlet.state.commands import ChangeTasks, Command
+from swarmlet.state.store import SlotKey, StoreView
+
+
+def member_of(view: StoreView, task: Task) -> Task:
+    """The task that stands for this one in a budget: for a sidecar, its main task."""
+    return view.task(task.main_task) or task
+
+
+def serving_slots(
+    view: StoreView, service_ids: Iterable[str], without: Container[str] = ()
+) -> set[SlotKey]:
+    """The slots in which a task serves, apart from ``without``. A silent node's tasks may not."""
+    return {
+        task.slot_key
+        for service_id in service_ids
+        for task in view.active_tasks(service_id)
+        if task.serves
+        and task.id not in without
+        and (node := view.node(task.node_id))
+        and node.status.state is NodeState.READY
+    }
+
+
+def overdraws(view: StoreView, command: Command) -> bool:
+    """Whether a command's planned stops would leave fewer members than its decision counted."""
+    planned = [c for c in command.changes if c.leaves] if isinstance(command, ChangeTasks) else []
+    stopped = {member_of(view, task).id for c in planned if (task := view.task(c.id))}
+    floors = dict(c.leaves for c in planned if c.leaves)  # the last of a budget counts all stops
+    return any(len(serving_slots(view, ids, stopped)) < floor for ids, floor in floors.items())
