@@ -153,6 +153,7 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         return None
     service = view.service(task.service_id)
     is_canary = service is not None and service.is_canary(task)
+    no_process = task.status.state < TaskState.STARTING or task.status.halted
     return TaskRecord(
         id=task.id,
         service_id=task.service_id,
@@ -164,6 +165,7 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         serving=task.serves,
         weight=0 if is_canary else _weight(task),
         canary_weight=_weight(task) if is_canary else 0,
+        no_process=no_process and bool(task.spec.container.hostname),
     )
 
 

@@ -5,6 +5,7 @@ it, and then only changes. :mod:`swarmlet.net.plan.planner` turns them into rule
 """
 
 import enum
+from collections.abc import Collection
 
 import msgspec
 
@@ -207,6 +208,8 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     container_id: str = ""
     #: The weight of a canary. Its ``weight`` is 0, so older nodes send it no connections.
     canary_weight: int = 0
+    #: Whether the container has not started yet, or is halted; only set with a chosen host name.
+    no_process: bool = False
 
     @property
     def is_plain(self) -> bool:
@@ -217,6 +220,20 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     def service_name(self) -> str:
         """The name of the task's service, also of a removed one; "" for a plain container."""
         return self.name.partition(".")[0] if self.service_id else ""
+
+
+def named_member(
+    service: ServiceRecord, attachment: Attachment, tasks: Collection[TaskRecord]
+) -> list[TaskRecord]:
+    """The tasks that a service's name leads to in one network while none of its ``tasks`` serves.
+
+    A service that has one slot and is named like its host stands for a member of a cluster. The
+    other members must reach it, or it may never become healthy.
+    """
+    if service.on_demand or len({task.slot or task.node for task in tasks}) != 1:
+        return []
+    names = {name.lower() for name in (service.name, *attachment.aliases)}
+    return [t for t in tasks if t.hostname.lower() in names and not (t.serving or t.no_process)]
 
 
 class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):

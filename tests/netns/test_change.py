@@ -58,6 +58,19 @@ def test_connections_to_a_removed_task_or_lost_node_are_reset(fresh, way):
         tcp(client_space, "10.10.9.12", 80)
 
 
+def test_containers_reach_a_member_that_does_not_serve_and_the_node_does_not(fresh):
+    """The proxy of routes connects from the node, and must go on waiting."""
+    client_space, host = fresh.containers["web1"].space, fresh.hosts[1].space
+    name = fresh.tables.services[fresh.tables.tasks["web2"].service_id].name
+    fresh.change("web1", service_id="other")
+    assert tcp(host, "10.10.9.200", 80).startswith("web2")
+    fresh.change("web2", serving=False, hostname=name)
+    assert tcp(client_space, "10.10.9.200", 80) == "web2 10.10.9.11"
+    for space, address, port in ((host, "10.10.9.200", 80), (fresh.client, "10.88.0.1", 8080)):
+        with pytest.raises(ConnectionRefusedError):
+            tcp(space, address, port)
+
+
 @pytest.mark.parametrize("fresh", MIXED, indirect=True)
 def test_a_large_service_is_balanced_over_its_shards(fresh):
     """Each node's task is in a shard of its own. The other tasks have no address yet."""

@@ -5,13 +5,15 @@ A name is looked up in each of the client's networks, in the client's order:
 ``web``, an alias
     The service's virtual address, even without serving tasks: clients handle a refused connection
     better than a name that comes and goes. With dnsrr: the addresses of its serving tasks. If
-    services share a name, the answer has the addresses of all.
+    services share a name, the answer has the addresses of all. Either way, the name leads to a
+    member that does not serve if it is also its host name (``named_member``).
 ``tasks.web``, ``tasks.ALIAS``
     The service's serving tasks on reachable nodes.
 a container's name, host name or own alias (for a plain container, also its short ID)
     That container, even while it starts or stops: a database's replicas need to find each other to
-    become healthy, and to hand over. If tasks share a host name, serving ones are preferred. A
-    service's name overrides a host name. A plain container resolves only while it runs.
+    become healthy, and to hand over. If tasks share a host name, serving ones are preferred, then
+    those with a process. A service's name overrides a host name. A plain container resolves only
+    while it runs.
 ``NAME.NETWORK``
     The same, in one network (Docker answers these too).
 
@@ -34,6 +36,7 @@ from swarmlet.model.forwarding import (
     Reachability,
     ServiceRecord,
     TaskRecord,
+    named_member,
 )
 from swarmlet.model.networks import INGRESS, NODE_POOL
 from swarmlet.model.paths import PeerPath, path_between
@@ -219,7 +222,7 @@ class _Zone:
         self.network = network
         self.pointers: dict[str, str] = {}
         self._services: dict[str, list[_Entry]] = {}
-        self._tasks: dict[str, list[tuple[str, bool]]] = {}
+        self._tasks: dict[str, list[tuple[str, int]]] = {}
 
     def add_service(self, names: Iterable[str], entry: _Entry, tasks: _Entry) -> None:
         """Register a service under each name, and its tasks under ``tasks.NAME``."""
@@ -227,18 +230,17 @@ class _Zone:
             self._services.setdefault(name, []).append(entry)
             self._services.setdefault(f"tasks.{name}", []).append(tasks)
 
-    def add_task(self, names: Iterable[str], address: str, *, serving: bool) -> None:
+    def add_task(self, names: Iterable[str], address: str, rank: int) -> None:
+        """Register a task under each name. Of tasks with one name, the highest rank gets it."""
         for name in set(names) - {""}:
-            self._tasks.setdefault(name, []).append((address, serving))
+            self._tasks.setdefault(name, []).append((address, rank))
 
     def names(self) -> dict[str, _Entry]:
         """The entry of each name. A service overrides tasks of the same name."""
         merged: dict[str, _Entry] = {}
         for name, task_addresses in self._tasks.items():
-            serving = tuple(address for address, serves in task_addresses if serves)
-            merged[name] = _Entry(
-                serving or tuple(address for address, _ in task_addresses), TASK_TTL
-            )
+            best = max(rank for _, rank in task_addresses)
+            merged[name] = _Entry(tuple(a for a, rank in task_addresses if rank == best), TASK_TTL)
         for name, entries in self._services.items():
             addresses = dict.fromkeys(a for entry in entries for a in entry.addresses)
             merged[name] = _Entry(tuple(addresses), min(entry.ttl for entry in entries))
@@ -254,7 +256,7 @@ def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
         if peer.reach is Reachability.READY and path_between(own_peer, peer) is PeerPath.NONE
     }
     reach[tables.me] = Reachability.READY  # local tasks are always reachable
-    serving: dict[tuple[str, str], list[tuple[str, TaskRecord]]] = {}
+    reachable: dict[tuple[str, str], list[tuple[str, TaskRecord]]] = {}
     for task in tables.tasks.values():
         # an unknown node has no route
         node_reach = reach.get(task.node, Reachability.LOST)
@@ -266,33 +268,37 @@ def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
             if zone is None or not attachment.address:
                 continue
             zone.pointers[attachment.address] = task.name
-            if serves:
-                serving.setdefault((task.service_id, zone.network.id), []).append(
+            if node_reach is Reachability.READY:
+                reachable.setdefault((task.service_id, zone.network.id), []).append(
                     (attachment.address, task)
                 )
             if node_reach is not Reachability.LOST:
                 short_id = task.container_id[:SHORT_ID_LENGTH]
                 names = _lower(task.name, task.hostname, short_id, *attachment.aliases)
-                zone.add_task(names, attachment.address, serving=serves)
+                zone.add_task(names, attachment.address, rank=serves + (not task.no_process))
     for service in tables.services.values():
-        _fill_service(zones, service, serving)
+        _fill_service(zones, service, reachable)
 
 
 def _fill_service(
     zones: Mapping[str, _Zone],
     service: ServiceRecord,
-    serving: Mapping[tuple[str, str], list[tuple[str, TaskRecord]]],
+    reachable: Mapping[tuple[str, str], list[tuple[str, TaskRecord]]],
 ) -> None:
     for attachment in service.attachments:
         zone = zones.get(attachment.network_id)
         if zone is None:
             continue
-        backends = serving.get((service.id, zone.network.id), [])
+        attached = reachable.get((service.id, zone.network.id), [])
+        backends = [pair for pair in attached if pair[1].serving]
         tasks = _Entry(tuple(address for address, _ in backends), TASK_TTL)
         if attachment.address:
             zone.pointers[attachment.address] = service.name
             entry = _Entry((attachment.address,), VIP_TTL)
         else:  # as with a virtual address, weight 0 gets no new connections
+            if not backends:
+                member = named_member(service, attachment, [task for _, task in attached])
+                backends = [pair for pair in attached if pair[1] in member]
             entry = _Entry(tuple(a for a, task in backends if task.weight > 0), TASK_TTL)
         zone.add_service(_lower(service.name, *attachment.aliases), entry, tasks)
 

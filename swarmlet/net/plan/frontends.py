@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from swarmlet.model.forwarding import PublishedPort, ServiceRecord, TaskRecord
+from swarmlet.model.forwarding import PublishedPort, ServiceRecord, TaskRecord, named_member
 from swarmlet.model.networks import is_address
 from swarmlet.net.plan.balancing import WeightedBackend, dnat_rule, split_traffic
 from swarmlet.net.plan.constants import EMPTY, PROTOCOL_NUMBERS, PUBLISHED
@@ -48,19 +48,25 @@ def build_frontends(
     frontends = Frontends()
     if service is None or not service.id.isalnum():
         return frontends
-    serving = [
+    usable = [
         (task, addresses)
         for task, addresses in paced(tasks)
-        if task.serving and (task.weight or task.canary_weight) > 0 and task.node in topology.ready
+        if (task.weight or task.canary_weight) > 0 and task.node in topology.ready
     ]
+    serving = [pair for pair in usable if pair[0].serving]
     for attachment in service.attachments:
         vip, network = attachment.address, attachment.network_id
         if network in topology.networks and is_address(vip):
             name = f"v_{service.id}_{network}"
-            backends = split_traffic(_backends(topology, serving, network), service.canary_share)
+            member = [] if serving else named_member(service, attachment, [t for t, _ in usable])
+            targets = serving or [pair for pair in usable if pair[0] in member]
+            backends = split_traffic(_backends(topology, targets, network), service.canary_share)
             frontends.vips[vip] = Goto(name)
             frontends.balanced[vip] = backends
             frontends.chains[name] = _vip_chain(backends, sticky=service.sticky)
+            if member:  # the node's proxy waits at this address for a task that serves
+                rules = frontends.chains[name].rules
+                frontends.chains[name] = NftChain(("fib saddr type local return", *rules))
             if service.on_demand and not backends:
                 _hold(frontends, service, name, published=False)
     published_backends = _published_backends(topology, service, serving) if service.ports else ()

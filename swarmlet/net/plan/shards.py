@@ -53,7 +53,7 @@ def build_pools(
         return
     unsplit = replace(service, canary_share=100)
     for canary, suffix in ((False, f"s{shard}"), (True, f"c{shard}")):
-        members = [pair for pair in tasks if (not pair[0].weight) == canary]
+        members = [pair for pair in tasks if pair[0].serving and (not pair[0].weight) == canary]
         frontends = build_frontends(topology, unsplit, members)
         for frontend, name in _chain_names(frontends).items():
             if backends := frontends.balanced[frontend]:

@@ -1,8 +1,11 @@
 """The forwarding records that nodes receive."""
 
+from msgspec.structs import replace
 from swarmlet.control import forwarding
-from swarmlet.model.objects import Node, NodeDescription, NodeStatus
+from swarmlet.model.objects import Node, NodeDescription, NodeStatus, TaskState
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
+
+from tests.fakes import world as fakes
 
 
 def a_node(data_addr: str = "") -> Node:
@@ -26,3 +29,23 @@ def test_a_peer_record_uses_the_data_address_of_its_node():
         forwarding.peer_record(a_node(data_addr="192.168.7.1")),
     ]
     assert [peer and peer.addr for peer in peers] == ["10.0.0.1", "192.168.7.1"]
+
+
+def test_only_a_task_with_a_host_name_says_that_it_has_no_process():
+    """The others' records would change once more at each start, for nothing."""
+    world = fakes.World()
+    world.nodes(fakes.a_node("a"))
+    world.networks(fakes.a_network("net"))
+    world.service(fakes.a_service(replicas=1, networks=("id-net",)))
+    world.settle()
+    (task,) = world.wanted()
+
+    def no_process(hostname, **status):
+        spec = replace(task.spec, container_spec=replace(task.spec.container, hostname=hostname))
+        changed = replace(task, spec=spec, status=replace(task.status, **status))
+        return forwarding.task_record(world.store, changed).no_process
+
+    assert no_process("n1", state=TaskState.READY)
+    assert no_process("n1", state=TaskState.RUNNING, halted=True)
+    assert not no_process("n1", state=TaskState.STARTING)
+    assert not no_process("", state=TaskState.READY)
