@@ -21,7 +21,7 @@ from swarmlet.control import connectivity, evictions
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import RECHECK, Gate
-from swarmlet.control.decision import Decision, change_commands, earlier, shut_down
+from swarmlet.control.decision import Decision, change_commands, earlier
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
 from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.control.lost_nodes import is_down
@@ -190,7 +190,7 @@ class _SchedulingPass:
         self.changes: list[TaskChange] = []
         self.annotations: list[TaskAnnotation] = []
         self.full_networks: set[str] = set()  # without a free address for a task
-        self.awaits_budget = False  # a task could preempt others, were it not for their budget
+        self.awaits_budget = False  # a task could get room, were it not for a budget
         self._view = view
         self._nodes = nodes
         self._free_addresses: dict[str, int] = {}  # addresses left, by network
@@ -290,7 +290,7 @@ class _SchedulingPass:
             text = explain([] if reason is None else [reason], needs.affinities)
             if not task.node_id:
                 text += f": its volumes are on node {node_name(self._view, node_id)}"
-            self._refuse(task, text)
+            self._refuse(task, text + self._spared_note())
             return
         load.add_task(task)
         self._assign(task, load)
@@ -319,6 +319,10 @@ class _SchedulingPass:
             target = self._tree(successor, needs, []).resolve(successor)
             if target is None:
                 return "fits on no node with its sidecars"
+            gate = Gate(self._view, self._now, self._evicted)
+            if not evictions.is_movable(main) and (reason := gate.obstacle(main)):
+                self.awaits_budget = True
+                return f"waits for {reason}"
             self._reservations.append((target, successor))
             self._evicted.add(main.id)
             if evictions.is_movable(main):
@@ -328,7 +332,7 @@ class _SchedulingPass:
                 )
                 self.annotations.append(evictions.record(main, eviction))
             else:
-                self.changes.append(shut_down(main.id))
+                self.changes += filter(None, [gate.stop(main)])
         return "moves to another node"
 
     def _schedule_unpinned(
@@ -350,7 +354,11 @@ class _SchedulingPass:
             brief = explain_briefly(reasons, needs.affinities)
             first = set(islice((t.id for t in group if t.id not in self._placed), DETAILED_TASKS))
             for task in unplaced[self._preempt(unplaced, needs, self._nodes.loads.values()) :]:
-                self._refuse(task, text if task.id in first else brief)
+                self._refuse(task, (text if task.id in first else brief) + self._spared_note())
+
+    def _spared_note(self) -> str:
+        has_spared = self._preemptor is not None and self._preemptor.has_spared
+        return "; a budget keeps it from preempting other tasks" if has_spared else ""
 
     def _may_preempt(self, needs: TaskRequirements) -> bool:
         return may_preempt(self._view, self._nodes.policies, needs.service_id)

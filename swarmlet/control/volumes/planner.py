@@ -269,6 +269,8 @@ class _Planner:
 
     def _is_still_wanted(self, op: VolumeOperation) -> bool:
         group = self._group
+        if op.kind is Kind.MOVE and op.blocks_tasks and self._awaits_budget():
+            return False  # another member has stopped since the move began; it begins anew later
         if op.kind is Kind.BACKUP and (
             op.target != group.primary or (group.operation and group.operation.blocks_tasks)
         ):
@@ -312,8 +314,7 @@ class _Planner:
         if op.kind is Kind.FAILOVER and not op.request_id and self._has_primary():
             event = f"node {node_name(view, group.primary)} is back; no failover"
             return write(replace(group, operation=None), event)
-        is_held = op.kind is Kind.MOVE and not op.attempt and self._awaits_budget()
-        if is_held or view.node(op.target) is None:
+        if view.node(op.target) is None:
             return write(replace(group, operation=None))
         is_waiting, is_restored = op.failed and not op.attempt, self._is_requested(Kind.RESTORE)
         if is_waiting and (self._has_primary() or is_restored or self._failover()):

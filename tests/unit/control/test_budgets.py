@@ -1,0 +1,306 @@
+"""Planned work keeps a budget, says for whom it waits, and warns where there is none."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import evictions, planned_work
+from swarmlet.control.budgets import budget_of
+from swarmlet.model.budgets import GROUP, MIN_AVAILABLE, NAME, Minimum
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import NodeState, TaskState, TaskStatus, UpdateState
+from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.model.volumes.records import OperationKind
+from swarmlet.state.commands import ReportTasks, TaskAnnotation, TaskReport
+
+from tests.fakes.placement import PlacementWorld, policy
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import a_job, a_node, a_service
+from tests.unit.control.volumes.cluster import change_group, operation
+
+MAJORITY = {MIN_AVAILABLE.name: "majority"}
+ALL_AT_ONCE = UpdateConfig(parallelism=0)
+ONE_PER_NODE = Placement(max_replicas=1)
+
+
+class Counting:
+    """Keeps the lowest number of serving members after any command since ``watch``."""
+
+    least = 0
+
+    def serving(self):
+        tasks = (task for task in self.store.tasks() if task.service_id != "big")
+        down = self.store.down_nodes()
+        return len({t.slot_key for t in tasks if t.serves and t.node_id not in down})
+
+    def watch(self):
+        self.least = self.serving()
+
+    def do(self, *commands):
+        outcomes = super().do(*commands)
+        self.least = min(self.least, self.serving())
+        return outcomes
+
+    def go_on(self, seconds=120, step=5):
+        for _ in range(0, seconds, step):
+            self.run()
+            self.pass_time(step)
+
+    def set_unready(self, task, reason="no leader"):
+        status = TaskStatus(state=TaskState.RUNNING, at=self.now, unready=reason)
+        self.ok(ReportTasks(node_id=task.node_id, reports=(TaskReport(task.id, status),)))
+
+    def images(self):
+        return sorted(task.spec.container.image for task in self.store.tasks() if task.serves)
+
+    def lines(self, name="web"):
+        return list(planned_work.notes(self.store, self.found(name), self.now))
+
+    def override(self, name="web"):
+        due = planned_work.due_tasks(self.store, self.found(name))
+        annotations = [TaskAnnotation(id=task.id, is_overridden=True) for task in due]
+        self.ok(*evictions.annotation_commands(annotations))
+
+
+class Cluster(Counting, PlacementWorld):
+    pass
+
+
+class ClusterWithVolumes(Counting, VolumeWorld):
+    def go_on(self):
+        for _ in range(24):
+            self.rest()
+            self.pass_time(5)
+
+
+def members(**options):
+    defaults = {"labels": MAJORITY, "update": ALL_AT_ONCE, "rollback": ALL_AT_ONCE}
+    return a_service(**defaults | options)
+
+
+def deployed(*services, nodes=3):
+    world = Cluster(nodes)
+    for service in services:
+        world.service(service)
+    world.run()
+    world.watch()
+    return world
+
+
+@pytest.mark.parametrize(
+    ("text", "size", "minimum"),
+    [("2", 5, 2), ("50%", 3, 2), ("50%", 4, 2), ("majority", 4, 3), ("majority", 5, 3)],
+)
+def test_a_minimum_is_rounded_up(text, size, minimum):
+    assert Minimum(text).of(size) == minimum
+
+
+@pytest.mark.parametrize("text", ["", "-1", "101%", "most", "1.5", "2 %"])
+def test_a_wrong_minimum_is_refused(text):
+    with pytest.raises(ValueError, match="a number, a percentage or majority"):
+        MIN_AVAILABLE.parse(text)
+
+
+def test_a_budget_without_effect_is_refused_and_one_without_room_gets_a_warning():
+    assert (
+        "no effect alone" in dict(GROUP.problems(members(labels={NAME.name: "a"}).spec))[NAME.name]
+    )
+    assert dict(GROUP.problems(a_job(labels=MAJORITY).spec))
+    assert "2 of 2 must serve" in next(GROUP.warnings(members(replicas=2).spec))[1]
+    assert not list(GROUP.warnings(members().spec))
+
+
+@pytest.mark.parametrize("replicas", [3, None], ids=["replicated", "global"])
+@pytest.mark.parametrize(("labels", "least"), [(MAJORITY, 2), ({}, 0)])
+def test_an_update_and_its_rollback_keep_the_budget(replicas, labels, least):
+    world = deployed(members(replicas=replicas, labels=labels))
+    world.update(members(replicas=replicas, labels=labels, image="app:2"))
+    assert world.finish().state is UpdateState.COMPLETED
+    assert world.images() == ["app:2"] * 3
+    world.roll_back()
+    assert world.finish().state is UpdateState.ROLLBACK_COMPLETED
+    assert (world.images(), world.least) == (["app:1"] * 3, least)
+
+
+def test_a_rollback_to_a_version_without_a_budget_keeps_the_budget_that_it_undoes():
+    world = deployed(members(labels={}))
+    world.update(members(image="app:2"))
+    world.finish()
+    world.roll_back()
+    world.finish()
+    assert (world.images(), world.least) == (["app:1"] * 3, 2)
+    assert budget_of(world.store, world.found()) is None
+
+
+def with_one_member_down():
+    world = deployed(members(placement=ONE_PER_NODE))
+    world.node_state("n2", NodeState.DOWN)
+    world.go_on()
+    world.watch()
+    return world
+
+
+def test_an_update_waits_for_a_missing_member_and_names_it():
+    world = with_one_member_down()
+    (missing,) = (task for task in world.wanted() if not task.serves)
+    world.update(members(placement=ONE_PER_NODE, image="app:2"))
+    world.go_on(seconds=3600, step=100)
+    status = world.found().update_status
+    assert (status.state, world.least) == (UpdateState.UPDATING, 2)
+    assert f"name-web.{missing.slot} to serve, since 2 of 3 must serve" in status.message
+    assert "swarmlet service override name-web" in world.lines()[1]
+    world.node_state("n2", NodeState.READY)
+    world.finish()
+    assert (world.images(), world.least) == (["app:2"] * 3, 2)
+
+
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+@pytest.mark.parametrize("replicas", [3, None], ids=["replicated", "global"])
+def test_of_two_drains_at_once_one_waits_until_it_is_overridden(replicas, order):
+    update = UpdateConfig(parallelism=0, order=order)
+    world = deployed(members(replicas=replicas, placement=ONE_PER_NODE, update=update))
+    world.drain("n0")
+    world.drain("n1")
+    world.go_on(seconds=3600, step=30)
+    assert (world.serving(), world.least) == (2, 2)
+    assert "waits for" in world.lines()[1]
+    world.override()
+    world.go_on(seconds=600, step=30)
+    assert world.places() == {"n2": 1}
+
+
+def test_a_forgotten_override_ends():
+    world = with_one_member_down()
+    annotations = [TaskAnnotation(id=task.id, is_overridden=True) for task in world.wanted()]
+    world.ok(*evictions.annotation_commands(annotations))
+    world.pass_time(3600)
+    world.drain("n0")
+    world.go_on(seconds=600, step=30)
+    assert world.least == 2
+
+
+def test_a_stop_that_was_decided_before_a_member_failed_is_refused():
+    world = deployed(members())
+    world.update(members(image="app:2"))
+    late = world.orchestrate().commands
+    world.report(world.wanted()[-1].id, TaskState.FAILED)
+    before = world.wanted()
+    assert all(world.do(*late))
+    assert (world.wanted(), world.least) == (before, 2)
+
+
+def a_member(name, stack="db", **options):
+    labels = MAJORITY | {NAME.name: "voters", STACK_LABEL: stack}
+    return members(service_id=name, replicas=1, labels=labels, **options)
+
+
+def test_services_that_name_a_budget_are_updated_in_turn():
+    world = deployed(*map(a_member, "abc"))
+    for name in "abc":
+        world.update(a_member(name, image="app:2"))
+    world.go_on()
+    assert (world.images(), world.least) == (["app:2"] * 3, 2)
+
+
+def test_another_stack_cannot_join_a_budget():
+    world = deployed(*map(a_member, "abc"), a_member("d", stack="other"))
+    assert budget_of(world.store, world.found("a")) == (("a", "b", "c"), 3, 2)
+
+
+@pytest.mark.parametrize("broken", [1, 2, 3])
+def test_a_budget_does_not_block_the_update_that_repairs_it(broken):
+    world = deployed(members(update=UpdateConfig(parallelism=1)))
+    for task in world.wanted()[-broken:]:
+        world.set_unready(task)
+    world.watch()
+    world.update(members(image="app:2", update=UpdateConfig(parallelism=1)))
+    world.finish()
+    assert (world.images(), world.least) == (["app:2"] * 3, 3 - broken)
+
+
+def test_members_that_are_unready_for_an_election_are_not_stopped():
+    world = deployed(members(placement=ONE_PER_NODE))
+    tasks = world.wanted()
+    for task in tasks:
+        world.set_unready(task)
+    world.drain("n0")
+    world.drain("n1")
+    world.go_on(seconds=20)
+    assert all(world.task(task.id).is_active for task in tasks)
+
+
+def test_a_rebalance_keeps_the_budget():
+    world = deployed(members(replicas=6, labels={MIN_AVAILABLE.name: "5"}), nodes=1)
+    world.nodes(a_node("n1"))
+    world.rebalance()
+    assert (world.places(), world.least) == ({"n0": 3, "n1": 3}, 5)
+
+
+def test_preemption_keeps_the_budget_and_says_so():
+    world = deployed(members(cpus=8))
+    world.deploy("big", replicas=2, cpus=8, labels=policy(priority=10))
+    world.go_on()
+    assert (world.places("big").total(), world.least) == (1, 2)
+    (waiting,) = (task for task in world.wanted("big") if not task.node_id)
+    assert "budget" in waiting.status.err
+
+
+def with_own_volumes(**labels):
+    world, service = ClusterWithVolumes(), with_volumes("web", "data-{{.Task.Slot}}", replicas=3)
+    labels |= {"swarmlet.volumes.policy": "move"}
+    world.service(replace(service, spec=replace(service.spec, labels=labels)))
+    world.rest()
+    world.watch()
+    return world
+
+
+@pytest.mark.parametrize(("labels", "least"), [(MAJORITY, 2), ({}, 1)])
+def test_two_moves_of_volumes_take_turns(labels, least):
+    world = with_own_volumes(**labels)
+    target = world.group("data-3").primary
+    for name in ("data-1", "data-2"):
+        move = operation(OperationKind.MOVE, target, (name,), request_id=name)
+        change_group(world, name, requested=move)
+    world.go_on()
+    assert [task.node_id for task in world.running()] == [target] * 3
+    assert world.least == least
+
+
+def test_without_a_budget_work_warns_before_it_leaves_no_majority_of_members_with_volumes():
+    world = with_own_volumes()
+    first, second, _ = world.wanted()
+    assert planned_work.risk_warnings(world.store, [first]) == []
+    world.report(second.id, TaskState.FAILED)
+    assert "leaves 1 of 3 members" in planned_work.risk_warnings(world.store, [first])[0]
+    stateless = deployed(members(labels={}))
+    assert planned_work.risk_warnings(stateless.store, stateless.wanted()) == []
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_planned_work_in_any_order_keeps_the_budget_and_ends(seed):
+    rng = random.Random(seed)
+    shape = {"replicas": rng.choice((3, 4, None)), "placement": rng.choice((None, ONE_PER_NODE))}
+    world = deployed(members(**shape), nodes=4)
+    for number in range(12):
+        order = UpdateConfig(
+            parallelism=rng.randint(0, 2), order=rng.choice(("stop-first", "start-first"))
+        )
+        match rng.choice(("update", "roll back", "drain", "drain", "activate", "rebalance")):
+            case "roll back" if world.found().previous_spec:
+                world.roll_back()
+            case "update" | "roll back":
+                world.update(members(**shape, image=f"app:{number}", update=order, rollback=order))
+            case "drain":
+                world.drain(f"n{rng.randrange(4)}")
+            case "activate":
+                world.nodes(a_node(f"n{rng.randrange(4)}"))
+            case "rebalance":
+                world.do(*world.plan().commands())
+        for _ in range(rng.randrange(8)):
+            rng.choice((world.settle, world.settle, world.obey, world.elect))()
+            world.pass_time(rng.choice((0, 1, 200)))
+    world.nodes(*(a_node(f"n{number}") for number in range(4)))
+    world.go_on(seconds=900, step=30)
+    size = shape["replicas"] or 4
+    assert world.least >= size // 2 + 1
+    assert world.images() == [world.found().spec.task_template.container.image] * size
