@@ -16,7 +16,13 @@ from tests.sim.cluster import world
 from tests.sim.cluster.ablations import ABLATIONS
 
 #: The seeds with a theme of faults, and one for each further user.
-USERS = (world.WITH_PIPELINE, world.WITH_CERTIFICATES, world.WITH_POLICIES, world.WITH_SIDECARS)
+USERS = (
+    world.WITH_PIPELINE,
+    world.WITH_CERTIFICATES,
+    world.WITH_POLICIES,
+    world.WITH_SIDECARS,
+    world.WITH_BUDGETS,
+)
 BATCHES = ((0, 1, len(world.THEMES)), (USERS[0][0], 2, len(USERS)))
 
 

@@ -221,10 +221,11 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
         count = sum(task.status.state in LIVE for task in node_tasks)
         # The last changes of a volume are copied after its tasks have stopped.
         moving = app.client.find(f"/swarmlet/nodes/{node_id}/moving-volumes") or ()
+        known = shown.union(held)
         held[:] = drain_budgets(app, node_id)["Waiting"] if count else ()
-        for line in (line for line in (*moving, *held) if line not in shown):
+        for line in (line for line in (*moving, *held) if line not in known):
             app.note(one_line(line))
-        shown.update(moving, held)
+        shown.update(moving)
         # A node that has shut down stops its tasks, but cannot report that. Volumes may remain.
         if (
             count

@@ -265,12 +265,13 @@ class _Planner:
         if lost := [node_id for node_id in needed if is_lost(view, node_id)]:
             reason = f"node {node_name(view, lost[0])} is down"
             return operations.fail(view, group, op, reason, self._now)
-        return None if self._is_still_wanted(op) else write(without_operation(group, op))
+        # Another member may have stopped since a move began. It then begins anew later.
+        is_held = op.kind is Kind.MOVE and op.blocks_tasks and self._awaits_budget()
+        goes_on = self._is_still_wanted(op) and not is_held
+        return None if goes_on else write(without_operation(group, op))
 
     def _is_still_wanted(self, op: VolumeOperation) -> bool:
         group = self._group
-        if op.kind is Kind.MOVE and op.blocks_tasks and self._awaits_budget():
-            return False  # another member has stopped since the move began; it begins anew later
         if op.kind is Kind.BACKUP and (
             op.target != group.primary or (group.operation and group.operation.blocks_tasks)
         ):

@@ -12,6 +12,7 @@ from swarmlet.agent.tasks.store import TaskHandles
 from swarmlet.agent.volumes import stamps
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
+from swarmlet.control import budgets as gates
 from swarmlet.control import fallback, lost_nodes, reconciler, roles, slot_status, updater
 from swarmlet.control.autoscaling import autoscaler, task_load
 from swarmlet.control.https import certificate_orders
@@ -32,7 +33,7 @@ from swarmlet.runtime import durable
 from swarmlet.runtime import fallback as memory_copies
 from swarmlet.security import dates
 from swarmlet.security.dates import CertificateDates
-from swarmlet.state import allocator
+from swarmlet.state import allocator, budgets
 from swarmlet.state import volumes as volume_state
 from swarmlet.state.https import routes as http_routes
 from swarmlet.state.store import Store
@@ -161,6 +162,8 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "order-not-continued": [
         (certificate_orders, "next_step", _without_order(certificate_orders.next_step))
     ],
+    "stop-without-budget": [(gates, "budget_of", lambda *_: None)],
+    "stop-without-second-count": [(budgets, "overdraws", lambda *_: False)],
     "main-stops-first": [(sidecars, "main_step", lambda step, **_: step)],
     "group-serves-without-sidecar": [(GroupMember, "is_missing", False)],
     "any-snapshot-is-a-backup": [

@@ -210,7 +210,8 @@ class Checks:
         self._note_original(view)
         self._check_addresses(view)
         self._check_pauses(view)
-        for user in (world.is_automated and world.automation, world.groups, world.publisher):
+        automation = world.is_automated and world.automation
+        for user in (automation, world.groups, world.members, world.publisher):
             if user:
                 user.on_state(view)
 

@@ -18,6 +18,7 @@ from tests.sim.cluster.groups import GroupUser
 from tests.sim.cluster.machine import Machine
 from tests.sim.cluster.pipeline import Pipeline
 from tests.sim.cluster.publisher import Publisher
+from tests.sim.cluster.voters import VoterUser
 from tests.sim.cluster.world import World, simulate
 
 SEEDS = range(int(os.environ.get("STORY_SEEDS", "1")))
@@ -29,8 +30,8 @@ WAIT_TIMEOUT = 120.0
 class StoryWorld(World):
     """A cluster without random users or faults. The simulated operator starts after the story.
 
-    ``uses`` adds the checks and fakes for "automation", "certificates", "pipeline", "policies" or
-    "sidecars". ``raft`` has settings of Raft.
+    ``uses`` adds the checks and fakes for "automation", "budgets", "certificates", "pipeline",
+    "policies" or "sidecars". ``raft`` has settings of Raft.
     """
 
     def __init__(
@@ -42,6 +43,7 @@ class StoryWorld(World):
         self.pipeline = Pipeline(self) if uses == "pipeline" else None
         self.publisher = Publisher(self) if uses == "certificates" else None
         self.groups = GroupUser(self) if uses == "sidecars" else None
+        self.members = VoterUser(self) if uses == "budgets" else None
         #: The exception that the story's script has raised.
         self.error: Exception | None = None
         self._script, self._managers = script, managers

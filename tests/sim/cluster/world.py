@@ -28,6 +28,7 @@ from tests.sim.cluster.pipeline import Pipeline
 from tests.sim.cluster.publisher import Publisher
 from tests.sim.cluster.users import Deployer, Writers, service_spec
 from tests.sim.cluster.volumes import Volumes
+from tests.sim.cluster.voters import VoterUser
 
 #: The true time at which each run begins: 2030-01-01.
 BEGINNING = 1_893_456_000 * SECOND
@@ -85,6 +86,9 @@ WITH_POLICIES = (12, 13)
 #: The seeds of each cycle in which a user makes and changes a service with sidecars.
 WITH_SIDECARS = (14, 15)
 
+#: The seeds of each cycle in which members with a budget are updated, drained and rebalanced.
+WITH_BUDGETS = (16, 17)
+
 #: The theme with a volume has one of these further groups of actions and of faults.
 WITH_VOLUMES = (
     ((), ("long_absence", "isolation", "crash")),
@@ -131,6 +135,7 @@ RARE_STATES = (
     "stack rolled back",
     "leader lost during an order",
     "group complete",
+    "member stopped within its budget",
 )
 
 #: Log events that are a defect, unless a full disk is ending the daemon.
@@ -169,6 +174,7 @@ class World:
         self.publisher = Publisher(self) if seed % CYCLE in WITH_CERTIFICATES else None
         self.has_policies = seed % CYCLE in WITH_POLICIES
         self.groups = GroupUser(self) if seed % CYCLE in WITH_SIDECARS else None
+        self.members = VoterUser(self) if seed % CYCLE in WITH_BUDGETS else None
         self._has_volumes = rng.random() < 0.15
         self._actions, self._faults = self._pick(ACTIONS, 0, 2), self._pick(FAULTS, 1, 3)
         self._pace = rng.choice((0.5, 1.0, 1.0, 2.0))
@@ -331,16 +337,16 @@ class World:
             nursery.start_soon(self.automation.run)
         elif self.pipeline:
             nursery.start_soon(self.pipeline.run)
-        elif self.groups:
-            nursery.start_soon(self.groups.run)
+        elif user := self.groups or self.members:
+            nursery.start_soon(user.run)
         elif self.rng.random() < 0.5:
             nursery.start_soon(Deployer(self).run)
         if self.publisher:
             nursery.start_soon(self.publisher.run)
         if self._has_volumes:
             nursery.start_soon(self.keeper.run)
-        if self._actions:
-            nursery.start_soon(self.admin.run, self._actions)
+        if actions := [*self._actions, *(("lead", "drain", "drain") if self.members else ())]:
+            nursery.start_soon(self.admin.run, actions)
 
     def rare_states(self) -> dict[str, int]:
         """1 for each rare state that this run has reached."""

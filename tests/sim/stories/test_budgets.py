@@ -1,0 +1,36 @@
+"""Stories of planned work on members that have a budget."""
+
+from functools import partial
+
+import trio
+
+from tests.sim.cluster.story import story
+from tests.sim.cluster.voters import SHAPES, voter_spec
+
+
+@story(
+    managers=3,
+    uses="budgets",
+    breaks={"stop-without-budget": 19},
+    reaches=("member stopped within its budget",),
+)
+async def test_updates_of_all_members_and_a_drain_keep_a_majority_through_a_lost_leader(
+    world, n1, n2
+):
+    for name in SHAPES[1]:
+        await world.create(voter_spec(name, 1))
+    await world.admin.edit_node(n2.node_id, Availability="drain")
+    for name in SHAPES[1]:
+        assert await world.automation.edit(name, image="serves:2")
+    await world.faults.crash(n1)
+
+
+@story(workers=2, uses="budgets", breaks={"stop-without-second-count": 19})
+async def test_two_loops_that_decide_at_once_do_not_both_use_the_budget(world, n1):
+    for name in SHAPES[1]:
+        await world.create(voter_spec(name, 1) | {"UpdateConfig": None})
+    (drained,) = world.running("voter-a")
+    n1.disk.latency = 0.1  # each loop decides before the other's stop is applied
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(world.admin.edit_node, drained.node_id, Availability="drain"))
+        nursery.start_soon(partial(world.automation.edit, "voter-b", image="serves:2"))
