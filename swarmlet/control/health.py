@@ -1,6 +1,6 @@
 """Decides from a service's tasks whether it runs as specified, and if not, why.
 
-A slot (:attr:`.objects.Task.slot_key`) runs if it has a task that runs and is desired to run. So
+A slot (:attr:`.objects.Task.slot_key`) runs if it has a task that serves. So
 the two tasks of a slot in a start-first update count once, and the old one counts until it is
 replaced. The store indexes the steady slots; only the others are examined one by one.
 """
@@ -59,7 +59,7 @@ class SlotProblem(msgspec.Struct, frozen=True):
         if self.cause is SlotProblemCause.RESTARTING:
             return "ended with exit code 0, and is started again"
         if self.cause is SlotProblemCause.CHECK_FAILS:
-            return self.task.status.failed_check
+            return self.task.status.failed_check or self.task.status.unready
         return " ".join(self.task.status.reason.split()) or self.task.status.state.api_name
 
 
@@ -191,7 +191,11 @@ def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem
 
 
 def _check_problems(tasks: Iterable[Task]) -> list[SlotProblem]:
-    failing = (task for task in tasks if task.status.failed_check and task.is_active)
+    failing = (
+        task
+        for task in tasks
+        if task.is_active and (task.status.failed_check or task.status.unready)
+    )
     return [SlotProblem(SlotProblemCause.CHECK_FAILS, task) for task in failing]
 
 
@@ -307,7 +311,7 @@ def _counted_slots(
 
 
 def _runs(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and task.is_active
+    return task.serves
 
 
 def _should_have_task(view: StoreView, service: Service, tasks: Sequence[Task]) -> bool:
@@ -348,7 +352,8 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
         return "running"
     starting, last = _starting_task(tasks), restart.newest_attempt(tasks)
     if starting is not None:
-        return starting.status.state.api_name
+        state = starting.status.state
+        return "unready" if state is TaskState.RUNNING else state.api_name
     if last is None or not _is_finished(service, tasks):
         return "waiting"
     return "complete" if last.status.state is TaskState.COMPLETE else "failed"

@@ -179,6 +179,8 @@ class Migrator:
 
     def _await_start(self, task: Task, successor: Task) -> None:
         deadline = updater.progress_deadline(self._service, successor)
+        if deadline and updater.ready_timeout(self._service, successor):
+            deadline = Instant(deadline + updater.progress_grace(self._service, successor))
         if updater.is_unschedulable(successor):
             has_partner = self._nodes.policies.policy(task.service_id).affinity
             is_last = not self._view.steady_slots(task.service_id)
@@ -257,7 +259,9 @@ class Migrator:
             is_starting = other.is_active and not is_running(other)
             if other.id == task.id or not is_starting or self._service.is_canary(other):
                 continue
-            is_failing = self._fallback is not None and bool(other.status.failed_check)
+            is_failing = self._fallback is not None and bool(
+                other.status.failed_check or other.status.unready
+            )
             if (other.node_id and not is_failing) or other.spec_version == self._version_after(
                 task
             ):

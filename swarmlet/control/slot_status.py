@@ -21,7 +21,6 @@ from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
 from swarmlet.model.defaults import (
     GUARD_PERIOD,
-    PROGRESS_GRACE,
     progress_timeout,
     restart_policy,
     update_policy,
@@ -88,8 +87,8 @@ class SlotCondition(enum.IntEnum):
     #: It counts towards the parallelism: it does not run, has two tasks, or waits out the delay.
     BUSY = enum.auto()
     FAILED = enum.auto()
-    #: Its task has no node, and the update waits for it; skips it; skips it if the new version fits
-    #: anywhere (:mod:`.updater`).
+    #: The update waits for its task, which has no node or does not serve. Its task has no node, and
+    #: the update skips it; skips it if the new version fits anywhere (:mod:`.updater`).
     WAITING = enum.auto()
     SKIPPED = enum.auto()
     SKIPPED_IF_FEASIBLE = enum.auto()
@@ -419,7 +418,7 @@ class SlotEvaluator:
             yield SlotCondition.SKIPPED_IF_FEASIBLE
         starting = task if down and not outdated else slot.beside
         if starting is not None and self._may_keep_waiting(slot, starting):
-            if is_unschedulable(starting) and not skipped:
+            if (is_unschedulable(starting) and not skipped) or starting.status.unready:
                 yield SlotCondition.WAITING
             if self._updating and self._fallback and not (skipped or self._is_fallback(starting)):
                 yield SlotCondition.TRYING
@@ -481,9 +480,13 @@ class SlotEvaluator:
         if starting.late_at or deadline is None:
             return
         timeout = progress_timeout(starting.spec)
-        if self._is_over(slot, deadline, timeout + self._restart_policy.delay):
+        longest = max(
+            timeout + self._restart_policy.delay, updater.ready_timeout(service, starting)
+        )
+        if self._is_over(slot, deadline, longest):
+            grace = updater.progress_grace(service, starting)
             # If the clock was set back, the timeout begins anew.
-            late_at = Instant(self._now + PROGRESS_GRACE + (timeout if deadline > self._now else 0))
+            late_at = Instant(self._now + grace + (timeout if deadline > self._now else 0))
             slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
             slot.expires_at = earlier(slot.expires_at, late_at)
 
@@ -509,6 +512,9 @@ class SlotEvaluator:
         )
         if failed:
             yield SlotCondition.FAILED
+        elif self._updating and attempt and attempt is slot.task and _has_lapsed(attempt):
+            self._watch_progress(slot, self._service, attempt)
+            yield from (SlotCondition.UNFINISHED, SlotCondition.BUSY, SlotCondition.WAITING)
         rests = slot.decided_at is not None and not self._is_over(
             slot, slot.decided_at + delay, delay
         )
@@ -547,6 +553,11 @@ class SlotEvaluator:
         status = self._service.update_status
         is_earlier = status is not None and 0 < task.unready_since < status.started_at
         return is_earlier and self._is_due(slot, task.unready_since + BROKEN_AFTER)
+
+
+def _has_lapsed(task: Task) -> bool:
+    """Whether a task has served and does so no longer, although its process runs."""
+    return is_running(task) and bool(task.status.unready)
 
 
 def is_running(task: Task) -> bool:

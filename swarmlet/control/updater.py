@@ -22,6 +22,7 @@ from swarmlet.control.nodeset import load_of
 from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model import serving
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import (
@@ -193,11 +194,28 @@ def progress_deadline(service: Service, task: Task) -> Instant | None:
     """The deadline for a starting task's next status report; None if the task is not starting.
 
     A task that no node has room for has no deadline: the update's message says what it waits for.
+    One that has a process must serve by then, whatever it reports.
     """
+    if timeout := ready_timeout(service, task):
+        since = task.unready_since or task.updated_at
+        return Instant(since + timeout - progress_grace(service, task))
     if not TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING:
         return None
     limit = progress_timeout(service.spec.task_template)
     return Instant(max(task.updated_at, task.not_before) + limit)
+
+
+def ready_timeout(service: Service, task: Task) -> int:
+    """The time that a task has to come to serve; 0 if it does not wait for that."""
+    if task.status.unready:
+        return serving.TIMEOUT.get(service.spec.labels, serving.DEFAULT_TIMEOUT)
+    is_starting = task.status.state is TaskState.STARTING
+    return serving.TIMEOUT.get(service.spec.labels, 0) if is_starting else 0
+
+
+def progress_grace(service: Service, task: Task) -> int:
+    """The time after a task's deadline in which a report that was delayed still counts."""
+    return min(PROGRESS_GRACE, ready_timeout(service, task) // 2 or PROGRESS_GRACE)
 
 
 def missed_deadline(task: Task, now: Instant) -> bool:
@@ -229,6 +247,8 @@ def decided_at(task: Task, now: Instant) -> Instant | None:
 def late_reason(task: Task) -> str:
     if task.group and task.group.is_held:
         return f"its sidecar {', '.join(m.name for m in task.missing_members)} did not come up"
+    if task.status.unready:
+        return f"it did not serve in time: {task.status.unready}"
     return ": ".join(filter(None, ("it did not start in time", task.status.failed_check)))
 
 
@@ -296,8 +316,9 @@ class UpdateStep:
         return f"{task.service_name}.{task.slot or (node.hostname if node else task.node_id)}"
 
     def report_waiting(self, task: Task | None) -> AnyCommand | None:
-        """The command that names an unplaced task in the update's message; None if unchanged."""
-        return self.report_reason(f"task {task.id}: {task.status.err}" if task else "")
+        """The command that names a task that holds up the update; None if unchanged."""
+        reason = task and (task.status.unready or task.status.err)
+        return self.report_reason(f"task {task.id}: {reason}" if task else "")
 
     def report_reason(self, reason: str) -> AnyCommand | None:
         """The command that names what the update waits for in its message; None if unchanged."""

@@ -1,19 +1,14 @@
 """Lists the ports on which this host's programs listen, to find conflicts with services."""
 
-import ipaddress
-import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from itertools import filterfalse
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import astuple
 
-from swarmlet.model.listeners import Listener
-
-#: Socket states in /proc/net: listening for TCP, unconnected for UDP.
-_OPEN: Final = {"tcp": "0A", "udp": "07"}
+from swarmlet.model.listeners import OPEN_STATES, Listener, ListeningSocket, parse_sockets
 
 #: The engine's listeners are those of containers, whose ports are compared elsewhere.
 _PROXY: Final = "docker-proxy"
@@ -33,19 +28,9 @@ _HTTP_PROXY_ROOT: Final = "/proxy/haproxy/jail"
 _KERNEL: Final = "the kernel"
 
 
-class ListeningSocket(NamedTuple):
-    """A listening socket of this host. An empty ``address`` means all addresses."""
-
-    protocol: str
-    address: str
-    port: int
-    inode: str
-    ipv6: bool = False
-
-
 def list_listeners() -> tuple[Listener, ...]:
     """List this host's listening ports, except those of containers. Takes some milliseconds."""
-    sockets = [sock for protocol in _OPEN for sock in listening_sockets(protocol)]
+    sockets = [sock for protocol in OPEN_STATES for sock in listening_sockets(protocol)]
     programs = socket_owners({sock.inode for sock in sockets}, _program_name)
     unique = {
         Listener(
@@ -68,31 +53,6 @@ def _is_for_containers(listener: Listener) -> bool:
     return listener.program in {_PROXY, _RELAY, _HTTP_PROXY} or (
         listener.program == _OWN_PROGRAM and listener.port == _DNS
     )
-
-
-def parse_sockets(
-    table: str, protocol: str, *, or_connected: bool = False
-) -> Iterator[ListeningSocket]:
-    """Parse the listening sockets from ``/proc/net/tcp``, ``udp`` or their IPv6 versions."""
-    for line in table.splitlines()[1:]:
-        fields = line.split()
-        address, _, port = fields[1].partition(":")
-        if or_connected or fields[3] == _OPEN[protocol]:
-            host = _address(address)
-            is_ipv6 = len(address) > 8 and "." not in host
-            yield ListeningSocket(protocol, host, int(port, 16), fields[9], is_ipv6)
-
-
-def _address(text: str) -> str:
-    """Parse a hexadecimal address of /proc/net: 4-byte words in the host's byte order."""
-    words = (int(text[offset : offset + 8], 16) for offset in range(0, len(text), 8))
-    raw = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
-    if not any(raw):
-        return ""
-    if len(raw) == 4:
-        return str(ipaddress.IPv4Address(raw))
-    address = ipaddress.IPv6Address(raw)
-    return str(address.ipv4_mapped or address)
 
 
 def socket_owners(inodes: Collection[str], name_of: Callable[[Path], str]) -> dict[str, str]:

@@ -23,11 +23,13 @@ from swarmlet.manager.session import DispatcherSession
 from swarmlet.model import defaults
 from swarmlet.model.network_policies.labels import has_policy
 from swarmlet.model.objects import NodeState, Task, TaskState
+from swarmlet.model.serving import ServingRule, rule_of
 from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_step, run_steps
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
+from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import StoreView, full_change_set, task_batches
 
 log = structlog.get_logger()
@@ -80,6 +82,7 @@ class Fanout:
         self._other_backlog: set[str] = set()
         # The registry logins last sent with each service's tasks.
         self._logins: dict[str, tuple[str, str]] = {}
+        self._serving_rules: dict[str, ServingRule] = {}
         # Batches of tasks affected by a change, too many to enter the backlog in one step.
         self._dependants: list[list[Task]] = []
         self._withdrawals = DrainTracker()
@@ -245,6 +248,7 @@ class Fanout:
     def _refresh(self, view: StoreView, ident: str) -> None:
         """Update the forwarding record of any object but a task, and queue the tasks it affects."""
         self._renew_logins(view, ident)
+        self._renew_serving_rules(view, ident)
         if view.routes.of(ident):
             self._routed.add(ident)
         elif ident in self._routed:
@@ -273,6 +277,17 @@ class Fanout:
             del lingering[ident]
             self._other_backlog.add(ident)
             self._dependants += task_batches(view.tasks_of_service(ident))
+
+    def _renew_serving_rules(self, view: StoreView, ident: str) -> None:
+        """Resend the tasks of a service and its sidecars, if its ports' labels have changed."""
+        service, before = view.service(ident), self._serving_rules.pop(ident, None)
+        if service is None:
+            return
+        rule = self._serving_rules[ident] = rule_of(service.spec)
+        for member in (service, *sidecars_of(view, service)) if rule != (before or rule) else ():
+            for task in view.active_tasks(member.id):
+                if session := self._session_of(task.node_id):
+                    session.resend(task.id)
 
     def _renew_logins(self, view: StoreView, ident: str) -> None:
         """Resend a service's tasks that may still pull their image, if its login has changed."""

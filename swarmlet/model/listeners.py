@@ -5,8 +5,10 @@ any program that listens there. IPv6 clients are the exception: the relay cannot
 taken.
 """
 
+import ipaddress
+import sys
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -122,3 +124,44 @@ def find_conflicts(
 
 def _overlap(listening: str, published: str) -> bool:
     return bool(published) and (listening == published or ANY_IPV6 in {listening, published})
+
+
+# --- the kernel's tables ------------------------------------------------------------------------
+
+#: Socket states in /proc/net: listening for TCP, unconnected for UDP.
+OPEN_STATES: Final = {"tcp": "0A", "udp": "07"}
+
+
+class ListeningSocket(NamedTuple):
+    """A listening socket of a host or a container. An empty ``address`` means all addresses."""
+
+    protocol: str
+    address: str
+    port: int
+    inode: str
+    ipv6: bool = False
+
+
+def parse_sockets(
+    table: str, protocol: str, *, or_connected: bool = False
+) -> Iterator[ListeningSocket]:
+    """Parse the listening sockets from ``/proc/net/tcp``, ``udp`` or their IPv6 versions."""
+    for line in table.splitlines()[1:]:
+        fields = line.split()
+        address, _, port = fields[1].partition(":")
+        if or_connected or fields[3] == OPEN_STATES[protocol]:
+            host = _address(address)
+            is_ipv6 = len(address) > 8 and "." not in host
+            yield ListeningSocket(protocol, host, int(port, 16), fields[9], is_ipv6)
+
+
+def _address(text: str) -> str:
+    """Parse a hexadecimal address of /proc/net: 4-byte words in the host's byte order."""
+    words = (int(text[offset : offset + 8], 16) for offset in range(0, len(text), 8))
+    raw = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
+    if not any(raw):
+        return ""
+    if len(raw) == 4:
+        return str(ipaddress.IPv4Address(raw))
+    address = ipaddress.IPv6Address(raw)
+    return str(address.ipv4_mapped or address)

@@ -100,6 +100,7 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     container: its engine went down, or the cause of its exit is not known yet. ``failed_check`` is
     the output of its health check, while that fails or if it ended the task. ``unready`` says why
     a healthy container takes no clients: it does not listen, or its readiness check fails.
+    ``listens`` has the declared ports of a task that has run; None if its node does not see them.
     """
 
     state: TaskState
@@ -110,11 +111,12 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     halted: bool = False
     failed_check: str = ""
     unready: str = ""
+    listens: tuple[int, ...] | None = None
 
     @property
     def reason(self) -> str:
         """The task's errors in one text, the cause first; "" if there are none."""
-        return "; ".join(filter(None, (self.failed_check, self.err)))
+        return "; ".join(filter(None, (self.failed_check, self.unready, self.err)))
 
 
 class EvictionReason(enum.StrEnum):
@@ -195,8 +197,8 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     time of 0 is unset. ``job_iteration`` is the run of its job; None outside jobs.
     ``nominated_node`` reserves room for a pending task that has preempted others. ``usage`` is the
     measured or expected usage, if its service is placed by usage. A sidecar's task has the ID of
-    its ``main_task``, and that task has a ``group``. ``unready_since`` is when a running task
-    stopped serving, until it serves again. Since ``overridden_at``, its budget does not hold it.
+    its ``main_task``, and that task has a ``group``. ``unready_since`` is when a task was found
+    not to serve, until it does. Since ``overridden_at``, its budget does not hold it.
     """
 
     service_id: str

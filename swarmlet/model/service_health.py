@@ -36,7 +36,7 @@ class SlotProblemCause(enum.StrEnum):
     FAILED = "failed"
     #: The task exited with success, and its restart policy does not restart it.
     ENDED = "ended"
-    #: The task starts or runs, and its health check fails.
+    #: The task starts or runs, and its health check fails or it does not serve.
     CHECK_FAILS = "check-fails"
 
 

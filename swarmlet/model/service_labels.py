@@ -20,6 +20,7 @@ from swarmlet.model import (
     prometheus,
     publish_addresses,
     releases,
+    serving,
     sidecars,
 )
 from swarmlet.model.access import viewer_socket
@@ -51,6 +52,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     prometheus.GROUP,
     autoscaling.GROUP,
     releases.GROUP,
+    serving.GROUP,
     budgets.GROUP,
     placement.GROUP,
     sidecars.GROUP,

@@ -81,7 +81,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "unready_since": V0_4,
         "overridden_at": V0_4,
     },
-    TaskStatus: {"failed_check": V0_3, "unready": V0_4},
+    TaskStatus: {"failed_check": V0_3, "unready": V0_4, "listens": V0_4},
     BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
     VolumeCopy: {"image_error": V0_3, "writer": V0_4},
     VolumeOperation: {"is_background": V0_3, "warnings": V0_3},

@@ -43,6 +43,7 @@ from swarmlet.state import (
     notifications,
     schedules,
     secrets,
+    serving,
     sidecars,
     stacks,
     task_claims,
@@ -553,7 +554,11 @@ def _report_tasks(store: Store, command: commands.ReportTasks, now: Instant) -> 
             continue
         # A node's clock may run ahead; restart windows count in the managers' time.
         status = _advance_status(task.status, replace(report.status, at=min(report.status.at, now)))
-        in_time = status != task.status and task.late_at > now
+        if status.state.ended and task.late_at and task.status.unready:
+            status = replace(status, unready=task.status.unready)  # why its update gave it up
+        serving.remember_ports(store, task, status.listens)
+        is_news = status != task.status and not (status.unready and task.status.unready)
+        in_time = is_news and task.late_at > now
         _update_task(
             store, task, now, status=status, late_at=Instant(0) if in_time else task.late_at
         )
@@ -616,10 +621,13 @@ def _report_containers(store: Store, command: commands.ReportContainers, now: In
 def _advance_status(old: TaskStatus, new: TaskStatus) -> TaskStatus:
     """The later of two statuses: states only advance, and in the same state ``new`` wins.
 
-    The result keeps a container that was reported earlier, so that its logs can be found.
+    The result keeps a container that was reported earlier, so that its logs can be found, and an
+    ended task keeps its ports for its successor.
     """
     if new.state < old.state:
         return old
+    if new.listens is None and new.state.ended and old.listens is not None:
+        new = replace(new, listens=old.listens)
     if new.container is None and old.container is not None:
         return replace(new, container=old.container)
     return new
@@ -644,7 +652,8 @@ def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:
 
 def _write_task(store: Store, task: Task, now: Instant) -> Task:
     task = _finalize(replace(task, version=store.index, updated_at=now), now)
-    is_unready = task.is_active and task.status.state is TaskState.RUNNING and not task.serves
+    is_due = task.status.state is TaskState.RUNNING or bool(task.status.unready)
+    is_unready = task.is_active and is_due and not task.serves
     if is_unready != bool(task.unready_since) and store.effective_format >= formats.V0_4:
         task = replace(task, unready_since=now if is_unready else Instant(0))
     store.put_task(task)

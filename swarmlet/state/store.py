@@ -158,6 +158,10 @@ class StoreView:
         self.outbox = KeyedTable(Notification, since=formats.V0_3)
         #: The links and sessions of the web page, by ID.
         self.web_sessions = KeyedTable(WebSession, since=formats.V0_3, watched=False)
+        #: The ports at which the last versions of each service listened (:mod:`.serving`).
+        self.listened = KeyedTable(
+            tuple[tuple[int, tuple[int, ...]], ...], since=formats.V0_4, watched=False
+        )
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():
@@ -532,6 +536,7 @@ class Store(StoreView):
         old = self._services.pop(service_id)
         self.delete(self.histories, service_id)
         self.delete(self.schedules, service_id)
+        self.delete(self.listened, service_id)
         self._index_cronjob_tool(service_id, is_tool=False)
         self.record_write(old, None)
         self.service_names.release(old.spec.name)
@@ -737,8 +742,7 @@ def _tunnel_keys(node: Node) -> Iterable[str]:
 
 
 def _is_steady(task: Task) -> bool:
-    runs = task.status.state is TaskState.RUNNING and task.is_active
-    return runs and not task.status.err and not task.missing_members
+    return task.serves and not task.status.err
 
 
 def _discard(index: dict[_K, dict[_I, _V]], key: _K, ident: _I) -> None:

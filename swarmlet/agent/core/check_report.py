@@ -32,9 +32,11 @@ _URL_PASSWORD: Final = re.compile(r"(://[^\s/:@]*:)([^\s/@]+)(?=@)")
 _SETTING: Final = re.compile(r"""(?<![\w-])([\w-]+)["']?\s?[=:]\s*["']?([^\s"',]+)""")
 
 
-def describe_failure(result: HealthCheckResult, secrets: Iterable[str] | None) -> str:
+def describe_failure(
+    result: HealthCheckResult, secrets: Iterable[str] | None, kind: str = "health"
+) -> str:
     """A failed check in one line. Its output is withheld if the task's ``secrets`` are unknown."""
-    head = "health check failed"
+    head = f"{kind} check failed"
     if result.exit_code > 0:  # else the output says that it timed out or could not start
         head += f" (exit code {result.exit_code})"
     if secrets is None:

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.agent.core.serving import Serving
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.model.objects import TaskState, TaskStatus
@@ -49,7 +50,7 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     ``hold``: create and start nothing until a manager answers. ``slot_busy``: another task of the
     slot must stop first. ``host_ended``: the container went down with its host or engine.
     ``remark``: a warning for the user about a running task. ``failed_check``: the report of its
-    failing health check (:mod:`.check_report`).
+    failing health check (:mod:`.check_report`). ``serving``: its ports and its readiness.
     """
 
     status: TaskStatus | None = None
@@ -61,6 +62,7 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     slot_busy: bool = False
     remark: str = ""
     failed_check: str = ""
+    serving: Serving = Serving()
 
     def state(self, task: Assignment) -> TaskState:
         """The task's state on this node or in the manager's assignment, whichever is further."""
@@ -149,19 +151,29 @@ def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
 
 
 def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
-    """The next step of a task whose container runs. It is starting until a health check passes."""
-    container = observed.container
-    match container and container.health:
-        case "unhealthy":
-            return _report_check(observed, TaskAction.STOP)
-        case "starting" if observed.state(task) > TaskState.STARTING:
-            return _report_check(observed, TaskAction.WAIT)  # it was started again in place
-        case "starting":
-            return _report(observed, now, TaskState.STARTING, "starting", TaskAction.WAIT)
-        case _:
-            return _report(
-                observed, now, TaskState.RUNNING, "started", TaskAction.WAIT, err=observed.remark
-            )
+    """The next step of a task whose container runs. It is starting until it first serves."""
+    health, serving = observed.container and observed.container.health, observed.serving
+    if health == "unhealthy":
+        return _report_check(observed, TaskAction.STOP)
+    is_undecided = health == "starting" or serving.is_pending
+    if observed.state(task) <= TaskState.STARTING and (is_undecided or serving.unready):
+        step = _report(observed, now, TaskState.STARTING, "starting", TaskAction.WAIT)
+        unready = "" if health == "starting" else serving.unready
+        return _with_serving(step, observed, Serving(unready=unready))
+    if is_undecided:
+        return _report_check(observed, TaskAction.WAIT)  # it was started again in place
+    step = _report(
+        observed, now, TaskState.RUNNING, "started", TaskAction.WAIT, err=observed.remark
+    )
+    return _with_serving(step, observed, serving)
+
+
+def _with_serving(step: LifecycleStep, observed: ObservedTask, serving: Serving) -> LifecycleStep:
+    """The step, with a new status if the task's ports or its readiness have changed."""
+    status = step.status or observed.status
+    if status is None or Serving(status.listens, status.unready) == serving:
+        return step
+    return replace(step, status=replace(status, listens=serving.listens, unready=serving.unready))
 
 
 def _step_exited(

@@ -9,7 +9,6 @@ import math
 import os
 from collections.abc import Callable, Iterable
 from functools import partial
-from pathlib import Path
 from typing import Final, NoReturn
 
 import structlog
@@ -19,6 +18,7 @@ from msgspec.structs import replace
 from swarmlet.agent.core import check_report, healthcheck
 from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
 from swarmlet.agent.tasks.prober import HealthChecker, check_when_due
+from swarmlet.agent.tasks.serving import ServingWatcher, is_in_container
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
 from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.core import convert
@@ -83,6 +83,9 @@ class EngineWatcher:
         self._health_checker = HealthChecker(
             engine, self._health_changed, clock=clock, was_paused=was_paused
         )
+        self._serving_watcher = ServingWatcher(
+            engine, handles, clock=clock, was_paused=was_paused, describe=self._describe
+        )
         self._was_paused = was_paused
         self._secret_values = secret_values
         self._check_scope = trio.CancelScope()
@@ -138,13 +141,19 @@ class EngineWatcher:
         else:
             self._handles.wake_slot(handle)
 
-    def _update_check_report(self, handle: TaskHandle, container: Container) -> None:
-        def describe(result: HealthCheckResult) -> str:
-            secrets = self._secret_values(handle.task)
-            if secrets is not None:
-                secrets += check_report.secret_variables(handle.task.spec.container.env)
-            return check_report.describe_failure(result, secrets)
+    def watch_serving(self, handle: TaskHandle) -> None:
+        """Make sure that a task's ports and readiness are watched, before its next step."""
+        if self._nursery is not None:
+            self._serving_watcher.watch(handle, self._nursery)
 
+    def _describe(self, handle: TaskHandle, result: HealthCheckResult, kind: str = "health") -> str:
+        secrets = self._secret_values(handle.task)
+        if secrets is not None:
+            secrets += check_report.secret_variables(handle.task.spec.container.env)
+        return check_report.describe_failure(result, secrets, kind)
+
+    def _update_check_report(self, handle: TaskHandle, container: Container) -> None:
+        describe = partial(self._describe, handle)
         last = container.last_check
         in_pause = last and self._was_paused(container.id, last.started_at, last.ended_at)
         if in_pause and container.health != "unhealthy":
@@ -196,13 +205,11 @@ class EngineWatcher:
 
     async def _check_when_due(self, handle: TaskHandle, container: Container) -> None:
         """Trigger the engine's health checks of a container until its process ends."""
-        await check_when_due(
-            self._engine, container, runs=partial(_has_same_process, handle, container)
-        )
+        await check_when_due(self._engine, container, runs=partial(handle.runs, container))
 
     async def _follow_checks(self, handle: TaskHandle, container: Container) -> None:
         """Inspect a container after each of its health checks until its process ends."""
-        while handle.observed.container is not None and _has_same_process(handle, container):
+        while handle.observed.container is not None and handle.runs(container):
             wait = check_report.seconds_to_next_result(handle.observed.container, self._clock())
             await trio.sleep(wait)
             self._health_changed(container)
@@ -349,12 +356,6 @@ class EngineWatcher:
                 handle.observe(host_ended=True)
 
 
-def _has_same_process(handle: TaskHandle, container: Container) -> bool:
-    """Whether a task's container still runs the same process as in ``container``."""
-    current = handle.observed.container
-    return current is not None and current.running and current.pid == container.pid
-
-
 # --- engine health ------------------------------------------------------------------------------
 # The engine is probed every few seconds.
 #
@@ -453,17 +454,9 @@ async def wait_process_exit(pid: int, container_id: str) -> bool:
     except OSError:
         return False
     try:
-        if not _is_in_container(pid, container_id):
+        if not is_in_container(pid, container_id):
             return False
         await trio.lowlevel.wait_readable(process)
         return True
     finally:
         os.close(process)
-
-
-def _is_in_container(pid: int, container_id: str) -> bool:
-    """Whether a process is in the container's control group, which is named after it."""
-    try:
-        return container_id in Path(f"/proc/{pid}/cgroup").read_text()
-    except OSError:
-        return False

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
 from swarmlet.engine.client import Engine
-from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheck, HealthCheckResult
+from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
@@ -102,13 +102,16 @@ class HealthChecker:
                 if running is None:
                     began_at = self._clock()
                 try:
-                    code, output, running = await self._run(container.id, check, running)
+                    code, output, running = await run_check(
+                        self._engine, container.id, check.command, check.timeout / SECOND, running
+                    )
                 except (EngineError, EngineUnavailable):
                     continue  # it is paused, or about to end, or the engine is slow
                 passed = code == 0
                 if not passed and self._was_paused(container.id, began_at, self._clock()):
                     began_at = self._clock()  # a check that hangs from now on counts
                     continue
+                output = check.timeout_message if output is None else output
                 probe.result = HealthCheckResult(
                     exit_code=code, output=output, started_at=began_at, ended_at=self._clock()
                 )
@@ -118,34 +121,38 @@ class HealthChecker:
                 if changed:
                     self._changed(container)
 
-    async def _run(
-        self, container: str, check: HealthCheck, running: str | None
-    ) -> tuple[int, str, str | None]:
-        """Run one check. Returns its exit code, its output, and its exec ID if it still runs."""
-        timeout, timed_out = check.timeout / SECOND, check.timeout_message
-        if running is not None:
-            with trio.move_on_after(timeout):
-                await self._exit_code(running)
-                return NO_EXIT, timed_out, None
-            return NO_EXIT, timed_out, running
-        try:
-            exec_id = await self._engine.create_exec(container, check.command, attach=True)
-            async with self._engine.start_attached(exec_id) as chunks:
-                with trio.move_on_after(timeout):
-                    output = await _read_output(chunks)
-                    return await self._exit_code(exec_id), output, None
-        except EngineError as exc:
-            if exc.status == _CONFLICT:
-                raise
-            # A check that cannot start has failed (moby, daemon/health.go).
-            return NO_EXIT, exc.message, None
-        return NO_EXIT, timed_out, exec_id
 
-    async def _exit_code(self, exec_id: str) -> int:
-        backoff = Backoff(FIRST_POLL, LONGEST_POLL)
-        while (code := await self._engine.exit_code(exec_id)) is None:
-            await backoff.wait()
-        return code
+async def run_check(
+    engine: Engine, container: str, command: tuple[str, ...], seconds: float, running: str | None
+) -> tuple[int, str | None, str | None]:
+    """Run one check, unless the earlier one with the exec ID ``running`` has not ended.
+
+    Returns its exit code, its output (None after a timeout), and its exec ID if it still runs.
+    """
+    if running is not None:
+        with trio.move_on_after(seconds):
+            await _exit_code(engine, running)
+            return NO_EXIT, None, None
+        return NO_EXIT, None, running
+    try:
+        exec_id = await engine.create_exec(container, command, attach=True)
+        async with engine.start_attached(exec_id) as chunks:
+            with trio.move_on_after(seconds):
+                output = await _read_output(chunks)
+                return await _exit_code(engine, exec_id), output, None
+    except EngineError as exc:
+        if exc.status == _CONFLICT:
+            raise
+        # A check that cannot start has failed (moby, daemon/health.go).
+        return NO_EXIT, exc.message, None
+    return NO_EXIT, None, exec_id
+
+
+async def _exit_code(engine: Engine, exec_id: str) -> int:
+    backoff = Backoff(FIRST_POLL, LONGEST_POLL)
+    while (code := await engine.exit_code(exec_id)) is None:
+        await backoff.wait()
+    return code
 
 
 async def _read_output(chunks: AsyncIterator[bytes]) -> str:

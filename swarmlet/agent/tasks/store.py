@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from swarmlet.agent.core.check_report import CheckReport
 from swarmlet.agent.core.lifecycle import ObservedTask
 from swarmlet.agent.core.sidecars import MainTask
+from swarmlet.engine.core.convert import Container
 from swarmlet.errors import DiskFailed
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import named_resources
@@ -124,6 +125,11 @@ class TaskHandle:
     def observe(self, **changes: object) -> None:
         """Update fields of the task's observed state."""
         self.observed = msgspec.structs.replace(self.observed, **changes)
+
+    def runs(self, container: Container) -> bool:
+        """Whether the task's container still runs the same process as in ``container``."""
+        current = self.observed.container
+        return current is not None and current.running and current.pid == container.pid
 
     @property
     def slot(self) -> tuple[str, int]:

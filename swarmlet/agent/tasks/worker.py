@@ -440,6 +440,7 @@ class TaskSupervisor:
             return True
         on_hold = not self._released or self._executor.awaits_payloads(handle)
         handle.observe(hold=on_hold, slot_busy=self._handles.slot_busy(handle))
+        self._watcher.watch_serving(handle)
         step = self._next_step(handle)
         if step.status is not None:
             self._publish(handle, step.status)

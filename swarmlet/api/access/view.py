@@ -149,6 +149,7 @@ class ScopedView(StoreView):
         rules = {
             "histories": self._history,
             "tombstones": self._row_of_service,
+            "listened": self._row_of_service,
             "schedules": self._row_of_service,
             "deployments": self._deployments,
             "certificates": self._certificate,

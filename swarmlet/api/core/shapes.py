@@ -443,6 +443,7 @@ def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
     document |= {"Message": status.message} if status.message else {}
     document |= {"Err": status.err} if status.err else {}
     document |= {"FailedCheck": status.failed_check} if status.failed_check else {}
+    document |= {"Unready": status.unready} if status.unready else {}
     if status.container is not None:
         document["ContainerStatus"] = {
             "ContainerID": status.container.container_id,

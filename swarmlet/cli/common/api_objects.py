@@ -88,6 +88,7 @@ class _TaskStatus(_Status, frozen=True):
     timestamp: str = ""
     err: str = ""
     failed_check: str = ""
+    unready: str = ""
     container_status: _ContainerStatus = _ContainerStatus()
     port_status: _Endpoint = _Endpoint()
 
@@ -123,7 +124,7 @@ class ApiTask(_Part, frozen=True):
         error, code = " ".join(self.status.err.split()), self.status.container_status.exit_code
         if not error and self.status.state == "failed" and code:
             error = f"task: non-zero exit ({code})"
-        return "; ".join(filter(None, (self.status.failed_check, error)))
+        return "; ".join(filter(None, (self.status.failed_check, self.status.unready, error)))
 
 
 class _NodeSpec(_Part, frozen=True):

@@ -81,7 +81,7 @@ class ServiceProgress(NamedTuple):
     def others(self) -> dict[str, int]:
         """Count the tasks that are not running by state, such as ``{"pending": 2}``."""
         counts = self.health.other_tasks
-        states = (*(state.api_name for state in TaskState), "waiting")
+        states = (*(state.api_name for state in TaskState), "unready", "waiting")
         return {state: counts[state] for state in states if counts.get(state)}
 
     @property

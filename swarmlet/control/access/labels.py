@@ -148,6 +148,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     IMAGE_LABEL: _allowed,
     **_each(_allowed, "swarmlet.", "shm-size job.rerun schedule min-available budget"),
     **_each(_allowed, "swarmlet.lb.", "sticky weight drain shutdown-delay"),
+    **_each(_allowed, "swarmlet.ready.", "command http interval timeout listen expose"),
     **_each(_allowed, "swarmlet.schedule.", "zone missed overlap suspend timeout"),
     **_each(_allowed, "swarm.cronjob.", "enable schedule replicas skip-running"),
     **_each(_allowed, "swarmlet.scale.", "min max current cpu memory connections rate tolerance"),

@@ -45,12 +45,12 @@ class PlannedMove(NamedTuple):
 
 
 def is_unsettled(view: StoreView, service: Service) -> bool:
-    """Whether a service is being updated, or has tasks that start or move."""
+    """Whether a service is being updated, or has tasks that move or do not serve."""
     moving = view.open_evictions().get(service.id, {}).values()
     if service.has_open_update or any(task.is_active for task in moving):
         return True
     tasks = view.active_tasks(service.id) if view.unsteady_slots(service.id) else ()
-    return any(TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING for task in tasks)
+    return any(task.is_placed and not task.serves for task in tasks)
 
 
 class RebalancePlan:

@@ -428,6 +428,11 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     memory_limit: int = 0
     #: The names of the volumes that it mounts.
     volumes: frozenset[str] = frozenset()
+    #: Its exposed TCP ports, and whether the host's kernel lists its sockets, and no others.
+    exposed: frozenset[int] = frozenset()
+    shows_ports: bool = False
+    #: An address at which its host reaches it, if it has one.
+    address: str = ""
 
     @property
     def running(self) -> bool:
@@ -451,12 +456,21 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
+#: Runtimes whose containers use the host's kernel. gVisor and Kata have their own network stacks.
+_PLAIN_RUNTIME: Final = re.compile(r"\b(runc|crun|youki|nvidia|oci)\b")
+
+
 def parse_container(details: Json) -> Container:
     state = details.get("State") or {}
     config = details.get("Config") or {}
     health, check = state.get("Health") or {}, _check(config)
     checks = [_check_result(entry, check) for entry in health.get("Log") or ()]
     started_at = parse_instant(state.get("StartedAt", ""))
+    host = details.get("HostConfig") or {}
+    is_on_host = host.get("NetworkMode") == "host"
+    ports = (key.partition("/") for key in config.get("ExposedPorts") or ())
+    endpoints = ((details.get("NetworkSettings") or {}).get("Networks") or {}).values()
+    addresses = filter(None, (endpoint.get("IPAddress") for endpoint in endpoints))
     return Container(
         id=details["Id"],
         task_id=(config.get("Labels") or {}).get(TASK_LABEL, ""),
@@ -476,7 +490,10 @@ def parse_container(details: Json) -> Container:
         failing_streak=health.get("FailingStreak", 0),
         started_at=started_at,
         finished_at=parse_instant(state.get("FinishedAt", "")),
-        memory_limit=(details.get("HostConfig") or {}).get("Memory", 0),
+        memory_limit=host.get("Memory", 0),
+        exposed=frozenset(int(n) for n, _, kind in ports if n.isdecimal() and kind in {"", "tcp"}),
+        shows_ports=not is_on_host and bool(_PLAIN_RUNTIME.search(host.get("Runtime") or "runc")),
+        address="127.0.0.1" if is_on_host else next(addresses, ""),
         volumes=frozenset(filter(None, (m.get("Name") for m in details.get("Mounts") or ()))),
     )
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from swarmlet.errors import InvalidInput
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.objects import AttachedContainer, ContainerReport, NodeDescription, TaskStatus
+from swarmlet.model.serving import MAX_PORTS
 from swarmlet.rpc.channel import UNREADABLE
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import AgentMessage, Hello, StatusReport
@@ -148,6 +149,8 @@ def _truncate_status(status: TaskStatus) -> TaskStatus:
         message=_truncate(status.message),
         err=_truncate(status.err),
         failed_check=_truncate(status.failed_check),
+        unready=_truncate(status.unready),
+        listens=status.listens and status.listens[:MAX_PORTS],
     )
 
 

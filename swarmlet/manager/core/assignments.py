@@ -13,11 +13,15 @@ from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.logs.settings import select_log_labels
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
 from swarmlet.model.secret_files import payloads_of
+from swarmlet.model.serving import ServingRule, rule_of
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.rpc.core.messages import Assignment, Payloads, SessionSettings
 from swarmlet.security import ca_rotation
+from swarmlet.state import formats
 from swarmlet.state.access import grants_of
+from swarmlet.state.serving import inherited_ports
+from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import groups_of
 
@@ -92,7 +96,20 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         volumes=_managed_volumes(view, task),
         confined_to=stack if is_confined else "",
         granted_volumes=grants.of(VOLUME) if is_confined else (),
+        serving=_serving_rule(view, service, task) if service else None,
     )
+
+
+def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule | None:
+    """A sidecar may be the one that listens at the ports of its main service."""
+    if view.format < formats.V0_4 or service.spec.is_job or not task.is_active:
+        return None
+    rule = rule_of(service.spec)
+    if main := main_of(view, service):
+        shared = rule_of(main.spec)
+        declared = (*rule.declared, *shared.declared)
+        rule = replace(rule, listen=rule.listen and shared.listen, declared=declared)
+    return replace(rule, inherited=inherited_ports(view, task))
 
 
 def _managed_volumes(view: StoreView, task: Task) -> dict[str, int]:

@@ -32,6 +32,7 @@ from swarmlet.model.objects import (
     TaskStatus,
     slot_number,
 )
+from swarmlet.model.serving import ServingRule
 from swarmlet.model.specs import GenericResource, PortConfig, Role, TaskSpec
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
@@ -218,6 +219,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     granted_volumes: tuple[str, ...] = ()
     #: For a sidecar: the ID of the task whose network namespace it joins.
     main_task: str = ""
+    #: None for a job, and while the managers cannot store whether a task serves.
+    serving: ServingRule | None = None
 
     @property
     def name(self) -> str:

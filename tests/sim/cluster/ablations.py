@@ -23,6 +23,7 @@ from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import grouping, planner, protection
 from swarmlet.features.volumes.node import backups, files, restic, storage
+from swarmlet.manager.core import assignments
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
 from swarmlet.model.objects import GroupMember
@@ -149,6 +150,8 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     ],
     "no-copy-in-memory": [(memory_copies, "locate", lambda path: path)],
     "no-version-to-fall-back-on": [(fallback, "available", lambda *_: None)],
+    "ports-not-inherited": [(assignments, "inherited_ports", lambda *_: ())],
+    "no-time-to-serve": [(updater, "ready_timeout", lambda *_: 0)],
     "pause-for-any-task": [(updater, "has_failed", lambda _, task, __: bool(task.running_at))],
     "sleep-while-busy": [(autoscaler, "_is_at_work", lambda *_: False), (task_load, "MAX_BUSY", 0)],
     "shrink-without-figures": [(RequestTable, "rate_problem", lambda *_: "")],

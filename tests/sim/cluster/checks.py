@@ -22,7 +22,7 @@ from swarmlet.security.dates import TOLERANCE
 from swarmlet.state.https.routes import route_records
 
 from tests.sim.cluster.disk import Image
-from tests.sim.cluster.engine import service_of, volumes_of
+from tests.sim.cluster.engine import LISTENS_AFTER, listens, service_of, volumes_of
 from tests.sim.cluster.machine import PROCESS
 
 #: Seconds after which a leader must have noticed that a voter has died.
@@ -48,7 +48,7 @@ def is_confined(machine, container: dict) -> bool:
 
 
 def is_broken(image: str) -> bool:
-    return image.startswith(("crashes", "missing"))
+    return image.startswith(("crashes", "missing", "deaf"))
 
 
 def broken_slots(tasks) -> set:
@@ -207,6 +207,7 @@ class Checks:
 
     def _on_true_state(self, view) -> None:
         world = self.world
+        self._check_listening(view)
         self._note_original(view)
         self._check_addresses(view)
         self._check_pauses(view)
@@ -247,6 +248,16 @@ class Checks:
         before = trio.current_time() - REMEMBERED_WITHIN
         self.obeyed[machine] = [o for o in self.obeyed.get(machine, ()) if o.at < before][-1:]
         self._ended_at[machine.name] = trio.current_time()
+
+    # 20: a successor serves only once it listens.
+
+    def _check_listening(self, view) -> None:
+        late = (t for t in view.tasks() if t.spec.container.image.startswith((*LISTENS_AFTER,)))
+        for task in (task for task in late if task.serves):
+            engines = (machine.engine for machine in self.world.machines.values())
+            found = (engine.containers.get(task.container_id) for engine in engines)
+            is_true = all(map(listens, filter(None, found)))
+            self.require(is_true, 20, f"{task.name} serves before it listens")
 
     # 10: an update pauses only for a task that has failed.
 

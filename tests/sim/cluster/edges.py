@@ -18,7 +18,7 @@ import trio._timeouts
 from swarmlet.agent import description, session, usage
 from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.agent.networks import controller, peer_health
-from swarmlet.agent.tasks import monitor, secrets, worker
+from swarmlet.agent.tasks import monitor, secrets, serving, worker
 from swarmlet.consensus import disk, driver, transport
 from swarmlet.features.diagnostics import node as network_probe
 from swarmlet.features.https.proxy.node import ProxyNode
@@ -214,6 +214,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (controller.NetworkManager, "check", returning(NodeCheck())),
         (network_probe.NetworkChecker, "_ping", _pass),
         (monitor, "wait_process_exit", returning(False)),
+        (serving, "open_ports", lambda container: here().engine.open_ports(container.id)),
         (usage.KernelCounters, "read", _read_counters),
         (secrets, "is_in_memory", lambda _: True),
         # The log format that an older version reports.

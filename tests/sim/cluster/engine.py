@@ -36,7 +36,13 @@ IMAGES = (
     "writes:2",
     "computes:1",
     "refuses:1",
+    "slow:1",
+    "deaf:1",
+    "deaf:2",
 )
+
+#: Seconds after which a container begins to listen, if that is not at once.
+LISTENS_AFTER = {"slow": 50.0, "deaf": math.inf}
 
 #: The file of a volume.
 WRITES = "writes"
@@ -45,6 +51,11 @@ WRITES = "writes"
 def read_writes(folder: Path) -> list[int]:
     path = folder / WRITES
     return list(map(int, path.read_text().split())) if path.exists() else []
+
+
+def listens(container: dict) -> bool:
+    delay = LISTENS_AFTER.get(container["Image"].partition(":")[0], 0)
+    return trio.current_time() >= container["RunsSince"] + delay
 
 
 def service_of(container: dict) -> str:
@@ -92,6 +103,12 @@ class MachineEngine(FakeEngine):
     def running(self, service: str = "") -> list[dict]:
         running = (c for c in self.containers.values() if c["State"]["Running"])
         return [c for c in running if service in {"", service_of(c)}]
+
+    def open_ports(self, ident: str) -> frozenset[int] | None:
+        container = self.containers.get(ident)
+        if container is None or not container["State"]["Running"]:
+            return None
+        return frozenset((80, 8080) if listens(container) else ())
 
     def writes(self, ident: str) -> bool:
         return ident in self.containers and bool(volumes_of(self.containers[ident]))
@@ -183,7 +200,7 @@ class MachineEngine(FakeEngine):
 
     async def _work(self, container: dict) -> None:
         pid, kind = container["State"]["Pid"], container["Image"].partition(":")[0]
-        while kind not in {"serves", "computes", "refuses"}:
+        while kind not in {"serves", "computes", "refuses", *LISTENS_AFTER}:
             await trio.sleep(1.0)
             if container["State"]["Pid"] != pid:
                 return

@@ -5,8 +5,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from swarmlet.host.listeners import list_listeners, parse_sockets
-from swarmlet.model.listeners import Listener
+from swarmlet.host.listeners import list_listeners
+from swarmlet.model.listeners import Listener, parse_sockets
 
 TCP = """\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode

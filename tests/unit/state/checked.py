@@ -149,7 +149,7 @@ def _check_service_tasks(store, service_id):
     steady = {
         task.slot_key: task
         for task in living
-        if task.is_active and task.status.state is TaskState.RUNNING and not task.status.err
+        if task.is_active and task.is_up and not (task.status.err or task.status.unready)
         if slots.count(task.slot_key) == 1 and not task.missing_members
     }
     assert store.steady_slots(service_id) == steady

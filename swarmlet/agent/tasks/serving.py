@@ -1,0 +1,187 @@
+"""Watches whether tasks serve: reads their open ports, and runs their readiness checks.
+
+Ports are read from the kernel's table, so the application sees no connection.
+"""
+
+import math
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from ipaddress import ip_address
+from itertools import islice, takewhile
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from swarmlet.agent.core.healthcheck import WasPaused
+from swarmlet.agent.core.serving import WAITING_PAUSE, Serving, ServingJudge, watched_ports
+from swarmlet.agent.tasks.prober import run_check
+from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core.convert import Container, HealthCheckResult
+from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.model.listeners import OPEN_STATES, parse_sockets
+from swarmlet.model.objects import TaskState
+from swarmlet.model.serving import ReadinessCheck, readiness_check
+from swarmlet.runtime.clock import SECOND, WallClock
+from swarmlet.runtime.polling import coarse_deadline
+
+#: Seconds that a readiness check may take, unless its interval is longer.
+CHECK_TIMEOUT: Final = 5.0
+
+#: Bytes of an answer that are read, so that a server seldom writes to a closed connection.
+_MAX_ANSWER: Final = 64 << 10
+
+
+class ServingWatcher:
+    """Keeps ``serving`` of each task up to date. ``describe`` words a failed command."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        handles: TaskHandles,
+        *,
+        clock: WallClock,
+        was_paused: WasPaused,
+        describe: Callable[[TaskHandle, HealthCheckResult, str], str],
+    ) -> None:
+        self._engine = engine
+        self._handles = handles
+        self._clock = clock
+        self._was_paused = was_paused
+        self._describe = describe
+        self._watched: set[tuple[str, int]] = set()
+        #: By container: the exec ID of a check that has timed out and may still run.
+        self._unfinished: dict[str, str | None] = {}
+
+    def watch(self, handle: TaskHandle, nursery: trio.Nursery) -> None:
+        """Begin to watch a task's process, if it has one, and a port or a check."""
+        container, status = handle.observed.container, handle.observed.status
+        if container is None or not container.running or handle.task.desired > TaskState.RUNNING:
+            return
+        if not _needs_watching(handle, container):
+            handle.observe(serving=Serving())
+        elif (container.id, container.pid) not in self._watched:
+            self._watched.add((container.id, container.pid))
+            last = Serving(status.listens, status.unready) if status else Serving()
+            handle.observe(serving=last._replace(is_pending=True))
+            nursery.start_soon(self._follow, handle, container)
+
+    async def _follow(self, handle: TaskHandle, container: Container) -> None:
+        check = readiness_check(handle.task.spec.container.labels)
+        judge = ServingJudge(container, handle.observed.status, has_check=check is not None)
+        began, check_at = trio.current_time(), -math.inf
+        while (rule := handle.task.serving) and _needs_watching(handle, container):
+            ports: frozenset[int] | None = frozenset()
+            if watched_ports(rule, container):
+                ports = await trio.to_thread.run_sync(open_ports, container)
+            runs = handle.observed.state(handle.task) is TaskState.RUNNING
+            judge.see_ports(rule, ports, runs=runs)
+            if check and judge.listens_as_required and trio.current_time() >= check_at:
+                failure = await self._check(
+                    handle, container, check._replace(port=check.port or rule.http_port)
+                )
+                if failure is not None:
+                    judge.see_check(failure, trio.current_time() - began)
+                pause = check.interval / SECOND if runs else WAITING_PAUSE
+                check_at = trio.current_time() + pause
+            verdict = judge.verdict(trio.current_time() - began)
+            is_alive = _needs_watching(handle, container) and not handle.halted
+            if is_alive and verdict and verdict != handle.observed.serving:
+                handle.observe(serving=verdict)
+                handle.wake()
+            wake_at = coarse_deadline(judge.pause(rule, trio.current_time() - began))
+            await trio.sleep_until(
+                min(wake_at, check_at) if check and judge.listens_as_required else wake_at
+            )
+        self._watched.discard((container.id, container.pid))
+        self._unfinished.pop(container.id, None)
+
+    async def _check(
+        self, handle: TaskHandle, container: Container, check: ReadinessCheck
+    ) -> str | None:
+        """Run one check. Returns why it failed, "" if it passed, None if it does not count."""
+        timeout, began = max(CHECK_TIMEOUT, check.interval / SECOND), self._clock()
+        if check.command:
+            command, running = ("/bin/sh", "-c", check.command), self._unfinished.get(container.id)
+            try:
+                code, output, self._unfinished[container.id] = await run_check(
+                    self._engine, container.id, command, timeout, running
+                )
+            except (EngineError, EngineUnavailable, NotFound):
+                return None  # it is paused, or about to end, or the engine is slow
+            output = f"no result within {timeout:g}s" if output is None else output
+            result = HealthCheckResult(
+                exit_code=code, output=output, started_at=began, ended_at=self._clock()
+            )
+            failure = "" if result.passed else self._describe(handle, result, "readiness")
+        else:
+            main = self._handles.main_of(handle)
+            address = ((main and main.observed.container) or container).address
+            problem = await http_problem(address, check.port, check.path, timeout)
+            path = check.path.partition("?")[0]
+            failure = problem and f"readiness check failed: {path} at port {check.port} {problem}"
+        return None if failure and self._was_paused(container.id, began, self._clock()) else failure
+
+
+def _needs_watching(handle: TaskHandle, container: Container) -> bool:
+    """Whether a process runs and is to stay, and its task has a port or a check."""
+    task = handle.task
+    if task.serving is None or task.desired > TaskState.RUNNING or not handle.runs(container):
+        return False
+    return bool(
+        watched_ports(task.serving, container) or readiness_check(task.spec.container.labels)
+    )
+
+
+def is_in_container(pid: int, container_id: str) -> bool:
+    """Whether a process is in the container's control group, which is named after it."""
+    try:
+        return container_id in Path(f"/proc/{pid}/cgroup").read_text()
+    except OSError:
+        return False
+
+
+def open_ports(container: Container) -> frozenset[int] | None:
+    """The TCP ports at which others can reach a container; None if they cannot be read. Blocks."""
+    if not is_in_container(container.pid, container.id):
+        return None
+    rows: list[str] = []
+    for name in ("tcp", "tcp6"):
+        try:
+            with Path(f"/proc/{container.pid}/net/{name}").open(encoding="ascii") as table:
+                # Listeners come first, and a busy server has many connections.
+                listeners = islice(table, 1, None)
+                rows += takewhile(lambda row: row.split()[3] == OPEN_STATES["tcp"], listeners)
+        except OSError:
+            if name == "tcp":  # a kernel may have no IPv6
+                return None
+    sockets = parse_sockets("".join(("\n", *rows)), "tcp")
+    return frozenset(
+        s.port for s in sockets if not (s.address and ip_address(s.address).is_loopback)
+    )
+
+
+async def http_problem(address: str, port: int, path: str, seconds: float) -> str:
+    """Why a GET request got no status from 200 to 399 in time; "" if it got one."""
+    if not address:
+        return "cannot be asked: the task has no address"
+    head = f"GET {path} HTTP/1.1\r\nHost: {address}:{port}\r\nUser-Agent: swarmlet\r\n"
+    answer = b""
+    with trio.move_on_after(seconds) as scope, suppress(trio.BrokenResourceError):
+        try:
+            stream = await trio.open_tcp_stream(address, port)
+        except OSError:
+            return "accepts no connection"
+        async with stream:
+            await stream.send_all(f"{head}Connection: close\r\n\r\n".encode())
+            while len(answer) < _MAX_ANSWER and (chunk := await stream.receive_some()):
+                answer += chunk
+                if b"\r\n\r\n" in answer:
+                    scope.deadline = min(scope.deadline, trio.current_time() + 0.1)
+    if match := re.match(rb"HTTP/1\.[01] ([0-9]{3})", answer):
+        return "" if match[1][:1] in b"23" else f"answered {match[1].decode()}"
+    return (
+        f"gave no answer within {seconds:g}s" if scope.cancelled_caught else "gave no HTTP answer"
+    )
