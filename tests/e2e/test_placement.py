@@ -61,3 +61,17 @@ def test_a_high_priority_task_preempts_a_low_priority_one_and_emits_an_event(clu
     events = ("events", "--since=10m", "--until=0s")  # the client rounds down to a whole second
     eventually(lambda: message in cluster.docker("m1", *events).stdout, "the event is listed")
     assert message in cluster.swarmlet("m1", "service", "why", "batch", check=False).stdout
+
+
+def test_a_drain_and_an_update_wait_for_a_budget_until_it_is_overridden(cluster):
+    cluster.create("db", "--replicas=2", "--label=swarmlet.min-available=2", "--update-monitor=1s")
+    before = {task["ID"] for task in cluster.wait_running("db", 2)}
+    assert cluster.swarmlet("m1", "service", "override", "db", check=False).returncode == 1
+    update = ("service", "update", "--force", "--timeout=2s", "db")
+    assert "2 of 2 must serve" in cluster.swarmlet("m1", *update, check=False).stderr
+    drain = cluster.swarmlet("m1", "node", "drain", "--wait", "--timeout=1s", "w1", check=False)
+    assert "swarmlet service override db" in drain.stderr
+    assert {task["ID"] for task in cluster.running("db")} == before
+    cluster.swarmlet("m1", "service", "override", "db")
+    cluster.swarmlet("m1", "node", "drain", "--wait", "w1")
+    eventually(lambda: before.isdisjoint(t["ID"] for t in cluster.running("db")), "both are new")

@@ -52,6 +52,12 @@ def is_aborted_release(update_message: str) -> bool:
     return update_message.startswith("update rolled back in ")
 
 
+def budget_wait(update_message: str) -> str:
+    """The end of an update's status message if it says for whom a budget waits; else ""."""
+    _, waiting, reason = update_message.partition("waiting for ")
+    return waiting + reason if reason.endswith(" must serve") else ""
+
+
 def lacks_room(task_error: str) -> bool:
     """Whether the scheduler rejected a node because of the tasks that already run there."""
     phrases = ("insufficient resources", "host-mode port", "max replicas", "anti-affinity")

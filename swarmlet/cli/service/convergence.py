@@ -54,6 +54,8 @@ class ServiceProgress(NamedTuple):
     main: str = ""
     #: The message about the current step of a canary release; "" without a release.
     step: str = ""
+    #: For whom a budget makes the update wait; "" if it does not.
+    held: str = ""
     #: The wait ends in this step, and leaves the release unfinished.
     ends_in_step: bool = False
 
@@ -118,7 +120,7 @@ class ServiceProgress(NamedTuple):
         """The service's progress in one line, such as ``2/4  1 preparing · 1 starting``."""
         others = " · ".join(f"{n} {state}" for state, n in self.others.items())
         goal = "updating" if self.updating else "completed" if self.job else "running"
-        detail = "scheduled" if self.scheduled else self.step or others or goal
+        detail = "scheduled" if self.scheduled else self.held or self.step or others or goal
         return f"{self.progress}/{self.desired}  {detail}".rstrip()
 
     @property
@@ -195,6 +197,7 @@ def parse_progress(service: ApiService) -> ServiceProgress:
         and autoscaling.MIN.read(spec.labels) == 0,
         main=spec.labels.get(SIDECAR_LABEL, ""),
         step=service.update_status.message if health.release else "",
+        held=message_codes.budget_wait(service.update_status.message),
         ends_in_step=bool(health.release and health.release.awaits_promotion),
     )
     return progress._replace(accepts_partial=progress.partial and _is_rolled_out(service))

@@ -408,7 +408,8 @@ class _ConvergenceWatcher:
 def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
     """Describe why a service has not converged: one task error and one failing health check."""
     problems = status.problems[:1] or ([earlier] if earlier else [])
-    return "; ".join(map(str, with_failing_checks(problems, status.failing_checks[:1])))
+    reasons = (status.held, *with_failing_checks(problems, status.failing_checks[:1]))
+    return "; ".join(map(str, filter(None, reasons)))
 
 
 def _failure_error(
