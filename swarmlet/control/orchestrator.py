@@ -17,6 +17,7 @@ stopped. Three rules carry the module:
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import chain, count, islice, takewhile
 
 from msgspec.structs import replace
@@ -90,7 +91,8 @@ class Orchestrator:
                 deferred |= {service_id} & self._indexes.keys()
                 continue
             is_bound = is_sidecar(service.spec)
-            decide_tasks = sidecar_reconciler.decide if is_bound else schedules.decide
+            decide_sidecar = partial(sidecar_reconciler.decide, gate=gate)
+            decide_tasks = decide_sidecar if is_bound else schedules.decide
             runs = decide_tasks(view, service, now, self._new_id, self._limit)
             commands += runs.commands
             if runs.wake_at is not None:

@@ -135,12 +135,14 @@ def with_previous_spec(
         )
     aborted = service.release is not None
     target = spec or (service.stable.spec if aborted else previous_spec(service))
+    undone = service.update_status if service.has_open_update else None
     status = UpdateStatus(
         state=UpdateState.ROLLBACK_STARTED,
         started_at=now,
         message=message,
         aborted=aborted,
         budget=budget_labels(service.spec.labels),
+        with_main=bool(undone and undone.with_main),
     )
     return replace(
         service,
@@ -177,7 +179,7 @@ def _without_waiting(status: UpdateStatus) -> str:
 
 def active_policy(service: Service) -> UpdatePolicy:
     status = service.update_status
-    if status is not None and status.state in _ROLLBACK_STATES:
+    if status is not None and status.state in ROLLBACK_STATES:
         return update_policy(rollback_config(service.spec))
     policy = update_policy(service.spec.update_config)
     if status is not None and status.starts_first:
@@ -185,7 +187,7 @@ def active_policy(service: Service) -> UpdatePolicy:
     return replace(policy, failure_action="rollback") if release.steps_of(service.spec) else policy
 
 
-_ROLLBACK_STATES: Final = frozenset(
+ROLLBACK_STATES: Final = frozenset(
     {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED}
 )
 
@@ -294,6 +296,16 @@ class UpdateStep:
             reason += f"; it cannot be rolled back: {detail}"
         state, prefix = _PAUSES[status.state]
         return self._status_command(replace(status, state=state, message=f"{prefix} {reason}"))
+
+    def roll_back_with(self, other: Service) -> AnyCommand | None:
+        """The command that follows the rollback of another member of the group, if it can."""
+        message = f"{_ROLLED_BACK} together with that of {other.spec.name}"
+        rollback = self._can_roll_back() and _rollback_command(self._view, self.service, message)
+        if not rollback or allocator.allocation_refusal(
+            self._view, rollback.service, self.service, self._now
+        ):
+            return None
+        return rollback
 
     def check_completion(self, skipped: Iterable[Task], count: int) -> AnyCommand:
         """The command that completes the update. Its message names some of the skipped tasks."""

@@ -366,6 +366,8 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     untested_steps: tuple[int, ...] = ()
     #: For a rollback: the budget's labels in the version that it undoes.
     budget: Labels = {}
+    #: This update of a sidecar, or the one that it undoes, is part of one of its main service.
+    with_main: bool = False
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -13,6 +13,7 @@ from swarmlet.model.volumes.labels import POLICY, is_local_volume, is_opted_out
 
 STARTED: Final = "started"
 HEALTHY: Final = "healthy"
+COMPANION: Final = "companion"
 
 #: The prefixes of labels that concern a whole group, and so belong on its main service.
 _GROUP_LABELS: Final = {
@@ -47,6 +48,19 @@ START: Final = Label(
     "Start a sidecar as soon as its main task has started, or only when that is healthy.",
     strict=True,
 )
+KIND: Final = Label(
+    "swarmlet.sidecar.kind",
+    one_of("behind-gateway", COMPANION),
+    "--sidecar-kind",
+    "behind-gateway|companion",
+    "Stop a sidecar before its main task, such as a VPN (default), or after it.",
+    strict=True,
+)
+
+
+def is_companion(labels: Mapping[str, str]) -> bool:
+    """Whether a sidecar's main task needs it until that has ended."""
+    return KIND.read(labels) == COMPANION
 
 
 def is_sidecar(spec: "ServiceSpec") -> bool:
@@ -115,7 +129,7 @@ def release_problem(main: "ServiceSpec", sidecar: "ServiceSpec") -> str:
 
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     if not is_sidecar(spec):
-        yield START.name, f"needs {OF.name}"
+        yield from ((x.name, f"needs {OF.name}") for x in (START, KIND) if x.name in spec.labels)
         return
     main = spec.labels[OF.name]
     if main_name(spec) == spec.name:
@@ -140,4 +154,4 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
         yield OF.name, f"Traefik finds no address of a sidecar; set its labels on {main}"
 
 
-GROUP: Final = LabelGroup((OF, START), _problems, _warnings)
+GROUP: Final = LabelGroup((OF, START, KIND), _problems, _warnings)

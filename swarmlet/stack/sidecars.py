@@ -19,13 +19,20 @@ _STARTS: Final = {
 
 
 def sidecar_labels(service: FieldReader, namespace: str) -> dict[str, str]:
-    """The labels that ``network_mode`` stands for. Warns of a mode that has no effect."""
+    """The labels that ``network_mode`` stands for. Reports a mode that has no effect."""
     mode = service.text("network_mode") or ""
     if mode.startswith("container:"):
-        service.ignore(
+        service.refuse(
             "network_mode",
-            f"its traffic does not go through {mode.removeprefix('container:')}, but out directly; "
+            f"its traffic would not go through {mode.removeprefix('container:')}, but out; "
             "write service:NAME, with the name of a service of this stack",
+        )
+        return {}
+    if mode == "none":
+        service.refuse(
+            "network_mode",
+            "the service would have a network all the same; to keep its traffic in, "
+            "give it only a network with internal: true",
         )
         return {}
     if not mode.startswith(_PREFIX):

@@ -62,6 +62,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "fallback": V0_3,
         "untested_steps": V0_3,
         "budget": V0_4,
+        "with_main": V0_4,
     },
     ScalingStatus: {"busy": V0_3, "data_nodes": V0_3},
     NodeDescription: {

@@ -1,5 +1,6 @@
-"""The lifecycle of a group on its node: sidecars start after their main task and stop before it.
+"""The lifecycle of a group on its node: sidecars start after their main task.
 
+They stop before it, except companions, which stop after it.
 These rules need no manager. They wrap those of one task (:mod:`.lifecycle`).
 """
 
@@ -17,6 +18,8 @@ from swarmlet.runtime.clock import Instant, Seconds
 
 #: The longest grace period of a sidecar whose main task has ended or is unhealthy.
 LOST_GRACE: Final = Seconds(2.0)
+#: How long a companion that is to stop waits for the same order to reach its main task.
+COMPANION_WAIT: Final = Seconds(1.0)
 
 _CHANGES_ROUTES: Final = frozenset({"NET_ADMIN", "ALL"})
 
@@ -36,6 +39,14 @@ class MainTask(NamedTuple):
             return None
         return None if self.halted or self.observed.state(self.task).ended else container
 
+    def needs(self, sidecar: Assignment) -> bool:
+        """Whether the main task is ending but still runs, and this is its companion."""
+        container = self.observed.container
+        if container is None or not container.running or self.halted:
+            return False
+        is_ending = self.task.desired > TaskState.RUNNING or self.live_container is None
+        return is_ending and sidecars.is_companion(sidecar.service_labels)
+
 
 def has_lost_namespace(main: MainTask | None, container: Container, joined: Instant) -> bool:
     """Whether the main process that a sidecar's container has joined is gone or unhealthy.
@@ -52,7 +63,8 @@ def may_start(task: Assignment, main: MainTask | None) -> bool:
     """Whether a main task is far enough for its sidecar to start.
 
     A main task that can change its routes may be a VPN, so its sidecars wait until it is healthy.
-    The check of any other may need its sidecars, so they start when half of its retries are used.
+    The check of any other may need its sidecars, so they start when half of its retries are used,
+    and companions at once.
     """
     live = main.live_container if main else None
     if main is None or live is None or main.task.desired > TaskState.RUNNING:
@@ -62,7 +74,8 @@ def may_start(task: Assignment, main: MainTask | None) -> bool:
         return True
     if condition == sidecars.HEALTHY or _can_change_routes(main.task) or live.check is None:
         return False
-    return live.failing_streak >= max(1, live.check.retries // 2)
+    is_companion = sidecars.is_companion(task.service_labels)
+    return is_companion or live.failing_streak >= max(1, live.check.retries // 2)
 
 
 def _can_change_routes(task: Assignment) -> bool:
@@ -82,6 +95,8 @@ def sidecar_step(
     if its main container does; otherwise the leader shuts it down with its main task.
     """
     container = observed.container
+    if container is not None and container.running and main is not None and main.needs(task):
+        return LifecycleStep(TaskAction.WAIT)
     if observed.state(task).ended or task.desired > TaskState.RUNNING:
         return lifecycle.next_step(task, observed, now)
     if container is None:
@@ -106,6 +121,7 @@ def main_step(step: LifecycleStep, *, sidecars_run: bool, sidecars_exist: bool) 
     """A main task's step, delayed until its sidecars have stopped or are removed.
 
     A VPN that stops restores the direct route. Podman removes no container that others depend on.
+    ``sidecars_run`` does not count companions.
     """
     waits = sidecars_run if step.action is TaskAction.STOP else sidecars_exist
     is_ending = step.action in {TaskAction.STOP, TaskAction.REMOVE}

@@ -35,6 +35,7 @@ from swarmlet.errors import (
 from swarmlet.model import template_expansion, templates
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import ImageSource, NodeDescription, TaskState
+from swarmlet.model.sidecars import is_companion
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
 from swarmlet.model.template_expansion import TemplateContext, has_templates
 from swarmlet.model.volumes.labels import is_local_volume
@@ -250,15 +251,13 @@ class TaskExecutor:
         has_spec = handle.task.spec.container_spec is not None  # an orphan has none
         grace = convert.stop_seconds(handle.task.spec) if has_spec else None
         served = handle.task if has_spec and _needs_draining(handle) else None
-        has_lost_main = False
+        has_lost_main, stops_last = False, is_companion(handle.task.service_labels)
         if handle.task.main_task and (container := handle.observed.container):
             main = self._handles.main_of(handle)
             if main is None or sidecars.has_lost_namespace(main, container, handle.joined):
-                has_lost_main = True
-                served, grace = (
-                    None,
-                    min(sidecars.LOST_GRACE, convert.stop_seconds(handle.task.spec)),
-                )
+                has_lost_main, served = True, None
+                if not (stops_last and main and main.task.desired > TaskState.RUNNING):
+                    grace = min(sidecars.LOST_GRACE, convert.stop_seconds(handle.task.spec))
             elif served or main.task.desired > TaskState.RUNNING:  # clients use the main's address
                 served = replace(main.task, desired=max(main.task.desired, handle.task.desired))
         if served:
@@ -266,6 +265,12 @@ class TaskExecutor:
                 handle.draining = scope
                 await self._networks.drain_connections(served)
             handle.draining = None
+            if (owner := self._handles.get(served.task_id)) and _needs_draining(owner):
+                owner.is_drained = True
+            if stops_last:  # a client that removes a stack may remove the companion first
+                await trio.sleep(sidecars.COMPANION_WAIT)
+                if (main := self._handles.main_of(handle)) and main.needs(handle.task):
+                    return
         with self._pauser.stopping(handle.container_ref) if self._pauser else nullcontext():
             await self._engine.stop(handle.container_ref, grace=grace)
         if has_lost_main:
@@ -316,7 +321,7 @@ class TaskExecutor:
 def _needs_draining(handle: TaskHandle) -> bool:
     """Whether to drain a task's connections: a manager stops it, and it has not failed."""
     stop_requested = handle.task.desired > TaskState.RUNNING and not handle.gone
-    return stop_requested and not handle.observed.state(handle.task).ended
+    return stop_requested and not (handle.is_drained or handle.observed.state(handle.task).ended)
 
 
 # --- template context ---------------------------------------------------------------------------

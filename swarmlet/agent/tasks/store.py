@@ -117,6 +117,7 @@ class TaskHandle:
         self.pulling: trio.CancelScope | None = None
         #: Cancels the draining of its connections before a stop.
         self.draining: trio.CancelScope | None = None
+        self.is_drained = False  # it is to stop, and its group has waited for its connections
         self.pulled = False  # a second "no such image" is final: wrong platform
 
     def wake(self) -> None:

@@ -34,6 +34,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineError, EngineRulesGone, EngineUnavailable
 from swarmlet.model.objects import TaskState, TaskStatus
+from swarmlet.model.sidecars import is_companion
 from swarmlet.rpc.core.messages import Assignment, Assignments, Payloads
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds, WallClock
@@ -465,9 +466,11 @@ class TaskSupervisor:
         step = lifecycle.next_step(task, observed, now)
         if not (members := self._handles.sidecars_of(handle)):
             return step
-        containers = [(m.observed.container, m.acting) for m in members]
+        first = (m for m in members if not is_companion(m.task.service_labels))
         return sidecars.main_step(
             step,
-            sidecars_run=any(c is not None and (c.running or acting) for c, acting in containers),
-            sidecars_exist=any(c is not None or acting for c, acting in containers),
+            sidecars_run=any(
+                (c := m.observed.container) and (c.running or m.acting) for m in first
+            ),
+            sidecars_exist=any(m.observed.container or m.acting for m in members),
         )

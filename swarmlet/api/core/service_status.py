@@ -10,6 +10,7 @@ from swarmlet.control import connectivity, health
 from swarmlet.control.health import SlotProblem, unmet_requirements
 from swarmlet.control.releases.status import STARTING, awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
+from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport
 from swarmlet.state.store import StoreView
@@ -59,10 +60,11 @@ def health_to_json(
     }
     if status.failing_checks:
         fields["FailingChecks"] = json_array(_reason(c, view) for c in status.failing_checks)
-    if release := service.release:
+    owner = release_owner(view, service)
+    if release := owner.release:
         is_blocked = release.waiting not in {"", STARTING} or bool(release.inconclusive)
         fields["Release"] = ReleaseReport(
-            release.step + 1, release.share, is_blocked, awaits_promotion(service)
+            release.step + 1, release.share, is_blocked, awaits_promotion(owner)
         )
     if detailed and (notes := service_notes(view, service) + live_notes):
         topics = [topic for topic, _ in notes]

@@ -30,6 +30,7 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.field_errors import FieldProblem, raise_problems
 from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
     service_change_problems,
@@ -66,8 +67,9 @@ async def admit(
     A spec that a rollback restores was read and stored before, perhaps by an older release. It
     skips the steps that did that, and takes all that ask whether it may run today.
     """
-    is_new = not is_restored
+    is_new, warnings = not is_restored, list[str]()
     if is_new:
+        spec, warnings = _with_group_labels(call, spec, old)
         spec = sidecars.without_default_network(spec)
         spec = await _with_unsent_fields(call, spec, old)
         await _validate(call, spec, old)
@@ -77,7 +79,7 @@ async def admit(
         network_policies.require_enforceable(call.backend.view(), spec, old.spec if old else None)
         spec = await with_changed_networks(call, spec, old.spec if old else ServiceSpec())
         spec = spec if old else without_promotion(spec)
-    warnings = await _check_certificates(call, spec, old, is_restored=is_restored)
+    warnings += await _check_certificates(call, spec, old, is_restored=is_restored)
     spec = await policy.admit(call, spec, old)
     if is_new:
         spec = await with_network_ids(call, spec)
@@ -108,6 +110,19 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *admitted.warnings,
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
     ]
+
+
+def _with_group_labels(
+    call: ApiCall, spec: ServiceSpec, old: Service | None
+) -> tuple[ServiceSpec, list[str]]:
+    """Keep a sidecar in its group: other clients ignore ``network_mode``, or replace all labels."""
+    is_own_client = call.exchange.request.header(b"user-agent").startswith("swarmlet/")
+    kept = spec if old is None or is_own_client else sidecars.in_same_group(spec, old.spec)
+    warning = (
+        f"service {spec.name} stays a sidecar of {main_name(kept)}, although the update lacks the "
+        f"label; to take it out: swarmlet service update --label-rm {OF.name} {spec.name}"
+    )
+    return kept, [warning] * (kept is not spec)
 
 
 async def _with_unsent_fields(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:

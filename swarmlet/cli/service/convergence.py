@@ -8,9 +8,9 @@ from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.client.api import Client, Json, encode_filters, quote_segment
 from swarmlet.display.cells import HALTED
 from swarmlet.model import autoscaling
-from swarmlet.model.naming import SIDECAR_LABEL
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import HealthReport, ServiceState, SlotProblemCause, SlotReport
+from swarmlet.model.sidecars import main_name_in
 
 
 class TaskProblem(NamedTuple):
@@ -195,7 +195,7 @@ def parse_progress(service: ApiService) -> ServiceProgress:
         idle=spec.mode.replicated is not None and not spec.replicas,
         asleep=spec.labels.get(autoscaling.CURRENT_LABEL) == "0"
         and autoscaling.MIN.read(spec.labels) == 0,
-        main=spec.labels.get(SIDECAR_LABEL, ""),
+        main=main_name_in(spec.labels),
         step=service.update_status.message if health.release else "",
         held=message_codes.budget_wait(service.update_status.message),
         ends_in_step=bool(health.release and health.release.awaits_promotion),

@@ -130,10 +130,14 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
             for line in failure_log_tail(app, (problem.task_id for problem in watch.problems())):
                 view.print_line(line)
             raise
-    for status in statuses:
-        if status.step and until is None and not scaling:
-            app.note(f"to go on with the release: swarmlet service promote {status.name}")
+    for name in in_release(statuses) if until is None and not scaling else ():
+        app.note(f"to go on with the release: swarmlet service promote {name}")
     return statuses
+
+
+def in_release(statuses: Sequence[ServiceProgress]) -> list[str]:
+    """The names of the services with an unfinished release; for a sidecar, its main service."""
+    return list(dict.fromkeys(status.main or status.name for status in statuses if status.step))
 
 
 def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:

@@ -18,7 +18,7 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import InvalidSpec, NoSuchObject
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.https.stack_checks import plan_routes
-from swarmlet.cli.service.wait import print_results
+from swarmlet.cli.service.wait import in_release, print_results
 from swarmlet.cli.stacks import access, changes, config, idempotent, secrets
 from swarmlet.cli.stacks import networks as stack_networks
 from swarmlet.cli.stacks import rollout as stack_rollout
@@ -144,7 +144,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
             return
         statuses = rollout.wait(ids, follow=f"swarmlet stack ps {name}")
         print_results(app, statuses)
-        if not (releasing := [status.name for status in statuses if status.step]):
+        if not (releasing := in_release(statuses)):
             _remove_obsolete(app, record, last, prune=True)
             record.mark_succeeded()
     _conclude(app, name, len(ids), releasing, seconds=app.monotonic() - start)

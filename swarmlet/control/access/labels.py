@@ -164,6 +164,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     http_routes.TLS.name: _certificate,
     sidecars.OF.name: _main_service,
     sidecars.START.name: _allowed,
+    sidecars.KIND.name: _allowed,
     placement.PRIORITY.name: _priority,
     **{label.name: _affinity for label in placement.AFFINITY_LABELS},
     "swarmlet.prometheus": _prometheus,

@@ -8,7 +8,14 @@ from swarmlet.control.sidecars.status import missing_main
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
-from swarmlet.model.sidecars import OF, change_warning, is_sidecar, main_name, release_problem
+from swarmlet.model.sidecars import (
+    GROUP,
+    OF,
+    change_warning,
+    is_sidecar,
+    main_name,
+    release_problem,
+)
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.state import formats
@@ -27,6 +34,14 @@ def without_default_network(spec: ServiceSpec) -> ServiceSpec:
     if not is_sidecar(spec) or targets != [f"{stack_of(spec)}_default"]:
         return spec
     return replace(spec, networks=(), task_template=replace(spec.task_template, networks=()))
+
+
+def in_same_group(spec: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
+    """A sidecar's new spec with the labels of its group, if the client has left them out."""
+    if is_sidecar(spec) or not is_sidecar(old):
+        return spec
+    kept = {x.name: old.labels[x.name] for x in GROUP.labels if x.name in old.labels}
+    return replace(spec, labels=kept | spec.labels | {OF.name: main_name(old)})
 
 
 def require_possible(

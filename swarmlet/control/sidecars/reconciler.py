@@ -13,7 +13,9 @@ from typing import Final
 
 from swarmlet.control import fallback, restart, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
+from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import Decision, change_commands, earlier, is_far_ahead, shut_down
+from swarmlet.control.sidecars import versions
 from swarmlet.control.sidecars.status import awaits_update
 from swarmlet.control.slot_status import is_running
 from swarmlet.control.task_template import TaskTemplate
@@ -31,10 +33,16 @@ CRASH_LOOP: Final = 3
 
 
 def decide(
-    view: StoreView, sidecar: Service, now: Instant, new_id: Callable[[], str], limit: int
+    view: StoreView,
+    sidecar: Service,
+    now: Instant,
+    new_id: Callable[[], str],
+    limit: int,
+    *,
+    gate: Gate,
 ) -> Decision:
     """The next changes of a sidecar's tasks and of its update; about ``limit`` at most."""
-    return _SidecarReconciler(view, sidecar, now, new_id).decide(limit)
+    return _SidecarReconciler(view, sidecar, now, new_id, gate).decide(limit)
 
 
 class _Pair:
@@ -62,8 +70,9 @@ class _Pair:
 
 class _SidecarReconciler:
     def __init__(
-        self, view: StoreView, service: Service, now: Instant, new_id: Callable[[], str]
+        self, view: StoreView, service: Service, now: Instant, new_id: Callable[[], str], gate: Gate
     ) -> None:
+        self._gate = gate
         self._view = view
         self._service = service
         self._now = now
@@ -72,7 +81,10 @@ class _SidecarReconciler:
         self._template = TaskTemplate(view, service)
         self._policy = updater.active_policy(service)
         self._is_paused = service.is_paused
-        self._fallback = fallback.available(view, service) if self._is_paused else None
+        self._fallback = fallback.available(view, service)
+        #: The IDs of the main tasks that keep the old version until they are replaced.
+        self._old_groups = set[str]()
+        self._waits_for = ""
         self._changes: list[TaskChange] = []
         #: By spec version.
         self._new = defaultdict[int, list[NewTask]](list)
@@ -91,16 +103,18 @@ class _SidecarReconciler:
             for main in sorted(placed.values(), key=lambda task: (task.slot_key, task.id))
             if main.node_id not in view.down_nodes()
         ]
-        if failure := self._check_failures(pairs):
-            is_rollback = isinstance(failure, PutService)
-            return Decision((*change_commands([] if is_rollback else self._changes), failure))
+        if self._main and (command := self._follow_main(self._main, pairs)):
+            return Decision((command,))
+        if failures := self._check_failures(pairs):
+            is_rollback = isinstance(failures[0], PutService)
+            return Decision((*change_commands([] if is_rollback else self._changes), *failures))
         leader = self._update_ahead()
         may_interrupt = not self._is_paused and leader is None
         for pair in pairs:
             if self._size < limit:
                 self._keep(pair)
         if may_interrupt:
-            self._advance(pairs, limit)
+            self._advance([p for p in pairs if p.main.id not in self._old_groups], limit)
         commands = list(change_commands(self._changes))
         commands += (
             CreateTasks(service_id=service.id, spec_version=version, tasks=tuple(tasks))
@@ -130,9 +144,9 @@ class _SidecarReconciler:
         self._give_up_group(pair, version)
 
     def _version_for(self, pair: _Pair) -> Service:
-        """The version of a group's next task: the old one in a paused update, if data allows."""
+        """The version of a group's next task: the old one where an update waits, if data allows."""
         old = self._fallback
-        if old is None:
+        if old is None or not (self._is_paused or pair.main.id in self._old_groups):
             return self._service
         has_data = has_local_data(old.spec.task_template, old.spec.labels)
         has_run = any(
@@ -222,10 +236,35 @@ class _SidecarReconciler:
 
     # --- the update -----------------------------------------------------------------------------
 
+    def _follow_main(self, main: Service, pairs: list[_Pair]) -> AnyCommand | None:
+        """Find the groups that keep the old version, and tie the update to the main service's."""
+        view, service, status = self._view, self._service, self._service.update_status
+        is_deployed = versions.is_being_deployed(view, service)
+        # A client or a stack's rollback that writes the main service next must find it unchanged.
+        is_early = (
+            is_deployed and status and not self._is_over(status.started_at, versions.MAIN_FOLLOWS)
+        )
+        command = versions.follow(view, service, main, self._now)
+        if isinstance(command, PutService) and command.service.id == main.id:
+            return None if is_early and service.previous_spec else command
+        is_due = versions.needs_new_groups(view, service, main) and any(
+            map(self._is_outdated, pairs)
+        )
+        if main.has_open_update and (is_due or versions.is_with_main(service)):
+            template = TaskTemplate(view, main)
+            self._old_groups = {p.main.id for p in pairs if not template.is_up_to_date(p.main)}
+            self._waits_for = f"the {'release' if main.release else 'update'} of {main.spec.name}"
+        elif is_due:
+            self._old_groups = {pair.main.id for pair in pairs}
+            return command if is_early else versions.replace_groups(view, service, main, self._now)
+        return command
+
     def _update_ahead(self) -> Service | None:
         """The member whose update goes first, so that two updates never stop two groups at once."""
         main, name = self._main, self._service.spec.name
-        others = [main] if main and not main.release else []
+        if main and main.release:
+            return None
+        others = [main] if main else []
         others += (other for other in sidecars_of(self._view, main) if other.spec.name < name)
         return next((other for other in others if other.is_updating), None)
 
@@ -233,7 +272,14 @@ class _SidecarReconciler:
         return pair.running is not None and not self._template.is_up_to_date(pair.running)
 
     def _has_failed(self, pair: _Pair) -> bool:
-        attempt = pair.attempt
+        attempt, main = pair.attempt, self._main
+        if (
+            attempt
+            and attempt.status.state is TaskState.FAILED
+            and main
+            and main.is_canary(pair.main)
+        ):
+            return True  # however long it ran, like the canary itself
         return attempt is not None and updater.has_failed(self._service, attempt, self._now)
 
     def _is_busy(self, pair: _Pair) -> bool:
@@ -263,9 +309,17 @@ class _SidecarReconciler:
                     busy = others + 1
             elif self._is_prepared(old, new) and not self._is_useless(pair, new, self._service):
                 others = down - awaits_update(self._view, pair.main)
-                if others < parallelism:
-                    self._change(shut_down(old.id))
+                if others < parallelism and self._stop(old):
                     down = others + 1
+
+    def _stop(self, task: Task) -> bool:
+        """Stop a task. Returns False, and tries again later, while a budget forbids that."""
+        if change := self._gate.stop(task):
+            self._change(change)
+        else:
+            self._is_due(self._now + RECHECK)
+            self._waits_for = self._gate.waits_for
+        return change is not None
 
     @staticmethod
     def _is_prepared(old: Task, new: Task) -> bool:
@@ -276,14 +330,19 @@ class _SidecarReconciler:
         )
         return needs_same or new.status.state >= TaskState.READY
 
-    def _check_failures(self, pairs: list[_Pair]) -> AnyCommand | None:
-        """The command that pauses or rolls back the update, if too many groups have failed."""
+    def _check_failures(self, pairs: list[_Pair]) -> list[AnyCommand]:
+        """The commands that pause or roll back the update, if too many groups have failed."""
         if not self._service.is_updating:
-            return None
+            return []
         step = updater.UpdateStep(self._service, self._now, view=self._view)
         failed = [pair.attempt for pair in pairs if pair.attempt and self._has_failed(pair)]
         total = sum(pair.attempt is not None or self._is_outdated(pair) for pair in pairs)
-        return step.check_failures(failed[-1]) if step.is_failed(len(failed), total) else None
+        if not step.is_failed(len(failed), total):
+            return []
+        own = step.check_failures(failed[-1])
+        if self._main and versions.is_with_main(self._service) and not isinstance(own, PutService):
+            return [own, *versions.fail_main(self._view, self._main, failed[-1], self._now)]
+        return [own]
 
     def _next_status(self, pairs: list[_Pair], leader: Service | None) -> AnyCommand | None:
         """The command that completes the update, or names what it waits for."""
@@ -291,8 +350,8 @@ class _SidecarReconciler:
         if status is None or not status.state.in_progress:
             return None
         step = updater.UpdateStep(service, self._now, view=self._view)
-        if leader is not None:
-            return step.report_reason(f"the update of {leader.spec.name}")
+        if reason := f"the update of {leader.spec.name}" if leader else self._waits_for:
+            return step.report_reason(reason)
         if not pairs and self._main and may_sleep(self._main.spec):  # the new version must run once
             return step.report_reason(f"{self._main.spec.name} to wake")
         if any(

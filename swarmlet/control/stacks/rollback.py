@@ -23,6 +23,7 @@ from swarmlet.model.https.routes import has_routes, published_proxy_port, tls_se
 from swarmlet.model.objects import Config, Secret, Service
 from swarmlet.model.releases import PROMOTE
 from swarmlet.model.schedules.labels import has_schedule
+from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec, stack_of
 from swarmlet.model.validate.specs import service_change_problems
@@ -163,6 +164,12 @@ def _step(
     is_done = spec == service.spec and not service.is_paused
     auth = login_for(service, spec, first.registry_auth)
     return Step(name, Action.KEEP if is_done else Action.UPDATE, service, spec, auth)
+
+
+def stays_sidecar(step: Step) -> bool:
+    """Whether a step takes a sidecar back to a version with the same main service."""
+    main = main_name(step.spec) if step.spec else ""
+    return bool(main) and step.service is not None and main_name(step.service.spec) == main
 
 
 def _runs_once(spec: ServiceSpec | None) -> bool:
@@ -366,7 +373,7 @@ def command(
     elif step.action is Action.STOP_JOB:
         assert old.job_status is not None
         new = replace(old, spec=spec, job_status=replace(old.job_status, is_stopped=True))
-    elif spec.rollback_config is not None or old.release:
+    elif spec.rollback_config is not None or old.release or stays_sidecar(step):
         new = updater.with_previous_spec(old, now, spec, reason)
         new = fallback.with_fallback(view, old, new, now)
         new = replace(new, registry_auth=step.registry_auth)

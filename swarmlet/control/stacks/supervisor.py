@@ -9,10 +9,12 @@ from typing import Final
 
 from swarmlet.control.access.denials import describe
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
+from swarmlet.control.sidecars.versions import is_broken
 from swarmlet.control.stacks import rollback, verdict
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
+from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
@@ -160,6 +162,8 @@ class _OpenDeployment:
 
     def _watch_services(self) -> list[AnyCommand]:
         timers, now = self._timers, self._now
+        if blocking := list(filter(self._holds_groups_back, self._removals() + self._obsolete())):
+            return self._remove(blocking)
         progress, reason = verdict.judge(self._view, self._stack, self._deployment)
         if progress is verdict.Readiness.FAILED:
             return self._set(DeploymentState.FAILED, reason)
@@ -184,18 +188,30 @@ class _OpenDeployment:
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""
-        if removals := [step for step in self._steps() if step.action is rollback.Action.REMOVE]:
-            return self._refuse(removals) or list(map(self._command, removals))
+        if removals := self._removals():
+            return self._remove(removals)
         if not is_monitored:
             return self._set(DeploymentState.MONITORING)
+        return self._remove(self._obsolete()) or self._set(DeploymentState.SUCCEEDED)
+
+    def _removals(self) -> "list[Step]":
+        return [step for step in self._steps() if step.action is rollback.Action.REMOVE]
+
+    def _obsolete(self) -> "list[Step]":
         last = self._deployment
-        obsolete = [
+        return [
             rollback.Step(service.spec.name, rollback.Action.REMOVE, service)
             for service in filter(None, map(self._view.service_by_name, last.obsolete))
             if stack_of(service.spec) == self._stack
         ]
-        commands = self._refuse(obsolete) or list(map(self._command, obsolete))
-        return commands or self._set(DeploymentState.SUCCEEDED)
+
+    def _holds_groups_back(self, removal: Step) -> bool:
+        """Whether a service must go first, because new tasks of its main service wait for it."""
+        service = removal.service
+        return service is not None and is_sidecar(service.spec) and is_broken(self._view, service)
+
+    def _remove(self, steps: "Sequence[Step]") -> list[AnyCommand]:
+        return self._refuse(steps) or list(map(self._command, steps))
 
     def _refuse(self, steps: "Sequence[Step]") -> list[AnyCommand]:
         """Fail a deployer's deployment if the stack's present grants do not allow these steps."""
@@ -219,6 +235,7 @@ class _OpenDeployment:
         """Roll back the next service; one at a time, for small log entries and to free ports."""
         view, steps = self._view, self._steps()
         writes = [step for step in steps if step.action in rollback.WRITES]
+        writes.sort(key=rollback.stays_sidecar, reverse=True)  # new main tasks start beside them
         if not writes:
             return self._set(DeploymentState.CONVERGING)
         if failure := self._refuse(steps):

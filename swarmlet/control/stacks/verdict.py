@@ -4,8 +4,10 @@ import enum
 from typing import Final, NamedTuple
 
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
+from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model.objects import Service
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.model.sidecars import main_name
 from swarmlet.model.stacks import Deployment, ServiceChange, decode_spec
 from swarmlet.state.stacks import is_same_version, stack_services
 from swarmlet.state.store import StoreView
@@ -41,13 +43,17 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     worst, names = Verdict(Readiness.RUNNING), deployment.services
     if deployment.inferred:
         names = tuple(sorted(service.spec.name for service in stack_services(view, stack)))
-    for name in names:
-        change = deployment.changes.get(name)
-        service = view.service_by_name(name)
-        if service is not None:
-            verdict = _judge_service(view, service, change)
-            if verdict.progress > worst.progress:
-                worst = Verdict(verdict.progress, f"{name}: {verdict.reason}")
+    verdicts, looping = dict[str, Verdict](), set[str]()
+    for service in filter(None, map(view.service_by_name, names)):
+        name = service.spec.name
+        verdicts[name] = _judge_service(view, service, deployment.changes.get(name))
+        if verdicts[name].progress is Readiness.CRASH_LOOP and (main := main_name(service.spec)):
+            looping |= {main, *(other.spec.name for other in view.sidecars_naming(main))}
+    for name, verdict in verdicts.items():
+        # The other members of a group only wait for a sidecar that keeps ending.
+        waits = name in looping and Readiness.CRASH_LOOP < verdict.progress < Readiness.FAILED
+        if verdict.progress > worst.progress and not waits:
+            worst = Verdict(verdict.progress, f"{name}: {verdict.reason}")
     return worst
 
 
@@ -73,7 +79,8 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
     status = service.update_status
     if status is not None and service.is_paused:
         return Verdict(Readiness.FAILED, status.message)
-    if status is not None and service.release and not service.release.waiting:
+    release = release_owner(view, service).release
+    if status is not None and release and not release.waiting:
         return Verdict(Readiness.IN_RELEASE, status.message)
     if health.converged or health.state is ServiceState.SCHEDULED or _lacks_room(health, change):
         return Verdict(Readiness.RUNNING)
@@ -102,7 +109,7 @@ def _lacks_room(health: ServiceHealth, change: ServiceChange | None) -> bool:
 
 
 def _reason(service: Service, health: ServiceHealth) -> str:
-    if health.main_reason is not None:
+    if health.main_reason is not None and health.main_reason.message:
         return health.main_reason.message
     if service.update_status is not None and service.is_updating:
         return service.update_status.message

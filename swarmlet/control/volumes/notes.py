@@ -52,7 +52,11 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     if missing := protection.missing_secret(view, spec.labels):
         yield missing
     mounts = spec.task_template.container.mounts
-    if len(view.nodes()) > 1 and not any(view.volumes.get(mount.source) for mount in mounts):
+    # A sidecar's volumes have the settings of its main service, which a deployment writes later.
+    owner = view.service_by_name(main_name(spec))
+    is_covered = bool(main_name(spec)) and (owner is None or labels.is_managed(owner.spec))
+    is_known = is_covered or any(view.volumes.get(mount.source) for mount in mounts)
+    if len(view.nodes()) > 1 and not is_known:
         yield from labels.unmanaged_warnings(spec)
     yield from _writer_warnings(view, spec) if mounts else ()
     for source in () if labels.is_opted_out(spec.labels) else labels.exclusive_sources(spec):

@@ -54,6 +54,8 @@ def test_written_condition_on_the_main_service_decides_the_start(word):
         ("    deploy: {labels: {swarmlet.policy.to: none}}\n", 6, "shares the policy"),
         ("    deploy: {mode: replicated-job}\n", 5, "a job cannot be a sidecar"),
         ("  c: {image: x, network_mode: 'service:app'}\n", 6, "name vpn instead"),
+        ("  c: {image: x, network_mode: 'container:vpn'}\n", 6, "would not go through vpn"),
+        ("  c: {image: x, network_mode: none}\n", 6, "internal: true"),
         ("  c: {image: x, network_mode: 'service:c'}\n", 6, "its own sidecar"),
         ("  c: {image: x, network_mode: 'service:vpm'}\n", 6, "did you mean vpn?"),
         (
@@ -77,7 +79,6 @@ def test_what_cannot_work_is_explained_at_its_line(more, line, reason):
     [
         (VPN + "    deploy: {replicas: 3}\n", "one task beside each task of vpn"),
         (VPN.replace("service:vpn", "host"), "only service:NAME"),
-        (VPN.replace("service:vpn", "container:vpn"), "does not go through vpn, but out directly"),
     ],
 )
 def test_settings_without_effect_get_a_warning(text, reason):

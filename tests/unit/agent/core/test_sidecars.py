@@ -8,7 +8,7 @@ from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.model.objects import TaskState, TaskStatus
-from swarmlet.model.sidecars import START
+from swarmlet.model.sidecars import KIND, START
 from swarmlet.model.specs import ContainerSpec, DnsConfig, TaskSpec
 from swarmlet.rpc.core.messages import Assignment
 
@@ -89,6 +89,26 @@ def test_sidecar_that_lost_its_namespace_stops_and_is_reported_as_halted(main_ta
 def test_sidecar_keeps_running_or_fails_like_any_task_while_its_main_task_lives():
     assert step(main(), "running") == LifecycleStep(TaskAction.WAIT)
     assert step(main(), "exited", exit_code=1).status.state is TaskState.FAILED
+
+
+@pytest.mark.parametrize(
+    ("main_task", "action"),
+    [
+        (main(desired=TaskState.SHUTDOWN), TaskAction.WAIT),
+        (main(health="unhealthy"), TaskAction.WAIT),
+        (main(desired=TaskState.SHUTDOWN, state="exited"), TaskAction.STOP),
+        (main(halted=True), TaskAction.STOP),
+    ],
+)
+def test_companion_runs_until_its_main_container_has_ended(main_task, action):
+    assert step(main_task, "running", labels={KIND.name: "companion"}).action is action
+
+
+def test_companion_starts_before_its_main_task_is_healthy_unless_that_may_be_a_vpn():
+    labels = {KIND.name: "companion"}
+    assert step(main(health="starting"), "created", labels=labels).action is TaskAction.START
+    vpn = main(health="starting", caps=("NET_ADMIN",))
+    assert step(vpn, "created", labels=labels).action is TaskAction.WAIT
 
 
 def test_main_task_stops_and_is_removed_after_its_sidecars():

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.paths import NETWORK_VERSION
-from swarmlet.model.sidecars import OF
+from swarmlet.model.sidecars import KIND, OF
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
@@ -57,7 +57,19 @@ async def test_running_service_is_warned_when_it_joins_or_leaves_a_group(api):
     await create_vpn(api)
     await create(api, spec())
     assert "it becomes a sidecar of vpn" in (await update(api, sidecar()))[0]
-    assert "no longer a sidecar of vpn" in (await update(api, spec()))[0]
+    version = (await get(api, "/services/git"))["Version"]["Index"]
+    path = f"/services/git/update?version={version}"
+    answer = await ask(api, "POST", path, spec(), user_agent="swarmlet/0.3.0")
+    assert b"no longer a sidecar of vpn" in answer.body
+
+
+async def test_update_by_another_client_that_lacks_the_labels_keeps_the_group(api, backend):
+    await create_vpn(api)
+    labels = {OF.name: "vpn", KIND.name: "companion"}
+    await create(api, sidecar(Labels=labels))
+    (warning,) = await update(api, spec(team="a"))
+    assert "stays a sidecar of vpn" in warning
+    assert backend.store.service_by_name("git").spec.labels == labels | {"team": "a"}
 
 
 async def test_sidecar_is_refused_while_a_node_is_older(api, backend):

@@ -1,0 +1,116 @@
+"""Makes one update of the updates of a main service and its sidecars, so a group has one version.
+
+A sidecar's update that meets one of its main service is marked ``with_main``. From then on, only
+new main tasks get the new sidecar, a failure of the sidecar fails both, and both go back together.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.control import restart, updater
+from swarmlet.control.releases.status import steps_of
+from swarmlet.model.objects import THE_CLUSTER, Service, Task, UpdateState
+from swarmlet.model.sidecars import is_companion
+from swarmlet.model.stacks import DeploymentState, decode_spec, stack_of
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
+from swarmlet.state.commands import AnyCommand, DeleteService, PutService, SetUpdateStatus
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.stacks import is_same_version, latest
+from swarmlet.state.store import StoreView
+
+#: How long a client that writes a stack may take from a sidecar to its main service.
+MAIN_FOLLOWS: Final = 10 * SECOND
+
+_FORWARD: Final = frozenset({UpdateState.UPDATING, UpdateState.PAUSED})
+
+
+def _state(service: Service) -> UpdateState | None:
+    return service.update_status.state if service.update_status else None
+
+
+def is_with_main(sidecar: Service) -> bool:
+    """Whether a sidecar's open update is part of an update of its main service."""
+    status = sidecar.update_status
+    return status is not None and status.with_main and status.state in _FORWARD
+
+
+def release_owner(view: StoreView, service: Service) -> Service:
+    """The service whose release a service takes part in: its main service, or itself."""
+    return (main_of(view, service) if is_with_main(service) else None) or service
+
+
+def is_being_deployed(view: StoreView, service: Service) -> bool:
+    """Whether more services of a service's stack may be about to change."""
+    last = latest(view, stack_of(service.spec))
+    return last is not None and (last.inferred or last.state is DeploymentState.APPLYING)
+
+
+def needs_new_groups(view: StoreView, sidecar: Service, main: Service) -> bool:
+    """Whether a sidecar's update has yet to start one of its main service.
+
+    Steps need canary groups, and a main task must not run on while its companion is replaced.
+    """
+    is_alone = _state(sidecar) is UpdateState.UPDATING and not is_with_main(sidecar)
+    is_possible = view.format >= formats.V0_4 and not (main.spec.is_job or main.is_paused)
+    return (
+        is_alone and is_possible and bool(steps_of(main.spec) or is_companion(sidecar.spec.labels))
+    )
+
+
+def replace_groups(view: StoreView, sidecar: Service, main: Service, now: Instant) -> PutService:
+    """The command that replaces the tasks of a main service, as a forced update does."""
+    template = main.spec.task_template
+    template = replace(template, force_update=template.force_update + 1)
+    new = updater.with_new_spec(main, replace(main.spec, task_template=template), view, now)
+    reason = f"its sidecar {sidecar.spec.name} has changed"
+    return PutService(service=new, expect=main.version, author=THE_CLUSTER, reason=reason)
+
+
+def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> AnyCommand | None:
+    """The command that joins the two updates, or takes one back because the other went back."""
+    status, state = sidecar.update_status, _state(main)
+    if view.format < formats.V0_4:
+        return None
+    if state in updater.ROLLBACK_STATES and _came_with_undone(view, sidecar, main):
+        return DeleteService(id=sidecar.id, author=THE_CLUSTER)
+    if status is None:
+        return None
+    if not status.with_main:
+        joined = replace(status, with_main=True)
+        command = SetUpdateStatus(id=sidecar.id, expect=sidecar.version, update_status=joined)
+        return command if status.state is state is UpdateState.UPDATING else None
+    if status.state in _FORWARD and state in updater.ROLLBACK_STATES:
+        return updater.UpdateStep(sidecar, now, view=view).roll_back_with(main)
+    is_left = state in _FORWARD and main.spec_version < sidecar.spec_version
+    follows = is_left and status.state in updater.ROLLBACK_STATES
+    return updater.UpdateStep(main, now, view=view).roll_back_with(sidecar) if follows else None
+
+
+def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> list[AnyCommand]:
+    """The failure action of a main service whose update includes a sidecar that has failed."""
+    if _state(main) is not UpdateState.UPDATING:
+        return []
+    step = updater.UpdateStep(main, now, view=view)
+    if main.previous_spec and is_same_version(main.previous_spec, main.spec):
+        step.policy = replace(step.policy, failure_action="rollback")  # it has nothing to correct
+    return [step.check_failures(failed)] if step.is_failed(1, 1) else []
+
+
+def is_broken(view: StoreView, sidecar: Service) -> bool:
+    """Whether a sidecar holds groups back: none of its tasks runs, or one has failed."""
+    tasks = view.tasks_of_service(sidecar.id)
+    has_failed = any(restart.ended_by_itself(task) for task in tasks)
+    return has_failed or not any(task.is_active and task.is_up for task in tasks)
+
+
+def _came_with_undone(view: StoreView, sidecar: Service, main: Service) -> bool:
+    """Whether a broken sidecar was added together with a version that its main service has left."""
+    last = latest(view, stack_of(sidecar.spec))
+    if last is None or last.state is DeploymentState.SUCCEEDED or last.returns_to is not None:
+        return False
+    own, mains = last.changes.get(sidecar.spec.name), last.changes.get(main.spec.name)
+    written = decode_spec(mains.after) if own and mains and not own.before else None
+    is_undone = written is not None and not is_same_version(written, main.spec)
+    return is_undone and is_broken(view, sidecar)
