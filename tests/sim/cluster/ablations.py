@@ -20,6 +20,7 @@ from swarmlet.control.https.requests import RequestTable
 from swarmlet.control.placement import pinning, preemption
 from swarmlet.control.releases.analysis import ReleaseAnalysis
 from swarmlet.control.schedules.runs import RunReconciler
+from swarmlet.control.sidecars import versions
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import grouping, planner, protection
 from swarmlet.features.volumes.node import backups, files, restic, storage
@@ -168,6 +169,11 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "stop-without-budget": [(gates, "budget_of", lambda *_: None)],
     "stop-without-second-count": [(budgets, "overdraws", lambda *_: False)],
     "main-stops-first": [(sidecars, "main_step", lambda step, **_: step)],
+    "companion-stops-first": [(sidecars.MainTask, "needs", lambda *_: False)],
+    "sidecar-skips-release": [
+        (versions, "is_with_main", lambda _: False),
+        (versions, "needs_new_groups", lambda *_: False),
+    ],
     "group-serves-without-sidecar": [(GroupMember, "is_missing", False)],
     "any-snapshot-is-a-backup": [
         (restic._Snapshot, "values", _with_unchecked(restic._Snapshot.values))

@@ -1,13 +1,15 @@
 """A user who makes and changes a service with sidecars, and the checks of groups (promise 18)."""
 
-from swarmlet.model.objects import TaskState
-from swarmlet.model.sidecars import OF
+from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.model.sidecars import KIND, OF
 
 from tests.sim.cluster.engine import joined_container, service_of
 from tests.sim.cluster.users import SECOND, change_service, service_spec
 
 MAIN = "vpn"
 SIDECARS = ("app", "shipper")
+#: This sidecar is a companion.
+COMPANION = "shipper"
 
 #: Each machine has four, so that four groups of any size fit on one.
 CPUS = (0.0, 0.1, 0.3)
@@ -23,6 +25,8 @@ class GroupUser:
         #: Pairs of a sidecar service and a main task that must not serve without it.
         self._members: set[tuple[str, str]] = set()
         self._era = 0
+        #: For each sidecar that takes part in a release, the new tasks that it had before.
+        self._released: dict[tuple[str, int, int], set[str]] = {}
 
     async def run(self) -> None:
         world, rng = self.world, self.world.rng
@@ -46,7 +50,7 @@ class GroupUser:
         update["FailureAction"] = rng.choice(("rollback", "pause"))
         template = {"Resources": _reserving(rng.choice(CPUS))}
         if name != MAIN:
-            labels = {OF.name: MAIN}
+            labels = {OF.name: MAIN} | ({KIND.name: "companion"} if name == COMPANION else {})
             return service_spec(
                 name, "serves:1", template=template, UpdateConfig=update, Labels=labels
             )
@@ -88,9 +92,10 @@ class GroupUser:
         self._require(not is_outside, f"{container['Name']} runs outside a namespace on {machine}")
 
     def on_stop(self, machine, container: dict) -> None:
-        """Check that an agent stops a main container only after its sidecars."""
+        """Check that an agent stops a main container only after its sidecars, but companions."""
         for other in machine.engine.running():
             is_left = other.get("Joined") == container["State"]["Pid"]
+            is_left &= service_of(other) != COMPANION
             self._require(not is_left, f"{container['Name']} stops before {other['Name']}")
 
     def on_state(self, view) -> None:
@@ -99,6 +104,7 @@ class GroupUser:
         if self._era != self.world.era:  # the cluster went back to an older state
             self._era, self._members = self.world.era, set()
         for sidecar in filter(None, map(view.service_by_name, SIDECARS)):
+            self._check_release(view, main, sidecar)
             running = set()
             for task in view.active_tasks(sidecar.id):
                 owner = view.task(task.main_task)
@@ -111,6 +117,17 @@ class GroupUser:
             for task in (main for main in mains if main.serves):
                 is_whole = task.id in running or (sidecar.id, task.id) not in self._members
                 self._require(is_whole, f"{task.name} serves without {sidecar.spec.name}")
+
+    def _check_release(self, view, main, sidecar) -> None:
+        """Check that a release gives the new version of a sidecar only to its canaries."""
+        if not (main and main.release and sidecar.fallback and sidecar.update_status.with_main):
+            return
+        tasks = [t for t in view.active_tasks(sidecar.id) if t.spec_version == sidecar.spec_version]
+        key = sidecar.id, sidecar.spec_version, main.spec_version
+        earlier = self._released.setdefault(key, {task.id for task in tasks})
+        for task in tasks if sidecar.update_status.state is UpdateState.UPDATING else ():
+            is_allowed = task.id in earlier or main.is_canary(view.task(task.main_task))
+            self._require(is_allowed, f"{task.name} has the new version beside a stable task")
 
     def check(self) -> None:
         """Check that each main container has exactly one of each sidecar in its namespace."""

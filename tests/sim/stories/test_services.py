@@ -2,7 +2,7 @@
 
 import trio
 from swarmlet.model.objects import TaskState
-from swarmlet.model.sidecars import OF
+from swarmlet.model.sidecars import KIND, OF
 from swarmlet.model.stacks import DeploymentState
 
 from tests.fakes.routes import route_labels
@@ -115,3 +115,41 @@ async def test_a_task_gets_no_traffic_while_its_sidecar_is_dead(world, n1):
     (sidecar,) = n1.engine.running("app")
     n1.engine.end(sidecar["Id"], 137)
     await world.until(lambda: world.running("app"))
+
+
+@story(uses="sidecars", breaks={"companion-stops-first": 18})
+async def test_a_companion_runs_until_its_main_task_has_stopped(world, n1):
+    await world.create(service_spec("vpn", "serves:1"))
+    labels = {OF.name: "vpn", KIND.name: "companion"}
+    await world.create(service_spec("shipper", "serves:1", Labels=labels))
+    call, (main,) = _DirectClient.call, n1.engine.running("vpn")
+
+    async def call_slowly(client, request):
+        await trio.sleep(5.0 if request.path.endswith(f"{main['Id']}/stop") else 0)
+        return await call(client, request)
+
+    with replaced([(_DirectClient, "call", call_slowly)]):
+        for name in ("shipper", "vpn"):  # as Docker's client removes a stack
+            await world.request("DELETE", f"/services/{name}")
+        await world.until(lambda: not world.running("shipper"))
+        world.checks.require(not world.running("vpn"), 18, "a companion stops before its main task")
+
+
+@story(uses="sidecars", breaks={"sidecar-skips-release": 18})
+async def test_a_new_sidecar_reaches_only_the_canary_and_goes_back_with_it(world, n1):
+    def images():
+        return sorted(container["Image"] for container in n1.engine.running("app"))
+
+    steps = {"swarmlet.update.steps": "10%:manual,100%"}
+    await world.create(service_spec("vpn", "serves:1", 2, Labels=steps))
+    await world.create(service_spec("app", "serves:1", 2, Labels={OF.name: "vpn"}))
+    for name in ("vpn", "app"):
+        assert await world.automation.edit(name, image="serves:2")
+    await world.until(lambda: "serves:2" in images())
+    await world.faults.crash(n1)
+    await world.until(world.is_settled)
+    main = await world.request("GET", "/services/vpn")
+    path = f"/services/vpn/update?version={main['Version']['Index']}&rollback=previous"
+    await world.request("POST", path, main["Spec"])
+    await world.until(lambda: not world.view.service_by_name("app").has_open_update)
+    await world.until(lambda: images() == ["serves:1"] * 2)

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.control.sidecars import versions
 from swarmlet.control.stacks import verdict
 from swarmlet.control.updater import MANUAL_ROLLBACK, with_previous_spec
 from swarmlet.control.volumes.notes import volume_warnings
@@ -209,11 +210,13 @@ def test_update_of_a_companion_replaces_whole_groups(world, image, result):
     assert first.id not in {task.id for task in world.wanted("shop_web")}
 
 
-def test_sidecar_is_updated_in_place_while_a_manager_is_older(world):
-    world.store.format = formats.V0_3
+def test_updates_stay_apart_while_a_manager_is_older(world):
     world.deploy(log(), web(labels=IN_STEPS))
-    world.deploy(log("log:2"), web(labels=IN_STEPS))
-    assert groups(world) == [("web:1", "log:2")] * 2
+    world.send(log("log:2"), web("web:2", labels=IN_STEPS))
+    world.store.format = formats.V0_3
+    members = world.store, world.named("shop_log"), world.named("shop_web")
+    assert not versions.needs_new_groups(*members)
+    assert versions.follow(*members, world.now) is None
 
 
 def test_update_of_a_sidecar_waits_for_the_budget_of_its_main_service(world):
