@@ -41,24 +41,27 @@ class Budget(NamedTuple):
     minimum: int
 
 
-def _labels(service: Service) -> Labels:
+def _labels(service: Service, *, undoing: bool) -> Labels:
     """The labels of a service's budget. A rollback keeps the budget of the version it undoes."""
     status, own = service.update_status, service.spec.labels
-    is_inherited = service.has_open_update and MIN_AVAILABLE.name not in own
-    return status.budget if status and is_inherited else own
+    return status.budget if status and undoing and MIN_AVAILABLE.name not in own else own
 
 
 def budget_of(view: StoreView, service: Service | None) -> Budget | None:
     """A service's budget, if it has one. The highest minimum of its members counts."""
-    if service is None or not MIN_AVAILABLE.read(_labels(service)):
+    own = _labels(service, undoing=service.has_open_update) if service else {}
+    if service is None or not MIN_AVAILABLE.read(own):
         return None
-    members = [service]
-    if name := NAME.read(_labels(service)):
+    members = [(service, own)]
+    if name := NAME.read(own):
+        # Members that have rolled back already still count for those that follow them.
+        is_undone = MIN_AVAILABLE.name not in service.spec.labels
         in_stack = (s for s in view.services() if stack_of(s.spec) == stack_of(service.spec))
-        members = [s for s in in_stack if NAME.read(_labels(s)) == name]
-    size = sum(member_count(view, member) for member in members)
-    minimums = filter(None, (MIN_AVAILABLE.read(_labels(member)) for member in members))
-    return Budget(tuple(sorted(m.id for m in members)), size, max(m.of(size) for m in minimums))
+        labelled = ((s, _labels(s, undoing=is_undone or s.has_open_update)) for s in in_stack)
+        members = [(s, labels) for s, labels in labelled if NAME.read(labels) == name]
+    size = sum(member_count(view, member) for member, _ in members)
+    minimums = filter(None, (MIN_AVAILABLE.read(labels) for _, labels in members))
+    return Budget(tuple(sorted(m.id for m, _ in members)), size, max(m.of(size) for m in minimums))
 
 
 def member_count(view: StoreView, service: Service) -> int:

@@ -17,6 +17,7 @@ from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images.logins import login_for
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model.autoscaling import scaling_policy
+from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.forwarding import RouteRecord
 from swarmlet.model.https.routes import has_routes, published_proxy_port, tls_secrets
@@ -381,8 +382,11 @@ def command(
         # Docker's default for rollbacks stops tasks first; update_config says what this one needs.
         skipping_steps = replace(spec, labels=spec.labels | {PROMOTE.name: "full"})
         new = updater.with_new_spec(old, skipping_steps, view, now)
-        if new.update_status and update_policy(old.spec.update_config).start_first:
-            new = replace(new, update_status=replace(new.update_status, starts_first=True))
+        if status := new.update_status:
+            starts_first = status.starts_first or update_policy(old.spec.update_config).start_first
+            budget = budget_labels(old.spec.labels) or status.budget
+            status = replace(status, starts_first=starts_first, budget=budget)
+            new = replace(new, update_status=status)
         new = replace(new, registry_auth=step.registry_auth)
     return PutService(
         service=new,

@@ -202,6 +202,21 @@ def test_services_that_name_a_budget_are_updated_in_turn():
     assert (world.images(), world.least) == (["app:2"] * 3, 2)
 
 
+def test_services_that_roll_back_out_of_a_shared_budget_count_until_the_last_is_done():
+    world = deployed(*(a_service(name, replicas=1, labels={STACK_LABEL: "db"}) for name in "abc"))
+    for name in "abc":
+        world.update(a_member(name, image="app:2"))
+    world.go_on()
+    for name in "abc":
+        world.roll_back(name)
+    for _ in range(30):  # each rollback ends before the next task starts
+        world.settle()
+        world.pass_time(60)
+        world.settle()
+        world.obey()
+    assert (world.images(), world.least) == (["app:1"] * 3, 2)
+
+
 def test_another_stack_cannot_join_a_budget():
     world = deployed(*map(a_member, "abc"), a_member("d", stack="other"))
     assert budget_of(world.store, world.found("a")) == (("a", "b", "c"), 3, 2)

@@ -228,6 +228,17 @@ def test_the_rollback_of_a_start_first_update_is_start_first(world):
     assert world.running_images("web") == ["app:1"]
 
 
+def test_a_rollback_keeps_the_budget_of_the_version_that_it_undoes(world):
+    budget = {"swarmlet.min-available": "majority", "swarmlet.budget": "voters"}
+    world.deploy(*(member(name, replicas=1) for name in "abc"))
+    world.deploy(*(member(name, "app:2", replicas=1, labels=budget) for name in "abc"))
+    world.start_rollback()
+    for _ in range(30):
+        world.tick()
+        assert sum(len(world.running(name)) for name in "abc") >= 2
+    assert [world.running_images(name) for name in "abc"] == [["app:1"]] * 3
+
+
 def test_a_rollback_does_not_overwrite_a_service_outside_the_stack(world):
     world.deploy(member("web"), member("side"))
     world.deploy(member("web"), prune=("side",))
