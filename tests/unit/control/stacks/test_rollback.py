@@ -235,7 +235,8 @@ def test_a_rollback_keeps_the_budget_of_the_version_that_it_undoes(world):
     world.start_rollback()
     for _ in range(30):
         world.tick()
-        assert sum(len(world.running(name)) for name in "abc") >= 2
+        world.settle()
+        assert sum(task.serves for task in world.store.tasks()) >= 2
     assert [world.running_images(name) for name in "abc"] == [["app:1"]] * 3
 
 
