@@ -99,6 +99,7 @@ ROOT: Final[CommandTree] = {
             "activate": _entry(
                 "node.change:activate", "Let drained or paused nodes run new tasks again"
             ),
+            "reboot": _entry("machines.reboot:reboot", "Reboot nodes over ssh, one at a time"),
             "rm": _entry("node.change:rm", "Remove nodes that have left or are down"),
         },
     ),

@@ -5,6 +5,7 @@ on a down node continue if the node returns in time (:mod:`.lost_nodes`). After 
 ORPHANED, and their addresses and other resources are released.
 
 A drain queues the replicas of services with update settings or a proxy for the :mod:`.migrator`.
+Before a reboot it queues those of all services, unless they wait for the node.
 """
 
 from collections.abc import Iterable
@@ -31,6 +32,7 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
+from swarmlet.model.reboots import turn_of
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volumes.labels import is_managed
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
@@ -90,10 +92,11 @@ def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
 
 def _drains_gradually(view: StoreView, task: Task) -> bool:
     """Whether a task on a drained node keeps running until the migrator has replaced it."""
-    service = view.service(task.service_id)
+    service, reboot = view.service(task.service_id), turn_of(view.node(task.node_id))
     return (
         service is not None
-        and (service.spec.update_config is not None or is_behind_proxy(service.spec))
+        and bool(service.spec.update_config is not None or is_behind_proxy(service.spec) or reboot)
+        and not (reboot and service.id in reboot.held)
         and evictions.is_drained(view, task)
         and evictions.is_movable(task)
         and not service.is_canary(task)

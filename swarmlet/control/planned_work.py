@@ -11,6 +11,7 @@ from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import active_policy
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.objects import Service, Task
+from swarmlet.model.reboots import turn_of
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.labels import exclusive_sources
 from swarmlet.model.volumes.records import OperationKind
@@ -47,6 +48,7 @@ def _must_leave(view: StoreView, service: Service, task: Task) -> bool:
     node = view.node(task.node_id)
     return (
         is_drained(view, task)
+        or ((turn := turn_of(node)) is not None and not turn.availability)
         or (node is not None and not is_eligible(service.spec.task_template, node))
         or (task.eviction is not None and task.eviction.is_open)
         or any(
@@ -60,8 +62,12 @@ def waiting_lines(view: StoreView, tasks: Iterable[Task], now: Instant) -> Itera
     """For each of these tasks that its budget holds: for whom, and how a person goes on."""
     for task in tasks:
         if not task.main_task and (reason := Gate(view, now).obstacle(task)):
-            advice = f"to stop it now: swarmlet service override {task.service_name}"
-            yield f"{slot_name(task)} waits for {reason}; {advice}"
+            yield waiting_line(task, reason)
+
+
+def waiting_line(task: Task, reason: str) -> str:
+    advice = f"to stop it now: swarmlet service override {task.service_name}"
+    return f"{slot_name(task)} waits for {reason}; {advice}"
 
 
 def notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:

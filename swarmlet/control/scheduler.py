@@ -46,6 +46,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.placement import DEFAULT_POLICY, PlacementPolicy
+from swarmlet.model.reboots import held_slots
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats, ingress, volumes
 from swarmlet.state.allocator import network_full_message
@@ -247,6 +248,7 @@ class _SchedulingPass:
         for task in group:
             data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
             data_node = data_node or sleepers.data_node(self._view, task)
+            data_node = data_node or self._held_slots.get((task.service_id, task.slot), "")
             if task.nominated_node:
                 is_allowed = not wait and (task.node_id or data_node) in {"", task.nominated_node}
                 self._schedule_nominated(task, needs, is_allowed=is_allowed)
@@ -441,6 +443,10 @@ class _SchedulingPass:
         if task.attachments:
             leaf.last_choices = self._isolated_nodes
         return _grow(list(self._nodes.loads.values()), spread_levels(task), leaf)
+
+    @cached_property
+    def _held_slots(self) -> dict[tuple[str, int], str]:
+        return held_slots(self._view.nodes())
 
     @cached_property
     def _isolated_nodes(self) -> set[str]:

@@ -10,6 +10,7 @@ from swarmlet.model.external_proxies import traefik_labels
 from swarmlet.model.https.routes import unnumbered
 from swarmlet.model.labels import Place
 from swarmlet.model.naming import FORMER_LABELS, VERSION_LABEL
+from swarmlet.model.reboots import PROGRESS
 from swarmlet.model.service_labels import PREFIX, SETTINGS
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import requests as volume_requests
@@ -29,7 +30,7 @@ WRITTEN: Final = {
         volume_requests.RESTORE_ID_LABEL,
         volume_requests.VERIFY_LABEL,
     },
-    Place.NODE: set(FORMER_LABELS.values()),
+    Place.NODE: {*FORMER_LABELS.values(), PROGRESS.name},
     Place.SECRET: {VERSION_LABEL},
     Place.CONFIG: {VERSION_LABEL},
 }

@@ -1,7 +1,8 @@
-"""``setup``, ``node add`` and ``upgrade``, by the system's ssh, on hosts with systemd."""
+"""``setup``, ``node add``, ``upgrade`` and ``node reboot``, by ssh, on hosts with systemd."""
 
 import io
 import os
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -16,6 +17,7 @@ from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.security import backups
 
 from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.rebooting import Reboots
 from tests.e2e.visitor import Visitors
 from tests.releases import RELEASES, unpacked
 
@@ -191,3 +193,37 @@ def test_upgrade_from_0_2_stops_at_a_failure_and_loses_no_request(make_laptop, t
     passphrase = (tmp_path / "swarmlet/backup-passphrase").read_text().strip()
     backup = min((tmp_path / "swarmlet/backups").iterdir())
     assert backups.open_state(backup.read_bytes(), passphrase)
+
+
+def test_reboot_stops_at_a_dead_node_goes_on_and_keeps_a_task_with_its_data(make_laptop):
+    laptop = make_laptop(2)
+    cluster = Cluster(laptop.playground)
+    command = ("node", "reboot", "--all", "--yes", "--run", "echo patched >>/root/patches")
+    with Reboots(laptop.playground) as reboots:
+        laptop.run("setup", "a", "b")
+        laptop.run(*PATIENT, "--autolock=true")
+        laptop.run("node", "drain", "a")
+        options = ("--name=db", "--mount=type=volume,src=data,dst=/data", "--stop-signal=KILL")
+        script = ("sh", "-c", "echo start >>/data/starts; exec sleep 1d")
+        laptop.run("service", "create", "--no-resolve-image", *options, "busybox:lab", *script)
+        laptop.run("node", "activate", "a")
+
+        reboots.dead.add("b")
+        with laptop.start(*command) as process:
+            assert any("b: interrupts db, until the node is back" in s for s in process.stdout)
+            eventually(lambda: reboots.hosts or process.poll(), "b is off", within=180)
+            process.send_signal(signal.SIGINT)
+            assert "Stopped at b. It stays drained" in process.stdout.read()
+        assert "its volumes are on node b" in laptop.run("service", "ps", "--no-trunc", "db")
+        laptop.playground.start("b")
+        assert "Rebooted 2 nodes." in laptop.run(*command)
+
+    assert reboots.hosts == ["b", "a"]
+    assert laptop.on_all("cat /root/patches") == ["patched\n"] * 2
+    assert laptop.on_all("cat /var/lib/docker/volumes/data/_data/starts || true") == [
+        "",
+        "start\n" * 2,
+    ]
+    cluster.wait_running("db", 1, "a")
+    specs = [node["Spec"] for node in cluster.client("a").get("/nodes")]
+    assert [(spec["Availability"], spec["Labels"]) for spec in specs] == [("active", {})] * 2

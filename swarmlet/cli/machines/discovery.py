@@ -14,9 +14,15 @@ from swarmlet.errors import SwarmletError
 
 
 class NodeFinder:
-    """Logs in to nodes. ``opened`` has all machines with a session, for the caller to close."""
+    """Logs in to nodes. ``opened`` has all machines with a session, for the caller to close.
 
-    def __init__(self, app: App, nodes: Sequence[ClusterNode]) -> None:
+    ``way`` is what the user writes before the login of a node that is not found.
+    """
+
+    def __init__(
+        self, app: App, nodes: Sequence[ClusterNode], way: str = "swarmlet upgrade"
+    ) -> None:
+        self._way = way
         self._app = app
         self._nodes = nodes
         context = current_context.selected_context(app)
@@ -96,7 +102,7 @@ class NodeFinder:
             raise ssh.LoginFailed(
                 f"found no ssh login for the node {node.hostname} ({node.address})",
                 why="; ".join(dict.fromkeys(reasons)),
-                advice="name its login: swarmlet upgrade USER@HOST; or leave it out: --skip "
+                advice=f"name its login: {self._way} USER@HOST; or leave it out: --skip "
                 f"{node.hostname}",
             )
 

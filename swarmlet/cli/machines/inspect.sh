@@ -8,6 +8,7 @@ echo "system=$(. /etc/os-release 2>/dev/null && echo "$PRETTY_NAME")"
 echo "packager=$system"
 # Clones of a disk share their machine-id, and containers of one machine their boot_id.
 boot=$(cat /proc/sys/kernel/random/boot_id 2>/dev/null)
+echo "boot_id=$boot"
 echo "identity=$boot $(readlink /proc/self/ns/net)"
 echo "disk=$boot $(stat -c %d:%i /var/lib/swarmlet 2>/dev/null || stat -c %d:%i /var/lib)"
 has ip && echo "has_ip=yes"

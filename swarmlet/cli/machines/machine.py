@@ -21,6 +21,7 @@ from swarmlet.client.api import Json
 from swarmlet.client.dial import SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import HostCheckResult
+from swarmlet.model.reboots import PROGRESS
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -182,6 +183,15 @@ class Machine:
             raise CliError(message, why=reply.get("why", ""), advice=reply["advice"])
         return reply["result"]
 
+    def run(self, name: str, script: str, within: float = 120.0, *, text: str = "") -> str:
+        """Run a script before ``upload``; returns its output. Raises CliError if it fails."""
+        status, output = self.session.run_bash(script, within, text)
+        if status:
+            why = " ".join(" ".join(output.splitlines()[-4:]).split())
+            message = f"{self.name}: {name} failed with status {status}"
+            raise CliError(message, why=why, advice="correct that on the machine")
+        return output
+
     def check(self) -> NodeFacts:
         """Run doctor's checks on the machine, and update ``node``."""
         self.node = _DECODER.decode(json.dumps(self.request("check")))
@@ -227,6 +237,7 @@ def parse_nodes(documents: Json) -> list[ClusterNode]:
             manager_address=manager.get("Addr", ""),
             is_leader=bool(manager.get("Leader")),
             is_reachable=not manager or manager.get("Reachability") == "reachable",
+            reboot=PROGRESS.read(node["Spec"].get("Labels") or {}),
         )
         for node in documents
         for manager in [node.get("ManagerStatus") or {}]

@@ -33,10 +33,10 @@ _WELL_WITHIN: Final = 90.0
 _UP_WITHIN: Final = 15.0
 
 #: Seconds between two checks. A node must pass two in a row, with the same daemon process.
-_PAUSE: Final = 1.5
+PAUSE: Final = 1.5
 
 _UNCHANGED: Final = "No node was upgraded."
-_CONTINUE: Final = "Repeat the command to continue."
+CONTINUE: Final = "Repeat the command to continue."
 
 
 def upgrade_cluster(
@@ -45,7 +45,7 @@ def upgrade_cluster(
     """Upgrade all nodes but those in ``skip``. ``destinations`` are logins of some of them."""
     passphrase = read_passphrase(passphrase_file, confirm=False) if passphrase_file else ""
     skipped = {resolve_node(app, name)["ID"] for name in skip}
-    nodes = _wait_until_up(app, app.client.get, lambda node: node.id not in skipped, _UP_WITHIN)
+    nodes = wait_until_up(app, app.client.get, lambda node: node.id not in skipped, _UP_WITHIN)
     wanted = [node for node in nodes if node.id not in skipped]
     finder = NodeFinder(app, nodes)
     with closing_all(finder.opened):
@@ -63,7 +63,7 @@ def upgrade_cluster(
             error.outcome = _UNCHANGED
             raise
         except KeyboardInterrupt:
-            app.warn(f"{_UNCHANGED} {_CONTINUE}")
+            app.warn(f"{_UNCHANGED} {CONTINUE}")
             raise
         RollingUpgrade(app, machines).run(pending)
     others = f" Skipped: {', '.join(skip)}." if skip else ""
@@ -72,7 +72,7 @@ def upgrade_cluster(
     app.note(f"{count_of(len(wanted), 'node')} {verb} swarmlet {__version__}.{others}{already}")
 
 
-def _wait_until_up(
+def wait_until_up(
     app: App, read: Callable[[str], Json], is_needed: Callable[[ClusterNode], bool], within: float
 ) -> list[ClusterNode]:
     """Return the cluster's nodes. Raises CliError if a needed node stays down."""
@@ -82,12 +82,12 @@ def _wait_until_up(
         down = [node.hostname for node in nodes if not node.is_up and is_needed(node)]
         if not down:
             return nodes
-        if app.monotonic() > deadline:
+        if app.monotonic() >= deadline:
             raise CliError(
                 f"these nodes are down or unreachable: {', '.join(down)}",
                 advice=f"start them, or leave them out: --skip {' --skip '.join(down)}",
             )
-        app.sleep(_PAUSE)
+        app.sleep(PAUSE)
 
 
 def _check(app: App, machines: Mapping[str, Machine]) -> None:
@@ -187,14 +187,14 @@ class RollingUpgrade:
                 error.outcome = f"{_describe_stop(remaining)} {error.outcome}".rstrip()
                 raise
             except KeyboardInterrupt:
-                self._app.warn(f"{_describe_stop(remaining)} {_CONTINUE}")
+                self._app.warn(f"{_describe_stop(remaining)} {CONTINUE}")
                 raise
             del remaining[0]
         self._wait_for_all_nodes()
 
     def _wait_for_all_nodes(self) -> list[ClusterNode]:
         """Return the cluster's nodes once all are up: an upgraded node may fail some time later."""
-        return _wait_until_up(self._app, self._get, lambda n: n.id in self._machines, _WELL_WITHIN)
+        return wait_until_up(self._app, self._get, lambda n: n.id in self._machines, _WELL_WITHIN)
 
     def _get(self, path: str) -> Json:
         """Read from a manager over its session: the context's manager restarts too."""
@@ -258,7 +258,7 @@ class RollingUpgrade:
                         advice="read its log there: journalctl -u swarmletd",
                     )
                 passed_with = machine.node.pid
-            self._app.sleep(_PAUSE)
+            self._app.sleep(PAUSE)
 
     def _check_well(self, node: ClusterNode, earlier: set[str]) -> None:
         """Raise an error unless a node runs the new version, passes its checks and is up."""

@@ -140,9 +140,15 @@ class SshSession:
             )
         self.uses_sudo = answer == "sudo"
 
-    def run_bash(self, script: str, within: float = _LOGIN_WITHIN) -> tuple[int, str]:
-        """Run a script in bash; returns its exit status and its output."""
-        command = f"bash -c {shlex.quote(script)} </dev/null 2>&1; printf '\\n{MARK} %s\\n' $?\n"
+    def run_bash(
+        self, script: str, within: float = _LOGIN_WITHIN, text: str = ""
+    ) -> tuple[int, str]:
+        """Run a script in bash; returns its exit status and its output.
+
+        ``text`` is its input. That is in no process's arguments, since the shell itself prints it.
+        """
+        command = f"printf %s {shlex.quote(text)} | bash -c {shlex.quote(script)} 2>&1"
+        command += f"; printf '\\n{MARK} %s\\n' $?\n"
         self.send(command.encode())
         status, output = self.receive(within)
         return int(status), output

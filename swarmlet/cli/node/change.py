@@ -143,12 +143,17 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
         _warn_of_drain(app, name, waits=wait)
         edit_node(app, name, _set("Availability", "drain"))
         if wait:
-            _wait_empty(app, name, limit)
-            _require_last_copies(app, name)
-            _wait_for_image_copies(app, name, limit)
+            wait_until_drained(app, name, limit)
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
 
     for_each_name(app, node, drain_node)
+
+
+def wait_until_drained(app: App, name: str, limit: float | None) -> None:
+    """Wait until a drained node runs no tasks, and others have its volumes and images."""
+    _wait_empty(app, name, limit)
+    _require_last_copies(app, name)
+    _wait_for_image_copies(app, name, limit)
 
 
 def drain_budgets(app: App, node_id: str) -> Json:

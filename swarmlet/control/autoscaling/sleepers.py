@@ -60,14 +60,15 @@ def first_task(service: Service) -> Task:
     )
 
 
-def _has_unmanaged_data(spec: ServiceSpec) -> bool:
+def has_unmanaged_data(spec: ServiceSpec) -> bool:
+    """Whether a service's tasks would find none of their data on another node."""
     is_named = any(mount.source for mount in spec.task_template.container.mounts)
     return is_named and has_local_data(spec.task_template, spec.labels) and not is_managed(spec)
 
 
 def data_nodes(view: StoreView, service: Service) -> tuple[str, ...] | None:
     """The nodes with each slot's local volumes, stored while the service is scaled to zero."""
-    if view.format < formats.V0_3 or not _has_unmanaged_data(group_spec(view, service)):
+    if view.format < formats.V0_3 or not has_unmanaged_data(group_spec(view, service)):
         return None
     nodes = dict(enumerate(service.scaling.data_nodes if service.scaling else (), start=1))
     nodes |= {t.slot: t.node_id for t in view.active_tasks(service.id) if t.running_at}
@@ -83,7 +84,7 @@ def data_node(view: StoreView, task: Task) -> str:
     nodes = service.scaling.data_nodes if service and service.scaling else ()
     if service is None or not 0 < task.slot <= len(nodes):
         return ""
-    if not _has_unmanaged_data(group_spec(view, service)):
+    if not has_unmanaged_data(group_spec(view, service)):
         return ""
     if any(
         t.running_at and t.desired < TaskState.REMOVE for t in view.tasks_in_slot(task.slot_key)

@@ -1,11 +1,13 @@
-"""The routes that say what a drain waits for, and that override a budget."""
+"""The routes that say what a drain or a reboot waits for, and that override a budget."""
 
 from typing import Final
+
+import msgspec
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import ADMIN, DEPLOY, routes
-from swarmlet.control import evictions, planned_work
+from swarmlet.control import evictions, planned_work, reboots
 from swarmlet.control.budgets import budget_of
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
@@ -21,6 +23,15 @@ async def inspect_drain(call: ApiCall) -> ApiResponse:
     tasks = [t for t in view.tasks_on_node(find_node(view, call.params["id"]).id) if t.is_active]
     waiting = sorted(planned_work.waiting_lines(view, tasks, call.backend.now()))
     return ApiResponse({"Waiting": waiting, "Warnings": planned_work.risk_warnings(view, tasks)})
+
+
+async def inspect_reboot(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/reboot``: what a reboot interrupts, and what it waits for."""
+    view = await fresh_view(call)
+    if view.format < formats.V0_4:
+        raise formats.older_manager("cannot keep tasks with their data during a reboot")
+    outlook = reboots.outlook(view, find_node(view, call.params["id"]), call.backend.now())
+    return ApiResponse(msgspec.to_builtins(outlook))
 
 
 async def override(call: ApiCall) -> ApiResponse:
@@ -45,6 +56,7 @@ async def override(call: ApiCall) -> ApiResponse:
 BUDGETS: Final = Feature(
     routes=routes(
         ("GET", "/swarmlet/nodes/{id}/budgets", ADMIN, inspect_drain),
+        ("GET", "/swarmlet/nodes/{id}/reboot", ADMIN, inspect_reboot),
         ("POST", "/swarmlet/services/{id}/override", DEPLOY, override),
     )
 )

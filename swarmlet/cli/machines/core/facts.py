@@ -46,6 +46,7 @@ class SystemFacts(NamedTuple):
     libc: str = ""
     system: str = ""
     packager: str = ""
+    boot_id: str = ""
     identity: str = ""
     disk: str = ""
     has_ip: str = ""

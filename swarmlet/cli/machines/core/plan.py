@@ -8,6 +8,7 @@ from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts
 from swarmlet.errors import FailedPrecondition
 from swarmlet.host.core.checks import HostCheckResult
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.model.reboots import Reboot
 from swarmlet.model.tunnels import lane_ports
 
 #: From this number of machines on, a cluster gets five managers.
@@ -43,6 +44,7 @@ class ClusterNode(NamedTuple):
     manager_address: str = ""
     is_leader: bool = False
     is_reachable: bool = True
+    reboot: Reboot | None = None
 
     @property
     def is_up(self) -> bool:

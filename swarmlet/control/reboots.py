@@ -1,0 +1,100 @@
+"""What the reboot of a node would interrupt, what it must wait for, and what it has yet to mend."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from swarmlet.control import planned_work, scheduler
+from swarmlet.control.autoscaling.sleepers import has_unmanaged_data
+from swarmlet.control.budgets import Gate, member_count
+from swarmlet.control.nodeset import NodeSet
+from swarmlet.control.restart import runs_once
+from swarmlet.model.defaults import update_policy
+from swarmlet.model.objects import Node, Service, Task
+from swarmlet.model.reboots import turn_of
+from swarmlet.model.volumes.labels import POLICY
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import volumes
+from swarmlet.state.budgets import serving_slots
+from swarmlet.state.sidecars import as_unplaced, group_spec
+from swarmlet.state.store import StoreView
+
+
+class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
+    """The effects of a node's reboot. ``held`` and ``serving`` are for its :class:`Reboot`."""
+
+    interrupted: list[str] = []
+    waiting: list[str] = []
+    warnings: list[str] = []
+    held: dict[str, list[int]] = {}
+    serving: dict[str, int] = {}
+    #: The services with fewer members than before the node's drain, and those of them that can
+    #: get more without the node.
+    lacking: list[str] = []
+    moving: list[str] = []
+
+
+def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
+    tasks = [t for t in view.tasks_on_node(node.id) if t.is_active and not t.main_task]
+    result = Outlook(warnings=planned_work.risk_warnings(view, tasks))
+    by_service = defaultdict[str, list[Task]](list)
+    for task in sorted(tasks, key=lambda task: (task.service_name, task.slot)):
+        by_service[task.service_id].append(task)
+    nodes, gate = NodeSet.from_view(view), Gate(view, now)
+    stop_first: list[Task] = []
+    for service in filter(None, map(view.service, by_service)):
+        here = by_service[service.id]
+        if runs_once(service.spec):
+            result.interrupted.append(f"{service.spec.name}, whose tasks there are stopped")
+            continue
+        serving = serving_slots(view, [service.id])
+        result.serving[service.id] = len(serving)
+        if here[0].slot and has_unmanaged_data(group_spec(view, service)):
+            result.held[service.id] = [task.slot for task in here]
+        policy = update_policy(service.spec.update_config)
+        is_gradual = not volumes.groups_of(view, here[0])
+        if service.id in result.held or not _can_leave(view, nodes, here[0]):
+            gap = "until the node is back"
+            refused = (task for task in here if not gate.stop(task))
+            result.waiting += (planned_work.waiting_line(t, gate.waits_for) for t in refused)
+        elif is_gradual and policy.start_first:
+            gap = ""
+        else:
+            gap = (
+                "" if is_gradual and 0 < policy.parallelism < len(serving) else "whenever it moves"
+            )
+            stop_first += here
+        if gap and serving and serving <= {task.slot_key for task in here}:
+            result.interrupted.append(f"{service.spec.name}, {gap}")
+    obstacles = ((task, gate.obstacle(task)) for task in stop_first)
+    result.waiting += (planned_work.waiting_line(task, why) for task, why in obstacles if why)
+    for service, line in _lacking(view, node):
+        result.lacking.append(line)
+        if _is_starting(view.active_tasks(service.id)):
+            result.moving.append(line)
+    return result
+
+
+def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
+    """Whether another node would take a task's slot in a drain."""
+    policies = (POLICY.read(volumes.group_labels(view, g)) for g in volumes.groups_of(view, task))
+    if not task.slot or any(policy != "move" for policy in policies):
+        return False
+    needs = scheduler.requirements(view, nodes.policies, as_unplaced(view, task))
+    others = (load for load in nodes.loads.values() if load.node.id != task.node_id)
+    return any(needs.failed_filter(load) is None for load in others)
+
+
+def _lacking(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:
+    turn = turn_of(node)
+    for service_id, before in turn.serving.items() if turn else ():
+        if service := view.service(service_id):
+            count = len(serving_slots(view, [service_id]))
+            if count < (wanted := min(before, member_count(view, service))):
+                yield service, f"{service.spec.name} ({count} of {wanted} serve)"
+
+
+def _is_starting(tasks: Iterable[Task]) -> bool:
+    """Whether a task that does not serve has a node, or may yet get one."""
+    return any(not task.serves and (task.node_id or not task.status.err) for task in tasks)

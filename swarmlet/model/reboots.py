@@ -1,0 +1,54 @@
+"""The label in which ``node reboot`` keeps a node's progress, so that another run can go on."""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from swarmlet.model.labels import Label
+from swarmlet.model.objects import Node
+
+
+class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node's turn. Without any field set, it waits for budgets, and the node is unchanged."""
+
+    #: From the drain on: the availability that the node gets back.
+    availability: str = ""
+    #: By service ID: the slots whose data is on the node, so that no other node may take them.
+    held: dict[str, list[int]] = {}
+    #: By service ID: how many members served before the drain.
+    serving: dict[str, int] = {}
+    #: From the moment when only the reboot is left: the boot that is to end.
+    boot_id: str = ""
+    #: The client's time, in seconds, at which all served again. Then no other field is set.
+    done_at: int = 0
+
+    def encode(self) -> str:
+        return msgspec.json.encode(self).decode()
+
+
+def _parse(text: str) -> Reboot:
+    try:
+        return msgspec.json.decode(text, type=Reboot)
+    except msgspec.DecodeError as exc:
+        raise ValueError(str(exc)) from exc
+
+
+PROGRESS: Final = Label("swarmlet.reboot", _parse)
+
+
+def turn_of(node: Node | None) -> Reboot | None:
+    """The progress of a node whose turn has begun and not ended."""
+    progress = PROGRESS.read(node.spec.labels) if node else None
+    return None if progress is None or progress.done_at else progress
+
+
+def held_slots(nodes: Iterable[Node]) -> dict[tuple[str, int], str]:
+    """The ID of the node that each held slot waits for, by service ID and slot."""
+    return {
+        (service_id, slot): node.id
+        for node in nodes
+        if PROGRESS.name in node.spec.labels and (turn := turn_of(node))
+        for service_id, slots in turn.held.items()
+        for slot in slots
+    }

@@ -1,0 +1,253 @@
+"""``node reboot`` with machines that are not real: no program is run, and there is no ssh."""
+
+from unittest.mock import Mock
+
+import pytest
+from swarmlet.cli.machines import rolling_reboot
+from swarmlet.cli.machines.core.facts import SystemFacts
+from swarmlet.cli.machines.discovery import NodeFinder
+from swarmlet.cli.machines.machine import Machine
+from swarmlet.cli.machines.ssh import LoginFailed
+from swarmlet.client.dial import SshAddress
+from swarmlet.model.reboots import PROGRESS, Reboot
+
+from tests.fakes import swarm
+
+ALL = ("node", "reboot", "--all", "--yes")
+LISTS = ("Interrupted", "Waiting", "Warnings", "Lacking", "Moving")
+
+
+class Host(Machine):
+    """A machine and its node. ``fate`` is what ``reboot`` does to it."""
+
+    def __init__(self, cli, api, log, node):
+        super().__init__(cli.app(), SshAddress(node["Description"]["Hostname"]))
+        self.document, self.log, self.boots = node, log, 0
+        self.fate, self.is_off, self.key, self.is_locked = "returns", False, "", False
+        self.outlook = {key: [] for key in LISTS} | {"Held": {}, "Serving": {}}
+        self.node_id = node["ID"]
+        for name in (self.name, node["ID"]):
+            api.on(f"GET /nodes/{name}", node)
+        api.on(f"POST /nodes/{node['ID']}/update", self._update)
+        api.on(f"GET /swarmlet/nodes/{node['ID']}/reboot", lambda _: self.outlook)
+        api.on(f"POST /swarmlet/nodes/{node['ID']}/lead", lambda _: log.append("lead"))
+
+    @property
+    def availability(self):
+        return self.document["Spec"]["Availability"]
+
+    @property
+    def progress(self):
+        return PROGRESS.read(self.document["Spec"]["Labels"])
+
+    def _update(self, request):
+        if request.body["Availability"] != self.availability:
+            self.log.append(f"{request.body['Availability']} {self.name}")
+        self.document["Spec"] = request.body
+
+    def connect(self):
+        if self.is_off:
+            raise LoginFailed(f"cannot run commands on {self.name}", advice="look")
+        self.system = SystemFacts(boot_id=f"{self.name}-{self.boots}")
+        self._session = Mock(run_bash=self._run)
+
+    def _run(self, script, _within, text):
+        if " info " in script:
+            return 0, f"Welcome\n={'locked' if self.is_locked else 'active'}={self.node_id}\n"
+        if script.endswith(" unlock"):
+            self.is_locked = text != self.key
+            return 0, ""
+        if not script.endswith("; reboot"):
+            self.log.append(f"{script.splitlines()[-1]} {self.name}")
+            return int(script.endswith("false")), "no space"
+        self.log.append(f"reboot {self.name}")
+        if self.fate == "refuses":
+            return 1, "inhibited"
+        self.boots += self.fate != "ignores"
+        self.is_off, self.is_locked = self.fate == "dies", bool(self.key)
+        raise KeyboardInterrupt if self.fate == "interrupted" else LoginFailed("lost", advice="")
+
+
+@pytest.fixture
+def log():
+    return []
+
+
+@pytest.fixture
+def make(cli, api, log, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+
+    def make(*names):
+        nodes = [swarm.node(name, leader=name == "mgr-1") for name in names]
+        hosts = {node["ID"]: Host(cli, api, log, node) for node in nodes}
+        api.on("GET /nodes", nodes)
+        api.on("GET /swarm/unlockkey", lambda _: {"UnlockKey": max(h.key for h in hosts.values())})
+
+        def find(_finder, wanted, _logins):
+            for node in wanted:
+                hosts[node.id].connect()
+            return hosts
+
+        monkeypatch.setattr(NodeFinder, "find", find)
+        return list(hosts.values())
+
+    return make
+
+
+def rebooted(log):
+    return [line.split()[1] for line in log if line.startswith("reboot")]
+
+
+def test_nodes_take_turns_and_the_leader_hands_over_last(cli, make, log):
+    hosts = make("mgr-1", "mgr-2", "wrk-1")
+    assert cli(*ALL, "--run", "patch").status == 0
+    steps = ("drain", "patch", "reboot", "active")
+    expected = [f"{step} {name}" for name in ("wrk-1", "mgr-2", "mgr-1") for step in steps]
+    expected.insert(-2, "lead")
+    assert log == expected
+    assert [host.document["Spec"]["Labels"] for host in hosts] == [{}] * 3
+
+
+@pytest.mark.parametrize(("option", "status"), [("--dry-run", 0), ("--all", None)])
+def test_the_plan_comes_first_and_changes_nothing(cli, api, make, option, status):
+    _, worker = make("mgr-1", "wrk-1")
+    worker.outlook["Interrupted"] = ["db, until the node is back"]
+    result = cli("node", "reboot", "--all", option)
+    assert result.out.splitlines() == [
+        "wrk-1: interrupts db, until the node is back",
+        "mgr-1: interrupts no service",
+        "mgr-1: no quorum while it reboots: tasks run on, but nothing can change",
+    ]
+    assert result.status == 0 if status == 0 else "add --yes" in result.err
+    assert {request.method for request in api.requests} == {"GET"}
+
+
+@pytest.mark.parametrize("words", [[], ["--all", "wrk-1"], ["--all", "--timeout", "soon"]])
+def test_mistakes_are_refused_before_any_call(cli, api, make, words):
+    assert cli("node", "reboot", *words).status == 2
+    assert api.requests == []
+
+
+@pytest.mark.parametrize(
+    ("fate", "message", "times"),
+    [
+        ("dies", "cannot run commands on wrk-2", 1),
+        ("interrupted", "Stopped at wrk-2", 1),
+        ("ignores", "wrk-2 has not rebooted", 2),
+        ("refuses", "inhibited", 2),
+    ],
+)
+def test_it_stops_at_a_node_that_does_not_return_and_goes_on_later(
+    cli, make, log, fate, message, times
+):
+    _, second, _ = hosts = make("wrk-1", "wrk-2", "wrk-3")
+    second.fate = fate
+    result = cli(*ALL)
+    assert result.status
+    assert message in result.err
+    assert "swarmlet node activate wrk-2. Not rebooted: wrk-3." in result.err
+    assert rebooted(log) == ["wrk-1", "wrk-2"]
+    assert "the reboot of wrk-2 has not ended" in cli("node", "reboot", "-y", "wrk-3").err
+    second.fate, second.is_off = "returns", False
+    assert cli(*ALL).status == 0
+    assert rebooted(log) == ["wrk-1", *["wrk-2"] * times, "wrk-3"]
+    assert [(host.availability, host.progress) for host in hosts] == [("active", None)] * 3
+
+
+def test_a_node_of_a_run_long_ago_is_rebooted_again(cli, make, log):
+    (host,) = make("wrk-1")
+    host.document["Spec"]["Labels"] = {PROGRESS.name: Reboot(done_at=1).encode()}
+    assert cli(*ALL).status == 0
+    assert rebooted(log) == ["wrk-1"]
+
+
+@pytest.mark.parametrize("availability", ["drain", "pause"])
+def test_what_a_person_has_set_stays_also_through_a_stop(cli, make, log, availability):
+    (host,) = make("wrk-1")
+    host.document["Spec"]["Availability"] = availability
+    assert cli(*ALL, "--run", "false").status
+    assert cli(*ALL).status == 0
+    assert host.availability == availability
+    assert "active wrk-1" not in log
+
+
+def test_a_failed_command_is_repeated_although_the_machine_has_rebooted(cli, make, log):
+    (host,) = make("wrk-1")
+    host.outlook["Held"] = {"db": [1]}
+    assert "no space" in cli(*ALL, "--run", "false").err
+    assert rebooted(log) == []
+    host.boots += 1
+    host.outlook["Held"], host.fate = {}, "interrupted"
+    cli(*ALL, "--run", "patch")
+    assert "patch wrk-1" in log
+    assert host.progress.held == {"db": [1]}
+
+
+def test_the_next_node_waits_until_all_serves_again(cli, make, log):
+    first, _ = make("wrk-1", "wrk-2")
+    first.document["Spec"]["Availability"] = "pause"
+    first.outlook["Lacking"] = ["db (2 of 3 serve)"]
+    assert "waiting for db (2 of 3 serve)" in cli(*ALL).err
+    assert log == ["drain wrk-1", "reboot wrk-1", "active wrk-1"]
+    first.outlook["Lacking"] = []
+    assert cli(*ALL).status == 0
+    assert first.availability == "pause"
+    assert rebooted(log) == ["wrk-1", "wrk-2"]
+
+
+def test_a_budget_holds_the_node_before_anything_is_stopped(cli, make, log):
+    (host,) = make("wrk-1")
+    host.outlook["Waiting"] = ["db.1 waits for db.2"]
+    assert "after 60 s, db.1 waits for db.2" in cli(*ALL, "--timeout=1m").err
+    assert (log, host.progress) == ([], None)
+
+
+def test_the_reboot_waits_for_tasks_that_move(cli, make, log):
+    make("wrk-1")[0].outlook["Moving"] = ["web (0 of 1 serve)"]
+    assert cli(*ALL).status
+    assert log == ["drain wrk-1"]
+
+
+def test_a_manager_that_the_quorum_needs_is_not_touched(cli, make, log):
+    *_, third = make("wrk-1", "mgr-1", "mgr-2", "mgr-3")
+    third.document["ManagerStatus"]["Reachability"] = "unreachable"
+    assert "--skip mgr-3" in cli(*ALL).err
+    assert "would lose its quorum" in cli(*ALL, "--skip=mgr-3").err
+    assert log == []
+
+
+def test_the_quorum_is_counted_again_before_the_reboot(cli, api, make, log):
+    *_, third = make("mgr-1", "mgr-2", "mgr-3")
+    status = third.document["ManagerStatus"]
+    api.on("GET /tasks", lambda _: status.update(Reachability="unreachable") or [])
+    assert "would lose its quorum" in cli(*ALL).err
+    assert log == ["drain mgr-2"]
+
+
+def test_a_manager_is_unlocked_after_its_reboot(cli, make):
+    (host,) = make("mgr-1")
+    host.key = "SWMKEY-1-x"
+    result = cli(*ALL)
+    assert (result.status, host.boots, host.is_locked) == (0, 1, False)
+    assert host.key not in result.out + result.err
+
+
+def test_the_machine_that_runs_the_command_is_refused(cli, make, log, tmp_path, monkeypatch):
+    make("wrk-1", "wrk-2")
+    (tmp_path / "boot_id").write_text("wrk-2-0\n")
+    monkeypatch.setattr(rolling_reboot, "_BOOT_ID", tmp_path / "boot_id")
+    assert "--skip wrk-2" in cli(*ALL).err
+    assert log == []
+
+
+def test_another_machine_with_the_name_of_a_node_is_refused(cli, make, log):
+    make("wrk-1", "wrk-2")[1].node_id = "other"
+    assert "wrk-2 does not take part as the node" in cli(*ALL).err
+    assert log == []
+
+
+def test_an_older_manager_is_refused(cli, api, make, log):
+    (host,) = make("wrk-1")
+    del api.routes[f"GET /swarmlet/nodes/{host.node_id}/reboot"]
+    assert "swarmlet upgrade" in cli(*ALL).err
+    assert log == []

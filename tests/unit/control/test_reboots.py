@@ -1,0 +1,146 @@
+"""What the managers say of a node's reboot, and how they treat its tasks meanwhile."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import planned_work, reboots
+from swarmlet.model.budgets import MIN_AVAILABLE
+from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.reboots import PROGRESS, Reboot
+from swarmlet.model.specs import Availability, Placement, UpdateConfig
+
+from tests.fakes.placement import START_FIRST, PlacementWorld, with_volume
+from tests.fakes.world import a_job, a_node, a_service
+
+ON_N0 = Placement(constraints=("node.id==n0",))
+MAJORITY = {MIN_AVAILABLE.name: "majority"}
+
+
+class Cluster(PlacementWorld):
+    """The tasks of ``service`` start on the first nodes; then the ``spare`` nodes join."""
+
+    def __init__(self, service, nodes=1, spare=1):
+        super().__init__(nodes)
+        self.service(service)
+        self.run()
+        self.nodes(*(a_node(f"n{nodes + number}") for number in range(spare)))
+        self.run()
+
+    def outlook(self):
+        return reboots.outlook(self.store, self.store.node("n0"), self.now)
+
+    def record(self, progress, availability=Availability.ACTIVE):
+        node = self.store.node("n0")
+        labels = {PROGRESS.name: progress.encode()}
+        self.nodes(replace(node, spec=replace(node.spec, labels=labels, availability=availability)))
+
+    def begin(self):
+        outlook = self.outlook()
+        turn = Reboot(availability="active", held=outlook.held, serving=outlook.serving)
+        self.record(turn, Availability.DRAIN)
+        return turn
+
+    def go_on(self):
+        for _ in range(6):
+            self.run()
+            self.pass_time(5)
+
+    def places(self):
+        return [task.node_id for task in self.store.tasks() if task.serves]
+
+
+@pytest.mark.parametrize(
+    ("service", "spare", "gap"),
+    [
+        (a_service(replicas=1), 1, "whenever it moves"),
+        (a_service(replicas=1, update=START_FIRST), 1, ""),
+        (a_service(replicas=1, update=START_FIRST), 0, "until the node is back"),
+        (a_service(replicas=2), 1, ""),
+        (a_service(replicas=2, update=UpdateConfig(parallelism=0)), 1, "whenever it moves"),
+        (a_service(replicas=2, placement=ON_N0), 1, "until the node is back"),
+        (with_volume(a_service(replicas=1, update=START_FIRST)), 1, "until the node is back"),
+        (a_service(replicas=None), 0, "until the node is back"),
+        (a_service(replicas=None), 1, ""),
+    ],
+)
+def test_the_plan_names_a_service_if_and_only_if_the_drain_interrupts_it(service, spare, gap):
+    world = Cluster(service, spare=spare)
+    assert world.outlook().interrupted == ([f"name-web, {gap}"] if gap else [])
+    world.begin()
+    counts, do = [], world.do
+    world.do = lambda *commands: (do(*commands), counts.append(len(world.places())))[0]
+    world.go_on()
+    assert "n0" not in world.places()
+    assert (0 in counts) == bool(gap)
+    assert (not world.places()) == (gap == "until the node is back")
+
+
+def test_a_job_is_named_and_not_waited_for():
+    world = Cluster(a_service("other", replicas=0))
+    world.goal = lambda _: TaskState.RUNNING
+    world.service(a_job(total=1, placement=ON_N0))
+    world.run()
+    assert world.outlook().interrupted == ["name-web, whose tasks there are stopped"]
+    assert world.outlook().serving == {}
+
+
+@pytest.mark.parametrize("update", [None, START_FIRST])
+def test_a_task_with_local_data_waits_for_its_node_even_without_a_history(update):
+    world = Cluster(with_volume(a_service(replicas=1, update=update)))
+    world.history_limit(0)
+    turn = world.begin()
+    world.enforce()
+    assert not any(task.eviction for task in world.store.tasks())
+    world.go_on()
+    world.node_state("n0", NodeState.DOWN)
+    world.elect()
+    world.go_on()
+    assert world.places() == []
+    assert world.outlook().lacking == ["name-web (0 of 1 serve)"]
+    assert world.outlook().moving == []
+    world.node_state("n0", NodeState.READY)
+    world.record(turn)
+    world.go_on()
+    assert world.places() == ["n0"]
+    assert world.outlook().lacking == []
+
+
+def test_a_task_that_starts_elsewhere_is_waited_for_before_the_reboot():
+    world = Cluster(a_service(replicas=1))
+    world.fates["app:1"] = TaskState.STARTING
+    world.begin()
+    world.go_on()
+    assert world.outlook().moving == ["name-web (0 of 1 serve)"]
+
+
+def test_a_service_that_was_scaled_down_meanwhile_lacks_nothing():
+    world = Cluster(a_service(replicas=2, placement=ON_N0))
+    world.begin()
+    world.update(a_service(replicas=0, placement=ON_N0))
+    world.go_on()
+    assert world.outlook().lacking == []
+
+
+def test_members_that_cannot_leave_count_together_for_their_budget():
+    assert not Cluster(a_service(labels=MAJORITY)).outlook().waiting
+    world = Cluster(with_volume(a_service(labels=MAJORITY)), nodes=3)
+    assert not world.outlook().waiting
+    world = Cluster(with_volume(a_service(labels=MAJORITY)))
+    assert [line.split()[0] for line in world.outlook().waiting] == ["name-web.2", "name-web.3"]
+
+
+@pytest.mark.parametrize(("update", "waits"), [(None, True), (START_FIRST, False)])
+def test_only_a_move_that_stops_first_waits_for_the_budget(update, waits):
+    world = Cluster(a_service(replicas=1, labels=MAJORITY, update=update))
+    assert bool(world.outlook().waiting) == waits
+
+
+def test_a_reboot_that_waits_for_a_budget_can_be_overridden():
+    world = Cluster(a_service(replicas=1, labels=MAJORITY))
+    assert not planned_work.due_tasks(world.store, world.found())
+    world.record(Reboot())
+    assert planned_work.due_tasks(world.store, world.found())
+
+
+@pytest.mark.parametrize("text", ["", "yes", "[]", '{"held": 1}'])
+def test_a_label_that_a_person_has_spoilt_counts_for_nothing(text):
+    assert PROGRESS.read({PROGRESS.name: text}) is None
