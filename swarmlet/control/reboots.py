@@ -12,7 +12,7 @@ from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.restart import runs_once
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Node, Service, Task
-from swarmlet.model.reboots import turn_of
+from swarmlet.model.reboots import Reboot, turn_of
 from swarmlet.model.volumes.labels import POLICY
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
@@ -45,13 +45,13 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
     stop_first: list[Task] = []
     for service in filter(None, map(view.service, by_service)):
         here = by_service[service.id]
+        if here[0].slot and has_unmanaged_data(group_spec(view, service)):
+            result.held[service.id] = [task.slot for task in here]
         if runs_once(service.spec):
             result.interrupted.append(f"{service.spec.name}, whose tasks there are stopped")
             continue
         serving = serving_slots(view, [service.id])
         result.serving[service.id] = len(serving)
-        if here[0].slot and has_unmanaged_data(group_spec(view, service)):
-            result.held[service.id] = [task.slot for task in here]
         policy = update_policy(service.spec.update_config)
         is_gradual = not volumes.groups_of(view, here[0])
         if service.id in result.held or not _can_leave(view, nodes, here[0]):
@@ -87,12 +87,14 @@ def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
 
 
 def _lacking(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:
-    turn = turn_of(node)
-    for service_id, before in turn.serving.items() if turn else ():
-        if service := view.service(service_id):
-            count = len(serving_slots(view, [service_id]))
-            if count < (wanted := min(before, member_count(view, service))):
-                yield service, f"{service.spec.name} ({count} of {wanted} serve)"
+    """The services that serve less than before, or have a held slot without a node, as lines."""
+    turn = turn_of(node) or Reboot()
+    for service in filter(None, map(view.service, {**turn.serving, **turn.held})):
+        count, held = len(serving_slots(view, [service.id])), turn.held.get(service.id, ())
+        if count < (wanted := min(turn.serving.get(service.id, 0), member_count(view, service))):
+            yield service, f"{service.spec.name} ({count} of {wanted} serve)"
+        elif any(task.slot in held and not task.node_id for task in view.active_tasks(service.id)):
+            yield service, f"{service.spec.name} (a task has not returned to its data)"
 
 
 def _is_starting(tasks: Iterable[Task]) -> bool:

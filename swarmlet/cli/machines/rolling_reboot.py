@@ -5,6 +5,7 @@ The progress is in a label of each node (:mod:`swarmlet.model.reboots`), not on 
 
 import datetime as dt
 import shlex
+import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -34,6 +35,19 @@ _DONE_FOR: Final = 24 * 3600
 
 #: Seconds for the user's command. To end an upgrade of the system halfway does more harm.
 _RUN_WITHIN: Final = 4 * 3600.0
+
+#: Seconds for which a node that is not back yet needs no explanation.
+_QUIET_FOR: Final = 60.0
+
+#: The command writes to a file, so that it outlives a lost connection. No reboot cuts it short.
+_RUN: Final = """
+log=/var/log/swarmlet-reboot.log; export DEBIAN_FRONTEND=noninteractive; (umask 077; touch $log)
+flock -o /run/swarmlet-reboot.lock bash -c "exec >$log 2>&1; "{}
+status=$?; tail $log; exit $status
+"""
+_REBOOT: Final = """
+flock -n /run/swarmlet-reboot.lock true || { echo an earlier --run has not ended; exit 1; }
+trap '' TERM HUP; PATH=$PATH:/usr/sbin:/sbin; reboot"""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
@@ -83,6 +97,9 @@ class RollingReboot:
         finder = NodeFinder(app, parse_nodes(app.client.get("/nodes")), "--login")
         with closing_all(finder.opened):
             try:
+                for node in self._pending:  # a node seldom has a login to itself
+                    if isinstance(app.path, Path) and node.hostname == socket.gethostname():
+                        raise _runs_here(node)
                 machines = finder.find(self._pending, logins)
                 if self._read_unlock_key():
                     app.warn("if this command is stopped, a manager may need: swarmlet unlock-key")
@@ -140,10 +157,7 @@ class RollingReboot:
         """Refuse this computer, and a machine that is not the node or is not well."""
         with suppress(OSError):  # not Linux
             if machine.system.boot_id == _BOOT_ID.read_text().strip():
-                raise CliError(
-                    f"this command runs on the machine of {node.hostname}, and would end with it",
-                    advice=f"run it on another computer, or leave it out: --skip {node.hostname}",
-                )
+                raise _runs_here(node)
         if not _is_in_turn(node):
             self._require_active(node, machine)
 
@@ -178,10 +192,9 @@ class RollingReboot:
             self._wait_for(node, machine, "Moving")
             if self._command:
                 machine.report(f"running {self._command}", done=False)
-                script = f"export DEBIAN_FRONTEND=noninteractive\n{self._command}"
-                machine.run("the command", script, _RUN_WITHIN)
-                # It may have restarted the daemon, or removed the Python that the daemon needs.
-                self._wait_until_well(node, machine)
+                machine.run("the command", _RUN.format(shlex.quote(self._command)), _RUN_WITHIN)
+            # The command may have restarted the daemon, or removed the Python that it needs.
+            self._wait_until_well(node, machine)
             turn = replace(turn, boot_id=machine.system.boot_id)
             self._reboot(node, machine, turn)
             self._wait_until_well(node, machine, turn.boot_id)
@@ -214,6 +227,12 @@ class RollingReboot:
 
     def _reboot(self, node: ClusterNode, machine: Machine, turn: Reboot) -> None:
         self._read_unlock_key()
+        if resolve_node(self._app, node.id)["Spec"]["Availability"] != "drain":
+            self._state = ""
+            raise CliError(
+                f"somebody has ended the drain of {node.hostname}",
+                advice="make sure that it may reboot",
+            )
         self._record(node, turn)
         nodes = parse_nodes(self._get("/nodes"))
         plan.check_quorum_without(node, nodes)
@@ -223,7 +242,7 @@ class RollingReboot:
         machine.report("rebooting", done=False)
         self._app.close()  # its connection may lead through this machine
         with suppress(LoginFailed):  # the machine may go down before it answers
-            machine.run("reboot", "trap '' TERM HUP; PATH=$PATH:/usr/sbin:/sbin; reboot")
+            machine.run("reboot", _REBOOT)
         machine.close(wait=False)
 
     def _wait_until_well(self, node: ClusterNode, machine: Machine, old_boot: str = "") -> None:
@@ -242,36 +261,35 @@ class RollingReboot:
                     advice="run sudo swarmlet doctor there",
                 )
 
-        self._retry(check)
+        self._retry(machine, check, _QUIET_FOR)
 
     def _wait_for(self, node: ClusterNode, machine: Machine, key: str) -> Json:
         """Wait until a list of the node's outlook is empty; returns that outlook."""
-        shown: set[str] = set()
 
         def check() -> Json:
             outlook = self._outlook(node)
-            lines = [s if key == "Waiting" else f"waiting for {s}" for s in outlook[key]]
-            for line in (line for line in lines if line not in shown):
-                machine.report(line, done=False)
-            shown.update(lines)
-            if lines:
+            if lines := outlook[key]:
                 raise DidNotConverge(
-                    one_line(f"{node.hostname}: after {self._limit:g} s, {'; '.join(lines)}"),
+                    "; ".join(lines) if key == "Waiting" else f"waiting for {', '.join(lines)}",
+                    why=f"the timeout of {self._limit:g} s has passed",
                     advice="swarmlet service why SERVICE shows the cause",
                 )
             return outlook
 
-        return self._retry(check)
+        return self._retry(machine, check)
 
-    def _retry(self, step: Callable[[], Json]) -> Json:
-        """Repeat a step until it succeeds; raises its last error after the limit."""
-        deadline = self._app.monotonic() + self._limit
+    def _retry(self, machine: Machine, step: Callable[[], Json], quiet_for: float = 0) -> Json:
+        """Repeat a step until it succeeds, and print its errors; raises the last at the limit."""
+        start, shown = self._app.monotonic(), ""
         while True:
             try:
                 return step()
-            except SwarmletError:
-                if self._app.monotonic() > deadline:
+            except SwarmletError as error:
+                waited = self._app.monotonic() - start
+                if waited > self._limit:
                     raise
+                if waited >= quiet_for and error.message != shown:
+                    machine.report(shown := error.message, done=False)
             self._app.sleep(PAUSE)
 
     def _get(self, path: str) -> Json:
@@ -300,6 +318,13 @@ class RollingReboot:
             return True
 
         next(polling.poll(self._app, lambda: edit_node(self._app, node.id, edit)))
+
+
+def _runs_here(node: ClusterNode) -> CliError:
+    return CliError(
+        f"this command runs on the machine of {node.hostname}, and would end with it",
+        advice=f"run it on another computer, or leave that node out: --skip {node.hostname}",
+    )
 
 
 def _is_in_turn(node: ClusterNode) -> bool:

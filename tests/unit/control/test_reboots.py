@@ -104,6 +104,22 @@ def test_a_task_with_local_data_waits_for_its_node_even_without_a_history(update
     assert world.outlook().lacking == []
 
 
+@pytest.mark.parametrize("service", [a_service(replicas=1), a_job(total=1)])
+def test_a_task_with_local_data_is_waited_for_although_it_did_not_serve(service):
+    world = Cluster(a_service("other", replicas=0), spare=0)
+    world.fates["app:1"] = TaskState.STARTING
+    world.service(with_volume(service))
+    world.run()
+    world.nodes(a_node("n1"))
+    turn = world.begin()
+    world.go_on()
+    assert world.outlook().lacking == ["name-web (a task has not returned to its data)"]
+    world.record(turn)
+    world.go_on()
+    assert [task.node_id for task in world.wanted()] == ["n0"]
+    assert world.outlook().lacking == []
+
+
 def test_a_task_that_starts_elsewhere_is_waited_for_before_the_reboot():
     world = Cluster(a_service(replicas=1))
     world.fates["app:1"] = TaskState.STARTING

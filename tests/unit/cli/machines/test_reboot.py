@@ -58,8 +58,9 @@ class Host(Machine):
             self.is_locked = text != self.key
             return 0, ""
         if not script.endswith("; reboot"):
-            self.log.append(f"{script.splitlines()[-1]} {self.name}")
-            return int(script.endswith("false")), "no space"
+            command = script.partition('2>&1; "')[2].split()[0]
+            self.log.append(f"{command} {self.name}")
+            return int(command == "false"), "no space"
         self.log.append(f"reboot {self.name}")
         if self.fate == "refuses":
             return 1, "inhibited"
@@ -198,7 +199,7 @@ def test_the_next_node_waits_until_all_serves_again(cli, make, log):
 def test_a_budget_holds_the_node_before_anything_is_stopped(cli, make, log):
     (host,) = make("wrk-1")
     host.outlook["Waiting"] = ["db.1 waits for db.2"]
-    assert "after 60 s, db.1 waits for db.2" in cli(*ALL, "--timeout=1m").err
+    assert "error: db.1 waits for db.2" in cli(*ALL, "--timeout=1m").err
     assert (log, host.progress) == ([], None)
 
 
@@ -238,6 +239,19 @@ def test_the_machine_that_runs_the_command_is_refused(cli, make, log, tmp_path, 
     monkeypatch.setattr(rolling_reboot, "_BOOT_ID", tmp_path / "boot_id")
     assert "--skip wrk-2" in cli(*ALL).err
     assert log == []
+
+
+def test_the_node_of_the_local_daemon_is_refused_before_any_login(cli, make, monkeypatch):
+    make("wrk-1")[0].is_off = True
+    monkeypatch.setattr("socket.gethostname", lambda: "wrk-1")
+    assert "this command runs on the machine of wrk-1" in cli(*ALL).err
+
+
+def test_a_node_that_somebody_activates_meanwhile_is_not_rebooted(cli, api, make, log):
+    (host,) = make("wrk-1")
+    api.on("GET /tasks", lambda _: host.document["Spec"].update(Availability="active") or [])
+    assert "has ended the drain of wrk-1" in cli(*ALL).err
+    assert rebooted(log) == []
 
 
 def test_another_machine_with_the_name_of_a_node_is_refused(cli, make, log):
