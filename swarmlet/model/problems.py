@@ -34,6 +34,17 @@ class ProblemKind(enum.StrEnum):
         return f"{self}/{key}"
 
 
+class Severity(enum.IntEnum):
+    """What a problem does to the users of an application."""
+
+    #: Nothing yet, or it is over: a risk, or an event.
+    WARNING = 0
+    #: Less works than was asked for.
+    DEGRADED = 1
+    #: Clients are not served, or work does not get done.
+    OUTAGE = 2
+
+
 _TITLES: Final = {
     ProblemKind.NODE_DOWN: "node {} is down",
     ProblemKind.MANAGER_UNREACHABLE: "manager {} is unreachable",
@@ -68,11 +79,16 @@ class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     node_ids: tuple[str, ...] = ()
     #: The IDs of the listed problems from which this problem follows.
     caused_by: tuple[str, ...] = ()
+    severity: Severity = Severity.DEGRADED
+    #: What users notice, if the kind alone does not say it: ``shop is down: 0 of 2 tasks serve``.
+    headline: str = ""
+    #: The command that helps.
+    advice: str = ""
 
     @property
     def title(self) -> str:
         """The problem without its reason, such as ``node w1 is down``."""
-        return _TITLES[self.kind].format(self.object)
+        return self.headline or _TITLES[self.kind].format(self.object)
 
 
 class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):

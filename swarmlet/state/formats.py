@@ -25,6 +25,7 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
+from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.schedules.runs import JobRun
 from swarmlet.model.specs import ResourceRequirements, Role
 from swarmlet.model.volumes.records import BackupSpec, VolumeCopy, VolumeGroup, VolumeOperation
@@ -52,6 +53,7 @@ NEWEST: Final = V0_4
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3},
     Author: {"process": V0_3},
+    ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
     JobStatus: {"is_stopped": V0_3},
     Revision: {"replicas": V0_2},
     Service: {"scaling": V0_2},

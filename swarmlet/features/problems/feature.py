@@ -20,6 +20,8 @@ def problem_to_json(problem: ClusterProblem) -> Json:
         "Since": rfc3339(problem.since) if problem.since else None,
         "Title": problem.title,
         "Reason": problem.reason,
+        "Severity": problem.severity.name.lower(),
+        "Advice": problem.advice,
     }
 
 

@@ -47,6 +47,8 @@ def test_json_has_the_documented_fields():
                 "Until": "1970-01-01T00:01:01Z",
                 "Title": "service web does not run as asked",
                 "Reason": "exit 1",
+                "Severity": "degraded",
+                "Advice": "",
                 "Removed": False,
                 "Returns": 0,
                 "Effects": [],
