@@ -3,7 +3,7 @@
 #   VERSION=2 swarmlet stack deploy -c examples/canary.yml canary
 # Version 2 gets 10% of the connections for 30 s, then 50% until you decide:
 #   swarmlet service promote canary_web
-# Version 3 passes its health check but listens on the wrong port. Under load it is rolled back:
+# Version 3 passes its health check but listens on the wrong port. It is rolled back after 20 s:
 #   VERSION=3 LISTEN=81 swarmlet stack deploy -c examples/canary.yml canary
 services:
   web:
@@ -16,6 +16,7 @@ services:
     deploy:
       replicas: 2
       x-swarmlet:
+        ready: {timeout: 20s}
         update:
           steps: 10%:30s,50%:manual,100%
 

@@ -166,6 +166,9 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         weight=0 if is_canary else _weight(task),
         canary_weight=_weight(task) if is_canary else 0,
         no_process=no_process and bool(task.spec.container.hostname),
+        listens=task.status.listens or ()
+        if task.serves and view.routes.of(task.service_id)
+        else (),
     )
 
 

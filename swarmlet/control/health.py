@@ -59,7 +59,7 @@ class SlotProblem(msgspec.Struct, frozen=True):
         if self.cause is SlotProblemCause.RESTARTING:
             return "ended with exit code 0, and is started again"
         if self.cause is SlotProblemCause.CHECK_FAILS:
-            return self.task.status.failed_check or self.task.status.unready
+            return self.task.status.failed_check
         return " ".join(self.task.status.reason.split()) or self.task.status.state.api_name
 
 
@@ -191,12 +191,9 @@ def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem
 
 
 def _check_problems(tasks: Iterable[Task]) -> list[SlotProblem]:
-    failing = (
-        task
-        for task in tasks
-        if task.is_active and (task.status.failed_check or task.status.unready)
-    )
-    return [SlotProblem(SlotProblemCause.CHECK_FAILS, task) for task in failing]
+    unhealthy, unready = SlotProblemCause.CHECK_FAILS, SlotProblemCause.UNREADY
+    failing = (t for t in tasks if (t.status.failed_check or t.status.unready) and t.is_active)
+    return [SlotProblem(unhealthy if t.status.failed_check else unready, t) for t in failing]
 
 
 def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[SlotProblem]]]:

@@ -3,7 +3,14 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import allowed_clients, connectivity, external_proxies, fallback, planned_work
+from swarmlet.control import (
+    allowed_clients,
+    connectivity,
+    external_proxies,
+    fallback,
+    planned_work,
+    serving,
+)
 from swarmlet.control.autoscaling.autoscaler import scaling_notes
 from swarmlet.control.https import certificate_status, route_notes
 from swarmlet.control.images import store as images
@@ -33,6 +40,7 @@ def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
 _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "image": images.service_notes,
     "label": _invalid_labels,
+    "ready": lambda view, service: serving.warnings(view, service.spec),
     "network": connectivity.service_notes,
     "tls": certificate_status.service_lines,
     "http": route_notes.inactive_notes,

@@ -210,6 +210,8 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     canary_weight: int = 0
     #: Whether the container has not started yet, or is halted; only set with a chosen host name.
     no_process: bool = False
+    #: The ports at which a serving task of a service with routes listens, if its node sees them.
+    listens: tuple[int, ...] = ()
 
     @property
     def is_plain(self) -> bool:

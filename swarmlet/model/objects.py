@@ -537,6 +537,7 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     unreached: tuple[str, ...] = ()
     unreached_tunnels: tuple[str, ...] = ()
     behind_nat: bool = False
+    checks_readiness: bool = False
     credentials: Credentials | None = None
     engine_version: str = ""
     engine_labels: Labels = msgspec.field(default_factory=dict[str, str])

@@ -10,6 +10,7 @@ from swarmlet.model.https.routes import has_routes
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.prometheus import PROMETHEUS, parse_query
 from swarmlet.model.quantities import NANOS, parse_duration, parse_percent, quote_input
+from swarmlet.model.serving import readiness_check, rule_of
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import POLICY, is_local_volume, is_managed, is_opted_out
 
@@ -186,8 +187,9 @@ def has_health_check(spec: "ServiceSpec") -> bool:
 
 
 def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    has_clients = bool(spec.ports or spec.effective_networks)  # a route waits for a task to listen
-    if STEPS.name in spec.labels and has_clients and not has_health_check(spec):
+    rule, check = rule_of(spec), readiness_check(spec.task_template.container.labels)
+    is_held = check or has_health_check(spec) or (rule.listen and rule.declared)
+    if STEPS.name in spec.labels and (spec.ports or spec.effective_networks) and not is_held:
         yield (
             STEPS.name,
             (

@@ -36,8 +36,10 @@ class SlotProblemCause(enum.StrEnum):
     FAILED = "failed"
     #: The task exited with success, and its restart policy does not restart it.
     ENDED = "ended"
-    #: The task starts or runs, and its health check fails or it does not serve.
+    #: The task starts or runs, and its health check fails.
     CHECK_FAILS = "check-fails"
+    #: The task starts or runs, and does not listen or fails its readiness check.
+    UNREADY = "unready"
 
 
 class SlotReport(msgspec.Struct, frozen=True, rename="pascal"):

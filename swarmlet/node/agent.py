@@ -314,6 +314,7 @@ class Agent:
             data_addr=self._node_file.file.data_addr or _data_path(self.advertised_ip()),
             tunnel=self._keys.public,
             network_version=paths.NETWORK_VERSION,
+            checks_readiness=True,
             unreached=self.networking.unreached()[:MAX_UNREACHED],
             unreached_tunnels=self.networking.unreached_tunnels()[:MAX_UNREACHED],
             credentials=self._renewer.credentials(),

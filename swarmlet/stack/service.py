@@ -11,6 +11,7 @@ from typing import Final
 from swarmlet.model import quantities
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.serving import EXPOSE
 from swarmlet.model.sidecars import OF
 from swarmlet.stack import values
 from swarmlet.stack.container import ContainerConverter
@@ -57,7 +58,7 @@ class ServiceConverter:
         """
         extra_labels = convert_extensions(self._deploy)
         ports, address = self._ports()
-        written = read_labels(self._deploy) | extra_labels.service
+        written = self._exposed() | read_labels(self._deploy) | extra_labels.service
         group = sidecar_labels(self._reader, self._namespace)
         written = group | written | {name: group[name] for name in group.keys() & {OF.name}}
         labels = written | address
@@ -227,6 +228,14 @@ class ServiceConverter:
         return {"Replicated": {"Replicas": number}}
 
     # -- ports -------------------------------------------------------------------------------------
+
+    def _exposed(self) -> dict[str, str]:
+        """The label for the TCP ports of ``expose``. Ports that it cannot hold do no harm."""
+        ports = [node.text for node, _ in self._reader.items("expose")]
+        labels = {EXPOSE.name: ",".join(p for p in ports if not p.endswith(("/udp", "/sctp")))}
+        if labels[EXPOSE.name] and (problem := EXPOSE.problem(labels)):
+            self._reader.ignore("expose", problem)
+        return labels if EXPOSE.read(labels) else {}
 
     def _ports(self) -> tuple[list[Json], dict[str, str]]:
         """Convert ``ports:`` to port specs, and to the labels that hold their host addresses."""

@@ -72,6 +72,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "unreached": V0_3,
         "unreached_tunnels": V0_3,
         "behind_nat": V0_3,
+        "checks_readiness": V0_4,
     },
     JobRun: {"timed_out": V0_3},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},

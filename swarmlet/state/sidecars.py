@@ -159,7 +159,7 @@ def _present_member(
     reserved = [task.spec.reservations for task in placed]
     if not reserved:
         reserved = [before.reservations if before else Resources()]
-    is_up = any(map(_is_up, tasks)) or (bool(tasks) and _has_finished(tasks[-1]))
+    is_up = any(task.serves for task in tasks) or (bool(tasks) and _has_finished(tasks[-1]))
     return replace(
         _planned_member(main, version_to_start(sidecar)),
         planned_version=0,
@@ -172,10 +172,6 @@ def _present_member(
         is_required=is_up or not main.running_at or bool(before and before.is_required),
         is_up=is_up,
     )
-
-
-def _is_up(task: Task) -> bool:
-    return task.is_active and task.is_up
 
 
 def _has_finished(task: Task) -> bool:

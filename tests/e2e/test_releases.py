@@ -75,13 +75,24 @@ def test_a_canary_keeps_its_traffic_share_through_failures_until_it_is_promoted(
 
 def test_a_version_that_refuses_connections_is_rolled_back_with_the_reason(web):
     with ThreadPoolExecutor() as pool:
-        command = pool.submit(release, web, "20%:1h,100%", "--env-add=PORT=81")
+        command = pool.submit(release, web, "20%:1h,100%", "--env-add=PORT=81", "--no-ready-listen")
         eventually(lambda: visit(web, 3) and command.done(), "the command ends")
     assert command.result().returncode == 9
     reason = "rolled back in step 1 of 1 (20%): the new version refused or reset"
     assert reason in command.result().stderr
     assert reason in web.docker("m1", "service", "inspect", "--pretty", "web").stdout
     eventually(lambda: visit(web) == {"1": 20}, "only the old version answers")
+
+
+def test_a_version_that_never_listens_gets_no_client_and_is_rolled_back(web):
+    with ThreadPoolExecutor() as pool:
+        command = pool.submit(
+            release, web, "50%:1h,100%", "--env-add=PORT=81", "--ready-timeout=1s"
+        )
+        answers = Counter()
+        eventually(lambda: answers.update(visit(web, 3)) or command.done(), "the command ends")
+    assert (command.result().returncode, answers.keys()) == (9, {"1"})
+    assert "it does not listen at port 80" in command.result().stderr
 
 
 def test_a_blue_green_rollback_returns_to_the_same_container(web):

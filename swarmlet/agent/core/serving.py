@@ -1,6 +1,5 @@
 """Decides from a process's ports and readiness checks whether its task serves. Pure."""
 
-from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
 from swarmlet.engine.core.convert import Container
@@ -31,6 +30,13 @@ class Serving(NamedTuple):
     is_pending: bool = False
 
 
+class OpenPorts(NamedTuple):
+    """The TCP ports at which a container listens for others, and those at loopback addresses."""
+
+    public: frozenset[int] = frozenset()
+    local: frozenset[int] = frozenset()
+
+
 def watched_ports(rule: ServingRule, container: Container) -> frozenset[int]:
     """The ports at which a task may have to listen; none if that is off or cannot be seen."""
     is_watched = rule.listen and container.shows_ports
@@ -49,8 +55,9 @@ class ServingJudge:
         is_same = status and status.container == container.status and not status.halted
         runs = status is not None and status.state is TaskState.RUNNING
         self._has_served = bool(is_same and runs and status and not status.unready)
-        self._open: AbstractSet[int] = frozenset(self._listens or () if self._has_served else ())
+        self._open = frozenset(self._listens or () if self._has_served else ())
         self._closed: list[int] = []
+        self._local = frozenset[int]()
         self._is_in_doubt = self._is_blind = False
         self._failure = "it has not been checked yet" if has_check and not self._has_served else ""
         self._has_failed_once = False
@@ -60,7 +67,7 @@ class ServingJudge:
     def listens_as_required(self) -> bool:
         return not self._closed
 
-    def see_ports(self, rule: ServingRule, ports: AbstractSet[int] | None, *, runs: bool) -> None:
+    def see_ports(self, rule: ServingRule, seen: OpenPorts | None, *, runs: bool) -> None:
         """Take in the open ports; None if they are unknown. ``runs``: the task is past its start.
 
         Then it needs only ports that it has had, so that a wrong route takes nothing else from it.
@@ -68,9 +75,10 @@ class ServingJudge:
         watched = watched_ports(rule, self._container)
         if not watched:
             self._listens, self._closed = None, []
-        self._is_blind = ports is None and bool(rule.routed or rule.inherited)
-        if ports is None or not watched:
+        self._is_blind = seen is None and bool(rule.routed or rule.inherited)
+        if seen is None or not watched:
             return
+        ports, self._local = seen
         present = watched & (ports | self._open)
         self._is_in_doubt, self._open = not present <= ports, ports
         required = watched.intersection((*rule.routed, *rule.inherited))
@@ -94,6 +102,8 @@ class ServingJudge:
         if self._closed:
             ports = ", ".join(map(str, self._closed))
             unready = f"it does not listen at port{'s' * (len(self._closed) > 1)} {ports}"
+            if self._local.issuperset(self._closed):
+                unready += ", except at a loopback address; let it listen at 0.0.0.0"
         # Its ports may be unknown because it has ended at once.
         self._has_served |= not (unready or self._is_blind)
         return Serving(self._listens, unready) if self._has_served or now >= QUIET_START else None

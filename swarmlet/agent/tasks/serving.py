@@ -15,7 +15,13 @@ from typing import Final
 import trio
 
 from swarmlet.agent.core.healthcheck import WasPaused
-from swarmlet.agent.core.serving import WAITING_PAUSE, Serving, ServingJudge, watched_ports
+from swarmlet.agent.core.serving import (
+    WAITING_PAUSE,
+    OpenPorts,
+    Serving,
+    ServingJudge,
+    watched_ports,
+)
 from swarmlet.agent.tasks.prober import run_check
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
 from swarmlet.engine.client import Engine
@@ -73,7 +79,7 @@ class ServingWatcher:
         judge = ServingJudge(container, handle.observed.status, has_check=check is not None)
         began, check_at = trio.current_time(), -math.inf
         while (rule := handle.task.serving) and _needs_watching(handle, container):
-            ports: frozenset[int] | None = frozenset()
+            ports: OpenPorts | None = OpenPorts()
             if watched_ports(rule, container):
                 ports = await trio.to_thread.run_sync(open_ports, container)
             runs = handle.observed.state(handle.task) is TaskState.RUNNING
@@ -143,8 +149,8 @@ def is_in_container(pid: int, container_id: str) -> bool:
         return False
 
 
-def open_ports(container: Container) -> frozenset[int] | None:
-    """The TCP ports at which others can reach a container; None if they cannot be read. Blocks."""
+def open_ports(container: Container) -> OpenPorts | None:
+    """The ports in a container's network namespace; None if they cannot be read. Blocks."""
     if not is_in_container(container.pid, container.id):
         return None
     rows: list[str] = []
@@ -157,10 +163,9 @@ def open_ports(container: Container) -> frozenset[int] | None:
         except OSError:
             if name == "tcp":  # a kernel may have no IPv6
                 return None
-    sockets = parse_sockets("".join(("\n", *rows)), "tcp")
-    return frozenset(
-        s.port for s in sockets if not (s.address and ip_address(s.address).is_loopback)
-    )
+    sockets = set(parse_sockets("".join(("\n", *rows)), "tcp"))
+    local = {sock for sock in sockets if sock.address and ip_address(sock.address).is_loopback}
+    return OpenPorts(*(frozenset(sock.port for sock in part) for part in (sockets - local, local)))
 
 
 async def http_problem(address: str, port: int, path: str, seconds: float) -> str:

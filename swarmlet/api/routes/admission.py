@@ -15,7 +15,7 @@ from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes import images, port_conflicts
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
-from swarmlet.control import admission, allowed_clients, planned_work
+from swarmlet.control import admission, allowed_clients, planned_work, serving
 from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.control.https import route_notes
 from swarmlet.control.network_policies import records as network_policies
@@ -106,6 +106,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *constraints.preference_warnings(spec.task_template.effective_placement),
         *await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec),
         *volume_warnings(view, spec),
+        *serving.warnings(view, spec),
         *planned_work.update_warnings(view, old and view.service(old.id)),
         *admitted.warnings,
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),

@@ -6,7 +6,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from math import ceil
+from math import ceil, inf
 from typing import Final, Protocol
 
 from swarmlet.cli.app import App
@@ -24,6 +24,7 @@ from swarmlet.cli.service.convergence import (
 from swarmlet.cli.service.progress import live_progress
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.plain_text import one_line
 
@@ -180,7 +181,7 @@ def _view(app: App) -> AbstractContextManager[ProgressView]:
 
 
 class _ProgressDeadline:
-    """Detects a service that is stuck because its tasks find no node or keep exiting.
+    """Detects a service that is stuck because its tasks find no node, keep exiting or do not serve.
 
     A service that is only slow (a large image, a long job) never exceeds the deadline.
     """
@@ -189,6 +190,7 @@ class _ProgressDeadline:
         #: The seconds without progress if the deadline has passed; else 0.
         self.exceeded = 0.0
         self._best = 0
+        self._unready_since = inf
         self._failing_since: float | None = None
         self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
 
@@ -200,7 +202,14 @@ class _ProgressDeadline:
         if status.progress > self._best:
             self._best, self._failing_since = status.progress, None
             self._ended_tasks.clear()
+            self._unready_since = now
         self.exceeded = 0.0
+        is_unready = any(c.cause == SlotProblemCause.UNREADY for c in status.health.failing_checks)
+        self._unready_since = min(self._unready_since, now)
+        if not is_unready or status.converged or status.updating:  # an update fails by itself
+            self._unready_since = now
+        elif now - self._unready_since > TIMEOUT.get(service.spec.labels, DEFAULT_TIMEOUT) / NANOS:
+            self.exceeded = now - self._unready_since
         if status.converged or not status.problems:
             return
         if self._failing_since is None:

@@ -111,7 +111,7 @@ def _explain_status(status: ServiceProgress, details: ApiService) -> Iterator[st
         yield f"Other tasks: {', '.join(others)}."
     yield from _explain_problems(status)
     yield from (f"  {ending.task} {_explain_completion(details)}" for ending in status.endings)
-    if any(check.message.startswith("health") for check in status.failing_checks):
+    if any(check.cause == SlotProblemCause.CHECK_FAILS for check in status.health.failing_checks):
         yield "A task whose health check keeps failing after its start period is stopped."
     yield from _advice(status, details)
 

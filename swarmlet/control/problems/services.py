@@ -131,17 +131,15 @@ def _awaits_volume(view: StoreView, task: Task) -> bool:
 
 
 def _slow_task(view: StoreView, service: Service, now: Instant) -> Task | None:
-    """A task that should have started by now. An update has its own deadline for that."""
+    """A task that should serve by now. An update has its own deadline for that."""
     if service.is_updating:
         return None
     for key in view.unsteady_slots(service.id):
         for task in view.tasks_in_slot(key):
             is_starting = task.is_active and task.status.state < TaskState.RUNNING
-            if (
-                is_starting
-                and abs(now - task.created_at) >= SLOW_START
-                and not _awaits_volume(view, task)
-            ):
+            unready_since = task.unready_since if task.status.unready else 0
+            since = task.created_at if is_starting else unready_since
+            if since and abs(now - since) >= SLOW_START and not _awaits_volume(view, task):
                 return task
     return None
 

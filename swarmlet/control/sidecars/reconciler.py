@@ -19,7 +19,7 @@ from swarmlet.control.sidecars import versions
 from swarmlet.control.sidecars.status import awaits_update
 from swarmlet.control.slot_status import is_running
 from swarmlet.control.task_template import TaskTemplate
-from swarmlet.model.defaults import PROGRESS_GRACE, restart_policy
+from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import Instant
@@ -216,7 +216,8 @@ class _SidecarReconciler:
         if starting.late_at:
             self._is_due(starting.late_at)
         elif deadline is not None and not is_prepared and self._is_due(deadline):
-            self._change(TaskChange(id=starting.id, late_at=Instant(self._now + PROGRESS_GRACE)))
+            grace = updater.progress_grace(self._service, starting)
+            self._change(TaskChange(id=starting.id, late_at=Instant(self._now + grace)))
 
     def _give_up_group(self, pair: _Pair, version: Service) -> None:
         """Fail the main service's update if the sidecar keeps failing beside a new task."""
@@ -360,7 +361,8 @@ class _SidecarReconciler:
             for pair in pairs
         ):
             starting = filter(None, (pair.starting for pair in pairs))
-            return step.report_waiting(next(filter(updater.is_unschedulable, starting), None))
+            waiting = (t for t in starting if updater.is_unschedulable(t) or t.status.unready)
+            return step.report_waiting(next(waiting, None))
         last = max((pair.decided_at or 0 for pair in pairs), default=0)
         if self._is_over(last, self._policy.monitor):
             return step.check_completion((), 0)

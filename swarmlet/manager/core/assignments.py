@@ -104,12 +104,15 @@ def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule 
     """A sidecar may be the one that listens at the ports of its main service."""
     if view.format < formats.V0_4 or service.spec.is_job or not task.is_active:
         return None
-    rule = rule_of(service.spec)
-    if main := main_of(view, service):
+    rule, inherited = rule_of(service.spec), inherited_ports(view, task)
+    if (main := main_of(view, service)) and (main_task := view.task(task.main_task)):
         shared = rule_of(main.spec)
         declared = (*rule.declared, *shared.declared)
         rule = replace(rule, listen=rule.listen and shared.listen, declared=declared)
-    return replace(rule, inherited=inherited_ports(view, task))
+        # Which of them the group needs depends on the version of its main task.
+        needed = main_task.status.listens or inherited_ports(view, main_task)
+        inherited = tuple(p for p in inherited if p in needed or p not in shared.declared)
+    return replace(rule, inherited=inherited)
 
 
 def _managed_volumes(view: StoreView, task: Task) -> dict[str, int]:

@@ -13,6 +13,7 @@ from urllib.parse import unquote
 
 import msgspec
 import trio
+from swarmlet.agent.core.serving import OpenPorts
 from swarmlet.api.core.log_lines import LogLine, frame_line
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.dialect import EngineRequest
@@ -104,11 +105,11 @@ class MachineEngine(FakeEngine):
         running = (c for c in self.containers.values() if c["State"]["Running"])
         return [c for c in running if service in {"", service_of(c)}]
 
-    def open_ports(self, ident: str) -> frozenset[int] | None:
+    def open_ports(self, ident: str) -> OpenPorts | None:
         container = self.containers.get(ident)
         if container is None or not container["State"]["Running"]:
             return None
-        return frozenset((80, 8080) if listens(container) else ())
+        return OpenPorts(frozenset((80, 8080) if listens(container) else ()))
 
     def writes(self, ident: str) -> bool:
         return ident in self.containers and bool(volumes_of(self.containers[ident]))

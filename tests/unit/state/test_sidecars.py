@@ -244,8 +244,9 @@ def test_a_sidecars_managed_volume_decides_the_node_of_a_main_task_with_policy_n
     assert [task.id for task in volumes.tasks_of(world.store, "logs")] == ["side"]
 
 
-def test_a_group_gets_no_connections_while_a_sidecar_is_halted(world):
-    status = TaskStatus(state=TaskState.RUNNING, at=world.now, halted=True)
+@pytest.mark.parametrize("fault", [{"halted": True}, {"unready": "readiness check failed"}])
+def test_a_group_gets_no_connections_while_a_sidecar_is_halted_or_unready(world, fault):
+    status = TaskStatus(state=TaskState.RUNNING, at=world.now, **fault)
     world.ok(ReportTasks(node_id="n1", reports=(TaskReport("side", status),)))
     assert missing(world) == ["log"]
 

@@ -239,7 +239,7 @@ class ProxyController:
                     (task.address, route.record.port)
                     for route in both
                     for task in self._targets[route.service_id].tasks
-                    if task.weight
+                    if task.weight and route.record.port not in task.listens
                 }
             )
             if await self._change_slots(probes) and not self._removed():

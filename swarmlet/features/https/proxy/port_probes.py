@@ -1,4 +1,7 @@
-"""Finds out when a new task accepts connections, so that no request goes to it before."""
+"""Finds out when a task accepts connections, if its node does not report that.
+
+Such a node has an older release or cannot see the task's ports, or the task's service opts out.
+"""
 
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet

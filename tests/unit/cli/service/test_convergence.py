@@ -303,3 +303,17 @@ def test_ps_no_trunc_names_the_unmet_constraint(api, cli):
     api.on(f"GET /services/{WEB['ID']}", swarm.health(WEB, "waiting", reason))
     api.on("GET /tasks", [task])
     assert '"no suitable node; no node meets a==b"' in cli("service", "ps", "--no-trunc", "web").out
+
+
+@pytest.mark.parametrize(("state", "status"), [("starting", 9), ("updating", 0)])
+def test_a_task_that_never_listens_ends_the_wait_unless_an_update_judges_it(
+    api, cli, monkeypatch, state, status
+):
+    monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 50.0)
+    deaf = swarm.reason("unready", "web.1", "it does not listen at port 80", state="starting")
+    stuck = swarm.health(WEB, state, running=0, FailingChecks=[deaf])
+    api.on("POST /services/create", {"ID": WEB["ID"]})
+    api.on(f"GET /services/{WEB['ID']}", lambda _: stuck if cli.now < 1800 else RUNNING)
+    result = cli("service", "create", "--no-resolve-image", "web")
+    assert result.status == status
+    assert "it does not listen at port 80" in result.err

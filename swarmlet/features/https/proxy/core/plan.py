@@ -43,6 +43,8 @@ class Target(NamedTuple):
     address: str
     weight: int
     canary: bool = False
+    #: The ports at which its node has seen it listen. Others must be probed.
+    listens: tuple[int, ...] = ()
 
 
 class ServiceTargets(NamedTuple):
@@ -131,4 +133,4 @@ def _target(
     is_reachable = task.node in topology.ready and topology.can_reach(task.node, network)
     serves = task.serving and is_reachable and task.id not in halted
     weight = (task.weight or task.canary_weight) if serves else 0
-    return Target(task.id, addresses[network], weight, canary=task.canary_weight > 0)
+    return Target(task.id, addresses[network], weight, task.canary_weight > 0, task.listens)

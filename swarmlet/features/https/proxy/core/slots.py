@@ -60,9 +60,11 @@ def sticky_map(backend: str) -> str:
 def disable_until_listening(
     targets: ServiceTargets, port: int, listening: Collection[Listener]
 ) -> ServiceTargets:
-    """Give weight 0 to the tasks that have not accepted a connection at a port yet."""
+    """Give weight 0 to the tasks that are not known to listen at a port."""
     tasks = tuple(
-        task if not task.weight or (task.address, port) in listening else task._replace(weight=0)
+        task
+        if port in task.listens or (task.address, port) in listening
+        else task._replace(weight=0)
         for task in targets.tasks
     )
     return targets._replace(tasks=tasks)

@@ -73,6 +73,7 @@ class RouteSurvey:
     ) -> Iterator[RouteReport]:
         """A report for each host name of each route of a service."""
         running = [task for task in view.active_tasks(service.id) if task.serves]
+        unready = [t.status.unready for t in view.active_tasks(service.id) if t.status.unready]
         # A task that began before the service's first route may be in no network.
         tasks = [task for task in running if task.attachments]
         for position, route in enumerate(view.routes.of(service.id)):
@@ -81,6 +82,8 @@ class RouteSurvey:
             deaf = sum(len(nodes) >= max(1, len(serving)) for nodes in closed.values())
             node_problems = tuple(self._node_problems(serving))
             task_problems = tuple(_task_problems(route, closed, deaf, len(running) - len(tasks)))
+            if unready and not running:
+                task_problems = (f"no task serves: {unready[0]}",)
             load = loads.of(service.id, route_name(route)) if loads else None
             for host in route.names:
                 is_redirect = host not in route.hosts

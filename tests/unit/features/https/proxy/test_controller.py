@@ -146,6 +146,16 @@ async def test_task_gets_no_request_before_it_listens(rig):
     assert {await rig.served_by("shop.test") for _ in range(20)} == {"web.1", "web.7"}
 
 
+async def test_task_whose_node_has_seen_it_listen_is_not_probed(rig):
+    rig.set_service("web", rig.route("shop.test"))
+    await rig.listen("web.1")
+    rig.set_task("web.1", listens=(rig.port,))
+    await rig.controller.wait_applied()
+    await eventually(rig.controller._is_current)
+    assert await rig.served_by("shop.test") == "web.1"
+    assert not rig.controller._probes.listening
+
+
 async def test_tasks_of_a_suspect_node_get_no_requests(rig):
     rig.set_peer("other", 2)
     await rig.add_service("web", rig.route("shop.test"))

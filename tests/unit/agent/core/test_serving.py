@@ -1,0 +1,118 @@
+"""When a process counts as serving, and what its task reports."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.agent.core.lifecycle import ObservedTask, TaskAction, next_step
+from swarmlet.agent.core.serving import QUIET_START, OpenPorts, Serving, ServingJudge
+from swarmlet.engine.core.convert import Container, parse_container
+from swarmlet.model.objects import TaskState, TaskStatus
+from swarmlet.model.serving import ServingRule
+
+from tests.rig import task
+
+CONTAINER = Container(
+    id="c", task_id="t", state="running", pid=7, exposed=frozenset({9000}), shows_ports=True
+)
+RULE = ServingRule(declared=(80,), inherited=(80,))
+RUNNING = TaskStatus(state=TaskState.RUNNING, at=1, container=CONTAINER.status, listens=(80,))
+DEAF = "it does not listen at port 80"
+LATER = QUIET_START
+
+
+def look(judge, *ports, rule=RULE, runs=False, now=LATER, local=()):
+    judge.see_ports(rule, OpenPorts(frozenset(ports), frozenset(local)), runs=runs)
+    return judge.verdict(now)
+
+
+def new_judge(status=None, *, has_check=False):
+    return ServingJudge(CONTAINER, status, has_check=has_check)
+
+
+@pytest.mark.parametrize(
+    ("rule", "unready"),
+    [
+        (ServingRule(declared=(80,)), ""),
+        (ServingRule(inherited=(80,)), ""),
+        (replace(RULE, listen=False), ""),
+        (RULE, DEAF),
+        (ServingRule(routed=(80,), declared=(80,)), DEAF),
+        (replace(RULE, inherited=(80, 9000)), "it does not listen at ports 80, 9000"),
+    ],
+)
+def test_routed_ports_are_required_and_inherited_ones_if_they_are_declared(rule, unready):
+    assert look(new_judge(), rule=rule).unready == unready
+
+
+def test_a_quick_start_reports_no_reason_and_only_declared_ports():
+    judge = new_judge()
+    assert look(judge, now=0) is None
+    assert look(judge, 80, 1234, now=0) == Serving((80,))
+
+
+def test_a_listener_at_a_loopback_address_does_not_count_and_is_named():
+    assert "let it listen at 0.0.0.0" in look(new_judge(), local=(80,)).unready
+
+
+def test_a_process_that_ends_before_its_ports_are_read_is_not_taken_for_serving():
+    judge = new_judge()
+    judge.see_ports(RULE, None, runs=False)
+    assert judge.verdict(0) is None
+    assert judge.verdict(LATER) == Serving()  # it lives on, so this node cannot see its ports
+
+
+def test_a_task_that_served_is_taken_out_by_the_second_look_and_keeps_its_ports():
+    judge = new_judge(RUNNING)
+    assert look(judge, runs=True, now=0) == Serving((80,))
+    assert look(judge, runs=True, now=0) == Serving((80,), DEAF)
+    assert look(judge, 80, runs=True) == Serving((80,))
+
+
+def test_a_new_process_of_a_running_task_must_listen_anew():
+    assert look(new_judge(replace(RUNNING, halted=True)), runs=True).unready == DEAF
+
+
+def test_two_failed_checks_take_a_task_out_and_a_changing_reason_is_seldom_reported():
+    judge, reasons = new_judge(RUNNING, has_check=True), []
+    for now in range(600):
+        judge.see_check(f"failure {now}", now)
+        reasons.append(judge.verdict(now).unready)
+    assert reasons[:2] == ["", "failure 1"]
+    assert 3 < len(set(reasons)) < 10
+    judge.see_check("", 600)
+    assert not judge.verdict(600).unready
+
+
+@pytest.mark.parametrize(
+    ("host", "shows"),
+    [
+        ({"Runtime": "runc"}, True),
+        ({"Runtime": "io.containerd.runc.v2"}, True),
+        ({"Runtime": "oci"}, True),
+        ({"Runtime": "runsc"}, False),
+        ({"Runtime": "runc", "NetworkMode": "host"}, False),
+    ],
+)
+def test_ports_are_unknown_in_a_sandbox_and_in_the_network_of_the_host(host, shows):
+    config = {"ExposedPorts": {"80/tcp": {}, "53/udp": {}}}
+    container = parse_container({"Id": "c", "Config": config, "HostConfig": host})
+    assert (container.shows_ports, container.exposed) == (shows, {80})
+
+
+@pytest.mark.parametrize(
+    ("before", "serving", "after"),
+    [
+        (None, Serving(is_pending=True), (TaskState.STARTING, "", None)),
+        (None, Serving((80,), DEAF), (TaskState.STARTING, DEAF, None)),
+        (None, Serving((80,)), (TaskState.RUNNING, "", (80,))),
+        (RUNNING, Serving((80,), DEAF), (TaskState.RUNNING, DEAF, (80,))),
+        (RUNNING, Serving((80,)), None),
+        (replace(RUNNING, halted=True), Serving(is_pending=True), None),
+    ],
+)
+def test_a_task_starts_until_it_serves_and_is_never_stopped_for_being_unready(
+    before, serving, after
+):
+    step = next_step(task(), ObservedTask(status=before, container=CONTAINER, serving=serving), 2)
+    status = step.status
+    assert step.action is TaskAction.WAIT
+    assert (status and (status.state, status.unready, status.listens)) == after

@@ -1,0 +1,89 @@
+"""Reading ports from the kernel, and running readiness checks."""
+
+import os
+import socket
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import pytest
+import trio
+from msgspec.structs import replace
+from swarmlet.agent.core.lifecycle import ObservedTask
+from swarmlet.agent.tasks import serving
+from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
+from swarmlet.engine.core.convert import Container
+from swarmlet.model.serving import COMMAND, ServingRule
+
+from tests.rig import task
+
+OWN = Container(id="c" * 64, task_id="t", state="running", pid=os.getpid())
+
+
+def test_only_listening_sockets_are_read_and_only_from_the_right_process(monkeypatch):
+    assert serving.open_ports(OWN) is None
+    monkeypatch.setattr(serving, "is_in_container", lambda *_: True)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            public, local = serving.open_ports(OWN)
+            assert port in local - public
+            assert client.getsockname()[1] not in local | public
+
+
+@pytest.mark.parametrize(
+    ("answer", "problem"),
+    [
+        (b"HTTP/1.1 204 No Content\r\n\r\n", ""),
+        (b"HTTP/1.0 302 Found\r\nLocation: /elsewhere\r\n\r\n", ""),
+        (b"HTTP/1.1 503 Busy\r\n\r\n", "answered 503"),
+        (b"-ERR unknown command\r\n", "gave no HTTP answer"),
+    ],
+)
+async def test_an_http_check_passes_with_a_status_below_400(nursery, answer, problem):
+    async def respond(stream):
+        with suppress(trio.BrokenResourceError):
+            assert (await stream.receive_some()).startswith(b"GET /ready HTTP/1.1\r\n")
+            await stream.send_all(answer)
+
+    (listener,) = await nursery.start(partial(trio.serve_tcp, respond, 0, host="127.0.0.1"))
+    port = listener.socket.getsockname()[1]
+    assert await serving.http_problem("127.0.0.1", port, "/ready", 30) == problem
+
+
+class HangingEngine:
+    """Its commands end only when ``code`` is set."""
+
+    def __init__(self) -> None:
+        self.started, self.code = 0, None
+
+    async def create_exec(self, *_, **__) -> str:
+        self.started += 1
+        return "exec"
+
+    @asynccontextmanager
+    async def start_attached(self, _ident):
+        send, receive = trio.open_memory_channel(0)
+        send.close()
+        yield receive
+
+    async def exit_code(self, _ident):
+        return self.code
+
+
+async def test_a_command_that_hangs_is_not_started_again(nursery, autojump_clock):
+    engine = HangingEngine()
+    assignment = replace(task(labels={COMMAND.name: "check"}), serving=ServingRule())
+    handle = TaskHandle(assignment, ObservedTask(container=OWN))
+    watcher = serving.ServingWatcher(
+        engine,
+        TaskHandles(),
+        clock=lambda: 0,
+        was_paused=lambda *_: False,
+        describe=lambda _handle, result, _kind: result.output,
+    )
+    watcher.watch(handle, nursery)
+    await trio.sleep(100)
+    assert (engine.started, handle.observed.serving.unready) == (1, "no result within 5s")
+    engine.code = 0
+    await trio.sleep(10)
+    assert not handle.observed.serving.unready

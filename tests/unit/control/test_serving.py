@@ -1,0 +1,164 @@
+"""Which ports a task inherits, and what the managers do about a task that does not serve."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import health, serving
+from swarmlet.control.forwarding import task_record
+from swarmlet.control.placement.rebalancer import is_unsettled
+from swarmlet.manager.core.assignments import build_assignment
+from swarmlet.model import service_labels
+from swarmlet.model.objects import TaskState, TaskStatus, UpdateState
+from swarmlet.model.serving import COMMAND, EXPOSE, HTTP, TIMEOUT
+from swarmlet.model.specs import UpdateConfig
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state.commands import DeleteService, ReportTasks, TaskReport
+
+from tests.fakes.routes import routed, routing_world
+from tests.fakes.world import World, a_job, a_node, a_service, result_of
+from tests.unit.stack.stacks import stack_of
+
+
+@pytest.fixture
+def world():
+    world = World()
+    world.nodes(a_node("n0"))
+    world.fates["slow"] = TaskState.STARTING
+    return world
+
+
+def report(world, task, state=TaskState.RUNNING, **fields):
+    status = TaskStatus(state=state, at=world.now, **fields)
+    world.ok(ReportTasks(node_id=task.node_id, reports=(TaskReport(task.id, status),)))
+
+
+def inherited(world) -> dict[int, tuple[int, ...]]:
+    tasks = sorted(world.wanted(), key=lambda task: task.spec_version)
+    return {t.slot: build_assignment(world.store, t).serving.inherited for t in tasks}
+
+
+def with_container_labels(spec, labels):
+    container = replace(spec.task_template.container, labels=labels)
+    return replace(spec, task_template=replace(spec.task_template, container_spec=container))
+
+
+def test_a_rollback_needs_the_ports_of_the_version_that_it_restores(world):
+    world.service(a_service(replicas=1))
+    world.run()
+    report(world, world.wanted()[0], listens=(80,))
+    world.update(a_service(replicas=1, image="app:2"))
+    world.finish()
+    assert inherited(world) == {1: (80,)}
+    report(world, world.wanted()[0], listens=(80, 9000))
+    world.roll_back()
+    world.settle()
+    assert inherited(world) == {1: (80,)}
+    world.ok(DeleteService(id="web"))
+    assert not world.store.listened
+
+
+def test_the_successor_of_a_standby_inherits_nothing_and_a_new_slot_all(world):
+    world.service(a_service(replicas=2))
+    world.run()
+    for task in world.wanted():
+        report(world, task, listens=(80,) if task.slot == 1 else ())
+    world.update(a_service(replicas=3, image="slow", update=UpdateConfig(parallelism=0)))
+    world.run()
+    assert inherited(world) == {1: (80,), 2: (), 3: (80,)}
+
+
+def test_a_job_has_no_rule(world):
+    world.service(a_job("web"))
+    world.settle()
+    assert build_assignment(world.store, world.wanted()[0]).serving is None
+
+
+@pytest.mark.parametrize(("labels", "seconds"), [({}, 300), ({TIMEOUT.name: "1h"}, 3600)])
+def test_a_changing_reason_does_not_put_off_the_failure_of_an_update(world, labels, seconds):
+    world.service(a_service(replicas=1))
+    world.run()
+    world.update(a_service(replicas=1, image="slow", labels=labels))
+    world.run()
+    began = world.now
+    while world.found().is_updating and world.now - began < 2 * seconds * SECOND:
+        report(world, world.wanted()[0], TaskState.STARTING, unready=f"at {world.now}")
+        world.settle()
+        world.pass_time(10)
+    assert (world.now - began) // SECOND == seconds + 10
+    assert "it did not serve in time: at " in world.found().update_status.message
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_an_update_waits_for_a_new_task_that_stops_serving(world, recovers):
+    update = UpdateConfig(parallelism=1, delay=10 * SECOND)
+    world.service(a_service(replicas=2, update=update))
+    world.run()
+    world.update(a_service(replicas=2, image="app:2", update=update))
+    world.run()
+    (new,) = (task for task in world.wanted() if task.spec.container.image == "app:2")
+    report(world, new, unready="it is busy")
+    world.pass_time(60)
+    world.run()
+    assert [task.spec.container.image for task in world.wanted() if task.serves] == ["app:1"]
+    assert world.found().update_status.message.endswith(f"task {new.id}: it is busy")
+    if recovers:
+        report(world, new)
+    assert world.finish().state is (UpdateState.COMPLETED if recovers else UpdateState.PAUSED)
+
+
+def test_an_unready_task_stays_but_counts_nowhere():
+    world = routing_world()
+    world.service(routed("web", "shop.test"))
+    world.run()
+    task = world.wanted()[0]
+    report(world, task, listens=(8080,))
+    assert task_record(world.store, world.task(task.id)).listens == (8080,)
+    report(world, task, listens=(8080,), unready="it is busy")
+    world.run()
+    state = result_of(health.evaluate_health(world.store, world.found()))
+    assert (state.converged, state.counts.running, state.others) == (False, 2, {"unready": 1})
+    assert state.main_reason.message == "it is busy"
+    assert not task_record(world.store, world.task(task.id)).serving
+    assert is_unsettled(world.store, world.found())
+    assert world.task(task.id).is_active
+
+
+def test_a_readiness_check_warns_of_older_nodes(world):
+    node = a_node("n1")
+    world.nodes(replace(node, description=replace(node.description, checks_readiness=True)))
+    spec = a_service().spec
+    assert not list(serving.warnings(world.store, spec))
+    (warning,) = serving.warnings(world.store, with_container_labels(spec, {COMMAND.name: "true"}))
+    assert "n0" in warning
+    assert "n1" not in warning
+
+
+@pytest.mark.parametrize(
+    ("labels", "problem"),
+    [
+        ({HTTP.name: "/ready"}, "write 8080/ready"),
+        ({HTTP.name: "80/ready", COMMAND.name: "true"}, "one readiness check"),
+    ],
+)
+def test_a_check_that_cannot_run_is_refused(labels, problem):
+    ((_, reason),) = service_labels.problems(with_container_labels(a_service().spec, labels))
+    assert problem in reason
+
+
+@pytest.mark.parametrize(
+    "text", ["ready", "0/ready", "70000/", "/a b", "/\r\nHost: x", "http://x/"]
+)
+def test_a_malformed_path_is_refused(text):
+    assert HTTP.problem({HTTP.name: text})
+
+
+@pytest.mark.parametrize(
+    ("ports", "label", "warns"),
+    [
+        ("[80, 53/udp, 90-91]", "80,90-91", False),
+        ("[53/udp]", None, False),
+        ("[1-999]", None, True),
+    ],
+)
+def test_expose_of_a_stack_file_declares_its_tcp_ports(ports, label, warns):
+    stack = stack_of(f"services:\n  web: {{image: x, expose: {ports}}}\n")
+    assert (stack.services[0]["Labels"].get(EXPOSE.name), bool(stack.warnings)) == (label, warns)
