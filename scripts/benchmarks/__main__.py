@@ -44,6 +44,7 @@ EXAMPLE = """examples:
   scripts/bench raft scheduler tui               (these need no root)
   sudo scripts/bench soak                        (an hour of deployments; it has its own --help)
   sudo scripts/bench hollow                      (large clusters; it has its own --help)
+  sudo scripts/bench planned                     (databases under planned work; see its --help)
 """
 
 

@@ -70,10 +70,10 @@ def postgres_root(start: str) -> bytes:
     programs = [POSTGRES_HOME / "bin" / name for name in _POSTGRES_PROGRAMS]
     modules = [POSTGRES_HOME / f"lib/{name}.so" for name in ("plpgsql", "dict_snowball", "amcheck")]
     shared = (Path(f"/usr/share/postgresql/{POSTGRES_HOME.name}"), Path("/usr/share/zoneinfo/UTC"))
-    files = {path: path for path in (*programs, *modules, *_libraries(programs), *shared)}
+    files = {path: path for path in (*programs, *modules, *libraries(programs), *shared)}
     user = f"postgres:x:{POSTGRES_USER}:{POSTGRES_USER}::/tmp:/bin/sh\n"
     owners = dict.fromkeys((POSTGRES_DATA[1:], "var/run/postgresql", "tmp"), POSTGRES_USER)
-    return _root(files, _POSTGRES_UNUSED, {"etc/passwd": user, "start": start}, owners)
+    return root_archive(files, _POSTGRES_UNUSED, {"etc/passwd": user, "start": start}, owners)
 
 
 def python_image() -> bytes:
@@ -82,21 +82,21 @@ def python_image() -> bytes:
     site = Path(sysconfig.get_path("purelib"))
     packages = [path for name in ("pip", "pip-*", "psycopg2*") for path in site.glob(name)]
     binaries = [program, *library.glob("lib-dynload/*.so"), *site.glob("psycopg2/*.so")]
-    system_libraries = [path for path in _libraries(binaries) if not path.is_relative_to(site)]
+    system_libraries = [path for path in libraries(binaries) if not path.is_relative_to(site)]
     files = {path: path for path in (library, *system_libraries)}
     files |= {Path("/packages") / path.name: path for path in packages}
     files[Path("/bin/python")] = program
     variables = ["PATH=/bin", "PYTHONPATH=/packages", f"PYTHONHOME={sys.base_prefix}"]
-    root = _root(files, _PYTHON_UNUSED, {}, {"tmp": 0})
+    root = root_archive(files, _PYTHON_UNUSED, {}, {"tmp": 0})
     return build_archive(root, [PYTHON], {"Env": variables, "Cmd": ["python"]})
 
 
-def _libraries(binaries: Sequence[Path]) -> list[Path]:
+def libraries(binaries: Sequence[Path]) -> list[Path]:
     linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=True).stdout
     return sorted(set(map(Path, re.findall(r"(/\S+) \(0x", linked))))
 
 
-def _root(
+def root_archive(
     files: Mapping[Path, Path],
     unused: re.Pattern[str],
     texts: Mapping[str, str],
