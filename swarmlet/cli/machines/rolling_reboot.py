@@ -102,7 +102,7 @@ class RollingReboot:
                         raise _runs_here(node)
                 machines = finder.find(self._pending, logins)
                 if self._read_unlock_key():
-                    app.warn("if this command is stopped, a manager may need: swarmlet unlock-key")
+                    app.warn("keep the unlock key at hand, in case this stops: swarmlet unlock-key")
                 by_machine = {machines[node.id]: node for node in self._pending}
                 run_on_each(app, list(by_machine), lambda m: self._check_machine(by_machine[m], m))
             except SwarmletError as error:
@@ -154,7 +154,7 @@ class RollingReboot:
         return sorted(order, key=lambda node: not _is_in_turn(node))
 
     def _check_machine(self, node: ClusterNode, machine: Machine) -> None:
-        """Refuse this computer, and a machine that is not the node or is not well."""
+        """Refuse this computer, and a machine that does not take part as the node."""
         with suppress(OSError):  # not Linux
             if machine.system.boot_id == _BOOT_ID.read_text().strip():
                 raise _runs_here(node)

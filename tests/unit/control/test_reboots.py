@@ -7,8 +7,10 @@ from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.model.specs import Availability, Placement, UpdateConfig
+from swarmlet.state.commands import DeleteNode
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, with_volume
+from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import a_job, a_node, a_service
 
 ON_N0 = Placement(constraints=("node.id==n0",))
@@ -74,6 +76,18 @@ def test_the_plan_names_a_service_if_and_only_if_the_drain_interrupts_it(service
     assert (not world.places()) == (gap == "until the node is back")
 
 
+@pytest.mark.parametrize(
+    ("policy", "gap"), [("stay", "until the node is back"), ("move", "whenever it moves")]
+)
+def test_a_managed_volume_interrupts_its_service_by_its_policy(policy, gap):
+    world = VolumeWorld()
+    world.service(with_volumes("db", "data", volumes_policy=policy))
+    world.rest()
+    node = world.store.node(world.running("db")[0].node_id)
+    outlook = reboots.outlook(world.store, node, world.now)
+    assert (outlook.interrupted, outlook.held) == ([f"name-db, {gap}"], {})
+
+
 def test_a_job_is_named_and_not_waited_for():
     world = Cluster(a_service("other", replicas=0))
     world.goal = lambda _: TaskState.RUNNING
@@ -118,6 +132,22 @@ def test_a_task_with_local_data_is_waited_for_although_it_did_not_serve(service)
     world.go_on()
     assert [task.node_id for task in world.wanted()] == ["n0"]
     assert world.outlook().lacking == []
+
+
+@pytest.mark.parametrize("way", ["node rm", "label-rm"])
+def test_a_person_can_let_a_task_start_without_its_lost_node(way):
+    world = Cluster(with_volume(a_service(replicas=1)))
+    world.begin()
+    world.go_on()
+    world.node_state("n0", NodeState.DOWN)
+    world.go_on()
+    node = world.store.node("n0")
+    if way == "node rm":
+        world.ok(DeleteNode(id=node.id, expect=node.version))
+    else:
+        world.nodes(replace(node, spec=replace(node.spec, labels={})))
+    world.go_on()
+    assert world.places() == ["n1"]
 
 
 def test_a_task_that_starts_elsewhere_is_waited_for_before_the_reboot():
