@@ -102,7 +102,7 @@ def test_a_task_with_local_data_waits_for_its_node_even_without_a_history(update
     world = Cluster(with_volume(a_service(replicas=1, update=update)))
     world.history_limit(0)
     turn = world.begin()
-    world.enforce()
+    world.ok(*world.enforce().commands)
     assert not any(task.eviction for task in world.store.tasks())
     world.go_on()
     world.node_state("n0", NodeState.DOWN)

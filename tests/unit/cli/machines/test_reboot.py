@@ -60,8 +60,12 @@ class Host(Machine):
         if not script.endswith("; reboot"):
             command = script.partition('2>&1; "')[2].split()[0]
             self.log.append(f"{command} {self.name}")
+            self.is_locked = bool(self.key)  # as if it had restarted the daemon
             return int(command == "false"), "no space"
+        assert not self.is_locked
         self.log.append(f"reboot {self.name}")
+        if self.fate == "is cut off":
+            self.document["Status"]["State"] = "down"
         if self.fate == "refuses":
             return 1, "inhibited"
         self.boots += self.fate != "ignores"
@@ -133,6 +137,7 @@ def test_mistakes_are_refused_before_any_call(cli, api, make, words):
     ("fate", "message", "times"),
     [
         ("dies", "cannot run commands on wrk-2", 1),
+        ("is cut off", "the managers do not list wrk-2 as ready", 1),
         ("interrupted", "Stopped at wrk-2", 1),
         ("ignores", "wrk-2 has not rebooted", 2),
         ("refuses", "inhibited", 2),
@@ -148,11 +153,20 @@ def test_it_stops_at_a_node_that_does_not_return_and_goes_on_later(
     assert message in result.err
     assert "swarmlet node activate wrk-2. Not rebooted: wrk-3." in result.err
     assert rebooted(log) == ["wrk-1", "wrk-2"]
+    assert "wrk-2: goes on" in cli(*ALL, "--dry-run").out
     assert "the reboot of wrk-2 has not ended" in cli("node", "reboot", "-y", "wrk-3").err
     second.fate, second.is_off = "returns", False
+    second.document["Status"]["State"] = "ready"
     assert cli(*ALL).status == 0
     assert rebooted(log) == ["wrk-1", *["wrk-2"] * times, "wrk-3"]
     assert [(host.availability, host.progress) for host in hosts] == [("active", None)] * 3
+
+
+def test_an_unfinished_turn_ends_before_another_begins(cli, make, log):
+    make("wrk-1", "wrk-2")
+    assert cli("node", "reboot", "-y", "wrk-2", "--run", "false").status
+    assert cli(*ALL).status == 0
+    assert rebooted(log) == ["wrk-2", "wrk-1"]
 
 
 def test_a_node_of_a_run_long_ago_is_rebooted_again(cli, make, log):
@@ -228,7 +242,7 @@ def test_the_quorum_is_counted_again_before_the_reboot(cli, api, make, log):
 def test_a_manager_is_unlocked_after_its_reboot(cli, make):
     (host,) = make("mgr-1")
     host.key = "SWMKEY-1-x"
-    result = cli(*ALL)
+    result = cli(*ALL, "--run", "patch")
     assert (result.status, host.boots, host.is_locked) == (0, 1, False)
     assert host.key not in result.out + result.err
 
