@@ -274,6 +274,12 @@ def test_another_machine_with_the_name_of_a_node_is_refused(cli, make, log):
     assert log == []
 
 
+def test_a_locked_node_of_another_cluster_does_not_get_the_key(cli, make):
+    (host,) = make("mgr-1")
+    host.node_id, host.key, host.is_locked = "other", "SWMKEY-1-x", True
+    assert "its state and ID are locked other" in cli(*ALL).err
+
+
 def test_an_older_manager_is_refused(cli, api, make, log):
     (host,) = make("wrk-1")
     del api.routes[f"GET /swarmlet/nodes/{host.node_id}/reboot"]
