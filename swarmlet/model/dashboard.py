@@ -257,7 +257,7 @@ class Board(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     samples: tuple[UsageSample, ...] = ()
     events: tuple[BoardEvent, ...] = ()
     raft: RaftStatus | None = None
-    #: Sent with ``?problems=1``, whenever the list has changed.
+    #: Sent with ``?problems=2``, whenever the list has changed.
     problems: ProblemList | None = None
 
 

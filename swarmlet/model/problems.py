@@ -9,15 +9,22 @@ from swarmlet.runtime.clock import Instant
 
 
 class ProblemKind(enum.StrEnum):
-    """The kinds of problems, in the order in which lists show them."""
+    """The kinds of problems, in the order in which lists show those of one severity."""
 
+    QUORUM_LOST = "quorum-lost"
     NODE_DOWN = "node-down"
     MANAGER_UNREACHABLE = "manager-unreachable"
+    QUORUM_AT_RISK = "quorum-at-risk"
     DISK_FULL = "disk-full"
+    RESTART_NEEDED = "restart-needed"
     PROXY_FAILED = "proxy-failed"
     SERVICE_UNHEALTHY = "service-unhealthy"
     ROUTE_UNSERVED = "route-unserved"
+    ROUTE_FAILING = "route-failing"
+    OUT_OF_MEMORY = "out-of-memory"
+    LOG_UNLIMITED = "log-unlimited"
     UPDATE_PAUSED = "update-paused"
+    WORK_WAITING = "work-waiting"
     SERVICE_ROLLBACK = "service-rollback"
     STACK_ROLLBACK = "stack-rollback"
     JOB_FAILED = "job-failed"
@@ -28,6 +35,11 @@ class ProblemKind(enum.StrEnum):
     def is_event(self) -> bool:
         """Whether such a problem happens at one moment, and so has no end."""
         return self in {ProblemKind.SERVICE_ROLLBACK, ProblemKind.STACK_ROLLBACK}
+
+    @property
+    def is_new(self) -> bool:
+        """Whether swarmlet 0.3 lacks this kind, and would fail on a list that has it."""
+        return self in _NEW_KINDS
 
     def id_for(self, key: str) -> str:
         """The ID of the problem of this kind for an object's name, or for a node's ID."""
@@ -45,19 +57,53 @@ class Severity(enum.IntEnum):
     OUTAGE = 2
 
 
-_TITLES: Final = {
-    ProblemKind.NODE_DOWN: "node {} is down",
-    ProblemKind.MANAGER_UNREACHABLE: "manager {} is unreachable",
-    ProblemKind.DISK_FULL: "node {} is short of disk space",
-    ProblemKind.PROXY_FAILED: "node {} serves no routes",
-    ProblemKind.SERVICE_UNHEALTHY: "service {} does not run as asked",
-    ProblemKind.ROUTE_UNSERVED: "a route of service {} is not served",
-    ProblemKind.UPDATE_PAUSED: "the update of service {} is paused",
-    ProblemKind.SERVICE_ROLLBACK: "service {} was rolled back",
-    ProblemKind.STACK_ROLLBACK: "stack {} was rolled back",
-    ProblemKind.JOB_FAILED: "job {} does not succeed",
-    ProblemKind.VOLUME_UNPROTECTED: "volume {} is not protected",
-    ProblemKind.CERTIFICATE_FAILED: "the certificate of {} is not issued or renewed",
+_WARNING, _DEGRADED, _OUTAGE = Severity
+_WHY: Final = "swarmlet service why {}"
+_DOCTOR: Final = "on {}: sudo swarmlet doctor"
+
+#: The usual severity, title and advice of each kind. ``{}`` stands for the object.
+_NEW_KINDS: Final = {
+    ProblemKind.QUORUM_LOST: (_OUTAGE, "the cluster has lost its quorum", ""),
+    ProblemKind.QUORUM_AT_RISK: (_WARNING, "one more lost manager costs the quorum", ""),
+    ProblemKind.RESTART_NEEDED: (
+        _WARNING,
+        "the daemon of node {} needs a restart",
+        "on {}: sudo systemctl restart swarmletd",
+    ),
+    ProblemKind.ROUTE_FAILING: (_DEGRADED, "{} answers with errors", "swarmlet service logs {}"),
+    ProblemKind.OUT_OF_MEMORY: (
+        _DEGRADED,
+        "processes of {} are killed for lack of memory",
+        "swarmlet service update --limit-memory SIZE {}",
+    ),
+    ProblemKind.LOG_UNLIMITED: (_WARNING, "the log of {} will fill its disk", ""),
+    ProblemKind.WORK_WAITING: (_WARNING, "planned work on {} waits for its budget", _WHY),
+}
+_KINDS: Final = _NEW_KINDS | {
+    ProblemKind.NODE_DOWN: (_DEGRADED, "node {} is down", _DOCTOR),
+    ProblemKind.MANAGER_UNREACHABLE: (_DEGRADED, "manager {} is unreachable", _DOCTOR),
+    ProblemKind.DISK_FULL: (_WARNING, "node {} is short of disk space", "on {}: docker system df"),
+    ProblemKind.PROXY_FAILED: (_OUTAGE, "node {} serves no routes", _DOCTOR),
+    ProblemKind.SERVICE_UNHEALTHY: (_DEGRADED, "service {} does not run as asked", _WHY),
+    ProblemKind.ROUTE_UNSERVED: (_OUTAGE, "a route of service {} is not served", _WHY),
+    ProblemKind.UPDATE_PAUSED: (
+        _WARNING,
+        "the update of service {} is paused",
+        "swarmlet service rollback {}",
+    ),
+    ProblemKind.SERVICE_ROLLBACK: (_WARNING, "service {} was rolled back", _WHY),
+    ProblemKind.STACK_ROLLBACK: (_WARNING, "stack {} was rolled back", "swarmlet stack history {}"),
+    ProblemKind.JOB_FAILED: (_OUTAGE, "job {} does not succeed", _WHY),
+    ProblemKind.VOLUME_UNPROTECTED: (
+        _WARNING,
+        "volume {} is not protected",
+        "swarmlet volume inspect {}",
+    ),
+    ProblemKind.CERTIFICATE_FAILED: (
+        _DEGRADED,
+        "the certificate of {} is not issued or renewed",
+        "swarmlet route ls",
+    ),
 }
 
 
@@ -85,10 +131,24 @@ class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     #: The command that helps.
     advice: str = ""
 
+    @classmethod
+    def of(cls, kind: ProblemKind, name: str, reason: str, since: int = 0) -> "ClusterProblem":
+        """A problem of the object with this name, with the usual severity and advice."""
+        severity, _, advice = _KINDS[kind]
+        return cls(
+            id=kind.id_for(name),
+            kind=kind,
+            object=name,
+            reason=reason,
+            since=Instant(since),
+            severity=severity,
+            advice=advice.format(name),
+        )
+
     @property
     def title(self) -> str:
         """The problem without its reason, such as ``node w1 is down``."""
-        return self.headline or _TITLES[self.kind].format(self.object)
+        return self.headline or _KINDS[self.kind][1].format(self.object)
 
 
 class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):

@@ -36,7 +36,7 @@ from swarmlet.tui.core.state import (
 
 # --- board --------------------------------------------------------------------------------------
 
-BOARD_PATH: Final = "/swarmlet/board?problems=1"
+BOARD_PATH: Final = "/swarmlet/board?problems=2"
 #: Seconds without an update after which another manager is tried. Updates come every two.
 READ_TIMEOUT: Final = 8.0
 #: Seconds before each retry; the last value repeats.

@@ -31,7 +31,7 @@ _ORDER: Final = {kind: position for position, kind in enumerate(ProblemKind)}
 def find_problems(
     view: StoreView, now: Instant, measured: Iterable[ClusterProblem] = ()
 ) -> Steps[list[ClusterProblem]]:
-    """All present problems of the objects in a view, those of nodes first.
+    """All present problems of the objects in a view, the worst first.
 
     ``measured`` are the problems that the state does not show (:mod:`.measured`).
     """
@@ -57,7 +57,12 @@ def find_problems(
         causes = tuple(cause for cause in problem.caused_by if cause in by_id)
         since = reported.since if reported else problem.since
         problems.append(replace(problem, caused_by=causes, since=since))
-    return sorted(problems, key=lambda problem: (_ORDER[problem.kind], problem.object, problem.id))
+    return sorted(problems, key=worst_first)
+
+
+def worst_first(problem: ClusterProblem) -> tuple[int, int, str, str]:
+    """The key by which lists and messages are sorted."""
+    return -problem.severity, _ORDER[problem.kind], problem.object, problem.id
 
 
 def object_exists(view: StoreView, problem: ClusterProblem) -> bool:
@@ -93,12 +98,9 @@ def _volume_problems(view: StoreView, group: VolumeGroup, now: Instant) -> Itera
     # A node that only has a copy does not explain a failed backup.
     causes = {group.primary} & set(node_ids) if backup and backup.failures else node_ids
     owner = next(iter(services_of(view, group)), None)
-    yield ClusterProblem(
-        id=ProblemKind.VOLUME_UNPROTECTED.id_for(group.id),
-        kind=ProblemKind.VOLUME_UNPROTECTED,
-        object=group.id,
-        reason="; ".join(map(str, problems)),
-        since=group.lost_at,
+    reason = "; ".join(map(str, problems))
+    yield replace(
+        ClusterProblem.of(ProblemKind.VOLUME_UNPROTECTED, group.id, reason, group.lost_at),
         stack=stack_of(owner.spec) if owner else "",
         service=owner.spec.name if owner else "",
         node_ids=node_ids,
@@ -110,9 +112,10 @@ def _early_volume_problems(view: StoreView, service: Service) -> Iterator[Cluste
     """A missing backup secret of a service whose volumes no task has created yet."""
     missing = protection.missing_secret(view, service.spec.labels)
     if missing and not view.volumes.related(service.id):
-        problem = service_problem(ProblemKind.VOLUME_UNPROTECTED, service, missing)
         for mount in filter(is_local_volume, service.spec.task_template.container.mounts):
-            yield replace(problem, id=problem.kind.id_for(mount.source), object=mount.source)
+            yield service_problem(
+                ProblemKind.VOLUME_UNPROTECTED, service, missing, name=mount.source
+            )
 
 
 def _certificate_problems(view: StoreView, host: str) -> Iterator[ClusterProblem]:
@@ -122,5 +125,4 @@ def _certificate_problems(view: StoreView, host: str) -> Iterator[ClusterProblem
         return
     owners = (view.service(ident) for _, (ident, _) in sorted(view.routes.of_host(host).items()))
     if service := next(filter(None, owners), None):
-        problem = service_problem(ProblemKind.CERTIFICATE_FAILED, service, status.message)
-        yield replace(problem, id=ident, object=host)
+        yield service_problem(ProblemKind.CERTIFICATE_FAILED, service, status.message, name=host)

@@ -19,7 +19,7 @@ from swarmlet.control.health import (
 from swarmlet.control.https.route_notes import inactive_notes
 from swarmlet.control.problems.subjects import open_problem, service_problem
 from swarmlet.model.objects import THE_CLUSTER, NodeState, Service, Task, TaskState
-from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
 from swarmlet.model.quantities import format_age
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
@@ -101,6 +101,8 @@ def _missing_tasks(
         details.append(f"a task is still {task.status.state.api_name}")
     since = task.ended_at or task.created_at if task else 0
     problem = service_problem(kind, service, "; ".join(details), since)
+    if is_short and not counts.running:
+        problem = replace(problem, severity=Severity.OUTAGE)
     if task and not task.status.state.ended:
         return _with_absent_nodes(view, service, problem)
     is_new_version = task is not None and task.spec_version == service.spec_version
@@ -262,11 +264,8 @@ def stack_rollbacks(view: StoreView, stack: str, now: Instant) -> Iterator[Clust
     for failed, rollback in pairwise(history):
         is_automatic = rollback.author == THE_CLUSTER and rollback.returns_to is not None
         if is_automatic and _is_shown(now - rollback.started_at, is_latest=rollback is history[-1]):
-            yield ClusterProblem(
-                id=ProblemKind.STACK_ROLLBACK.id_for(f"{stack}/{rollback.id}"),
-                kind=ProblemKind.STACK_ROLLBACK,
-                object=stack,
-                reason=f"version {failed.number} failed: {failed.message}",
-                since=rollback.started_at,
-                stack=stack,
+            reason = f"version {failed.number} failed: {failed.message}"
+            event = ClusterProblem.of(
+                ProblemKind.STACK_ROLLBACK, stack, reason, rollback.started_at
             )
+            yield replace(event, id=f"{event.id}/{rollback.id}", stack=stack)

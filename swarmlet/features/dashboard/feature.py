@@ -106,8 +106,8 @@ class RouteFactCollector:
 async def stream_board(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/board``: stream the rows of the dashboard. Managers only.
 
-    ``problems=1`` adds the list of problems. With ``eager=1``, a line with all rows comes first,
-    without waiting for usage and for the figures of routes.
+    ``problems=2`` adds the list of problems, and ``problems=1`` those that swarmlet 0.3 knows. With
+    ``eager=1``, a line with all rows comes first, without waiting for usage and routes' figures.
     """
     await fresh_view(call)
     headers = [(b"Content-Type", b"application/json")]
@@ -166,6 +166,10 @@ class _BoardStream:
         self, change: ChangeSet, usage: UsageSubscription | None, *, full: bool
     ) -> None:
         problems = await self._problems.current() if self._problems else None
+        if problems and self._call.query["problems"] != "2":
+            problems = replace(
+                problems, found=tuple(p for p in problems.found if not p.kind.is_new)
+            )
         is_new = full or problems != self._sent_problems
         self._sent_problems = problems
         line = self._line(change, usage, problems if is_new else None, full=full)

@@ -69,7 +69,7 @@ class BoardFeed:
         with self.scope:
             while True:
                 try:
-                    await self._api.follow("/swarmlet/board?problems=1&eager=1", self._apply)
+                    await self._api.follow("/swarmlet/board?problems=2&eager=1", self._apply)
                 except SwarmletError as error:
                     self._error = error.message
                 except Exception:  # raised, it would end the daemon

@@ -129,7 +129,7 @@ def test_services_that_wait_for_a_lost_node_follow_from_its_problem(world):
     world.run()
     world.node_state("a", NodeState.DOWN)
     world.run()
-    node, service = problems(world)
+    service, node = problems(world)
     assert (node.title, node.caused_by) == ("node host-a is down", ())
     assert service.caused_by == (node.id,)
 
@@ -204,7 +204,7 @@ def test_a_viewer_sees_only_the_problems_of_its_stacks_and_of_nodes(world):
     foreign = measured.route_problem(world.store, world.found("blog"), [route])
     view = ScopedView(world.store, Caller(role=ClientRole.VIEWER, name="v", stacks=("shop",)))
     seen = result_of(find_problems(view, world.now, [foreign]))
-    assert [problem.object for problem in seen] == ["host-b", "name-shop"]
+    assert [problem.object for problem in seen] == ["name-shop", "host-b"]
     assert foreign.id in [problem.id for problem in problems(world, foreign)]
 
 
