@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.display import amounts
 from swarmlet.display.cells import ENDED
-from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.cluster import ClusterModel, service_health, task_summary
 from swarmlet.display.resources import nodes, services, tasks
 from swarmlet.model.dashboard import NodeRow, ServiceRow, image_version
 
@@ -82,14 +82,14 @@ def _task_restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str
 
 
 def _restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
-    count = sum(len(services.task_summary(cluster, row).live) for row in rows)
+    count = sum(len(task_summary(cluster, row).live) for row in rows)
     return [
         f"{amounts.format_count(count, 'task')} will be replaced, as set in the update settings."
     ]
 
 
 def _removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
-    count = sum(services.service_health(cluster, row).running for row in rows)
+    count = sum(service_health(cluster, row).running for row in rows)
     return [
         f"{amounts.format_count(count, 'running task')} will be stopped. This cannot be undone."
     ]

@@ -8,6 +8,8 @@ from swarmlet.model.specs import ServiceSpec
 
 #: The states in which a task will never run again, as the API names them.
 ENDED: Final = frozenset(state.api_name for state in TaskState if state.ended)
+#: The states of an update that is in progress.
+UPDATING: Final = frozenset({"updating", "rollback_started"})
 #: The states of a paused update, each with the operation that was paused.
 HALTED: Final = {"paused": "update", "rollback_paused": "rollback"}
 

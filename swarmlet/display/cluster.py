@@ -2,16 +2,16 @@
 
 import datetime as dt
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
-from itertools import groupby
+from itertools import groupby, product
 from operator import add
 from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
 
-from swarmlet.display.cells import ENDED
+from swarmlet.display.cells import ENDED, HALTED, UPDATING
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.dashboard import (
     Board,
@@ -28,7 +28,7 @@ from swarmlet.model.dashboard import (
     TaskRow,
     UsageSample,
 )
-from swarmlet.model.problems import ProblemKind
+from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
 from swarmlet.runtime.clock import SECOND, Instant
 
 # --- task summaries -----------------------------------------------------------------------------
@@ -116,6 +116,7 @@ TREND_PERIODS: Final = 3
 EVENTS: Final = 1000
 
 NOTHING: Final = ResourceUsage()
+_NO_TASKS: Final = TaskSummary()
 
 
 class UsagePeriod(msgspec.Struct, frozen=True):
@@ -150,8 +151,10 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
     periods: tuple[UsagePeriod, ...] = ()
     events: tuple[BoardEvent, ...] = ()
     problems: ProblemList = ProblemList()
-    #: The reasons of the listed services that do not run as asked, by name.
-    unhealthy: Mapping[str, str] = {}
+    #: Whether the manager sends ``problems``. For one up to version 0.3 the rows give them.
+    has_list: bool = False
+    #: The problems by what they mark, the worst first; see :func:`problems_of`.
+    marks: Mapping[tuple[str, str], Sequence[ClusterProblem]] = {}
     zone: dt.tzinfo = dt.UTC
 
     @property
@@ -172,7 +175,7 @@ def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
         role=board.role,
         raft=board.raft or old.raft,
         problems=board.problems or old.problems,
-        unhealthy=_unhealthy(board.problems) if board.problems else old.unhealthy,
+        has_list=old.has_list or board.problems is not None,
         nodes=nodes,
         services=_merge_rows(old.services, board.rows.services, board.gone.services),
         tasks=tasks,
@@ -182,21 +185,81 @@ def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
         periods=reduce(_add_sample, board.samples, old.periods)[-PERIODS:],
         events=(old.events + board.events)[-EVENTS:],
     )
-    if tasks is old.tasks:
-        return after
-    touched = {row.service for row in board.rows.tasks}
-    touched |= {
-        old.tasks[removed_id].service for removed_id in board.gone.tasks if removed_id in old.tasks
-    }
-    return replace(
-        after,
-        summaries={**old.summaries, **_evaluate_services(tasks, touched, nodes)},
-        task_counts=Counter(task.node for task in tasks.values() if task.state not in ENDED),
-    )
+    if tasks is not old.tasks:
+        touched = {row.service for row in board.rows.tasks}
+        touched |= {old.tasks[ident].service for ident in board.gone.tasks if ident in old.tasks}
+        after = replace(
+            after,
+            summaries={**old.summaries, **_evaluate_services(tasks, touched, nodes)},
+            task_counts=Counter(task.node for task in tasks.values() if task.state not in ENDED),
+        )
+    if not after.has_list:
+        after = replace(after, problems=ProblemList(found=tuple(_problems_in_rows(after))))
+    return replace(after, marks=_marks(after))
 
 
-def _unhealthy(problems: ProblemList) -> dict[str, str]:
-    return {p.service: p.reason for p in problems.found if p.kind is ProblemKind.SERVICE_UNHEALTHY}
+def problems_of(cluster: ClusterModel, kind: str, key: str) -> Sequence[ClusterProblem]:
+    """The problems that a ``service`` or ``stack`` (by name) or a ``node`` (by ID) depends on."""
+    return cluster.marks.get((kind, key), ())
+
+
+def _marks(cluster: ClusterModel) -> dict[tuple[str, str], list[ClusterProblem]]:
+    """A service and its sidecars work only together, so each has the problems of all."""
+    marks = defaultdict[tuple[str, str], list[ClusterProblem]](list)
+    for problem in sorted(cluster.problems.found, key=lambda problem: -problem.severity):
+        keys = [("service", problem.service), ("stack", problem.stack)]
+        for key in (
+            keys if problem.service or problem.stack else product(["node"], problem.node_ids)
+        ):
+            marks[key].append(problem)
+    sidecars = [row for row in cluster.services.values() if row.main] if marks else []
+    for row in sidecars:
+        marks["service", row.main] += marks["service", row.name]
+        marks["service", row.main].sort(key=lambda problem: -problem.severity)
+    return marks | {("service", row.name): marks["service", row.main] for row in sidecars}
+
+
+def _problems_in_rows(cluster: ClusterModel) -> Iterator[ClusterProblem]:
+    """The problems that the rows show, for a manager up to version 0.3, which has no list."""
+    for node in cluster.nodes.values():
+        if node.state != "ready" or (node.manager and not node.reachable):
+            kind = (
+                ProblemKind.MANAGER_UNREACHABLE if node.state == "ready" else ProblemKind.NODE_DOWN
+            )
+            yield ClusterProblem(
+                id=node.id, kind=kind, object=node.name, reason=node.message, node_ids=(node.id,)
+            )
+    for row in cluster.services.values():
+        if reason := blocking_reason(cluster, row) or (row.message if row.update in HALTED else ""):
+            is_failing = row.update in HALTED or service_health(cluster, row).cause.startswith(
+                "fail"
+            )
+            yield ClusterProblem(
+                id=row.id,
+                kind=ProblemKind.SERVICE_UNHEALTHY,
+                object=row.name,
+                reason=reason,
+                service=row.name,
+                stack=row.stack,
+                severity=Severity.DEGRADED if is_failing else Severity.WARNING,
+            )
+
+
+def task_summary(cluster: ClusterModel, row: ServiceRow) -> TaskSummary:
+    """The summary of a service's tasks; empty if it has none."""
+    return cluster.summaries.get(row.id, _NO_TASKS)
+
+
+def service_health(cluster: ClusterModel, row: ServiceRow) -> HealthSummary:
+    """A service's health from the manager, or derived from its tasks for version 0.1."""
+    return row.health or task_summary(cluster, row).legacy_health
+
+
+def blocking_reason(cluster: ClusterModel, row: ServiceRow) -> str:
+    """Why a task of a service does not run or fails its check, whether that is a problem or not."""
+    health = service_health(cluster, row)
+    is_over = health.converged and row.update not in UPDATING and health.cause != "check-fails"
+    return "" if is_over else health.reason
 
 
 def _merge_rows(

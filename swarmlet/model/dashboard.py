@@ -102,6 +102,8 @@ class ServiceRow(BoardRow, frozen=True):
     networks: tuple[str, ...] = ()
     #: Pairs of a topic and a line, as in ``service why``.
     notes: tuple[tuple[str, str], ...] = ()
+    #: For a sidecar, the name of its main service.
+    main: str = ""
 
 
 class TaskRow(BoardRow, frozen=True):

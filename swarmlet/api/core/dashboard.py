@@ -42,6 +42,7 @@ from swarmlet.model.https.requests import RouteLoads, route_name
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState, UpdateState
+from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Resources, Role
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.events import ClusterEvent
@@ -318,6 +319,7 @@ def service_row(
         published=ports,
         networks=tuple(attachment.network_id for attachment in service.attachments),
         notes=notes,
+        main=main_name(spec),
     )
 
 

@@ -5,6 +5,7 @@ from typing import Final
 
 from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.resources.nodes import node_note, node_severity, node_state
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.model.dashboard import NodeRow
 
@@ -12,10 +13,12 @@ from swarmlet.model.dashboard import NodeRow
 MAX_HEALTHY_LAG: Final = 100
 
 
-def raft_role(_: ClusterModel, row: NodeRow) -> Span:
+def raft_role(cluster: ClusterModel, row: NodeRow) -> Span:
     if not row.reachable:
         return Span("not answering", "bad")
-    return Span("leader", "accent") if row.leader else Span("follower", "good")
+    if row.leader:
+        return Span("leader", "accent")
+    return Span("follower", node_severity(cluster, row) or "good")
 
 
 def raft_lag(cluster: ClusterModel, row: NodeRow) -> int:
@@ -31,12 +34,6 @@ def _lag(cluster: ClusterModel, row: NodeRow) -> Span:
     return Span(str(entries), "warn" if entries > MAX_HEALTHY_LAG else "")
 
 
-def _level(cluster: ClusterModel, row: NodeRow) -> str:
-    if not row.reachable:
-        return "bad"
-    return "warn" if raft_lag(cluster, row) > MAX_HEALTHY_LAG else ""
-
-
 def manager_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NodeRow]:
     return sorted((n for n in cluster.nodes.values() if n.manager), key=lambda row: row.name)
 
@@ -46,12 +43,13 @@ TABLE: Final[TableSpec] = TableSpec(
     columns=(
         ColumnSpec("MANAGER", lambda _, r: Span(r.name, "bold"), 10, 40),
         ColumnSpec("ROLE", raft_role, 13),
-        ColumnSpec("NODE", lambda _, r: Span(r.state, "good" if r.state == "ready" else "bad"), 12),
+        ColumnSpec("NODE", node_state, 12),
         ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 1),
         numeric_column("BEHIND", _lag, raft_lag, min_width=7, rank=2),
     ),
     rows=manager_rows,
     words=lambda _, r: f"{r.name} {r.addr}",
-    severity=_level,
+    severity=node_severity,
+    note=node_note,
     empty="no managers",
 )

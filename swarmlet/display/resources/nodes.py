@@ -5,7 +5,8 @@ from typing import Final
 
 from swarmlet.display import amounts
 from swarmlet.display.cells import NO_VALUE, Span, format_labels, sparkline
-from swarmlet.display.cluster import NOTHING, TREND, TREND_PERIODS, ClusterModel, trend
+from swarmlet.display.cluster import NOTHING, TREND, TREND_PERIODS, ClusterModel, problems_of, trend
+from swarmlet.display.resources.problems import mark_of, note_of
 from swarmlet.display.table import (
     ColumnSpec,
     ListScope,
@@ -25,7 +26,9 @@ def node_state(cluster: ClusterModel, row: NodeRow) -> Span:
         return Span(row.state, "bad" if row.state == "down" else "warn")
     if row.availability == "drain":
         return Span("draining" if cluster.task_counts.get(row.id) else "drained", "warn")
-    return Span("paused", "warn") if row.availability == "pause" else Span("ready", "good")
+    if row.availability == "pause":
+        return Span("paused", "warn")
+    return Span("ready", node_severity(cluster, row) or "good")
 
 
 def node_role(_: ClusterModel, row: NodeRow) -> Span:
@@ -54,15 +57,13 @@ def _trend(cluster: ClusterModel, row: NodeRow) -> Span:
     return Span(sparkline(values, row.nano_cpus), "busy")
 
 
-def node_severity(_: ClusterModel, row: NodeRow) -> str:
-    """``bad`` for a down node or unreachable manager, ``warn`` for a node that is not ready."""
-    if row.state == "down" or (row.manager and not row.reachable):
-        return "bad"
-    return "warn" if row.state != "ready" else ""
+def node_severity(cluster: ClusterModel, row: NodeRow) -> str:
+    return mark_of(problems_of(cluster, "node", row.id))
 
 
-def _status_note(_: ClusterModel, row: NodeRow) -> str:
-    return row.message if row.state != "ready" else ""
+def node_note(cluster: ClusterModel, row: NodeRow) -> str:
+    state = row.message if row.state != "ready" else ""
+    return note_of(problems_of(cluster, "node", row.id)) or state
 
 
 def node_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NodeRow]:
@@ -108,7 +109,7 @@ TABLE: Final[TableSpec] = TableSpec(
     rows=node_rows,
     words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {node_labels(r)}",
     severity=node_severity,
-    note=_status_note,
+    note=node_note,
     labels=lambda r: r.labels,
     empty="no nodes",
 )

@@ -4,27 +4,23 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display.cells import NO_VALUE, Span
-from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.cluster import ClusterModel, problems_of
+from swarmlet.display.resources.problems import mark_of, note_of
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.model.dashboard import RouteRow
 from swarmlet.model.https.requests import format_latency
-
-#: The share of failed requests above which a route has a problem.
-FAILING: Final = 0.05
 
 
 def _error_rate(row: RouteRow) -> float:
     return min(1.0, row.errors / max(1, row.requests))
 
 
-def route_severity(_: ClusterModel, row: RouteRow) -> str:
-    """``bad`` for a route with many failed requests, ``warn`` for any other problem, else ""."""
-    return "bad" if _error_rate(row) > FAILING else "warn" if row.problem else ""
+def route_severity(cluster: ClusterModel, row: RouteRow) -> str:
+    return mark_of(problems_of(cluster, "service", _service_name(cluster, row)))
 
 
-def _note(_: ClusterModel, row: RouteRow) -> str:
-    failures = f"{row.errors} of {row.requests} requests failed in the last minute"
-    return "; ".join(filter(None, (failures if _error_rate(row) > FAILING else "", row.problem)))
+def _note(cluster: ClusterModel, row: RouteRow) -> str:
+    return note_of(problems_of(cluster, "service", _service_name(cluster, row))) or row.problem
 
 
 def _service_name(cluster: ClusterModel, row: RouteRow) -> str:
@@ -39,12 +35,14 @@ def _rate(_: ClusterModel, row: RouteRow) -> Span:
     return Span(f"{text}+", "warn") if row.partial else Span(text)
 
 
-def _errors(_: ClusterModel, row: RouteRow) -> Span:
+def _errors(cluster: ClusterModel, row: RouteRow) -> Span:
     if not row.requests:
         return NO_VALUE
     rate = _error_rate(row)
     text = f"{100 * rate:.1f} %" if 0 < rate < 0.1 else f"{100 * rate:.0f} %"
-    return Span("<0.1 %" if 0 < rate < 0.001 else text, "bad" if rate > FAILING else "")
+    return Span(
+        "<0.1 %" if 0 < rate < 0.001 else text, route_severity(cluster, row) if rate else ""
+    )
 
 
 def _latency(milliseconds: int) -> Span:

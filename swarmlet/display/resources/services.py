@@ -4,9 +4,21 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import HALTED, Span, format_mode, sparkline
-from swarmlet.display.cluster import NOTHING, TREND, TREND_PERIODS, ClusterModel, TaskSummary, trend
+from swarmlet.display.cells import HALTED, UPDATING, Span, format_mode, sparkline
+from swarmlet.display.cluster import (
+    NOTHING,
+    TREND,
+    TREND_PERIODS,
+    ClusterModel,
+    TaskSummary,
+    blocking_reason,
+    problems_of,
+    service_health,
+    task_summary,
+    trend,
+)
 from swarmlet.display.ports import short_ports
+from swarmlet.display.resources.problems import mark_of, note_of
 from swarmlet.display.table import (
     ColumnSpec,
     ListScope,
@@ -16,26 +28,13 @@ from swarmlet.display.table import (
     usage_column,
 )
 from swarmlet.model.dashboard import HealthSummary, ResourceUsage, ServiceRow, image_version
+from swarmlet.model.problems import ClusterProblem
 
-#: The states of an update that is in progress.
-UPDATING: Final = frozenset({"updating", "rollback_started"})
 BAR: Final = 8
-
-_NONE: Final = TaskSummary()
-
-
-def task_summary(cluster: ClusterModel, row: ServiceRow) -> TaskSummary:
-    """The summary of a service's tasks; empty if it has none."""
-    return cluster.summaries.get(row.id, _NONE)
 
 
 def is_job(row: ServiceRow) -> bool:
     return row.mode.endswith("-job")
-
-
-def service_health(cluster: ClusterModel, row: ServiceRow) -> HealthSummary:
-    """A service's health from the manager, or derived from its tasks for version 0.1."""
-    return row.health or task_summary(cluster, row).legacy_health
 
 
 def ready_count(cluster: ClusterModel, row: ServiceRow) -> int:
@@ -50,15 +49,7 @@ def is_converged(cluster: ClusterModel, row: ServiceRow) -> bool:
 
 
 def service_severity(cluster: ClusterModel, row: ServiceRow) -> str:
-    """``bad`` for a failing service, ``warn`` for a blocked one, else ""."""
-    summary = service_health(cluster, row)
-    if row.update in HALTED:
-        return "bad"
-    if summary.cause == "check-fails":
-        return "warn"
-    if not summary.reason or (is_converged(cluster, row) and row.update not in UPDATING):
-        return "warn" if row.name in cluster.unhealthy else ""
-    return "bad" if summary.cause in ("failing", "failed") else "warn"
+    return mark_of(problems_of(cluster, "service", row.name))
 
 
 def format_replicas(cluster: ClusterModel, row: ServiceRow) -> Span:
@@ -81,17 +72,20 @@ def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
     if is_job(row) and ready_count(cluster, row) < row.wanted and summary.running:
         return Span(f"{summary.running} running", "busy")
     if is_converged(cluster, row):
-        if service_severity(cluster, row):  # such as a crash loop, between two crashes
-            return Span("check fails" if summary.cause == "check-fails" else "unstable", "warn")
-        complete = summary.completed or (summary.ended and not summary.running)
-        word = "asleep" if summary.asleep else "complete" if complete else ""
-        return Span(word, "dim") if word else Span("")
-    failed = service_severity(cluster, row) == "bad"
-    return (
-        Span(summary.cause, "bad")
-        if failed
-        else _pending_summary(cluster, task_summary(cluster, row))
-    )
+        return _converged_state(summary, problems_of(cluster, "service", row.name))
+    if summary.reason and summary.cause in ("failing", "failed"):
+        return Span(summary.cause, service_severity(cluster, row) or "busy")
+    return _pending_summary(cluster, task_summary(cluster, row))
+
+
+def _converged_state(summary: HealthSummary, problems: Sequence[ClusterProblem]) -> Span:
+    if summary.cause == "check-fails":
+        return Span("check fails", mark_of(problems) or "warn")
+    if problems:
+        return Span(problems[0].severity.name.lower(), mark_of(problems))
+    complete = summary.completed or (summary.ended and not summary.running)
+    word = "asleep" if summary.asleep else "complete" if complete else ""
+    return Span(word, "dim") if word else Span("")
 
 
 def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> Span:
@@ -132,10 +126,7 @@ def format_ports(row: ServiceRow) -> str:
 
 
 def service_note(cluster: ClusterModel, row: ServiceRow) -> str:
-    if not service_severity(cluster, row):
-        return ""
-    reason = service_health(cluster, row).reason
-    return reason or (row.message if row.update in HALTED else cluster.unhealthy.get(row.name, ""))
+    return note_of(problems_of(cluster, "service", row.name)) or blocking_reason(cluster, row)
 
 
 def _urgency(cluster: ClusterModel, row: ServiceRow) -> int:

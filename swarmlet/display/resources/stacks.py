@@ -6,8 +6,9 @@ from operator import attrgetter
 from typing import Final
 
 from swarmlet.display.cells import Span
-from swarmlet.display.cluster import NOTHING, ClusterModel
+from swarmlet.display.cluster import NOTHING, ClusterModel, problems_of
 from swarmlet.display.resources import services
+from swarmlet.display.resources.problems import mark_of, note_of
 from swarmlet.display.table import (
     ColumnSpec,
     ListScope,
@@ -40,8 +41,7 @@ def stack_rows(cluster: ClusterModel, _: ListScope) -> Sequence[StackRow]:
 
 
 def stack_severity(cluster: ClusterModel, row: StackRow) -> str:
-    levels = {services.service_severity(cluster, service) for service in row.services}
-    return "bad" if "bad" in levels else "warn" if "warn" in levels else ""
+    return mark_of(problems_of(cluster, "stack", row.id))
 
 
 def _services(cluster: ClusterModel, row: StackRow) -> Span:
@@ -59,11 +59,6 @@ def _usage(cluster: ClusterModel, row: StackRow) -> ResourceUsage:
     return sum((services.service_usage(cluster, service) for service in row.services), NOTHING)
 
 
-def _status_note(cluster: ClusterModel, row: StackRow) -> str:
-    notes = [(service.name, services.service_note(cluster, service)) for service in row.services]
-    return next((f"{name}: {text}" for name, text in notes if text), "")
-
-
 TABLE: Final[TableSpec] = TableSpec(
     name="stacks",
     columns=(
@@ -79,6 +74,6 @@ TABLE: Final[TableSpec] = TableSpec(
     rows=stack_rows,
     words=lambda _, r: f"{r.id} {' '.join(service.name for service in r.services)}",
     severity=stack_severity,
-    note=_status_note,
+    note=lambda c, r: note_of(problems_of(c, "stack", r.id)),
     empty="no stacks yet: swarmlet stack deploy -c FILE NAME",
 )

@@ -5,8 +5,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import Any, Final, NamedTuple
 
-from swarmlet.display.cells import ENDED, Span
-from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.cells import ENDED, UPDATING, Span
+from swarmlet.display.cluster import ClusterModel, service_health
 from swarmlet.display.resources import nodes, routes, services, tasks
 from swarmlet.display.table import ListScope, TableSpec
 from swarmlet.features.web.core.places import PAGE_ROWS, PagePlace, link, log_span
@@ -50,13 +50,13 @@ def service_status(cluster: ClusterModel, row: ServiceRow) -> Span:
     """The dashboard's cell for a service's state, with words for its bar and its empty cell."""
     state = services.service_state(cluster, row)
     severity = services.service_severity(cluster, row)
-    if row.update in services.UPDATING:
+    if row.update in UPDATING:
         verb = "rolling back" if row.update == "rollback_started" else "updating"
-        updated = services.service_health(cluster, row).updated
+        updated = service_health(cluster, row).updated
         return Span(f"{verb} {updated}/{row.wanted}", severity or state.style)
     if state.text:
         return Span(state.text, severity or state.style)
-    if services.service_health(cluster, row).running:
+    if service_health(cluster, row).running:
         return Span("running", "good")
     return Span("idle" if services.is_job(row) else "no tasks", "dim")
 
@@ -121,7 +121,7 @@ def count_troubled(cluster: ClusterModel) -> int:
 def count_starting(cluster: ClusterModel) -> int:
     """The number of services, other than jobs, that lack running tasks outside of an update."""
     return sum(
-        not (services.is_job(row) or row.update in services.UPDATING)
+        not (services.is_job(row) or row.update in UPDATING)
         and not services.is_converged(cluster, row)
         and services.ready_count(cluster, row) < row.wanted
         for row in cluster.services.values()

@@ -83,7 +83,7 @@ def _service_reasons(cluster: ClusterModel, row: ServiceRow, width: int) -> Iter
     """Yield the lines ``why`` (the problem) and ``update`` of a service's detail page."""
     reason = services.service_note(cluster, row)
     yield from _wrapped("why", Span(reason, services.service_severity(cluster, row)), width)
-    if row.message != reason:
+    if row.message not in reason:
         yield from _wrapped("update", Span(row.message), width)
 
 
@@ -112,8 +112,8 @@ def _service_facts(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterat
 
 def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
     yield "state", nodes.node_state(cluster, row)
-    if row.message:
-        yield "why", Span(row.message, nodes.node_severity(cluster, row))
+    if reason := nodes.node_note(cluster, row) or row.message:
+        yield "why", Span(reason, nodes.node_severity(cluster, row))
     yield "role", nodes.node_role(cluster, row)
     yield "address", Span(row.addr)
     yield (

@@ -6,9 +6,10 @@ from textwrap import wrap
 from typing import Final
 
 from swarmlet.display.actions import ACTIONS
+from swarmlet.display.amounts import format_count
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.resources import events
+from swarmlet.display.resources import events, problems
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.quantities import format_age
 from swarmlet.runtime.plain_text import one_line
@@ -43,14 +44,17 @@ def header(state: DashboardState) -> Line:
     right = (*freshness(state), Span(" "))
     left = [Span(" swarmlet ", "tab"), Span(f" {one_line(state.displayed_cluster.name)} ", "bold")]
     for part in _facts(state.displayed_cluster):
-        if line_width(left) + line_width(right) + display_width(part.text) + 2 > width:
+        if line_width(left) + line_width(right) + display_width(part.text) + 3 > width:
             break
         left += [Span("  "), part]
     return justify(left, right, width)
 
 
 def _facts(cluster: ClusterModel) -> Iterator[Span]:
-    """The header's facts about leader, managers and nodes, the most important first."""
+    """The header's facts about problems, managers and nodes, the most important first."""
+    if found := cluster.problems.found:
+        worst = max(found, key=lambda problem: problem.severity)
+        yield Span(format_count(len(found), "problem"), problems.problem_severity(worst))
     managers = [node for node in cluster.nodes.values() if node.manager]
     reachable = sum(node.reachable for node in managers)
     leader = cluster.nodes.get(cluster.raft.leader)

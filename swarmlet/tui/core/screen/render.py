@@ -115,7 +115,7 @@ def _summary(pane: Pane, cluster: ClusterModel) -> str:
     parts = [f"{len(pane.rows):,}".replace(",", " ")]
     table = TABLES[pane.table]
     problem_count = sum(bool(table.severity(cluster, row)) for row in pane.rows[:COUNTED])
-    if problem_count and not table.stream:
+    if problem_count and not table.stream and pane.table != "problems":
         parts.append(f"{problem_count} with problems")
     if pane.query:
         parts.append(f"filter {one_line(pane.query)}")

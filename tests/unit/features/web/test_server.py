@@ -195,7 +195,7 @@ async def test_a_crash_loop_is_not_shown_as_running_between_two_crashes(browser,
     await browser.log_in(VIEWER)
     async with browser.tab() as tab:
         html = await tab.view("/services", reason)
-    assert '"status warn">unstable' in html
+    assert '"status bad">degraded' in html
 
 
 async def test_users_text_stays_text(browser, api, finder):
