@@ -474,8 +474,9 @@ def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
         return False
     attempts = list(view.tasks_in_slot(task.slot_key))
     last = replaced_task(view, attempts)
-    if last is None:
-        return True
+    if last is None:  # a task whose node was away for a time still frees its room
+        stopping = (t for t in attempts if t.is_up and not t.is_active)
+        return not any(keeps_tasks(view.node(t.node_id)) for t in stopping)
     has_intermediate = any(
         last.spec_version < attempt.spec_version < task.spec_version for attempt in attempts
     )

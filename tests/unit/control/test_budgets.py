@@ -9,7 +9,7 @@ from swarmlet.control.budgets import budget_of
 from swarmlet.model.budgets import GROUP, MIN_AVAILABLE, NAME, Minimum
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, TaskState, TaskStatus, UpdateState
-from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.model.specs import Placement, PortConfig, UpdateConfig
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state.commands import ReportTasks, TaskAnnotation, TaskReport
 
@@ -150,6 +150,23 @@ def test_an_update_waits_for_a_missing_member_and_names_it():
     assert f"name-web.{missing.slot} to serve, since 2 of 3 must serve" in status.message
     assert "swarmlet service override name-web" in world.lines()[1]
     world.node_state("n2", NodeState.READY)
+    world.finish()
+    assert (world.images(), world.least) == (["app:2"] * 3, 2)
+
+
+def test_an_update_is_not_complete_while_a_member_that_came_back_still_stops():
+    ports = (PortConfig(target_port=80, published_port=80, publish_mode="host"),)
+    world = deployed(members(ports=ports))
+    world.node_state("n2", NodeState.DOWN)
+    world.go_on(seconds=20)
+    world.update(members(ports=ports, image="app:2"))
+    world.go_on(seconds=20)
+    world.node_state("n2", NodeState.READY)
+    (old,) = world.store.tasks_on_node("n2")
+    world.goal = lambda task: task.status.state if task.id == old.id else Cluster.goal(world, task)
+    world.go_on()
+    assert world.found().is_updating
+    del world.goal
     world.finish()
     assert (world.images(), world.least) == (["app:2"] * 3, 2)
 
