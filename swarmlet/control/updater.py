@@ -211,7 +211,8 @@ def ready_timeout(service: Service, task: Task) -> int:
     """The time that a task has to come to serve; 0 if it does not wait for that."""
     if task.status.unready:
         return serving.TIMEOUT.get(service.spec.labels, serving.DEFAULT_TIMEOUT)
-    is_starting = task.status.state is TaskState.STARTING
+    container = task.status.container
+    is_starting = task.status.state is TaskState.STARTING and container and container.pid
     return serving.TIMEOUT.get(service.spec.labels, 0) if is_starting else 0
 
 

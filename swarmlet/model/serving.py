@@ -27,10 +27,10 @@ MAX_PORTS: Final = 64
 _PORT_NUMBERS: Final = range(1, 1 << 16)
 
 
-def _parse_time(longest: int, text: str) -> int:
+def _parse_time(least: int, most: int, text: str) -> int:
     time = parse_duration(text)
-    if not NANOS <= time <= longest:
-        raise ValueError(f"must be between 1s and {format_duration(longest)}")
+    if not least <= time <= most:
+        raise ValueError(f"must be between {format_duration(least)} and {format_duration(most)}")
     return time
 
 
@@ -78,7 +78,7 @@ EXPOSE: Final = Label(
 )
 TIMEOUT: Final = Label(
     "swarmlet.ready.timeout",
-    partial(_parse_time, 24 * 3600 * NANOS),
+    partial(_parse_time, 5 * NANOS, 24 * 3600 * NANOS),
     "--ready-timeout",
     "TIME",
     "Time in which a new task must come to serve, or its update fails (default 5m).",
@@ -105,7 +105,7 @@ HTTP: Final = Label(
 )
 INTERVAL: Final = Label(
     "swarmlet.ready.interval",
-    partial(_parse_time, 3600 * NANOS),
+    partial(_parse_time, NANOS, 3600 * NANOS),
     "--ready-interval",
     "TIME",
     "Time between readiness checks (default 5s).",

@@ -87,7 +87,7 @@ def test_a_version_that_refuses_connections_is_rolled_back_with_the_reason(web):
 def test_a_version_that_never_listens_gets_no_client_and_is_rolled_back(web):
     with ThreadPoolExecutor() as pool:
         command = pool.submit(
-            release, web, "50%:1h,100%", "--env-add=PORT=81", "--ready-timeout=1s"
+            release, web, "50%:1h,100%", "--env-add=PORT=81", "--ready-timeout=5s"
         )
         answers = Counter()
         eventually(lambda: answers.update(visit(web, 3)) or command.done(), "the command ends")

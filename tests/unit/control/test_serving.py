@@ -7,7 +7,7 @@ from swarmlet.control.forwarding import task_record
 from swarmlet.control.placement.rebalancer import is_unsettled
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
-from swarmlet.model.objects import TaskState, TaskStatus, UpdateState
+from swarmlet.model.objects import ContainerStatus, TaskState, TaskStatus, UpdateState
 from swarmlet.model.serving import COMMAND, EXPOSE, HTTP, TIMEOUT
 from swarmlet.model.specs import UpdateConfig
 from swarmlet.runtime.clock import SECOND
@@ -85,6 +85,19 @@ def test_a_changing_reason_does_not_put_off_the_failure_of_an_update(world, labe
         world.pass_time(10)
     assert (world.now - began) // SECOND == seconds + 10
     assert "it did not serve in time: at " in world.found().update_status.message
+
+
+@pytest.mark.parametrize(("pid", "fails"), [(0, False), (7, True)])
+def test_a_time_that_is_set_also_limits_a_process_that_is_not_healthy_yet(world, pid, fails):
+    world.service(a_service(replicas=1))
+    world.run()
+    world.update(a_service(replicas=1, image="slow", labels={TIMEOUT.name: "10s"}))
+    world.run()
+    report(world, world.wanted()[0], TaskState.STARTING, container=ContainerStatus("c", pid))
+    for _ in range(3):
+        world.pass_time(10)
+        world.settle()
+    assert world.found().is_paused is fails
 
 
 @pytest.mark.parametrize("recovers", [True, False])
