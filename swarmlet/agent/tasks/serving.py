@@ -77,7 +77,7 @@ class ServingWatcher:
     async def _follow(self, handle: TaskHandle, container: Container) -> None:
         check = readiness_check(handle.task.spec.container.labels)
         judge = ServingJudge(container, handle.observed.status, has_check=check is not None)
-        began, check_at = trio.current_time(), -math.inf
+        began, check_at, port = trio.current_time(), -math.inf, 0
         while (rule := handle.task.serving) and _needs_watching(handle, container):
             ports: OpenPorts | None = OpenPorts()
             if watched_ports(rule, container):
@@ -85,9 +85,9 @@ class ServingWatcher:
             runs = handle.observed.state(handle.task) is TaskState.RUNNING
             judge.see_ports(rule, ports, runs=runs)
             if check and judge.listens_as_required and trio.current_time() >= check_at:
-                failure = await self._check(
-                    handle, container, check._replace(port=check.port or rule.http_port)
-                )
+                if not (runs and port):  # a later change of a route must not fail all tasks at once
+                    port = check.port or rule.http_port
+                failure = await self._check(handle, container, check._replace(port=port))
                 if failure is not None:
                     judge.see_check(failure, trio.current_time() - began)
                 pause = check.interval / SECOND if runs else WAITING_PAUSE

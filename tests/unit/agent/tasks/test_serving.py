@@ -9,10 +9,12 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.core.lifecycle import ObservedTask
+from swarmlet.agent.core.serving import Serving
 from swarmlet.agent.tasks import serving
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
 from swarmlet.engine.core.convert import Container
-from swarmlet.model.serving import COMMAND, ServingRule
+from swarmlet.model.objects import TaskState
+from swarmlet.model.serving import COMMAND, HTTP, ServingRule
 
 from tests.rig import task
 
@@ -70,18 +72,37 @@ class HangingEngine:
         return self.code
 
 
-async def test_a_command_that_hangs_is_not_started_again(nursery, autojump_clock):
-    engine = HangingEngine()
-    assignment = replace(task(labels={COMMAND.name: "check"}), serving=ServingRule())
-    handle = TaskHandle(assignment, ObservedTask(container=OWN))
-    watcher = serving.ServingWatcher(
+def watcher(engine=None):
+    return serving.ServingWatcher(
         engine,
         TaskHandles(),
         clock=lambda: 0,
         was_paused=lambda *_: False,
         describe=lambda _handle, result, _kind: result.output,
     )
-    watcher.watch(handle, nursery)
+
+
+async def test_the_check_of_a_running_task_keeps_its_port(nursery, autojump_clock, monkeypatch):
+    async def answer(_address, port, *_):
+        await trio.lowlevel.checkpoint()
+        return "" if port == 80 else "accepts no connection"
+
+    monkeypatch.setattr(serving, "http_problem", answer)
+    assignment = replace(task(labels={HTTP.name: "/"}), state=TaskState.RUNNING)
+    handle = TaskHandle(assignment, ObservedTask(container=OWN))
+    for port in (80, 81):
+        handle.task = replace(assignment, serving=ServingRule(http_port=port))
+        if port == 80:
+            watcher().watch(handle, nursery)
+        await trio.sleep(60)
+        assert handle.observed.serving == Serving()
+
+
+async def test_a_command_that_hangs_is_not_started_again(nursery, autojump_clock):
+    engine = HangingEngine()
+    assignment = replace(task(labels={COMMAND.name: "check"}), serving=ServingRule())
+    handle = TaskHandle(assignment, ObservedTask(container=OWN))
+    watcher(engine).watch(handle, nursery)
     await trio.sleep(100)
     assert (engine.started, handle.observed.serving.unready) == (1, "no result within 5s")
     engine.code = 0
