@@ -10,6 +10,14 @@ groups:
           summary: No manager knows a leader; tasks continue, but nothing can be changed
           description: Start the missing managers.
 
+      - alert: Problem
+        expr: sum by (kind) (swarmlet_problems) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} problems of the kind {{ $labels.kind }}"
+          description: "`swarmlet status` shows them, with the commands that help."
+
       - alert: NodeDown
         expr: swarmlet_nodes{state="down"} > 0
         for: 1m

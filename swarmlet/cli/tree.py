@@ -276,6 +276,7 @@ ROOT: Final[CommandTree] = {
     "rebalance": _entry(
         "placement:rebalance", "Move tasks to where a new deployment would put them"
     ),
+    "status": _entry("status:status", "List all problems of the cluster, the worst first"),
     "top": CommandEntry("swarmlet.tui.command:top", "Show the live dashboard"),
     "web": _entry("web:web", "Turn on the web page, and print a link that logs in"),
     "doctor": _entry("system.doctor:doctor", "Check this machine or all nodes, and fix problems"),

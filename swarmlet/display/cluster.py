@@ -151,7 +151,7 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
     periods: tuple[UsagePeriod, ...] = ()
     events: tuple[BoardEvent, ...] = ()
     problems: ProblemList = ProblemList()
-    #: Whether the manager sends ``problems``. For one up to version 0.3 the rows give them.
+    #: Whether the manager sends ``problems``. For one up to version 0.2 the rows give them.
     has_list: bool = False
     #: The problems by what they mark, the worst first; see :func:`problems_of`.
     marks: Mapping[tuple[str, str], Sequence[ClusterProblem]] = {}
@@ -220,7 +220,7 @@ def _marks(cluster: ClusterModel) -> dict[tuple[str, str], list[ClusterProblem]]
 
 
 def _problems_in_rows(cluster: ClusterModel) -> Iterator[ClusterProblem]:
-    """The problems that the rows show, for a manager up to version 0.3, which has no list."""
+    """The problems that the rows show, for a manager up to version 0.2, which has no list."""
     for node in cluster.nodes.values():
         if node.state != "ready" or (node.manager and not node.reachable):
             kind = (

@@ -18,6 +18,7 @@ from swarmlet.agent.core.serving import Serving
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.model.objects import TaskState, TaskStatus
+from swarmlet.model.quantities import format_bytes
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -201,7 +202,7 @@ def _cause(container: Container) -> str:
     if container.error:
         message += f": {container.error}"
     if container.oom_killed:
-        limit = f" of {container.memory_limit} bytes" if container.memory_limit else ""
+        limit = f" of {format_bytes(container.memory_limit)}" if container.memory_limit else ""
         message += f": out of memory, its limit{limit} was reached"
     return message
 

@@ -187,7 +187,7 @@ class BoardTables:
                 yield ident
                 continue
             row = task_row(lost_nodes.displayed_task(view, task), template(task.service_id))
-            if row.error:
+            if task.status.reason:  # the loss of its node is an event of the node
                 self._errors[ident] = row.state
                 # A new error in the same state is no event: nodes come and go while a task waits.
                 if row.state != before:

@@ -42,6 +42,11 @@ def is_unknown_route(error: SwarmletError) -> bool:
     return error.message == PAGE_NOT_FOUND
 
 
+def lacks_leader(stale_reason: str) -> bool:
+    """Whether an answer is marked as stale because the managers have no leader."""
+    return stale_reason.startswith("the swarm has no leader")
+
+
 def missing_name(error: RemoteError, kind: str, names: Iterable[str]) -> str:
     """The one of these names of which an error says, in Docker's words, that it is not found."""
     return next((name for name in names if error.message == f"{kind} {name} not found"), "")

@@ -10,6 +10,7 @@ import msgspec
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import FilterValues, list_options
+from swarmlet.cli.common.problems import ProblemReport, fetch_problems_or_doubt
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import OK, PROBLEM, WARNING
@@ -45,6 +46,7 @@ _COLUMNS: Final = (
     Column("POINTS TO", "PointsTo", 3),
 )
 
+_CERTIFICATE: Final = "its certificate: "
 _BAD_NAMES: Final = frozenset({NameState.MISSING, NameState.WRONG_NODE})
 _BAD_CERTIFICATES: Final = frozenset({"failed", "warning"})
 
@@ -66,9 +68,14 @@ def ls(app: App, wanted: FilterValues) -> None:
     routes = [route for report in reports for route in report.routes]
     nodes = max((report.nodes for report in reports), key=len)
     selected = sum(node.state is not ProxyState.EXCLUDED for node in nodes)
-    rows = [_row(route, selected) for route in routes]
+    listed = fetch_problems_or_doubt(app) if routes else ProblemReport()
+    rows = [_row(route, selected, listed) for route in routes]
     print_table(app, _COLUMNS, rows, key="Name")
-    for line in dict.fromkeys(line for report in reports for line in _warnings(report)):
+    services = {route.service for route in routes}
+    lines = [f"{p.title}; {p.reason}" for p in listed.found if p.service in services]
+    lines += (line for report in reports for line in _warnings(report, listed))
+    lines += [f"not everything was checked: {listed.doubt}"] if listed.doubt else []
+    for line in dict.fromkeys(lines):
         app.warn(line)
 
 
@@ -83,9 +90,10 @@ def _fetch(app: App, path: str, query: dict[str, str]) -> RoutesReport:
         return msgspec.convert(client.get(path, query), RoutesReport)
 
 
-def _row(route: RouteReport, selected_nodes: int) -> TableRow:
+def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> TableRow:
     certificate, dns = route.certificate, route.dns
     target = f"{route.service}:{route.port}"
+    titles = (problem.title for problem in listed.found if problem.service == route.service)
     return {
         "Name": route.url,
         "Host": route.host,
@@ -104,7 +112,7 @@ def _row(route: RouteReport, selected_nodes: int) -> TableRow:
         "ExpiresAt": certificate.expires_at if certificate else "",
         "PointsTo": dns.summary if dns else "",
         "Addresses": ", ".join(dns.addresses) if dns else "",
-        "Problems": "; ".join(_problems(route)),
+        "Problems": "; ".join((*titles, *_problems(route))),
     }
 
 
@@ -119,23 +127,24 @@ def _requests(route: RouteReport) -> str:
 def _problems(route: RouteReport) -> Iterator[str]:
     yield from route.problems
     if route.certificate and route.certificate.state in _BAD_CERTIFICATES:
-        yield f"its certificate: {route.certificate.message}"
+        yield _CERTIFICATE + route.certificate.message
     if route.dns and route.dns.state in _BAD_NAMES:
         yield f"the name {route.dns.message}"
 
 
-def _route_warnings(report: RoutesReport) -> Iterator[str]:
-    """A line for each problem of routes, with the routes that have it."""
+def _route_warnings(report: RoutesReport, listed: ProblemReport) -> Iterator[str]:
+    """A line for each fault of routes that is not listed as a problem, with its routes."""
     urls: dict[str, list[str]] = {}
     for route in report.routes:
         for problem in _problems(route):
-            urls.setdefault(problem, []).append(route.url)
+            if not listed.explains(problem.removeprefix(_CERTIFICATE), route.service):
+                urls.setdefault(problem, []).append(route.url)
     yield from (f"{name_first(names)}: {problem}" for problem, names in urls.items())
     yield from report.inactive
 
 
-def _warnings(report: RoutesReport) -> Iterator[str]:
-    yield from _route_warnings(report)
+def _warnings(report: RoutesReport, listed: ProblemReport) -> Iterator[str]:
+    yield from _route_warnings(report, listed)
     yield from node_problem_lines(report.nodes)
 
 
@@ -157,11 +166,11 @@ def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
     pending = {r.host for r in report.routes if r.certificate and r.certificate.state == "pending"}
     if pending:
         app.note(f"no certificate yet for {name_first(sorted(pending))}; see swarmlet route ls")
-    for line in _warnings(report):
+    for line in _warnings(report, ProblemReport()):
         app.warn(line)
 
 
-def route_findings(app: App, *, cluster: bool) -> list[CheckResult]:
+def route_findings(app: App, listed: ProblemReport, *, cluster: bool) -> list[CheckResult]:
     """The findings of ``doctor`` about routes, and about the proxy of this node or of all nodes."""
     report = own = RoutesReport()
     with suppress(SwarmletError):  # an older daemon has neither route, and a worker only the first
@@ -174,9 +183,11 @@ def route_findings(app: App, *, cluster: bool) -> list[CheckResult]:
     advice = "swarmlet service why SERVICE has the details"
     problems = [
         CheckResult("cluster", ROUTES_CHECK, result, line, advice)
-        for line in _route_warnings(report)
+        for line in _route_warnings(report, listed)
     ]
-    findings += (_route_finding(route) for route in report.routes if not any(_problems(route)))
+    troubled = {problem.service for problem in listed.found}
+    calm = (r for r in report.routes if not (r.service in troubled or any(_problems(r))))
+    findings += map(_route_finding, calm)
     return findings + problems
 
 

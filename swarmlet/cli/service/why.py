@@ -11,12 +11,16 @@ from swarmlet.cli.common import ago, message_codes, services, task_lookup
 from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
 from swarmlet.cli.common.options import SERVICE, TASK
 from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.problems import fetch_problems_or_doubt
 from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
+from swarmlet.client.api import encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.naming import SIDECAR_LABEL
 from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.sidecars import main_name_in
 from swarmlet.runtime.plain_text import one_line
 
 #: The maximum number of tasks listed with the same problem. A large service may have thousands.
@@ -34,7 +38,14 @@ def service(app: App, name: str) -> None:
         for conflict in services.port_conflicts(app)
         if conflict["ServiceID"] == details.id
     ]
-    lines = explanation_lines(status, details, has_conflicts=bool(conflicts))
+    report = fetch_problems_or_doubt(app)
+    group = _group_of(app, status) if report.found else set()
+    listed = list(report.lines(app, lambda problem: problem.service in group))
+    for line in listed:
+        app.out(line)
+    if report.doubt:
+        app.warn(f"not everything was checked: {report.doubt}")
+    lines = explanation_lines(status, details, objects=bool(listed or report.doubt or conflicts))
     lines += failure_log_tail(app, (problem.task_id for problem in status.problems))
     if any(reason.cause == SlotProblemCause.RESTARTING for reason in status.health.reasons):
         lines.append(
@@ -45,19 +56,26 @@ def service(app: App, name: str) -> None:
         app.out(one_line(line))
 
 
+def _group_of(app: App, status: ServiceProgress) -> set[str]:
+    """The names of a main service and its sidecars, which work only together."""
+    main = status.main or status.name
+    specs = (s["Spec"] for s in app.client.get("/services", encode_filters(label=[SIDECAR_LABEL])))
+    return {main, *(spec["Name"] for spec in specs if main_name_in(spec["Labels"]) == main)}
+
+
 def _title(topic: str) -> str:
     return topic.upper() if topic in {"http", "tls"} else topic.capitalize()
 
 
 def explanation_lines(
-    status: ServiceProgress, details: ApiService, *, has_conflicts: bool = False
+    status: ServiceProgress, details: ApiService, *, objects: bool = False
 ) -> list[str]:
-    """Explain a service's state. It is called healthy only if no other line has a problem."""
+    """Explain a service's state. It is not called healthy if the caller ``objects``."""
     name, status = status.name, status._replace(ends_in_step=False)
     warnings = [f"  {warning}" for warning in status.remarks]
     notes, unheard = status.health.notes, status.health.unheard_nodes
     has_bad_notes = any(note.topic in {"label", "network", "http", "tls"} for note in notes)
-    has_objections = has_conflicts or has_bad_notes or bool(status.troubles)
+    has_objections = objects or has_bad_notes or bool(status.troubles)
     if status.scheduled:
         lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
         lines += _explain_problems(status)

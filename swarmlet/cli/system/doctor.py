@@ -16,6 +16,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.problems import ProblemReport, fetch_problems, fetch_problems_or_doubt
 from swarmlet.cli.common.table import TableRow, render_table
 from swarmlet.cli.common.tasks import NameCache, fetch_tasks
 from swarmlet.cli.diagnostics import (
@@ -60,11 +61,16 @@ _CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum", "roles"})
 #: The check for programs on the hosts whose ports a service publishes.
 _PORTS: Final = "published-ports"
 
-#: The checks that have findings only where HTTP routes exist.
-_ROUTE_CHECKS: Final = frozenset({PROXY_CHECK, ROUTES_CHECK})
-
 #: The check of the receivers of notifications, which has findings only if there are any.
 _NOTIFICATIONS: Final = "notifications"
+
+#: The check that shows the list of problems, and those that have a part of it under their name.
+_PROBLEMS: Final = "problems"
+_VOLUMES: Final = "volumes"
+_CHECK_BY_KIND: Final = {"volume": _VOLUMES, "route": ROUTES_CHECK, "certificate": ROUTES_CHECK}
+
+#: The checks that ask a manager, also without ``--cluster``.
+_OF_MANAGERS: Final = frozenset({_PROBLEMS, _VOLUMES, PROXY_CHECK, ROUTES_CHECK, _NOTIFICATIONS})
 
 #: The checks that ``--cluster`` replaces with checks between pairs of nodes.
 _BY_PAIRS: Final = frozenset({"firewall", "peers"})
@@ -122,20 +128,18 @@ def doctor(app: App, *, cluster: bool, mend: tuple[str, ...], only: tuple[str, .
             advice="run it on that machine; for this machine: swarmlet --context default doctor "
             "--fix NAME",
         )
+    listed = ProblemReport()
     if cluster:
-        findings = _cluster(app, only)
+        findings = _cluster(app, only, listed := fetch_problems_or_doubt(app))
     else:
-        findings = _check_local(
-            app, mend, _validate_checks(only, [*CHECKS, *_ROUTE_CHECKS, _NOTIFICATIONS])
-        )
-        if not mend and (wanted := _ROUTE_CHECKS.intersection(only or _ROUTE_CHECKS)):
-            findings += [f for f in route_findings(app, cluster=False) if f.check in wanted]
-        if not mend and (not only or _NOTIFICATIONS in only):
-            findings += _notification_findings(app)
-    if not (cluster or only or mend):
-        with suppress(SwarmletError):  # needs a manager with a quorum
-            findings += _protection_findings(_volume_groups(app, ALIVE_WITHIN))
+        findings = _check_local(app, mend, _validate_checks(only, [*CHECKS, *_OF_MANAGERS]))
+        wanted = set() if mend else _OF_MANAGERS.intersection(only or _OF_MANAGERS)
+        with suppress(SwarmletError):  # needs a manager; other checks report a silent daemon
+            listed = fetch_problems(app) if wanted else listed
+        findings += [f for f in _manager_findings(app, listed, wanted) if f.check in wanted]
     print_findings(app, findings, SHOWN, lambda rows: _draw_table(app, rows, findings))
+    if listed.found and not only:
+        app.note(f"swarmlet status lists the cluster's {count_of(len(listed.found), 'problem')}.")
     results = [finding.result for finding in findings]
     summary = checks.summarize_results(results)
     if PROBLEM in results:
@@ -157,7 +161,7 @@ def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) 
 def check_hosts(app: App) -> Sequence[CheckResult]:
     """Run all checks: of all nodes on a manager, and otherwise of this node."""
     if app.swarm_info().get("ControlAvailable"):
-        return _cluster(app, ())
+        return _cluster(app, (), fetch_problems_or_doubt(app))
     return [*_check_local(app, (), ()), *check_all_networks(app)]
 
 
@@ -221,7 +225,7 @@ def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResu
 # --- all nodes -----------------------------------------------------------------------------------
 
 
-def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
+def _cluster(app: App, selected: Sequence[str], listed: ProblemReport) -> list[CheckResult]:
     """Run the checks of the cluster, of each node, of the networks and of the volumes."""
     nodes = list_check_targets(app)
     up = [node for node in nodes if node.up]
@@ -251,9 +255,7 @@ def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
             if node.id in replies.keys() - facts.keys()
         ),
         *network_checks.evaluate_network_checks(nodes, networks, failures),
-        *_volume_findings(app),
-        *route_findings(app, cluster=True),
-        *_notification_findings(app),
+        *_manager_findings(app, listed, _OF_MANAGERS, cluster=True),
     ]
     available = dict.fromkeys(
         [
@@ -261,8 +263,7 @@ def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
             _PORTS,
             _IDENTITY,
             _STATE,
-            *sorted(_ROUTE_CHECKS),
-            _NOTIFICATIONS,
+            *sorted(_OF_MANAGERS),
             *(finding.check for finding in findings),
         ]
     )
@@ -297,6 +298,27 @@ def _node_findings(
                 yield CheckResult(node.name, verdict.check, verdict.result, verdict.detail, fix)
 
 
+def _manager_findings(
+    app: App, listed: ProblemReport, wanted: Collection[str], *, cluster: bool = False
+) -> Iterator[CheckResult]:
+    """The cluster's list of problems, and what else a manager knows of its features."""
+    for problem in listed.found:
+        check = _CHECK_BY_KIND.get(problem.kind.partition("-")[0], _PROBLEMS)
+        is_bad = problem.severity in {"outage", "degraded"} or problem.kind == "route-unserved"
+        result = PROBLEM if is_bad else WARNING
+        yield CheckResult(
+            "cluster", check, result, f"{problem.title}; {problem.reason}", problem.advice
+        )
+    if listed.doubt:
+        yield CheckResult("cluster", _PROBLEMS, WARNING, f"not all was checked: {listed.doubt}")
+    if _VOLUMES in wanted:
+        yield from _volume_findings(app, cluster=cluster)
+    if PROXY_CHECK in wanted or ROUTES_CHECK in wanted:
+        yield from route_findings(app, listed, cluster=cluster)
+    if _NOTIFICATIONS in wanted:
+        yield from _notification_findings(app)
+
+
 def _notification_findings(app: App) -> Iterator[CheckResult]:
     try:
         with closing(app.client_with_timeout(timeout=ALIVE_WITHIN)) as client:
@@ -312,25 +334,18 @@ def _notification_findings(app: App) -> Iterator[CheckResult]:
         yield CheckResult("cluster", _NOTIFICATIONS, OK, describe_silence(silence))
 
 
-def _volume_groups(app: App, seconds: float) -> Sequence[Json]:
-    with closing(app.client_with_timeout(timeout=seconds)) as client:
-        return client.find("/swarmlet/volume-protection") or ()
-
-
-def _protection_findings(groups: Sequence[Json]) -> Iterator[CheckResult]:
+def _volume_findings(app: App, *, cluster: bool) -> Iterator[CheckResult]:
+    """Report the protected volumes, and for the ``cluster`` agents' warnings about others."""
+    groups: Sequence[Json] = ()
+    client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT if cluster else ALIVE_WITHIN)
+    with suppress(*() if cluster else [SwarmletError]), closing(client):  # needs a manager
+        groups = client.find("/swarmlet/volume-protection") or ()
     for group in groups:
-        where, title = group["Node"] or "cluster", " + ".join(group["Names"])
         if group["Node"] and not group["Problems"]:
-            yield CheckResult(where, "volumes", OK, f"{title}: {group['AtRisk']}")
-        for problem in group["Problems"]:
-            detail = f"{title}: {problem['Message']} ({group['AtRisk']})"
-            fix = problem["Advice"] or f"see swarmlet volume inspect {group['Names'][0]}"
-            yield CheckResult(where, "volumes", WARNING, detail, fix)
-
-
-def _volume_findings(app: App) -> Iterator[CheckResult]:
-    """Report the protection of managed volumes, and agents' warnings about other volumes."""
-    yield from _protection_findings(groups := _volume_groups(app, NODE_CHECK_TIMEOUT))
+            detail = f"{' + '.join(group['Names'])}: {group['AtRisk']}"
+            yield CheckResult(group["Node"], _VOLUMES, OK, detail)
+    if not cluster:
+        return
     named = {problem["Message"] for group in groups for problem in group["Problems"]}
     tasks = fetch_tasks(app, encode_filters(**{"desired-state": ["running"]}))
     running = [t for t in tasks if t.status.state == "running" and t.status.err]

@@ -23,7 +23,7 @@ EXIT_STATUSES: Final = (
     ("6", "the daemon cannot be reached, or cannot answer now"),
     ("7", "not allowed, or not confirmed"),
     ("8", "a file or a spec is wrong"),
-    ("9", "accepted, but what runs is not what was asked for"),
+    ("9", "accepted, but what runs is not what was asked for; of status: a problem"),
     ("16", "Docker supports this, swarmlet does not; the message says why"),
     ("130", "interrupted"),
 )

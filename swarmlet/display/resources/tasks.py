@@ -96,7 +96,7 @@ def task_error(cluster: ClusterModel, task: TaskRow) -> str:
     message = first_error(
         t for t in service_tasks if _slot_key(t) == _slot_key(task) and t.created < task.created
     )
-    return f"previous task: {message}" if message else ""
+    return f"previous task: {message.removeprefix('task: ')}" if message else ""
 
 
 def _slot_key(task: TaskRow) -> tuple[int, str]:

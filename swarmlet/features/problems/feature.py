@@ -6,7 +6,9 @@ from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.routing import VIEW, routes
 from swarmlet.features.base import Feature
+from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
+from swarmlet.model.problem_groups import group_problems
 from swarmlet.model.problems import ClusterProblem
 
 
@@ -31,10 +33,11 @@ async def list_problems(call: ApiCall) -> ApiResponse:
     finder = call.backend.part(ProblemFinder)
     if not call.stale_reasons and not await finder.refresh():
         call.stale_reasons.append("the leader has not reported on disks, managers and routes")
-    problems = await finder.find(call.backend.view())
+    groups = group_problems(await finder.find(call.backend.view()))
+    problems = (problem for group in groups for problem in group.members)
     return ApiResponse([problem_to_json(p) | {"CausedBy": p.caused_by} for p in problems])
 
 
 ROUTES: Final = routes(("GET", "/swarmlet/problems", VIEW, list_problems))
 
-PROBLEMS: Final = Feature(routes=ROUTES, parts=(ProblemFinder,))
+PROBLEMS: Final = Feature(routes=ROUTES, parts=(ProblemFinder, ProblemMetrics))

@@ -4,6 +4,7 @@ import json
 
 import msgspec
 import pytest
+from swarmlet.cli.common.problems import ProblemReport
 from swarmlet.cli.https.route import route_findings
 from swarmlet.model.https.reports import (
     CertificateReport,
@@ -241,7 +242,7 @@ def test_service_with_a_faulty_route_does_not_run_as_asked(api, cli, topic, is_h
 )
 def test_doctor_judges_each_proxy_and_each_route(api, cli, changes, result):
     report(api, msgspec.structs.replace(WORKING, **changes), RUNNING, BROKEN)
-    findings = route_findings(cli.app(), cluster=True)
+    findings = route_findings(cli.app(), ProblemReport(), cluster=True)
     assert [finding.result for finding in findings] == ["ok", "problem", result]
 
 

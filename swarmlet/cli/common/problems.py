@@ -1,0 +1,77 @@
+"""Fetches the cluster's list of problems, and prints its entries for all commands alike."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from typing import Final, NamedTuple
+
+import msgspec
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common import ago
+from swarmlet.client.api import RemoteError
+from swarmlet.errors import SwarmletError
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
+
+#: Timeout in seconds. The leader waits some seconds for a silent node.
+_TIMEOUT: Final = 20.0
+
+
+class ApiProblem(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """An entry of ``/swarmlet/problems``. Managers of 0.3 send no severity and no advice."""
+
+    id: str = msgspec.field(name="ID")
+    kind: str
+    object: str
+    stack: str = ""
+    service: str = ""
+    since: str | None = None
+    title: str
+    reason: str
+    severity: str = ""
+    advice: str = ""
+    caused_by: tuple[str, ...] = ()
+
+
+class ProblemReport(NamedTuple):
+    """The problems, worst first, and why the list may be old or incomplete."""
+
+    found: Sequence[ApiProblem] = ()
+    doubt: str = ""
+
+    def causes(self, problem: ApiProblem) -> list[str]:
+        return [p.title for cause in problem.caused_by for p in self.found if p.id == cause]
+
+    def lines(self, app: App, shown: Callable[[ApiProblem], bool] = bool) -> Iterator[str]:
+        """For each problem: what users notice, the cause, and the command that helps."""
+        for problem in filter(shown, self.found):
+            label = problem.severity or "problem"
+            colour = "yellow" if label == "warning" else "red"
+            age = ago.describe_age(problem.since or "", after="")
+            title = one_line(f": {problem.title}{f' (for {age})' if age else ''}")
+            yield console.join(app.colorize(label, colour), title)
+            details = [("why:", problem.reason), *(("from:", c) for c in self.causes(problem))]
+            details.append(("next:", problem.advice))
+            yield from (f"  {key:<6}{one_line(text)}" for key, text in details if text)
+
+    def explains(self, message: str, service: str) -> bool:
+        """Whether the reason of a service's listed problem has this message."""
+        return any(p.service == service and message in p.reason for p in self.found)
+
+
+def fetch_problems(app: App) -> ProblemReport:
+    """Fetch the problems that the caller may see. Raises SwarmletError."""
+    doubts: list[str] = []
+    with closing(app.client_with_timeout(timeout=_TIMEOUT)) as client:
+        client.on_stale = doubts.append
+        found = msgspec.convert(client.get("/swarmlet/problems"), list[ApiProblem])
+    return ProblemReport(found, "; ".join(doubts))
+
+
+def fetch_problems_or_doubt(app: App) -> ProblemReport:
+    """The same, for a command that also works without. A manager of 0.2 has no list to doubt."""
+    try:
+        return fetch_problems(app)
+    except SwarmletError as error:
+        has_no_list = isinstance(error, RemoteError) and error.status == 404
+        return ProblemReport(doubt="" if has_no_list else error.message)

@@ -1,0 +1,47 @@
+"""``swarmlet status``: the cluster's problems, with an exit status for monitors."""
+
+import click
+import msgspec
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import message_codes
+from swarmlet.cli.common.options import FORMAT
+from swarmlet.cli.common.output import count_of, print_objects
+from swarmlet.cli.common.problems import ProblemReport, fetch_problems
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.errors import NoQuorum, Unavailable
+
+
+@click.command(epilog=example("swarmlet status", "swarmlet status --format json"))
+@FORMAT
+@pass_app
+def status(app: App) -> None:
+    """List all problems of the cluster, the worst first. It needs a manager.
+
+    The exit status is 0 without a problem, 9 with any, 5 without a quorum, and 6 if not everything
+    could be checked. A deployer sees the problems of the nodes and of its own stacks.
+    """
+    report = fetch_problems(app)
+    _print(app, report)
+    if report.doubt:
+        app.warn(f"this list may be old or incomplete: {report.doubt}")
+    parts = app.client.get("/version").get("Components") or ()
+    if any(p["Name"] == "swarmlet" and p["Version"].startswith("0.3.") for p in parts):
+        app.warn("this manager runs swarmlet 0.3, which looks for fewer kinds of problems")
+    if message_codes.lacks_leader(report.doubt):
+        raise click.exceptions.Exit(NoQuorum.exit_status)
+    if report.found or report.doubt:
+        raise click.exceptions.Exit((DidNotConverge if report.found else Unavailable).exit_status)
+
+
+def _print(app: App, report: ProblemReport) -> None:
+    if app.quiet:
+        for problem in report.found:
+            app.out(problem.id)
+    elif app.style != "table":
+        print_objects(app, msgspec.to_builtins(report.found))
+    elif report.found:
+        for line in (count_of(len(report.found), "problem"), *report.lines(app)):
+            app.out(line)
+    elif not report.doubt:
+        app.out("No problems.")

@@ -1,0 +1,142 @@
+"""``status``, ``service why``, ``route ls`` and ``doctor`` show the manager's list of problems."""
+
+import json
+
+import pytest
+from swarmlet.errors import NoQuorum
+
+from tests.fakes import swarm
+from tests.unit.cli.https.test_routes import WORKING, deployed, report, routed
+from tests.unit.cli.system.test_doctor import HERE, shaped
+
+NO_LEADER = NoQuorum(reachable=1, needed=2).message
+UNREPORTED = "the leader has not reported on disks, managers and routes"
+
+
+def entry(kind, name, title, **more):
+    fields = {"ID": f"{kind}/{name}", "Kind": kind, "Object": name, "Stack": "", "Service": ""}
+    fields |= {"Since": None, "Title": title, "Reason": f"reason of {name}", "CausedBy": []}
+    return fields | {"Severity": "warning", "Advice": ""} | more
+
+
+NODE = entry("node-down", "w1", "node w1 is down")
+WEB = entry(
+    *("kind-of-the-future", "web", "web is down"),
+    Service="web",
+    Severity="outage",
+    Advice="swarmlet service why web",
+    CausedBy=[NODE["ID"]],
+)
+
+
+@pytest.fixture(autouse=True)
+def _version(api):
+    api.on("GET /version", {"Components": [{"Name": "swarmlet", "Version": "0.4.0"}]})
+
+
+def listing(api, *entries, stale=""):
+    api.on("GET /swarmlet/problems", list(entries))
+    if stale:
+        api.headers["Swarmlet-Stale"] = stale
+
+
+def test_status_is_one_calm_line_without_a_problem(api, cli):
+    listing(api)
+    assert cli("status") == (0, "No problems.\n", "")
+    assert cli("status", "--format", "json") == (0, "", "")
+
+
+def test_status_prints_what_users_notice_then_the_cause_then_the_command(api, cli):
+    listing(api, WEB, NODE)
+    done = cli("status")
+    assert (done.status, done.err) == (9, "")
+    assert done.out.splitlines() == [
+        "2 problems",
+        "outage: web is down",
+        "  why:  reason of web",
+        "  from: node w1 is down",
+        "  next: swarmlet service why web",
+        "warning: node w1 is down",
+        "  why:  reason of w1",
+    ]
+
+
+def test_status_prints_the_entries_or_their_ids_for_programs(api, cli):
+    listing(api, WEB, NODE)
+    done = cli("status", "--format", "json")
+    assert (done.status, [*map(json.loads, done.out.splitlines())]) == (9, [WEB, NODE])
+    assert cli("-q", "status").out.split() == [WEB["ID"], NODE["ID"]]
+
+
+@pytest.mark.parametrize(
+    ("stale", "entries", "status"),
+    [(NO_LEADER, (), 5), (NO_LEADER, (NODE,), 5), (UNREPORTED, (), 6), (UNREPORTED, (NODE,), 9)],
+)
+def test_status_is_not_calm_about_what_was_not_checked(api, cli, stale, entries, status):
+    listing(api, *entries, stale=stale)
+    done = cli("status")
+    assert done.status == status
+    assert "No problems" not in done.out
+    assert f"may be old or incomplete: {stale}" in done.err
+
+
+@pytest.mark.parametrize("code", ["not-a-manager", "locked"])
+def test_status_fails_on_a_node_without_the_state(api, cli, code):
+    api.refuse("GET /swarmlet/problems", 503, "no state here", code=code)
+    assert cli("status")[:2] == (6, "")
+
+
+def test_status_reads_the_list_of_0_3_and_says_that_it_is_shorter(api, cli):
+    listing(api, {key: value for key, value in NODE.items() if key not in {"Severity", "Advice"}})
+    api.on("GET /version", {"Components": [{"Name": "swarmlet", "Version": "0.3.0"}]})
+    done = cli("status")
+    assert (done.status, done.out.splitlines()[1]) == (9, "problem: node w1 is down")
+    assert "fewer kinds of problems" in done.err
+
+
+@pytest.fixture
+def web(api):
+    service = swarm.health(routed("web", "a.test"), "running", running=1)
+    deployed(api, service)
+    report(api, WORKING)
+    sidecar = {"Spec": {"Name": "pool", "Labels": {"swarmlet.sidecar.of": "web"}}, "ID": "pool"}
+    api.on("GET /services", lambda request: [sidecar] if request.filters else [service])
+
+
+@pytest.mark.usefixtures("web")
+@pytest.mark.parametrize(("owner", "is_own"), [("web", True), ("pool", True), ("other", False)])
+def test_service_with_a_problem_in_its_group_does_not_run_as_asked(api, cli, owner, is_own):
+    listing(api, WEB | {"Service": owner}, NODE)
+    output = cli("service", "why", "web").out
+    assert output.startswith("outage: web is down") is is_own
+    assert ("runs as asked" not in output) is is_own
+
+
+@pytest.mark.usefixtures("web")
+def test_service_is_not_said_to_run_as_asked_if_the_list_is_unknown(api, cli):
+    api.refuse("GET /swarmlet/problems", 503, "not now", code="unavailable")
+    done = cli("service", "why", "web")
+    assert "runs as asked" not in done.out
+    assert "not everything was checked: not now" in done.err
+
+
+@pytest.mark.usefixtures("web")
+def test_route_list_shows_the_problems_of_its_services(api, cli):
+    listing(api, WEB, NODE)
+    assert cli("route", "ls").err == "warning: web is down; reason of web\n"
+    assert json.loads(cli("route", "ls", "--format", "json").out)["Problems"] == "web is down"
+
+
+@pytest.mark.usefixtures("web")
+def test_doctor_has_a_line_for_each_problem_and_passes_no_route_that_has_one(api, cli):
+    api.on("GET /swarmlet/host", shaped(HERE))
+    listing(api, WEB, NODE, entry("volume-unprotected", "data", "volume data is not protected"))
+    done = cli("doctor", "--format", "{{.Where}} {{.Check}} {{.Result}}")
+    assert [line for line in done.out.splitlines() if line.startswith("cluster")] == [
+        "cluster problems problem",
+        "cluster problems warning",
+        "cluster volumes warning",
+    ]
+    assert done.status == 1
+    assert "the cluster's 3 problems" in done.err
+    assert cli("doctor", "--only", "kernel").status == 0
