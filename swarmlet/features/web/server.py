@@ -28,6 +28,7 @@ from swarmlet.features.web.core.guards import is_known_host
 from swarmlet.features.web.core.places import parse_place
 from swarmlet.features.web.feeds import BoardFeeds
 from swarmlet.features.web.local_api import ApiHandler, LocalApi, api_path
+from swarmlet.features.web.logs import log_query, send_log_file
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.tab import BrowserTab
 from swarmlet.features.web.websocket import JsonSocket
@@ -74,6 +75,10 @@ class _Login(msgspec.Struct, frozen=True):
     code: str
 
 
+class _Download(msgspec.Struct, frozen=True):
+    address: str
+
+
 class _Visitor(NamedTuple):
     session_id: str
     session: WebSession
@@ -111,6 +116,7 @@ class WebServer:
         self._calls = {
             "/api/session": self._confirm_session,
             "/api/logout": self._log_out,
+            "/api/log": self._download_log,
             "/api/plan": self._plan_action,
             "/api/act": self._perform_action,
         }
@@ -219,6 +225,15 @@ class WebServer:
     async def _perform_action(self, exchange: Exchange, visitor: _Visitor) -> ApiResponse:
         request = await self._action_request(exchange, visitor)
         return ApiResponse({"lines": await actions.perform_action(visitor.api, request)})
+
+    async def _download_log(self, exchange: Exchange, visitor: _Visitor) -> None:
+        place = parse_place((await _body(exchange, _Download)).address)
+        if place.view != "logs":
+            raise InvalidInput("this address is not that of a log")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._cancel_at_end, visitor.session_id, nursery.cancel_scope)
+            await send_log_file(visitor.api, exchange, log_query(place, self._backend.now()))
+            nursery.cancel_scope.cancel()
 
     async def _serve_tab(self, exchange: Exchange) -> None:
         """Serve a tab's WebSocket. Its first message is the key, since it can have no header."""

@@ -4,6 +4,7 @@ A view is rendered after the previous one was sent. So a slow tab gets fewer, an
 """
 
 import json
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
@@ -11,14 +12,16 @@ import msgspec
 import trio
 
 from swarmlet.api.handler import Json
+from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.errors import SwarmletError
-from swarmlet.features.web.core.places import PagePlace, log_span, parse_place
+from swarmlet.features.web.core.places import PagePlace, parse_place
 from swarmlet.features.web.feeds import BoardFeed
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
+from swarmlet.features.web.logs import PageLine, log_query, read_log
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.websocket import JsonSocket
+from swarmlet.model.service_health import HealthReport, SlotProblemCause
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.plain_text import escape_controls, remove_escape_sequences
 from swarmlet.runtime.wakeup import Wakeup
 
 #: The shortest and the longest time between two messages with a view, in seconds.
@@ -28,13 +31,9 @@ HEARTBEAT: Final = 2.0
 #: Seconds for which a new view waits for its data, so that it appears in one piece.
 _FIRST_DATA_TIMEOUT: Final = 0.3
 
-#: Earlier lines that a log begins with, the most characters of a line, and lines in one message.
+#: Earlier lines that a log begins with, and lines in one message.
 LOG_LINES: Final = 500
-_LINE_CHARS: Final = 4000
 _LOG_BATCH: Final = 250
-
-#: The most tasks whose names a log keeps.
-_LOG_TASKS: Final = 10_000
 
 #: Entries of the audit log on the page.
 AUDIT_ENTRIES: Final = 100
@@ -59,6 +58,7 @@ def _source(place: PagePlace) -> _Source | None:
         "stack": _Source(api_path("/swarmlet/stacks/{}/deployments", place.name), 0.8),
         "jobs": _Source("/swarmlet/jobs"),
         "job": _Source(api_path("/swarmlet/jobs/{}", place.name), 0.8),
+        "notifications": _Source("/swarmlet/notifications", follows_rows=False),
         # These two call all nodes.
         "volumes": _Source("/swarmlet/volumes", 5.0, follows_rows=False),
         "audit": _Source(audit, 3.0, follows_rows=False, has_lines=True),
@@ -73,6 +73,7 @@ class _Visit:
         self.place = parse_place(address)
         self.data: Json = None
         self.error = ""
+        self.last_lines: list[PageLine] = []
         self.loaded = trio.Event()
         self.scope = trio.CancelScope()
 
@@ -129,6 +130,8 @@ class BrowserTab:
                 html = await self._send_view(visit, "")
                 if visit.place.view == "logs":
                     nursery.start_soon(self._follow_log, visit)
+                if visit.place.view == "service":
+                    nursery.start_soon(self._poll_last_lines, visit, changed)
                 while True:
                     await trio.sleep(PACE)
                     await changed.wait_until(trio.current_time() + HEARTBEAT)
@@ -140,7 +143,7 @@ class BrowserTab:
         cluster, stale_reason = self._feed.cluster, self._feed.stale_reason
         html = await self._renderer.render_view(
             visit.place, cluster, self._api.caller, data=visit.data, error=visit.error,
-            is_stale=bool(stale_reason),
+            is_stale=bool(stale_reason), last_lines=visit.last_lines,
         )  # fmt: skip
         node = cluster.nodes.get(self._node_id)
         await self._send(
@@ -175,44 +178,44 @@ class BrowserTab:
 
     async def _follow_log(self, visit: _Visit) -> None:
         """Send the matching lines of a service or a stack, then new ones as they are written."""
-        place, tasks = visit.place, dict[str, tuple[str, str]]()
 
-        async def forward(line: bytes) -> None:
-            update = msgspec.json.decode(line)
-            tasks.update({t["ID"]: (t["Name"], t["Node"]) for t in update.get("Tasks", ())})
-            lines = update.get("Lines", ())
+        async def forward(lines: list[PageLine], notes: list[str]) -> None:
             for start in range(0, len(lines), _LOG_BATCH):
-                batch = [_log_line(entry, tasks) for entry in lines[start : start + _LOG_BATCH]]
-                await self._send(visit, lines=batch)
+                batch = lines[start : start + _LOG_BATCH]
+                await self._send(visit, lines=[line.shortened(query["grep"]) for line in batch])
                 await trio.sleep(PACE / 4)  # a task that floods its log gets 5,000 lines a second
-            while len(tasks) > _LOG_TASKS:
-                del tasks[next(iter(tasks))]
-            if missing := update.get("Missing"):
-                await self._send(visit, notes=[entry["Message"] for entry in missing])
+            if notes:
+                await self._send(visit, notes=notes)
 
-        since, until = log_span(place, self._feed.cluster.at)
-        subject = {place.section.removesuffix("s"): place.name}
-        subject = {"task": place.option("task")} if place.option("task") else subject
+        query = log_query(visit.place, self._feed.cluster.at)
+        follow = "" if query["until"] else "1"
         while True:
             started_at = self._feed.cluster.at // SECOND
-            target = api_path(
-                "/swarmlet/logs", **subject, grep=place.option("q"), ignore_case="1", since=since,
-                until=until, last=str(LOG_LINES), follow="" if until else "1",
-            )  # fmt: skip
             try:
-                await self._api.follow(target, forward)
-                if until:
+                await read_log(self._api, forward, **query, last=str(LOG_LINES), follow=follow)
+                if not follow:
                     return
-                since = str(started_at)  # the browser skips the lines that it has
+                query["since"] = str(started_at)  # the browser skips the lines that it has
             except SwarmletError as error:
                 await self._send(visit, notes=[error.message])
             await trio.sleep(5 * HEARTBEAT)
 
+    async def _poll_last_lines(self, visit: _Visit, changed: Wakeup) -> None:
+        """Keep the end of the failing task's log. The view does not wait for that task's node."""
+        lines: list[PageLine] = []
 
-def _log_line(entry: Json, tasks: dict[str, tuple[str, str]]) -> list[Json]:
-    """A line for the browser: time, task ID, task name, node, whether it is stderr, and text."""
-    text = entry["Text"].rstrip("\r\n")
-    text = f"{text[:_LINE_CHARS]} …" if len(text) > _LINE_CHARS else text
-    name, node = tasks.get(entry["Task"], ("", ""))
-    plain = escape_controls(remove_escape_sequences(text))
-    return [entry["Time"], entry["Task"], name, node, entry.get("Stream") == 2, plain]
+        async def collect(part: list[PageLine], _notes: list[str]) -> None:
+            lines.extend(line.shortened() for line in part)
+
+        await visit.loaded.wait()
+        while True:
+            health = msgspec.convert((visit.data or {}).get("Health", {}), HealthReport)
+            lines.clear()
+            failed = (r.task_id for r in health.reasons if r.cause != SlotProblemCause.ENDED)
+            if task := failing_task(failed):
+                with suppress(SwarmletError):
+                    await read_log(self._api, collect, task=task, last=str(LAST_LINES))
+            if lines != visit.last_lines:
+                visit.last_lines = lines.copy()
+                changed.set()
+            await trio.sleep(HEARTBEAT)

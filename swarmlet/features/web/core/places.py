@@ -15,6 +15,7 @@ _LISTS: Final = (
     "volumes",
     "jobs",
     "events",
+    "notifications",
     "audit",
 )
 

@@ -4,6 +4,8 @@
 const SILENCE_MS = 6000; // the manager sends a message every 2 s
 const NEXT_ADDRESS_MS = 150000; // a browser waits two minutes for a silent address of a name
 const MAX_LOG_LINES = 3000;
+const FOLDED_CHARS = 160; // what is shown of a line that is more than twice as long
+const DOWNLOAD_MS = 600000;
 
 const $ = (selector, root = document) => root.querySelector(selector);
 const page = $("#page"), banner = $("#banner"), dialog = $("dialog"), toast = $("#toast");
@@ -30,6 +32,7 @@ async function call(name, body = {}, timeout = 40000) {
     body: JSON.stringify(body),
     signal: AbortSignal.timeout(timeout),
   });
+  if (response.headers.get("Content-Type") === "text/plain") return response.blob();
   const answer = await response.json();
   if (response.ok) return answer;
   const text = [answer.message, answer.advice].filter(Boolean).join("; ");
@@ -247,7 +250,7 @@ function addLines(lines) {
     logKeys.add(key);
     const line = Object.assign(element("div", "", isError ? "stderr" : ""), { key });
     const source = Object.assign(element("span", name), { title: `task ${task} on ${node}` });
-    line.append(element("time", formatTime(new Date(stamp))), source, highlighted(text, search));
+    line.append(element("time", formatTime(new Date(stamp))), source, folded(text, search));
     log.append(line);
     log.nameWidth = Math.max(log.nameWidth ?? 0, name.length);
   }
@@ -260,6 +263,30 @@ function addLines(lines) {
   if (follows && !log.contains(getSelection().isCollapsed ? null : getSelection().anchorNode)) {
     log.scrollTop = log.scrollHeight;
   }
+}
+
+// A long line is closed, and shows its beginning or the place of the match.
+function folded(text, search) {
+  if (text.length <= 2 * FOLDED_CHARS) return highlighted(text, search);
+  const start = Math.max(0, text.toLowerCase().indexOf(search ?? "") - FOLDED_CHARS / 4);
+  const part = `${start ? "… " : ""}${text.slice(start, start + FOLDED_CHARS)} …`;
+  const details = element("details", ""), summary = details.appendChild(element("summary", ""));
+  summary.append(highlighted(part, search), element("small", "long line"));
+  details.append(highlighted(text, search));
+  return details;
+}
+
+async function download(button) {
+  if (button.ariaDisabled === "true") return;
+  button.ariaDisabled = "true";
+  try {
+    const href = URL.createObjectURL(await call("log", { address: address() }, DOWNLOAD_MS));
+    Object.assign(element("a", ""), { href, download: button.dataset.download }).click();
+    URL.revokeObjectURL(href);
+  } catch (error) {
+    showToast([`The log was not downloaded: ${error.message}`], "bad");
+  }
+  button.ariaDisabled = "false";
 }
 
 function highlighted(text, search) {
@@ -378,6 +405,7 @@ addEventListener("click", (event) => {
   if (!target) return;
   if (target.matches("[data-action]")) openDialog(target);
   else if (target.matches("[data-confirm]")) confirmDialog();
+  else if (target.matches("[data-download]")) download(target);
   else if (target.matches("[data-close]")) dialog.close();
   else if (target.matches("[data-logout]")) logOut();
   else if (target.matches("#skip")) $("#main")?.focus();

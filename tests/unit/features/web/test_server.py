@@ -13,7 +13,6 @@ from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.features.web import server
 from swarmlet.features.web.core.places import parse_place
 from swarmlet.features.web.rendering import PageRenderer
-from swarmlet.features.web.tab import _log_line
 from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 
@@ -215,9 +214,20 @@ async def test_users_text_stays_text(browser, api, finder):
             assert "<img src=x" not in await tab.view(address, escape("<img src=x"))
 
 
-def test_a_log_line_loses_its_colours_and_spells_other_controls():
-    entry = {"Time": "t", "Task": "a", "Stream": 2, "Text": "\x1b[31mred\x1b[0m\u202e\n"}
-    assert _log_line(entry, {"a": ("web.1", "m1")}) == ["t", "a", "web.1", "m1", True, "red\\u202e"]
+async def test_only_an_admin_sees_receivers_and_silences_and_nobody_a_url(browser, api, ids):
+    url = "https://ann:word@hooks.example.org/topic"
+    await ask(api, "POST", "/swarmlet/receivers/create", {"URL": url, "Name": "pager"})
+    silence = {"Scope": "stack", "Name": "shop", "Duration": 10**12}
+    await ask(api, "POST", "/swarmlet/silences/create", silence)
+    await browser.log_in()
+    async with browser.tab() as tab:
+        html = await tab.view("/notifications", "pager")
+    assert "Stack shop is silenced" in html
+    assert "swarmlet notify unsilence --stack shop" in html
+    assert not re.search("word|example.org|topic", html)
+    await browser.log_in(DEPLOYER)
+    async with browser.tab() as tab:
+        assert "pager" not in await tab.view("/notifications", "Only admins")
 
 
 @pytest.mark.parametrize("address", ["/", "/services", "/nodes", "/map", "/events?page=99"])

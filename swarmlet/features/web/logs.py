@@ -1,0 +1,88 @@
+"""Reads logs for the page: the lines of a view, the same as a file, and a task's last lines."""
+
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from swarmlet.api.http.exchange import Exchange
+from swarmlet.features.web.core.guards import RESPONSE_HEADERS
+from swarmlet.features.web.core.places import PagePlace, log_span
+from swarmlet.features.web.local_api import LocalApi, api_path
+from swarmlet.model.dashboard import task_label
+from swarmlet.runtime.plain_text import escape_controls, remove_escape_sequences
+
+#: The most characters of a line on the page, and those that stay before a match.
+_LINE_CHARS: Final = 4000
+_BEFORE_MATCH: Final = 200
+
+#: The most tasks whose names a log keeps.
+_LOG_TASKS: Final = 10_000
+
+
+class PageLine(NamedTuple):
+    """A line as the browser gets it. ``task`` is an ID, and ``name`` that task's name."""
+
+    time: str
+    task: str
+    name: str
+    node: str
+    is_stderr: bool
+    text: str
+
+    def shortened(self, search: str = "") -> "PageLine":
+        """This line, or the part of it that has the searched text, with a mark at each cut."""
+        match = self.text.lower().find(search.lower())
+        start = match - _BEFORE_MATCH if match + len(search) > _LINE_CHARS else 0
+        end = start + _LINE_CHARS
+        text = "… " * (start > 0) + self.text[start:end] + " …" * (len(self.text) > end)
+        return self._replace(text=text)
+
+
+def log_query(place: PagePlace, now: int) -> dict[str, str]:
+    """The parameters that select the lines of a view of logs."""
+    since, until = log_span(place, now)
+    subject = {place.section.removesuffix("s"): place.name}
+    subject = {"task": place.option("task")} if place.option("task") else subject
+    return subject | {"grep": place.option("q"), "ignore_case": "1", "since": since, "until": until}
+
+
+async def read_log(
+    api: LocalApi, receive: Callable[[list[PageLine], list[str]], Awaitable[None]], **query: str
+) -> None:
+    """Pass each part of a log to a callback: its lines, and the notes about missing ones."""
+    tasks = dict[str, tuple[str, str]]()
+
+    async def decode(part: bytes) -> None:
+        update = msgspec.json.decode(part)
+        tasks.update({t["ID"]: (t["Name"], t["Node"]) for t in update.get("Tasks", ())})
+        lines = [
+            PageLine(
+                e["Time"],
+                e["Task"],
+                *tasks.get(e["Task"], ("", "")),
+                e["Stream"] == 2,
+                escape_controls(remove_escape_sequences(e["Text"].rstrip("\r\n"))),
+            )
+            for e in update.get("Lines", ())
+        ]
+        while len(tasks) > _LOG_TASKS:
+            del tasks[next(iter(tasks))]
+        await receive(lines, [entry["Message"] for entry in update.get("Missing", ())])
+
+    await api.follow(api_path("/swarmlet/logs", **query), decode)
+
+
+async def send_log_file(api: LocalApi, exchange: Exchange, query: dict[str, str]) -> None:
+    """Answer with all selected lines, uncut. The response begins only once the API has agreed."""
+
+    async def write(lines: list[PageLine], notes: list[str]) -> None:
+        if not exchange.started:
+            await exchange.start(200, [*RESPONSE_HEADERS, (b"Content-Type", b"text/plain")])
+        rows = [f"{x.time} {task_label(x.name, x.task)}@{x.node} | {x.text}\n" for x in lines]
+        rows += [f"swarmlet: {note}\n" for note in notes]
+        await exchange.send_promptly("".join(rows).encode())
+
+    await read_log(api, write, **query)
+    await write([], [])
+    await exchange.end()
