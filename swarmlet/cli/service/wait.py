@@ -22,6 +22,7 @@ from swarmlet.cli.service.convergence import (
     with_failing_checks,
 )
 from swarmlet.cli.service.progress import live_progress
+from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT
@@ -31,7 +32,7 @@ from swarmlet.runtime.plain_text import one_line
 _DIGITS: Final = re.compile(r"\d+")
 #: Seconds that tasks must keep running, unless the service's update settings have a monitor time.
 MONITOR: Final = 5.0
-#: The maximum number of problems or log lines shown for one service.
+#: The maximum number of problems shown for one service.
 SHOWN: Final = 3
 #: Seconds after which a global service without a suitable node counts as converged.
 NO_NODE: Final = 5.0
@@ -166,11 +167,9 @@ def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
 
 def failure_log_tail(app: App, task_ids: Iterable[str]) -> list[str]:
     """Fetch the last log lines of the most recently listed failed task, formatted to print."""
-    task_ids = list(filter(None, task_ids))
-    if not task_ids:
-        return []
-    lines = last_lines(app, task_ids[-1], SHOWN)
-    hint = f"  (end of its log; for all lines: swarmlet task logs {task_ids[-1]})"
+    task = failing_task(task_ids)
+    lines = last_lines(app, task, LAST_LINES) if task else []
+    hint = f"  (end of its log; for all lines: swarmlet task logs {task})"
     return [*(f"  | {line}" for line in lines), hint] if lines else []
 
 
