@@ -636,6 +636,19 @@ async def test_a_task_is_stopped_only_after_its_clients_have_left(fake, director
         await rig.until(assignment, TaskState.SHUTDOWN)
 
 
+async def test_a_group_waits_for_its_clients_only_once(fake, directory):
+    networks, main = BusyNetworks(), task()
+    sidecar = msgspec.structs.replace(task(), main_task=main.task_id)
+    async with running(fake.socket_path, directory / "state", places=networks) as rig:
+        rig.assign(main, sidecar)
+        await rig.until(sidecar, TaskState.RUNNING)
+        rig.assign(wanting(main, TaskState.SHUTDOWN), wanting(sidecar, TaskState.SHUTDOWN))
+        await networks.asked.wait()
+        networks.left.set()
+        networks.left = trio.Event()  # a second wait would never end
+        await rig.until(main, TaskState.SHUTDOWN)
+
+
 async def test_a_task_waits_until_the_last_holder_of_its_generic_resource_has_stopped(
     fake, directory
 ):
