@@ -96,7 +96,7 @@ def _print_steps(app: App, steps: Sequence[Json], *, dry: bool, fields: bool) ->
     for step in steps:
         if action := _ACTIONS.get(step["Action"]):
             differences = parse_fields(step["Differences"])
-            summary = f": {summarize_fields(differences)}" if differences else ""
+            summary = f": {text}" if (text := summarize_fields(differences)) else ""
             line = f"service {step['Service']}  {'would be' if dry else 'is'} {action}{summary}"
             (app.out if dry else app.note)(line)
             show_fields(app, differences if fields else ())

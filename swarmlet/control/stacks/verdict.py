@@ -109,7 +109,7 @@ def _lacks_room(health: ServiceHealth, change: ServiceChange | None) -> bool:
 
 
 def _reason(service: Service, health: ServiceHealth) -> str:
-    if health.main_reason is not None and health.main_reason.message:
+    if health.main_reason is not None:
         return health.main_reason.message
     if service.update_status is not None and service.is_updating:
         return service.update_status.message

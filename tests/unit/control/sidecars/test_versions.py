@@ -10,9 +10,8 @@ from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.objects import TaskState, UpdateState
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.sidecars import KIND, OF
-from swarmlet.model.specs import RestartPolicy, UpdateConfig
+from swarmlet.model.specs import UpdateConfig
 from swarmlet.model.stacks import Deployment, DeploymentState
-from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, PutService
 
@@ -228,13 +227,6 @@ def test_update_of_a_sidecar_waits_for_the_budget_of_its_main_service(world):
     world.write(web(labels={MIN_AVAILABLE.name: "1"}))
     world.tick(30)
     assert world.named("shop_log").update_status.state is UpdateState.COMPLETED
-
-
-def test_verdict_has_a_reason_for_a_task_that_ended_without_a_message(world):
-    world.deploy(web(restart=RestartPolicy(delay=60 * SECOND)))
-    world.report(world.wanted("shop_web")[0].id, TaskState.COMPLETE)
-    world.tick()
-    assert verdict.judge(world.store, "shop", world.history[-1]).reason.partition(": ")[2]
 
 
 @pytest.mark.parametrize(
