@@ -4,6 +4,7 @@ A feature adds one line: to :func:`admit`, or to :func:`swarmlet.control.admissi
 needs only the state, or to :func:`warnings`.
 """
 
+import re
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -117,8 +118,8 @@ def _with_group_labels(
     call: ApiCall, spec: ServiceSpec, old: Service | None
 ) -> tuple[ServiceSpec, list[str]]:
     """Keep a sidecar in its group: other clients ignore ``network_mode``, or replace all labels."""
-    is_own_client = call.exchange.request.header(b"user-agent").startswith("swarmlet/")
-    kept = spec if old is None or is_own_client else sidecars.in_same_group(spec, old.spec)
+    knows_groups = re.match(r"swarmlet/(?!0\.[12]\.)", call.exchange.request.header(b"user-agent"))
+    kept = spec if old is None or knows_groups else sidecars.in_same_group(spec, old.spec)
     warning = (
         f"service {spec.name} stays a sidecar of {main_name(kept)}, although the update lacks the "
         f"label; to take it out: swarmlet service update --label-rm {OF.name} {spec.name}"

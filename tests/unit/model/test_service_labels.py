@@ -47,7 +47,7 @@ def test_every_label_object_is_in_the_table():
     values = (value for module in modules for value in vars(module).values())
     names = {v.name for v in values if isinstance(v, Label) and v.name.startswith(PREFIX)}
     assert "swarmlet.placement.affinity" in names
-    assert names - set().union(*SETTINGS.values()) == set()
+    assert names - set().union(*SETTINGS.values(), *WRITTEN.values()) == set()
 
 
 def test_flags_set_check_and_remove_labels():

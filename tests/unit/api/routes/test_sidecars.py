@@ -59,6 +59,9 @@ async def test_running_service_is_warned_when_it_joins_or_leaves_a_group(api):
     assert "it becomes a sidecar of vpn" in (await update(api, sidecar()))[0]
     version = (await get(api, "/services/git"))["Version"]["Index"]
     path = f"/services/git/update?version={version}"
+    older = await ask(api, "POST", path, spec(), user_agent="swarmlet/0.2.0")
+    assert b"stays a sidecar of vpn" in older.body
+    path = f"/services/git/update?version={(await get(api, '/services/git'))['Version']['Index']}"
     answer = await ask(api, "POST", path, spec(), user_agent="swarmlet/0.3.0")
     assert b"no longer a sidecar of vpn" in answer.body
 
