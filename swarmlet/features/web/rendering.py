@@ -8,7 +8,7 @@ import trio
 
 from swarmlet.display import amounts, changes
 from swarmlet.display.cells import format_mode
-from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.cluster import ClusterModel, problems_of
 from swarmlet.display.resources import events, nodes, problems, routes, services, stacks, tasks
 from swarmlet.display.table import ListScope
 from swarmlet.features.web.core import charts, facts
@@ -46,7 +46,7 @@ class PageRenderer:
         )
         vars(self._environment)["globals"].update(
             amounts=amounts, changes=changes, charts=charts, facts=facts, nodes=nodes,
-            events=events, problems=problems, format_mode=format_mode,
+            events=events, problems=problems, problems_of=problems_of, format_mode=format_mode,
             routes=routes, services=services, stacks=stacks, tasks=tasks, link=link,
             scope=ListScope, image_version=image_version, shell=shlex.join, periods=LOG_PERIODS,
         )  # fmt: skip

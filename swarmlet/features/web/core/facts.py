@@ -6,24 +6,19 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import Any, Final, NamedTuple
 
 from swarmlet.display.cells import ENDED, UPDATING, Span
-from swarmlet.display.cluster import ClusterModel, service_health
-from swarmlet.display.resources import nodes, routes, services, tasks
+from swarmlet.display.cluster import ClusterModel, problems_of, service_health
+from swarmlet.display.resources import nodes, services, tasks
+from swarmlet.display.resources.problems import mark_of
 from swarmlet.display.table import ListScope, TableSpec
 from swarmlet.features.web.core.places import PAGE_ROWS, PagePlace, link, log_span
 from swarmlet.model.access.roles import Caller, Permission
-from swarmlet.model.dashboard import NodeRow, RouteRow, ServiceRow, TaskRow
+from swarmlet.model.dashboard import NodeRow, ServiceRow, TaskRow
+from swarmlet.model.problem_groups import ProblemGroup, group_problems
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.runtime.clock import SECOND
 
 #: The most tiles of the map. Beyond them, one tile stands for a service's tasks in one state.
 MAX_TILES: Final = 400
-
-_NODE_PROBLEMS: Final = frozenset(
-    {
-        *(ProblemKind.NODE_DOWN, ProblemKind.MANAGER_UNREACHABLE),
-        *(ProblemKind.DISK_FULL, ProblemKind.PROXY_FAILED),
-    }
-)
 
 
 def is_allowed(caller: Caller, action: str) -> bool:
@@ -103,21 +98,6 @@ def paginate(rows: Sequence[Any], place: PagePlace, size: int = PAGE_ROWS) -> Ro
     )
 
 
-def troubled_routes(cluster: ClusterModel) -> list[RouteRow]:
-    """The routes that the dashboard marks, by name."""
-    rows = routes.route_rows(cluster, ListScope())
-    return [row for row in rows if routes.route_severity(cluster, row)]
-
-
-def count_troubled(cluster: ClusterModel) -> int:
-    """The number of services, nodes and routes that the dashboard marks."""
-    marks = (
-        *(services.service_severity(cluster, row) for row in cluster.services.values()),
-        *(nodes.node_severity(cluster, row) for row in cluster.nodes.values()),
-    )
-    return sum(map(bool, marks)) + len(troubled_routes(cluster))
-
-
 def count_starting(cluster: ClusterModel) -> int:
     """The number of services, other than jobs, that lack running tasks outside of an update."""
     return sum(
@@ -128,33 +108,20 @@ def count_starting(cluster: ClusterModel) -> int:
     )
 
 
-def problem_groups(
-    cluster: ClusterModel, node_id: str = ""
-) -> list[tuple[ClusterProblem, list[ClusterProblem]]]:
-    """Each problem without a listed cause, with those that follow from it; or only a node's."""
-    problems = {problem.id: problem for problem in cluster.problems.found}
-    groups = defaultdict[str, list[ClusterProblem]](list)
-    for problem in problems.values():
-        root, seen = problem, {problem.id}
-        while causes := [c for c in root.caused_by if c in problems and c not in seen]:
-            root = problems[causes[0]]
-            seen.add(root.id)
-        groups[root.id].extend(() if root is problem else (problem,))
-    return [
-        (problem, groups[ident])
-        for ident, problem in problems.items()
-        if ident in groups and (not node_id or node_id in problem.node_ids)
-    ]
+def problem_groups(cluster: ClusterModel, node_id: str = "") -> list[ProblemGroup]:
+    """The groups of all problems, or those that concern a node."""
+    groups = group_problems(cluster.problems.found)
+    return [g for g in groups if not node_id or any(node_id in p.node_ids for p in g.members)]
 
 
 def problem_link(problem: ClusterProblem) -> str:
-    if problem.kind in _NODE_PROBLEMS:
-        return link("nodes", next(iter(problem.node_ids), problem.object))
-    return {
-        ProblemKind.STACK_ROLLBACK: link("stacks", problem.object),
-        ProblemKind.VOLUME_UNPROTECTED: link("volumes"),
-        ProblemKind.CERTIFICATE_FAILED: link("routes"),
-    }.get(problem.kind, link("services", problem.service))
+    """The view that says most about a problem."""
+    section = {ProblemKind.VOLUME_UNPROTECTED: "volumes", ProblemKind.CERTIFICATE_FAILED: "routes"}
+    if problem.kind in section:
+        return link(section[problem.kind])
+    if problem.service or problem.stack:
+        return link("services" if problem.service else "stacks", problem.service or problem.stack)
+    return link("nodes", *(problem.node_ids if len(problem.node_ids) == 1 else ()))
 
 
 class TaskTile(NamedTuple):
@@ -193,16 +160,19 @@ def _tiles(cluster: ClusterModel, rows: list[TaskRow], *, is_merged: bool) -> li
     return [TaskTile(state, name, 1) for state, name in zip(states, names, strict=True)]
 
 
-def volume_protection(volume: Mapping[str, Any]) -> Span:
+def volume_protection(cluster: ClusterModel, volume: Mapping[str, Any]) -> Span:
     """What protects an entry of ``/swarmlet/volumes``. Only a copy or backup that exists counts."""
     protection = volume["Protection"]
     if protection is None:
         return Span("none" if volume["Role"] == "local" else volume["Role"], "dim")
-    if protection["Problems"]:
-        return Span("at risk", "bad")
+    listed = (p for p in cluster.problems.found if p.kind is ProblemKind.VOLUME_UNPROTECTED)
+    own = [problem for problem in listed if problem.object == volume["Name"]]
+    mark = mark_of(own or problems_of(cluster, "node", volume["NodeID"]))
+    if own or protection["Problems"]:
+        return Span("at risk", mark or "warn")
     kinds = {"CopiedAt": "copied", "BackedUpAt": "backed up"}
     words = [word for field, word in kinds.items() if protection[field]]
-    return Span(", ".join(words), "good") if words else Span("no copy", "dim")
+    return Span(", ".join(words), mark or "good") if words else Span("no copy", "dim")
 
 
 def log_command(place: PagePlace) -> list[str]:
