@@ -13,6 +13,7 @@ import swarmlet.node.manager_modules  # noqa: F401 - a mock clock would not wait
 import trio
 from hypothesis import HealthCheck, settings
 from swarmlet.runtime import fallback
+from swarmlet.runtime.lazy import RestartNeeded
 
 from tests.e2e.sharing import sharers_of
 from tests.skips import pytest_sessionfinish  # noqa: F401 (a hook)
@@ -97,6 +98,12 @@ def pytest_collection_modifyitems(items):
 
 def pytest_collection_finish():
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _no_restart_needed():
+    """A failed import in one test is no problem of the daemons of later tests."""
+    RestartNeeded.last_reason = ""
 
 
 @pytest.fixture(scope="session", autouse=True)

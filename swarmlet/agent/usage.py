@@ -224,7 +224,7 @@ class UsageCollector:
         reader: CounterReader | None = None,
     ) -> None:
         self._node_id = node_id
-        self._running = running
+        self.running = running
         self._engine = engine
         self._clock = clock
         self._read = reader or KernelCounters().read_in_thread
@@ -277,7 +277,7 @@ class UsageCollector:
         }
 
     async def _count(self) -> tuple[dict[str, RunningTask], CounterSnapshot]:
-        running = {task.task_id: (task, container) for task, container in self._running()}
+        running = {task.task_id: (task, container) for task, container in self.running()}
         processes = {ident: ContainerProcess(c.id, c.pid) for ident, (_, c) in running.items()}
         host, tasks = await self._read(processes)
         if unseen := {i: process for i, process in processes.items() if i not in tasks}:

@@ -63,8 +63,16 @@ _DOCTOR: Final = "on {}: sudo swarmlet doctor"
 
 #: The usual severity, title and advice of each kind. ``{}`` stands for the object.
 _NEW_KINDS: Final = {
-    ProblemKind.QUORUM_LOST: (_OUTAGE, "the cluster has lost its quorum", ""),
-    ProblemKind.QUORUM_AT_RISK: (_WARNING, "one more lost manager costs the quorum", ""),
+    ProblemKind.QUORUM_LOST: (
+        _OUTAGE,
+        "the cluster has lost its quorum",
+        "if they are lost for good, run on one manager: sudo swarmlet init --force-new-cluster",
+    ),
+    ProblemKind.QUORUM_AT_RISK: (
+        _WARNING,
+        "one more lost manager costs the quorum",
+        "if it is lost for good: swarmlet node demote NODE, and promote another node",
+    ),
     ProblemKind.RESTART_NEEDED: (
         _WARNING,
         "the daemon of node {} needs a restart",
@@ -76,21 +84,21 @@ _NEW_KINDS: Final = {
         "processes of {} are killed for lack of memory",
         "swarmlet service update --limit-memory SIZE {}",
     ),
-    ProblemKind.LOG_UNLIMITED: (_WARNING, "the log of {} will fill its disk", ""),
+    ProblemKind.LOG_UNLIMITED: (
+        _WARNING,
+        "the log of {} will fill its disk",
+        "swarmlet service update --log-driver json-file --log-opt max-size=10m {}",
+    ),
     ProblemKind.WORK_WAITING: (_WARNING, "planned work on {} waits for its budget", _WHY),
 }
 _KINDS: Final = _NEW_KINDS | {
     ProblemKind.NODE_DOWN: (_DEGRADED, "node {} is down", _DOCTOR),
     ProblemKind.MANAGER_UNREACHABLE: (_DEGRADED, "manager {} is unreachable", _DOCTOR),
     ProblemKind.DISK_FULL: (_WARNING, "node {} is short of disk space", "on {}: docker system df"),
-    ProblemKind.PROXY_FAILED: (_OUTAGE, "node {} serves no routes", _DOCTOR),
+    ProblemKind.PROXY_FAILED: (_DEGRADED, "node {} serves no routes", _DOCTOR),
     ProblemKind.SERVICE_UNHEALTHY: (_DEGRADED, "service {} does not run as asked", _WHY),
     ProblemKind.ROUTE_UNSERVED: (_OUTAGE, "a route of service {} is not served", _WHY),
-    ProblemKind.UPDATE_PAUSED: (
-        _WARNING,
-        "the update of service {} is paused",
-        "swarmlet service rollback {}",
-    ),
+    ProblemKind.UPDATE_PAUSED: (_WARNING, "the update of service {} is paused", _WHY),
     ProblemKind.SERVICE_ROLLBACK: (_WARNING, "service {} was rolled back", _WHY),
     ProblemKind.STACK_ROLLBACK: (_WARNING, "stack {} was rolled back", "swarmlet stack history {}"),
     ProblemKind.JOB_FAILED: (_OUTAGE, "job {} does not succeed", _WHY),
@@ -160,3 +168,19 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
     inodes: int = 0
     free_inodes: int = 0
     read_only: bool = False
+
+
+class UnlimitedLog(msgspec.Struct, frozen=True, kw_only=True):
+    """A task's log without a limit: its bytes, its age, and the free bytes of its disk."""
+
+    task_id: str
+    size: int
+    age: int
+    free: int
+
+
+class NodeFindings(msgspec.Struct, frozen=True, kw_only=True):
+    """What only a node itself can see. ``restart_reason`` is why its daemon needs a restart."""
+
+    restart_reason: str = ""
+    logs: tuple[UnlimitedLog, ...] = ()

@@ -4,6 +4,7 @@ The ports outlive a membership: a request to leave may arrive through one of the
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from types import ModuleType
 from typing import Final, NamedTuple
 
 import structlog
@@ -18,6 +19,7 @@ from swarmlet.features.daemon_ports.messages import (
 )
 from swarmlet.model.daemon_ports import ADVERTISED, API_NAMES, OFF, BindAddress, DaemonPort
 from swarmlet.node import addresses, transport
+from swarmlet.runtime import lazy
 from swarmlet.runtime.wakeup import Wakeup
 
 log: Final = structlog.get_logger()
@@ -93,10 +95,14 @@ class DaemonPortKeeper:
     async def run(
         self,
         servers: Mapping[DaemonPort, PortServer],
+        modules: Mapping[DaemonPort, ModuleType] | None = None,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled. Raises InvalidInput at the start if an own setting fails."""
+        """Serve until cancelled. Raises InvalidInput at the start if an own setting fails.
+
+        A port counts as open only when its server's lazy module, if it has one, is loaded.
+        """
         async with trio.open_nursery() as nursery:
             for port in filter(self._own_setting, servers):
                 await self._apply(port, servers[port], nursery)
@@ -105,7 +111,9 @@ class DaemonPortKeeper:
                 self._changed.clear()
                 labels = self._settings.labels
                 self._states = {
-                    port.name: await self._try_apply(port, server, nursery)
+                    port.name: await self._try_apply(
+                        port, server, nursery, (modules or {}).get(port)
+                    )
                     for port, server in servers.items()
                 }
                 self._applied = labels
@@ -130,12 +138,14 @@ class DaemonPortKeeper:
         return address._replace(host=address.host and addresses.resolve_local(address.host))
 
     async def _try_apply(
-        self, port: DaemonPort, server: PortServer, nursery: trio.Nursery
+        self, port: DaemonPort, server: PortServer, nursery: trio.Nursery, module: ModuleType | None
     ) -> DaemonPortState:
         is_own = bool(self._own_setting(port))
         try:
             address = await self._apply(port, server, nursery)
-        except InvalidInput as exc:
+            if address and module:
+                await lazy.load(module)
+        except (InvalidInput, lazy.RestartNeeded) as exc:
             await self._close(port)
             if self._errors.get(port.name) != exc.message:
                 log.warning("port-not-opened", port=port.name, reason=exc.message)

@@ -38,14 +38,15 @@ _NOT_COPIED: Final = tuple(
 class RestartNeeded(Unavailable):
     """A module cannot be imported, because the installation has changed since the daemon began."""
 
+    #: Why an import of this process last failed. Only a restart ends that.
+    last_reason = ""
+
 
 def _restart_needed(reason: str) -> RestartNeeded:
     advice = "run sudo systemctl restart swarmletd on this node"
     log.error("restart-needed", reason=reason, advice=advice)
-    return RestartNeeded(
-        f"swarmletd needs a restart: its files have changed since it started ({reason})",
-        advice=advice,
-    )
+    RestartNeeded.last_reason = f"its files have changed since it started ({reason})"
+    return RestartNeeded(f"swarmletd needs a restart: {RestartNeeded.last_reason}", advice=advice)
 
 
 class LazyModule:

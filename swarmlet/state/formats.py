@@ -15,6 +15,7 @@ from swarmlet.model.field_errors import api_name
 from swarmlet.model.objects import (
     ApiClient,
     Author,
+    ContainerStatus,
     JobStatus,
     Node,
     NodeDescription,
@@ -54,6 +55,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3},
     Author: {"process": V0_3},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
+    ContainerStatus: {"memory_kill_at": V0_4},
     JobStatus: {"is_stopped": V0_3},
     Revision: {"replicas": V0_2},
     Service: {"scaling": V0_2},

@@ -328,9 +328,9 @@ class World:
         status = NodeStatus(state=state, addr="10.0.0.1", since=self.now)
         self.ok(ChangeNodes(changes=(NodeChange(id=node_id, status=status),)))
 
-    def report(self, task_id: str, state: TaskState, *, err: str = "") -> None:
+    def report(self, task_id: str, state: TaskState, **details) -> None:
         task = self.task(task_id)
-        status = TaskStatus(state=state, at=self.now, err=err)
+        status = TaskStatus(state=state, at=self.now, **details)
         self.ok(ReportTasks(node_id=task.node_id, reports=(TaskReport(task_id, status),)))
 
     def task(self, task_id: str) -> Task:

@@ -15,5 +15,5 @@ def test_each_problem_and_each_end_is_reported_once():
         night.counts["leader lost before it stored a delivery"] + night.counts["lost leader"]
     )
     problems = [problem for message in night.messages.values() for problem in message["Problems"]]
-    assert next(p for p in problems if p["Kind"] == "node-down")["EffectCount"] == 3
+    assert next(p for p in problems if p["Object"] == "pinned0")["Reason"].startswith("node n4 is")
     assert max(after - before for before, after in pairwise(night.heartbeats)) < 120

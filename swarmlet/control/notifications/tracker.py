@@ -4,18 +4,19 @@ The state has the problems that were reported. Only the short waits are in the l
 its monotonic clock, so a new leader may report later but never twice.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet.control.notifications.redaction import without_secrets
-from swarmlet.control.problems.listing import object_exists
+from swarmlet.control.problems.listing import object_exists, worst_first
 from swarmlet.model.https.certificates import DAY
 from swarmlet.model.notifications.records import MAX_ENTRIES, MAX_SILENCE, ReportedProblem
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
 from swarmlet.state.commands import PutSilence, ReportProblems
 from swarmlet.state.store import StoreView
 
@@ -61,17 +62,20 @@ class ProblemTracker:
         self, view: StoreView, problems: Sequence[ClusterProblem], now: Instant, seconds: float
     ) -> ReportProblems | None:
         """The command for a message that is due. ``seconds`` is the time of a monotonic clock."""
-        present = {problem.id for problem in problems}
-        self._record_sightings(view, problems, now, seconds)
+        present = {problem.id: problem for problem in problems}
+        silenced = {problem.id for problem in problems if is_silenced(view, problem, now)}
+        news = [_with_covering_causes(p, present, silenced) for p in problems if _is_news(view, p)]
+        self._record_sightings(view, news, silenced, now, seconds)
         candidates = [
-            *self._beginnings(view, problems, now),
+            *self._beginnings(view, news, now),
             *self._ends(view, present, now, seconds),
         ]
         due = [candidate for candidate in candidates if candidate.due_at <= seconds]
         latest = min((candidate.due_at for candidate in due), default=seconds) + COLLECT_FOR
         if any(seconds < candidate.due_at <= latest for candidate in candidates):
             due = []
-        reported = tuple(_completed(view, record, problems) for _, record in due[:MAX_ENTRIES])
+        due.sort(key=lambda c: (c.record.status == "resolved", worst_first(c.record.problem)))
+        reported = tuple(_completed(view, record, present) for _, record in due[:MAX_ENTRIES])
         command = ReportProblems(
             reported=reported,
             updated=tuple(islice(_gone_or_back(view, present, now), MAX_ENTRIES)),
@@ -80,11 +84,15 @@ class ProblemTracker:
         return command if command != ReportProblems() else None
 
     def _record_sightings(
-        self, view: StoreView, problems: Sequence[ClusterProblem], now: Instant, seconds: float
+        self,
+        view: StoreView,
+        problems: Sequence[ClusterProblem],
+        silenced: Collection[str],
+        now: Instant,
+        seconds: float,
     ) -> None:
         """Note how long each problem has lasted. An effect starts anew after its cause."""
         is_new = self._decided_at is None
-        silenced = {problem.id for problem in problems if is_silenced(view, problem, now)}
         old = {i: seen for i, seen in self._sightings.items() if seconds - seen.last <= MAX_GAP}
         for problem in problems:
             if any(cause in silenced or _is_open(view, cause) for cause in problem.caused_by):
@@ -108,16 +116,16 @@ class ProblemTracker:
         room = MAX_OPEN - sum(not record.ended_at for record in view.reported_problems.values())
         for problem in problems:
             old, is_event = view.reported_problems.get(problem.id), problem.kind.is_event
-            is_reported = old is not None and (is_event or not old.ended_at)
-            if is_reported or problem.caused_by or is_silenced(view, problem, now) or room <= 0:
+            is_worse = _is_open(view, problem.id)
+            if problem.caused_by or is_silenced(view, problem, now) or (room <= 0 and not is_worse):
                 continue
-            room -= 1
+            room -= not is_worse
             seen = self._sightings[problem.id]
             record = ReportedProblem(
                 problem=replace(problem, since=seen.began_at),
                 version=old.version if old else 0,
                 ended_at=now if is_event else Instant(0),
-                returns=old.returns + 1 if old else 0,
+                returns=old.returns + (not is_worse) if old else 0,
             )
             yield _Candidate(seen.first + (EVENT_DELAY if is_event else REPORT_AFTER), record)
 
@@ -136,6 +144,29 @@ class ProblemTracker:
             gone_for = max(seconds - since, (now - ended_at) / SECOND)
             rest = end_delay(0 if is_removed else record.returns) - gone_for
             yield _Candidate(max(since + END_AFTER[0], seconds + rest), ended)
+
+
+def _is_news(view: StoreView, problem: ClusterProblem) -> bool:
+    """Whether a problem was not reported yet, or is worse than any message has said.
+
+    Older managers store no severity, and cannot read the newer kinds.
+    """
+    old, has_older = view.reported_problems.get(problem.id), view.format < formats.V0_4
+    if old is None or old.status == "resolved":
+        return not (has_older and problem.kind.is_new)
+    return not (has_older or old.ended_at) and problem.severity > old.problem.severity
+
+
+def _with_covering_causes(
+    problem: ClusterProblem, present: Mapping[str, ClusterProblem], silenced: Collection[str]
+) -> ClusterProblem:
+    """A problem with only the causes whose messages stand for it: none hides a worse effect."""
+    causes = (
+        cause
+        for cause in problem.caused_by
+        if cause in silenced or present[cause].severity >= problem.severity
+    )
+    return replace(problem, caused_by=tuple(causes))
 
 
 def _gone_or_back(
@@ -173,16 +204,22 @@ def _is_open(view: StoreView, ident: str) -> bool:
 
 
 def _completed(
-    view: StoreView, record: ReportedProblem, problems: Sequence[ClusterProblem]
+    view: StoreView, record: ReportedProblem, present: Mapping[str, ClusterProblem]
 ) -> ReportedProblem:
-    """A record with the effects of its problem, and with a reason that may leave the cluster."""
+    """A record with its problem's causes and effects, and a reason that may leave the cluster."""
     if record.status == "resolved":
         return replace(record, effects=(), effect_count=0)
-    cause = record.problem
-    effects = [p.title for p in problems if cause.id in p.caused_by and p.object != cause.object]
+    own = record.problem
+    causes = (present[cause].title for cause in present[own.id].caused_by[:2])
+    own = replace(own, reason="; ".join((*causes, own.reason)), node_ids=own.node_ids[:1])
+    effects = [
+        p.title
+        for p in present.values()
+        if own.id in p.caused_by and p.object != own.object and p.severity <= own.severity
+    ]
     return replace(
         record,
-        problem=replace(cause, reason=without_secrets(view, cause), node_ids=cause.node_ids[:1]),
+        problem=replace(own, reason=without_secrets(view, own)),
         effects=tuple(effects[:_MAX_EFFECTS]),
         effect_count=len(effects),
     )

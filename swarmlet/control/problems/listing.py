@@ -1,11 +1,13 @@
 """Lists the present problems of the cluster: the one source for every place that shows them."""
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.control import lost_nodes
+from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import Steps
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.problems.services import (
@@ -23,6 +25,7 @@ from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.labels import is_local_volume
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.plain_text import one_line, remove_escape_sequences
 from swarmlet.state.store import StoreView
 
 _ORDER: Final = {kind: position for position, kind in enumerate(ProblemKind)}
@@ -56,8 +59,20 @@ def find_problems(
         reported = open_problem(view, problem.id)
         causes = tuple(cause for cause in problem.caused_by if cause in by_id)
         since = reported.since if reported else problem.since
-        problems.append(replace(problem, caused_by=causes, since=since))
+        reason = _readable(view, problem.reason)
+        problems.append(replace(problem, reason=reason, caused_by=causes, since=since))
     return sorted(problems, key=worst_first)
+
+
+def _readable(view: StoreView, reason: str) -> str:
+    """A reason as one line, without the task IDs and the prefix that Docker's messages have."""
+
+    def name(match: re.Match[str]) -> str:
+        task = view.task(match[1])
+        return slot_name(task) if task else "a task"
+
+    reason = re.sub(r"\btask ([0-9a-z]{25})\b", name, one_line(remove_escape_sequences(reason)))
+    return reason.replace("task: non-zero exit", "non-zero exit")
 
 
 def worst_first(problem: ClusterProblem) -> tuple[int, int, str, str]:

@@ -1,18 +1,22 @@
 """Finds the problems that the state does not show: of disks, managers, proxies and routes."""
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.control.problems.services import absent_nodes
 from swarmlet.control.problems.subjects import node_problem, service_problem
+from swarmlet.control.roles import quorum
 from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteReport
+from swarmlet.model.https.requests import RouteLoad
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.objects import STATE_DIFFERS, Node, Service
-from swarmlet.model.problems import ClusterProblem, DiskSpace, ProblemKind
-from swarmlet.model.quantities import format_bytes
+from swarmlet.model.paths import name_some
+from swarmlet.model.problems import ClusterProblem, DiskSpace, ProblemKind, Severity, UnlimitedLog
+from swarmlet.model.quantities import format_age, format_bytes
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.store import StoreView
 
 #: A disk is nearly full below this share of free bytes or inodes, unless AMPLE_SPACE is free.
@@ -20,6 +24,15 @@ LOW_SHARE: Final = 0.10
 AMPLE_SPACE: Final = 50 << 30
 #: A nearly full disk has room again at this multiple of the limits.
 RECOVERY_FACTOR: Final = 1.5
+
+#: A log of at least BIG_LOG bytes is a problem if its pace fills its disk within FILLS_WITHIN.
+BIG_LOG: Final = 32 << 20
+FILLS_WITHIN: Final = 7 * 86_400 * SECOND
+
+#: A route fails above this share of failed requests in a minute, if they are at least MIN_ERRORS.
+FAILING_SHARE: Final = 0.05
+MIN_ERRORS: Final = 5
+_ERROR_CAUSES: Final = (ProblemKind.SERVICE_UNHEALTHY, ProblemKind.ROUTE_UNSERVED)
 
 
 def disk_problem(
@@ -36,6 +49,56 @@ def disk_problem(
         elif disk.free_inodes < factor * LOW_SHARE * disk.inodes:
             reasons.append(f"{disk.path} has room for {disk.free_inodes} more files")
     return node_problem(ProblemKind.DISK_FULL, node, "; ".join(reasons)) if reasons else None
+
+
+def log_problems(
+    view: StoreView, node: Node, logs: Iterable[UnlimitedLog], listed: Collection[str]
+) -> Iterator[ClusterProblem]:
+    """The logs of a node that will fill its disk. ``listed`` has the IDs of present problems."""
+    for log in logs:
+        task = view.task(log.task_id)
+        if log.size < BIG_LOG or not task or not (service := view.service(task.service_id)):
+            continue
+        ident = ProblemKind.LOG_UNLIMITED.id_for(f"{service.spec.name}/{node.id}")
+        left = log.free * log.age // log.size
+        if left < FILLS_WITHIN * (RECOVERY_FACTOR if ident in listed else 1):
+            reason = (
+                f"it has no limit, and has grown to {format_bytes(log.size)} on "
+                f"{node.display_name}; at this pace the disk is full in {format_age(left)}"
+            )
+            problem = service_problem(ProblemKind.LOG_UNLIMITED, service, reason)
+            yield replace(problem, id=ident, node_ids=(node.id,))
+
+
+def quorum_problems(
+    view: StoreView, voters: Collection[str], voting: Collection[str]
+) -> Iterator[ClusterProblem]:
+    """The quorum is lost, or has nothing to spare since a manager is missing.
+
+    So one or two managers that all answer are no problem: somebody has chosen that number.
+    """
+    missing = [
+        node for ident in sorted(voters) if ident not in voting and (node := view.node(ident))
+    ]
+    present, needed = len(voters) - len(missing), quorum(len(voters))
+    if missing and present <= needed:
+        kind = ProblemKind.QUORUM_LOST if present < needed else ProblemKind.QUORUM_AT_RISK
+        names = name_some([node.display_name for node in missing])
+        reason = (
+            f"{present} of {len(voters)} managers answer, {needed} are needed; missing: {names}"
+        )
+        if present < needed:
+            reason += "; running tasks continue, but nothing is changed or repaired"
+        causes = (
+            () if present < needed else (ProblemKind.NODE_DOWN, ProblemKind.MANAGER_UNREACHABLE)
+        )
+        problem = ClusterProblem.of(kind, "cluster", reason)
+        yield replace(
+            problem,
+            node_ids=tuple(node.id for node in missing),
+            caused_by=tuple(cause.id_for(node.id) for node in missing for cause in causes),
+            advice=f"start {names}; {problem.advice}",
+        )
 
 
 def manager_problems(view: StoreView, voting: Collection[str]) -> Iterator[ClusterProblem]:
@@ -79,3 +142,33 @@ def route_problem(
             caused_by=tuple(kind.id_for(node_id) for node_id in proxies for kind in kinds),
         )
     return None
+
+
+def request_problem(
+    service: Service, loads: Mapping[str, RouteLoad], old: ClusterProblem | None
+) -> ClusterProblem | None:
+    """The problem of a service with a route whose requests fail; ``old`` is its present one.
+
+    Only requests that succeed end it, so it lasts while a broken site has no visitors.
+    """
+    found = []
+    for name, load in sorted(loads.items()):
+        counts = load.counts
+        hung = counts.unanswered if counts.errors >= counts.finished else 0
+        hung *= hung >= MIN_ERRORS  # a few slow requests may still be answered
+        failed, total = counts.errors + hung, max(counts.finished, counts.errors) + hung
+        is_down = failed > 1 and 2 * failed > total
+        is_failing = failed >= MIN_ERRORS and failed > FAILING_SHARE * total
+        if is_down or is_failing or (old and failed > FAILING_SHARE / 2 * total):
+            how = "got no answer" if hung > counts.errors else "failed with a status of 5xx"
+            reason = f"{failed} of {total} requests to {name} {how} within a minute"
+            found.append(
+                replace(
+                    service_problem(ProblemKind.ROUTE_FAILING, service, reason),
+                    headline=f"{name} fails {'most' if is_down else 'some'} requests",
+                    severity=Severity.OUTAGE if is_down else Severity.DEGRADED,
+                    caused_by=tuple(kind.id_for(service.spec.name) for kind in _ERROR_CAUSES),
+                )
+            )
+    idle = None if any(load.counts.finished for load in loads.values()) else old
+    return max(found, key=lambda problem: problem.severity, default=idle)

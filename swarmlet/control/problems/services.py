@@ -2,13 +2,15 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from itertools import chain, islice, pairwise
 from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import updater
+from swarmlet.control import planned_work, updater
+from swarmlet.control.budgets import BROKEN_AFTER, Gate, budget_of
+from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import (
     ServiceHealth,
     SlotProblem,
@@ -18,9 +20,11 @@ from swarmlet.control.health import (
 )
 from swarmlet.control.https.route_notes import inactive_notes
 from swarmlet.control.problems.subjects import open_problem, service_problem
-from swarmlet.model.objects import THE_CLUSTER, NodeState, Service, Task, TaskState
+from swarmlet.control.schedules.runs import waiting_reason
+from swarmlet.model.defaults import restart_policy
+from swarmlet.model.objects import THE_CLUSTER, NodeState, Service, Task, TaskState, UpdateState
 from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
-from swarmlet.model.quantities import format_age
+from swarmlet.model.quantities import format_age, format_bytes
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.stacks import stack_of
@@ -31,6 +35,16 @@ from swarmlet.state.store import SlotKey, StoreView, task_batches
 
 #: A task may take this long to start without an error, for example to pull its image.
 SLOW_START: Final = 300 * SECOND
+#: A program that has run this long was meant to stay, unless its restart policy is ``none``.
+LONG_RUN: Final = 3_600 * SECOND
+
+#: A scheduled job is overdue after this many runs that were not done, or after a run of LONG_RUN.
+#: A run may always take SLOWER times as long as the longest one that has completed.
+UNDONE_RUNS: Final = 3
+SLOWER: Final = 3
+
+#: Planned work may wait this long for a budget without any progress.
+LONG_WAIT: Final = 600 * SECOND
 
 #: This many failures of one slot, each at most CRASH_GAP after the last, are repeated crashes.
 CRASHES: Final = 3
@@ -44,6 +58,7 @@ ROLLBACK_SHOWN_AT_LEAST: Final = 120 * SECOND
 EFFECTS_WITHIN: Final = 600 * SECOND
 
 _EXITS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
+_UNDONE: Final = frozenset({RunState.SKIPPED, RunState.MISSED, RunState.STOPPED})
 
 
 def service_problems(
@@ -51,8 +66,10 @@ def service_problems(
 ) -> Steps[list[ClusterProblem]]:
     health = yield from evaluate_health(view, service)
     problems = [*_paused_update(service, health), *_rollbacks(view, service, health, now)]
-    if service.spec.is_job:
-        problems += _job_failure(view, service, health)
+    problems += (*_memory_kills(view, service, now), *_waiting_work(view, service, now))
+    if service.spec.is_job or health.state is ServiceState.SCHEDULED:
+        failures = chain(_overdue_job(view, service, now), _job_failure(view, service, health))
+        problems += islice(failures, 1)
     elif problem := (
         (yield from _missing_tasks(view, service, health, now))
         or (yield from _repeated_crashes(view, service, now))
@@ -79,35 +96,47 @@ def absent_nodes(view: StoreView, is_needed: Callable[[str], bool]) -> tuple[str
 def _missing_tasks(
     view: StoreView, service: Service, health: ServiceHealth, now: Instant
 ) -> Steps[ClusterProblem | None]:
-    """Tasks that fail, find no node, or take too long to start.
+    """Tasks that end, find no node, take too long to start, or run and do not serve.
 
-    A reported problem continues until all tasks run, also while a correction starts.
+    A reported problem continues until all tasks serve, also while a correction starts.
     """
-    kind, counts = ProblemKind.SERVICE_UNHEALTHY, health.counts
-    is_short = counts.running + health.ended < counts.wanted
+    kind, counts, name = ProblemKind.SERVICE_UNHEALTHY, health.counts, service.spec.name
     faults = [reason for reason in health.reasons if _is_fault(view, service, reason, now)]
+    done = health.ended - sum(fault.cause is SlotProblemCause.ENDED for fault in faults)
+    is_short, is_down = counts.running + done < counts.wanted, not counts.running
     if not is_short and (health.state is not ServiceState.UPDATING or not faults):
         return None
     fault = max(faults, key=lambda reason: reason.task.status.state.ended, default=None)
-    task = fault.task if fault else _slow_task(view, service, now)
-    if task is None and not open_problem(view, kind.id_for(service.spec.name)):
+    task = fault.task if fault else _slow_task(view, service, now, is_down=is_down)
+    if task is None and not open_problem(view, kind.id_for(name)):
         return None
-    details = [f"{counts.running} of {counts.wanted} tasks run"]
-    if reason := fault or health.main_reason:
-        details.append(reason.message)
-        if reason.cause is SlotProblemCause.NO_PLACE:
-            details += yield from unmet_requirements(view, reason.task)
-    elif task:
-        details.append(f"a task is still {task.status.state.api_name}")
-    since = task.ended_at or task.created_at if task else 0
+    reason = fault or health.main_reason
+    details = [_cause(reason, task)]
+    if reason and reason.cause is SlotProblemCause.NO_PLACE:
+        details += yield from unmet_requirements(view, reason.task)
+    since = task.ended_at or task.unready_since or task.created_at if task else 0
     problem = service_problem(kind, service, "; ".join(details), since)
-    if is_short and not counts.running:
-        problem = replace(problem, severity=Severity.OUTAGE)
-    if task and not task.status.state.ended:
+    if is_short:
+        effect, tasks = "down" if is_down else "degraded", f"{counts.running} of {counts.wanted}"
+        headline = f"{name} is {effect}: {tasks} tasks serve"
+        severity = Severity.OUTAGE if is_down else Severity.DEGRADED
+        problem = replace(problem, headline=headline, severity=severity)
+    if service.is_paused and task and task.spec_version == service.spec_version:
+        return replace(problem, caused_by=(ProblemKind.UPDATE_PAUSED.id_for(name),))
+    if task is None or not task.status.state.ended:
         return _with_absent_nodes(view, service, problem)
-    is_new_version = task is not None and task.spec_version == service.spec_version
-    paused = ProblemKind.UPDATE_PAUSED.id_for(service.spec.name)
-    return replace(problem, caused_by=(paused,) if is_new_version else ())
+    return problem
+
+
+def _cause(reason: SlotProblem | None, task: Task | None) -> str:
+    if reason and reason.cause is SlotProblemCause.ENDED:
+        return "ended with exit code 0, and its restart policy does not start it again"
+    if reason or task is None:
+        return reason.message if reason else "its tasks are being replaced"
+    if task.missing_members:
+        return f"its sidecar {task.missing_members[0].name} does not run"
+    state = "without a process" if task.status.halted else task.status.state.api_name
+    return f"a task is still {state}"
 
 
 def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Instant) -> bool:
@@ -118,7 +147,18 @@ def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Insta
             task.spec_version != service.spec_version
         )
         return not is_undone and abs(now - task.ended_at) < SLOW_START
-    return reason.cause is not SlotProblemCause.ENDED and not _awaits_volume(view, task)
+    if reason.cause is SlotProblemCause.ENDED:
+        condition = restart_policy(task.spec).condition
+        is_lasting = condition != "none" and 0 < task.running_at <= task.ended_at - LONG_RUN
+        return not service.is_stopped and (
+            condition == "any" or is_lasting or _has_clients(view, service)
+        )
+    return not _awaits_volume(view, task)
+
+
+def _has_clients(view: StoreView, service: Service) -> bool:
+    """Whether a service is certainly a server, so that exit code 0 does not mean "done"."""
+    return bool(service.ports or view.routes.of(service.id))
 
 
 def _awaits_volume(view: StoreView, task: Task) -> bool:
@@ -132,16 +172,19 @@ def _awaits_volume(view: StoreView, task: Task) -> bool:
     )
 
 
-def _slow_task(view: StoreView, service: Service, now: Instant) -> Task | None:
-    """A task that should serve by now. An update has its own deadline for that."""
-    if service.is_updating:
-        return None
+def _slow_task(view: StoreView, service: Service, now: Instant, *, is_down: bool) -> Task | None:
+    """A task that should serve by now. There is little time if clients have lost something.
+
+    While other tasks serve, an update has its own deadline.
+    """
+    has_run = is_down and any(task.running_at for task in view.tasks_of_service(service.id))
     for key in view.unsteady_slots(service.id):
         for task in view.tasks_in_slot(key):
-            is_starting = task.is_active and task.status.state < TaskState.RUNNING
-            unready_since = task.unready_since if task.status.unready else 0
-            since = task.created_at if is_starting else unready_since
-            if since and abs(now - since) >= SLOW_START and not _awaits_volume(view, task):
+            is_missed = task.running_at or has_run or (is_down and task.unready_since)
+            age = abs(now - (task.unready_since or task.created_at))
+            is_slow = age >= SLOW_START and (is_down or not service.is_updating)
+            is_late = is_slow or (is_missed and age >= BROKEN_AFTER)
+            if is_late and task.is_active and not task.serves and not _awaits_volume(view, task):
                 return task
     return None
 
@@ -175,9 +218,10 @@ def _repeated_crashes(
     the start are soon over, and a crash every five minutes is one continuous problem.
     """
     failures = defaultdict[SlotKey, list[Task]](list)
+    ends = {TaskState.FAILED, *([TaskState.COMPLETE] * _has_clients(view, service))}
     for batch in task_batches(view.tasks_of_service(service.id)):
         for task in batch:
-            if task.status.state is TaskState.FAILED and task.spec_version == service.spec_version:
+            if task.status.state in ends and task.spec_version == service.spec_version:
                 failures[task.slot_key].append(task)
         yield None
     for key, tasks in sorted(failures.items()):
@@ -188,10 +232,58 @@ def _repeated_crashes(
         gap = max(after.ended_at - before.ended_at for before, after in pairwise(latest))
         if gap <= CRASH_GAP and abs(now - last.ended_at) < 2 * gap:
             span = format_age(last.ended_at - first.ended_at)
-            message = SlotProblem(SlotProblemCause.FAILING, last).message
-            reason = f"a task failed {CRASHES} times within {span}; {message}"
-            return service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason, first.ended_at)
+            reason = f"{CRASHES} times within {span}; {last.status.reason or 'exit code 0'}"
+            problem = service_problem(
+                ProblemKind.SERVICE_UNHEALTHY, service, reason, first.ended_at
+            )
+            return replace(problem, headline=f"{slot_name(last)} keeps crashing")
     return None
+
+
+def _memory_kills(view: StoreView, service: Service, now: Instant) -> Iterator[ClusterProblem]:
+    """A running task that has lately lost a process for lack of memory."""
+    for task in view.active_tasks(service.id):
+        at = task.status.container.memory_kill_at if task.status.container else 0
+        if at and abs(now - at) < CRASH_GAP and task.is_up:
+            limits = task.spec.resources.limits if task.spec.resources else None
+            limit = limits.memory_bytes if limits else 0
+            cause = (
+                f"its limit of {format_bytes(limit)}" if limit else "the end of its node's memory"
+            )
+            reason = f"{slot_name(task)} has reached {cause}, and goes on running"
+            yield service_problem(ProblemKind.OUT_OF_MEMORY, service, reason, at)
+            return
+
+
+# --- jobs -----------------------------------------------------------------------------------------
+
+
+def _overdue_job(view: StoreView, service: Service, now: Instant) -> Iterator[ClusterProblem]:
+    """A scheduled job whose run hangs, or whose runs since the last success were not done."""
+    status, name = view.schedule(service.id), service.spec.name
+    if status is None or not status.cursor.schedule:
+        return
+    done = [run for run in status.runs if run.state is RunState.COMPLETE]
+    done_at = max((run.ended_at for run in done), default=0)
+    usual = max((run.ended_at - run.started_at for run in done), default=0)
+    undone = [run for run in status.runs if run.state in _UNDONE and run.started_at > done_at]
+    count, running = sum(run.times for run in undone), status.last(RunState.RUNNING)
+    age = now - running.started_at if running else 0
+    is_long = age >= LONG_RUN and bool(done or undone)
+    is_blocking = count >= UNDONE_RUNS and undone[-1].state is RunState.SKIPPED
+    if running and age > SLOWER * usual and (is_long or is_blocking):
+        lines = (f"run {running.number} has not ended after {format_age(age)}",)
+        reason = "; ".join(filter(None, (*lines, waiting_reason(view, service))))
+        since, advice = running.started_at, f"swarmlet job stop {name}"
+    elif undone and not running and undone[-1].state is RunState.MISSED:
+        reason, since, advice = undone[-1].summary, undone[-1].due_at, f"swarmlet job run {name}"
+    elif count >= UNDONE_RUNS and any(run.state is RunState.STOPPED for run in undone):
+        reason, since, advice = undone[-1].summary, undone[0].due_at, f"swarmlet job history {name}"
+    else:
+        return
+    lost = f": {count} {'run was' if count == 1 else 'runs were'} left out" if count else ""
+    problem = service_problem(ProblemKind.JOB_FAILED, service, reason, since)
+    yield replace(problem, headline=f"job {name} does not get done{lost}", advice=advice)
 
 
 def _job_failure(
@@ -221,10 +313,27 @@ def _job_failure(
 # --- updates --------------------------------------------------------------------------------------
 
 
+def _waiting_work(view: StoreView, service: Service, now: Instant) -> Iterator[ClusterProblem]:
+    """An update, a drain or a move that its budget holds, while no member has come up for long."""
+    if not (budget := budget_of(view, service)):
+        return
+    members = (task for ident in budget.service_ids for task in view.active_tasks(ident))
+    progress_at = max((task.running_at for task in members if task.serves), default=0)
+    for task in planned_work.due_tasks(view, service):
+        node, moved_at = view.node(task.node_id), task.eviction.since if task.eviction else 0
+        since = max(progress_at, service.updated_at, moved_at, node.updated_at if node else 0)
+        if now - since >= LONG_WAIT and (obstacle := Gate(view, now).obstacle(task)):
+            reason = planned_work.waiting_line(task, obstacle)
+            yield service_problem(ProblemKind.WORK_WAITING, service, reason, since)
+            return
+
+
 def _paused_update(service: Service, health: ServiceHealth) -> Iterator[ClusterProblem]:
     if (status := service.update_status) and service.is_paused:
         reason = _with_failure(status.message, health)
-        yield service_problem(ProblemKind.UPDATE_PAUSED, service, reason, service.updated_at)
+        problem = service_problem(ProblemKind.UPDATE_PAUSED, service, reason, service.updated_at)
+        undo = f"swarmlet service rollback {problem.object}"
+        yield replace(problem, advice=undo) if status.state is UpdateState.PAUSED else problem
 
 
 def _with_failure(message: str, health: ServiceHealth) -> str:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from swarmlet.engine.core.log_rotation import parse_rotation
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.model import generic_resources, host_access
 from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS, normalize_path
@@ -426,6 +427,10 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     started_at: Instant = Instant(0)
     finished_at: Instant = Instant(0)
     memory_limit: int = 0
+    #: When the engine last reported that a process was killed for memory; the agent sets it.
+    memory_kill_at: Instant = Instant(0)
+    #: The file of its log, if nothing limits that.
+    unlimited_log: str = ""
     #: The names of the volumes that it mounts.
     volumes: frozenset[str] = frozenset()
     #: Its exposed TCP ports, and whether the host's kernel lists its sockets, and no others.
@@ -453,6 +458,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
             pid=self.pid,
             exit_code=None if open_end else self.exit_code,
             oom_killed=self.oom_killed,
+            memory_kill_at=self.memory_kill_at,
         )
 
 
@@ -491,6 +497,7 @@ def parse_container(details: Json) -> Container:
         started_at=started_at,
         finished_at=parse_instant(state.get("FinishedAt", "")),
         memory_limit=host.get("Memory", 0),
+        unlimited_log="" if parse_rotation(details) else details.get("LogPath") or "",
         exposed=frozenset(int(n) for n, _, kind in ports if n.isdecimal() and kind in {"", "tcp"}),
         shows_ports=not is_on_host and bool(_PLAIN_RUNTIME.search(host.get("Runtime") or "runc")),
         address="127.0.0.1" if is_on_host else next(addresses, ""),

@@ -2,7 +2,6 @@
 
 import base64
 import re
-from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -96,12 +95,9 @@ def _entry_to_json(entry: ReportedProblem) -> object:
 def _summary(message: Notification) -> str:
     if not message.entries:
         return "test message"
-    if len(message.entries) == 1:
-        (entry,) = message.entries
-        return ("resolved: " if entry.status == "resolved" else "") + entry.problem.title
-    counts = Counter(entry.status == "resolved" for entry in message.entries)
-    problems = f"{counts[False]} new problem{'s' * (counts[False] > 1)}" if counts[False] else ""
-    return ", ".join(filter(None, (problems, f"{counts[True]} resolved" if counts[True] else "")))
+    first, more = message.entries[0], len(message.entries) - 1
+    start = "resolved: " if first.status == "resolved" else ""
+    return f"{start}{first.problem.title}{f' (and {more} more)' if more else ''}"
 
 
 def _line(entry: ReportedProblem) -> str:
@@ -110,13 +106,18 @@ def _line(entry: ReportedProblem) -> str:
     if entry.status == "resolved":
         ending = "it was removed" if entry.is_removed else "it ended"
         return f"{start}: {ending} after {format_age(entry.ended_at - problem.since)}"
-    parts = [f"{start}: {problem.reason}", f"({format_time(problem.since)})"]
+    parts = [
+        f"{start}{'; ' if ': ' in start else ': '}{problem.reason}",
+        f"({format_time(problem.since)})",
+    ]
     if entry.effects:
         effects = [*entry.effects, *[""] * (entry.effect_count - len(entry.effects))]
         parts.append(f"As a result: {name_first(effects, len(entry.effects))}.")
+    if problem.advice:
+        parts.append(f"Next: {problem.advice}")
     if entry.returns:
         calm = format_duration(round(end_delay(entry.returns) * SECOND))
-        parts.append(f"It has returned, so it counts as resolved only after {calm} without it.")
+        parts.append(f"(It has returned, so it counts as resolved only after {calm} without it.)")
     return " ".join(parts)
 
 

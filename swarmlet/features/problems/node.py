@@ -1,23 +1,32 @@
-"""Measures this node's disks, and on a manager lists the problems of the cluster on request."""
+"""Measures this node's disks and logs, and on a manager lists the cluster's problems on request."""
 
 import math
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import trio
 
-from swarmlet.control.problems import listing
+from swarmlet.control.problems import listing, measured
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.problems import survey
 from swarmlet.host import probe
-from swarmlet.model.problems import ClusterProblem, DiskSpace
+from swarmlet.model.problems import (
+    ClusterProblem,
+    DiskSpace,
+    NodeFindings,
+    ProblemKind,
+    UnlimitedLog,
+)
 from swarmlet.rpc.nodes import NodeMethod
+from swarmlet.runtime import lazy
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
-DISK_SPACE: Final = NodeMethod[None, list[DiskSpace]]("disk-space", None, list[DiskSpace])
 MEASURED_PROBLEMS: Final = NodeMethod[None, list[ClusterProblem]](
     "measured-problems", None, list[ClusterProblem]
 )
@@ -38,7 +47,8 @@ class ProblemFinder(NodePart):
         self._survey: survey.NodeSurvey | None = None
         self._engine_root = ""
         self._disk_thread = trio.CapacityLimiter(1)  # a disk that hangs holds only one thread
-        context.nodes.handle(DISK_SPACE, self._disk_space)
+        context.nodes.handle(survey.DISK_SPACE, self._disk_space)
+        context.nodes.handle(survey.NODE_FINDINGS, self._findings)
         context.nodes.handle(MEASURED_PROBLEMS, self._measure)
 
     async def refresh(self) -> bool:
@@ -58,9 +68,7 @@ class ProblemFinder(NodePart):
         problems: list[ClusterProblem] = []
 
         def steps() -> Iterator[None]:
-            found = yield from listing.find_problems(
-                view, self._context.now(), self._measured or ()
-            )
+            found = yield from listing.find_problems(view, self._context.now(), self._known(view))
             problems.extend(found)
 
         await run_steps(steps())
@@ -70,8 +78,36 @@ class ProblemFinder(NodePart):
         manager, _ = self._context.leading()
         term = manager.member.leadership.term
         if self._survey is None or self._survey.term != term:
-            self._survey = survey.NodeSurvey(self._context, DISK_SPACE, term)
-        return await self._survey.problems(manager)
+            self._survey = survey.NodeSurvey(self._context, term)
+        problems = await self._survey.problems(manager)
+        has_older = manager.replica.view.format < formats.V0_4
+        return [problem for problem in problems if not (has_older and problem.kind.is_new)]
+
+    def _known(self, view: StoreView) -> list[ClusterProblem]:
+        """The measured problems. Without a leader, this manager judges the quorum itself."""
+        known, manager = self._measured or [], self._context.manager()
+        if manager is None or manager.member.leadership.leader is not None:
+            return known
+        voters = {m.id: m.reachable for m in manager.member.members() if m.voter}
+        voting = [ident for ident, is_reachable in voters.items() if is_reachable]
+        known = [problem for problem in known if problem.kind is not ProblemKind.QUORUM_AT_RISK]
+        return [*known, *measured.quorum_problems(view, voters, voting)]
+
+    async def _findings(self, _request: None, _caller: str) -> NodeFindings:
+        running, now = list(self._context.agent.usage_collector.running()), self._context.now()
+        unlimited = [(task, container) for task, container in running if container.unlimited_log]
+
+        def measure() -> Iterator[UnlimitedLog]:
+            for task, container in unlimited:
+                with suppress(OSError):  # it was removed, or the engine is remote
+                    path, age = Path(container.unlimited_log), max(0, now - container.started_at)
+                    size, free = path.stat().st_size, shutil.disk_usage(path).free
+                    yield UnlimitedLog(task_id=task.task_id, size=size, age=age, free=free)
+
+        logs = await trio.to_thread.run_sync(
+            tuple, measure(), abandon_on_cancel=True, limiter=self._disk_thread
+        )
+        return NodeFindings(restart_reason=lazy.RestartNeeded.last_reason, logs=logs)
 
     async def _disk_space(self, _request: None, _caller: str) -> list[DiskSpace]:
         try:

@@ -1,4 +1,4 @@
-"""Collects, on the leader, the problems of disks, proxies, routes and managers."""
+"""Collects, on the leader, the problems of nodes, disks, proxies, routes and managers."""
 
 import math
 from contextlib import suppress
@@ -9,12 +9,14 @@ from msgspec.structs import replace
 
 from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import object_exists
+from swarmlet.control.problems.subjects import node_problem
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
+from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.model.https.reports import ProxyState
 from swarmlet.model.objects import Node
-from swarmlet.model.problems import ClusterProblem, DiskSpace, ProblemKind
+from swarmlet.model.problems import ClusterProblem, DiskSpace, NodeFindings, ProblemKind
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
@@ -30,19 +32,25 @@ TIMEOUT: Final = 4.0
 #: Proxies get this long to load the routes of a changed service.
 LOAD_TIME: Final = 10 * SECOND
 
-_SURVEYED: Final = (ProblemKind.DISK_FULL, ProblemKind.PROXY_FAILED, ProblemKind.ROUTE_UNSERVED)
+DISK_SPACE: Final = NodeMethod[None, list[DiskSpace]]("disk-space", None, list[DiskSpace])
+NODE_FINDINGS: Final = NodeMethod[None, NodeFindings]("node-findings", None, NodeFindings)
+
+_OF_FINDINGS: Final = (ProblemKind.RESTART_NEEDED, ProblemKind.LOG_UNLIMITED)
+_OF_ROUTES: Final = (
+    ProblemKind.PROXY_FAILED,
+    ProblemKind.ROUTE_UNSERVED,
+    ProblemKind.ROUTE_FAILING,
+)
+_SURVEYED: Final = (ProblemKind.DISK_FULL, *_OF_FINDINGS, *_OF_ROUTES)
 _NO_VERDICT: Final = frozenset({ProxyState.UNKNOWN, ProxyState.DOWN, ProxyState.STARTING})
 
 
 class NodeSurvey:
     """The findings of one leadership. Only an answer of a node ends a problem, never silence."""
 
-    def __init__(
-        self, context: FeatureContext, disk_space: NodeMethod[None, list[DiskSpace]], term: int
-    ) -> None:
+    def __init__(self, context: FeatureContext, term: int) -> None:
         self.term = term
         self._context = context
-        self._disk_space = disk_space
         self._found: dict[str, ClusterProblem] = {}
         self._due_at = -math.inf
         self._lock = trio.Lock()
@@ -60,27 +68,41 @@ class NodeSurvey:
                 }
             if trio.current_time() >= self._due_at:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._check_disks, view)
+                    nursery.start_soon(self._check_nodes, view)
                     nursery.start_soon(self._check_routes, view)
                 self._found = {i: p for i, p in self._found.items() if object_exists(view, p)}
                 self._due_at = trio.current_time() + SURVEY_EVERY
         members = manager.member.members()
         voting = {member.id for member in members if member.voter and member.reachable}
         voting = (voting | {manager.node_id}).difference(manager.members.regressed())
-        return [*self._found.values(), *measured.manager_problems(view, voting)]
+        quorum = measured.quorum_problems(view, [m.id for m in members if m.voter], voting)
+        return [*self._found.values(), *measured.manager_problems(view, voting), *quorum]
 
     def _store(self, ident: str, problem: ClusterProblem | None) -> None:
         old = self._found.pop(ident, None)
         if problem is not None:
             self._found[ident] = replace(problem, since=old.since if old else self._context.now())
 
-    async def _check_disks(self, view: StoreView) -> None:
+    def _store_findings(self, view: StoreView, node: Node, findings: NodeFindings) -> None:
+        found = list(measured.log_problems(view, node, findings.logs, self._found))
+        if findings.restart_reason:
+            found.append(node_problem(ProblemKind.RESTART_NEEDED, node, findings.restart_reason))
+        old = (
+            i for i, p in self._found.items() if p.kind in _OF_FINDINGS and node.id in p.node_ids
+        )
+        for ident, problem in (dict.fromkeys(old) | {p.id: p for p in found}).items():
+            self._store(ident, problem)
+
+    async def _check_nodes(self, view: StoreView) -> None:
         async def check(node: Node) -> None:
             with suppress(SwarmletError):
-                disks = await self._context.nodes.call(node.id, self._disk_space, None)
+                disks = await self._context.nodes.call(node.id, DISK_SPACE, None)
                 ident = ProblemKind.DISK_FULL.id_for(node.id)
                 self._store(
                     ident, measured.disk_problem(node, disks, was_full=ident in self._found)
+                )
+                self._store_findings(
+                    view, node, await self._context.nodes.call(node.id, NODE_FINDINGS, None)
                 )
 
         with trio.move_on_after(TIMEOUT):
@@ -88,10 +110,11 @@ class NodeSurvey:
 
     async def _check_routes(self, view: StoreView) -> None:
         if not view.routes:
-            self._found = {i: p for i, p in self._found.items() if p.kind is ProblemKind.DISK_FULL}
+            self._found = {i: p for i, p in self._found.items() if p.kind not in _OF_ROUTES}
             return
         loaded_before = self._context.now() - LOAD_TIME
         survey = await self._context.part(RouteChecker).survey(view, ())
+        loads = await self._context.part(RouteStatistics).fetch()
         reports = {report.node: report for report in survey.nodes}
         for node in view.nodes():
             report = reports.get(node.display_name)
@@ -105,6 +128,10 @@ class NodeSurvey:
             if service is None or loaded_before < service.updated_at <= self._context.now():
                 return
             routes = list(survey.routes_of(view, service))
+            if loads is not None:
+                ident = ProblemKind.ROUTE_FAILING.id_for(service.spec.name)
+                own, old = loads.services.get(service_id, {}), self._found.get(ident)
+                self._store(ident, measured.request_problem(service, own, old) if routes else None)
             if is_complete or all(route.serving_nodes for route in routes):
                 ident = ProblemKind.ROUTE_UNSERVED.id_for(service.spec.name)
                 self._store(ident, measured.route_problem(view, service, routes))

@@ -17,7 +17,9 @@ from swarmlet.control import fallback, lost_nodes, reconciler, roles, slot_statu
 from swarmlet.control.autoscaling import autoscaler, task_load
 from swarmlet.control.https import certificate_orders
 from swarmlet.control.https.requests import RequestTable
+from swarmlet.control.notifications import tracker
 from swarmlet.control.placement import pinning, preemption
+from swarmlet.control.problems import services as service_problems
 from swarmlet.control.releases.analysis import ReleaseAnalysis
 from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.sidecars import versions
@@ -166,6 +168,9 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "order-not-continued": [
         (certificate_orders, "next_step", _without_order(certificate_orders.next_step))
     ],
+    "only-ended-tasks-are-missed": [(service_problems, "_slow_task", lambda *_, **__: None)],
+    "only-failed-runs-count": [(service_problems, "_overdue_job", lambda *_: ())],
+    "cause-hides-outage": [(tracker, "_with_covering_causes", lambda problem, *_: problem)],
     "stop-without-budget": [(gates, "budget_of", lambda *_: None)],
     "stop-without-second-count": [(budgets, "overdraws", lambda *_: False)],
     "main-stops-first": [(sidecars, "main_step", lambda step, **_: step)],

@@ -37,6 +37,7 @@ class Night(World):
         self.messages: dict[str, dict] = {}
         self.heartbeats: list[float] = []
         self.is_receiver_away = False
+        self._severities: dict[str, str] = {}
         self._full: set = set()
         self._numbers = count(1)
 
@@ -63,7 +64,15 @@ class Night(World):
             return
         self.messages[message["ID"]] = message
         for problem in message["Problems"]:
-            self.received[problem["Kind"], problem["Object"]].append(problem["Status"])
+            statuses = self.received[problem["Kind"], problem["Object"]]
+            old, self._severities[problem["ID"]] = (
+                self._severities.get(problem["ID"]),
+                problem["Severity"],
+            )
+            if (
+                statuses[-1:] != [problem["Status"]] or old == problem["Severity"]
+            ):  # else it is worse
+                statuses.append(problem["Status"])
         if self.rng.random() < 0.1:
             self.counts["leader lost before it stored a delivery"] += 1
             here().kill()
@@ -143,9 +152,15 @@ class Night(World):
 
     async def _lose_worker(self) -> None:
         self.worker.power_off()
-        await self._expect("node-down", "n4", "problem")
+        await self._expect_with_pinned("problem")
         self.worker.power_on()
-        await self._expect("node-down", "n4", "resolved")
+        await self._expect_with_pinned("resolved")
+
+    async def _expect_with_pinned(self, status: str) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._expect, "node-down", "n4", status)
+            for number in range(3):
+                nursery.start_soon(self._expect, "service-unhealthy", f"pinned{number}", status)
 
     async def _fill_disk(self) -> None:
         self._full.add(machine := self.machines[f"n{self.rng.randint(1, 3)}"])

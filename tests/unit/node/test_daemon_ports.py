@@ -10,6 +10,7 @@ from swarmlet.errors import InvalidInput, Unavailable
 from swarmlet.features.daemon_ports.messages import DaemonPortsRequest
 from swarmlet.model.daemon_ports import API, API_ADDR, METRICS, METRICS_ADDR, BindAddress
 from swarmlet.node.daemon_ports import DaemonPortKeeper, PortSettings
+from swarmlet.runtime.lazy import LazyModule, RestartNeeded
 
 
 async def serve(_listeners):
@@ -84,6 +85,14 @@ async def test_a_server_that_crashes_is_reported_and_does_not_end_the_daemon(nur
     await trio.testing.wait_all_tasks_blocked()
     state = (await apply(keeper, {API_ADDR.name: f"lo:{port}"}))[API.name]
     assert ("no jinja2" in state.error, listens(port)) == (True, False)
+
+
+async def test_a_port_whose_server_cannot_be_loaded_is_never_reported_as_open(nursery):
+    keeper, port = DaemonPortKeeper(DaemonConfig()), free_port()
+    await nursery.start(keeper.run, {API: serve}, {API: LazyModule("swarmlet.no_such_module")})
+    state = (await apply(keeper, {API_ADDR.name: f"lo:{port}"}))[API.name]
+    assert (state.address, "needs a restart" in state.error, listens(port)) == ("", True, False)
+    assert "no_such_module" in RestartNeeded.last_reason
 
 
 async def test_a_node_without_the_setting_does_not_report_its_old_state(nursery, autojump_clock):

@@ -15,8 +15,10 @@ from swarmlet.model.notifications.records import (
     SilenceScope,
 )
 from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import Availability, Placement, UpdateConfig
 from swarmlet.runtime.clock import SECOND
+from swarmlet.state import formats
 from swarmlet.state.commands import (
     STALE,
     AddReceiver,
@@ -31,6 +33,8 @@ from tests.fakes.world import World, a_node, a_secret, a_service, result_of
 
 ON_A = Placement(constraints=("node.id==a",))
 NOWHERE = Placement(constraints=("node.id==none",))
+ONE_EACH = Placement(max_replicas=1)
+WEB = [("problem", "service-unhealthy/name-web")]
 DOWN, UP = [("problem", "node-down/a")], [("resolved", "node-down/a")]
 
 
@@ -39,6 +43,7 @@ class WatchedWorld(World):
         super().__init__()
         self.nodes(a_node("a"), a_node("b"))
         self.add("hook")
+        self.measured = []
         self.tracker, self.seconds, self._read = ProblemTracker(), 0, 0
 
     def add(self, name, form=ReceiverForm.JSON):
@@ -49,7 +54,7 @@ class WatchedWorld(World):
         self.ok(PutSilence(silence=Silence(scope=scope, target=target, until=until)))
 
     def decide(self):
-        problems = result_of(find_problems(self.store, self.now))
+        problems = result_of(find_problems(self.store, self.now, self.measured))
         return self.tracker.decide(self.store, problems, self.now, self.seconds)
 
     def messages(self, name="hook"):
@@ -90,26 +95,84 @@ def test_a_short_problem_causes_no_write(world):
     assert world.store.index == index
 
 
-def test_a_lost_node_with_forty_services_is_one_problem(world):
+def test_a_lost_node_with_forty_degraded_services_is_one_problem(world):
     for number in range(40):
-        world.service(a_service(f"s{number}", replicas=1, placement=ON_A))
+        world.service(a_service(f"s{number}", replicas=2, placement=ONE_EACH))
     world.watch(10)
     world.node_state("a", NodeState.DOWN)
-    assert world.watch(1200) == [DOWN]
+    assert world.watch(400) == [DOWN]
     assert world.messages()[0].entries[0].effect_count == 40
     world.node_state("a", NodeState.READY)
-    assert world.watch(300) == [UP]
+    assert world.watch(100) == [UP]
+
+
+def test_an_outage_comes_before_the_lost_node_that_caused_it(world):
+    world.service(a_service(placement=ON_A))
+    world.watch(10)
+    world.node_state("a", NodeState.DOWN)
+    assert world.watch(400) == [WEB + DOWN]
+    service, node = world.messages()[0].entries
+    assert service.problem.title == "name-web is down: 0 of 3 tasks serve"
+    assert service.problem.reason.startswith("node host-a is down; ")
+    assert node.effects == ()
+
+
+def test_a_silence_of_the_cause_covers_an_outage(world):
+    world.service(a_service(placement=ON_A))
+    world.watch(10)
+    world.silence(SilenceScope.NODE, "a", 600)
+    world.node_state("a", NodeState.DOWN)
+    assert world.watch(400) == []
+
+
+def test_a_paused_update_does_not_hide_an_outage(world):
+    world.fates["bad:1"] = TaskState.FAILED
+    world.service(a_service(replicas=1))
+    world.run()
+    world.update(a_service(replicas=1, image="bad:1"))
+    assert world.watch(300) == [[*WEB, ("problem", "update-paused/name-web")]]
 
 
 def test_an_effect_that_outlasts_its_cause_is_reported_a_minute_later(world):
-    world.service(a_service(placement=ON_A))
+    world.service(a_service(replicas=2, placement=ONE_EACH))
     world.watch(10)
     world.node_state("a", NodeState.DOWN)
     world.watch(100)
     world.nodes(a_node("a", availability=Availability.PAUSE))
-    world.update(a_service(replicas=4, placement=ON_A))
+    world.update(a_service(replicas=4, placement=ONE_EACH))
     assert world.watch(55) == [UP]
-    assert world.watch(20) == [[("problem", "service-unhealthy/name-web")]]
+    assert world.watch(20) == [WEB]
+
+
+def test_a_problem_that_gets_worse_is_reported_again_but_once(world):
+    world.service(a_service(replicas=3, placement=ONE_EACH))
+    assert world.watch(100) == [WEB]
+    messages = []
+    for seconds in (20, 100, 100, 100):
+        for task in world.running():
+            world.report(task.id, TaskState.RUNNING, unready="its check fails")
+        messages.append(world.watch(seconds))
+        for task in world.running():
+            world.report(task.id, TaskState.RUNNING)
+        messages[-1] += world.watch(60)
+        world.tracker = ProblemTracker()
+    assert messages == [[], [WEB], [], []]
+    (worse,) = world.messages()[-1].entries
+    assert (worse.problem.title, worse.returns) == ("name-web is down: 0 of 3 tasks serve", 0)
+
+
+def test_older_managers_get_no_new_kind_and_no_repeated_outage(world, monkeypatch):
+    world.service(a_service(replicas=3, placement=ONE_EACH))
+    assert world.watch(100) == [WEB]
+    for task in world.running():
+        world.report(task.id, TaskState.RUNNING, unready="its check fails")
+    world.measured = [ClusterProblem.of(ProblemKind.QUORUM_AT_RISK, "cluster", "")]
+    world.pass_time(30)
+    monkeypatch.setattr(world.store, "format", formats.V0_3)
+    for world.seconds in range(100, 300, 5):
+        assert world.decide() is None
+    monkeypatch.undo()
+    assert world.watch(100) == [[*WEB, ("problem", "quorum-at-risk/cluster")]]
 
 
 def test_draining_a_lost_node_does_not_end_its_problem(world):
@@ -228,7 +291,7 @@ def test_a_reason_leaves_the_cluster_without_secrets_and_control_characters(worl
     world.report(world.wanted()[0].id, TaskState.PREPARING, err=error)
     world.watch(65)
     reason = world.messages()[0].entries[0].problem.reason
-    assert reason.startswith("0 of 1 tasks run; [hidden] [hidden] pg://[hidden]@db/1 é")
+    assert reason.startswith("[hidden] [hidden] pg://[hidden]@db/1 é")
     assert len(reason.encode()) <= 600
 
 

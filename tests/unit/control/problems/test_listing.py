@@ -57,7 +57,11 @@ def test_a_failed_task_is_a_problem_with_the_reason_of_service_why(world):
     crash(world)
     (problem,) = problems(world)
     assert (problem.id, problem.stack) == ("service-unhealthy/name-web", "shop")
-    assert problem.reason == "1 of 2 tasks run; task: non-zero exit (1)"
+    assert problem.title == "name-web is degraded: 1 of 2 tasks serve"
+    assert (problem.reason, problem.advice) == (
+        "non-zero exit (1)",
+        "swarmlet service why name-web",
+    )
     assert problem.since == world.now
 
 
@@ -74,7 +78,7 @@ def test_a_start_without_an_error_is_a_problem_only_after_five_minutes(world):
     world.pass_time(299)
     assert ids(world) == []
     world.pass_time(1)
-    assert problems(world)[0].reason == "0 of 1 tasks run; a task is still preparing"
+    assert problems(world)[0].reason == "a task is still preparing"
 
 
 def test_a_start_that_a_clock_far_ahead_dated_is_a_problem_after_its_correction(world):

@@ -6,13 +6,13 @@ import trio
 from msgspec.structs import replace
 from swarmlet.errors import Unavailable
 from swarmlet.features.https.proxy.core.messages import ProxyStatus
+from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.core.proxies import ProxyCheck
 from swarmlet.features.https.status.core.survey import RouteSurvey
 from swarmlet.features.https.status.node import RouteChecker
-from swarmlet.features.problems.node import DISK_SPACE
-from swarmlet.features.problems.survey import SURVEY_EVERY, NodeSurvey
+from swarmlet.features.problems.survey import DISK_SPACE, SURVEY_EVERY, NodeSurvey
 from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem
-from swarmlet.model.problems import DiskSpace
+from swarmlet.model.problems import DiskSpace, NodeFindings
 from swarmlet.state.commands import AddReceiver, DeleteNode, ReportProblems
 
 from tests.fakes.nodes import feature_context
@@ -20,9 +20,13 @@ from tests.fakes.routes import routed, routing_world
 from tests.fakes.world import World, a_node
 
 
-def surveyor(world, call, *parts):
+def surveyor(world, measure, *parts, findings=NodeFindings, loads=None):
+    async def call(_node, method, _request):
+        return await measure() if method is DISK_SPACE else findings()
+
+    parts = (*parts, mock.Mock(RouteStatistics, fetch=mock.AsyncMock(return_value=loads)))
     context = feature_context(nodes=mock.Mock(call=call), now=lambda: world.now, parts=parts)
-    survey, manager = NodeSurvey(context, DISK_SPACE, 1), mock.MagicMock()
+    survey, manager = NodeSurvey(context, 1), mock.MagicMock()
     manager.replica.view = world.store
 
     async def problems():
@@ -70,3 +74,18 @@ async def test_a_route_without_a_proxy_follows_from_it_and_ends_only_when_served
     assert (proxy.reason, proxy.id in route.caused_by) == ("HAProxy is not installed", True)
     assert route.reason.endswith("no node serves it")
     assert [len(await problems()) for _ in range(2)] == [2, 0]
+
+
+async def test_a_daemon_needs_a_restart_until_it_answers_without_that(autojump_clock):
+    world = World()
+    world.nodes(a_node("a"))
+    answers = [
+        NodeFindings(restart_reason="its files have changed"),
+        Unavailable("no"),
+        NodeFindings(),
+    ]
+    problems = surveyor(
+        world, mock.AsyncMock(return_value=disks(50)), findings=mock.Mock(side_effect=answers)
+    )
+    kinds = [[problem.kind for problem in await problems()] for _ in answers]
+    assert kinds == [["restart-needed"], ["restart-needed"], []]

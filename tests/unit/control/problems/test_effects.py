@@ -1,0 +1,246 @@
+"""Ways in which applications fail, and ways of working that only look like them."""
+
+import pytest
+from swarmlet.control.problems import measured
+from swarmlet.control.problems.listing import find_problems
+from swarmlet.model.https.requests import RequestCounts, RouteLoad
+from swarmlet.model.objects import ContainerStatus, TaskState
+from swarmlet.model.problems import Severity, UnlimitedLog
+from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
+from swarmlet.model.specs import Availability, PortConfig, RestartPolicy, Role
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state.commands import UpdateSchedule
+
+from tests.fakes.world import World, a_job, a_node, a_service, result_of
+
+PORTS = (PortConfig(target_port=80, published_port=8000, publish_mode="host"),)
+DOWN = "name-web is down: 0 of 1 tasks serve"
+MIB, HOUR = 1 << 20, 3600
+
+
+@pytest.fixture
+def world():
+    world = World()
+    world.nodes(a_node("a"), a_node("b"))
+    return world
+
+
+def problems(world):
+    return result_of(find_problems(world.store, world.now))
+
+
+def titles(world):
+    return [problem.title for problem in problems(world)]
+
+
+def start(world, **spec):
+    world.service(a_service(**{"replicas": 1} | spec))
+    world.run()
+    return world.running()[0]
+
+
+@pytest.mark.parametrize(
+    ("restart", "ports", "seconds", "is_down"),
+    [
+        (RestartPolicy(condition="any"), (), 5, True),
+        (RestartPolicy(condition="any", max_attempts=0), PORTS, 5, True),
+        (RestartPolicy(condition="on-failure"), PORTS, 5, True),
+        (RestartPolicy(condition="none"), PORTS, 5, True),
+        (RestartPolicy(condition="on-failure"), (), 48 * HOUR, True),
+        (RestartPolicy(condition="on-failure"), (), 600, False),
+        (RestartPolicy(condition="none"), (), 48 * HOUR, False),
+    ],
+)
+def test_exit_code_0_is_an_outage_unless_the_work_is_done(world, restart, ports, seconds, is_down):
+    task = start(world, restart=restart, ports=ports)
+    world.pass_time(seconds)
+    world.report(task.id, TaskState.COMPLETE)
+    world.run()
+    assert titles(world) == [DOWN] * is_down
+
+
+def test_a_service_that_has_used_up_its_restarts_with_exit_code_0_is_down(world):
+    world.fates["app:1"] = TaskState.COMPLETE
+    world.service(a_service(replicas=1, restart=RestartPolicy(max_attempts=1)))
+    for _ in range(3):
+        world.run()
+        world.pass_time(400)
+    assert "does not start it again" in problems(world)[0].reason
+
+
+@pytest.mark.parametrize(("ports", "listed"), [(PORTS, ["name-web.1 keeps crashing"]), ((), [])])
+def test_only_a_server_may_not_end_with_0_every_few_minutes(world, ports, listed):
+    start(world, ports=ports)
+    for _ in range(3):
+        world.pass_time(300)
+        world.report(world.running()[0].id, TaskState.COMPLETE)
+        world.run()
+        world.pass_time(6)
+        world.run()
+    assert titles(world) == listed
+
+
+@pytest.mark.parametrize("state", [TaskState.RUNNING, TaskState.STARTING])
+def test_a_task_that_does_not_listen_is_a_problem_after_half_a_minute(world, state):
+    world.fates["app:1"] = state
+    world.service(a_service(replicas=1))
+    world.run()
+    world.pass_time(100)
+    world.report(world.wanted()[0].id, state, unready="it does not listen at port 80")
+    world.pass_time(29)
+    assert titles(world) == []
+    world.pass_time(1)
+    (problem,) = problems(world)
+    assert (problem.title, problem.reason) == (DOWN, "it does not listen at port 80")
+
+
+def test_one_unready_task_of_three_degrades_its_service(world):
+    world.report(start(world, replicas=3).id, TaskState.RUNNING, unready="HTTP 503")
+    world.pass_time(30)
+    assert titles(world) == ["name-web is degraded: 2 of 3 tasks serve"]
+
+
+def test_an_update_that_has_stopped_the_only_task_is_an_outage(world):
+    start(world)
+    world.fates["app:2"] = TaskState.STARTING
+    world.update(a_service(replicas=1, image="app:2"))
+    world.run()
+    world.pass_time(30)
+    assert titles(world) == [DOWN]
+
+
+def test_a_reason_names_a_task_by_its_slot_and_has_no_control_characters(world):
+    task = start(world)
+    error = f"task: non-zero exit (1): \x1b[31mtask {'0' * 25}\0"
+    world.report(task.id, TaskState.FAILED, err=error)
+    world.run()
+    assert problems(world)[0].reason.strip() == "non-zero exit (1): a task"
+
+
+def test_a_kill_for_memory_is_listed_for_a_quarter_of_an_hour(world):
+    container = ContainerStatus(container_id="c" * 64, memory_kill_at=world.now)
+    world.report(start(world).id, TaskState.RUNNING, container=container)
+    assert titles(world) == ["processes of name-web are killed for lack of memory"]
+    world.pass_time(900)
+    assert titles(world) == []
+
+
+def test_a_drain_that_its_budget_holds_is_listed_after_ten_minutes(world):
+    task = start(world, replicas=2, labels={"swarmlet.min-available": "2"})
+    world.nodes(*(a_node(name, availability=Availability.DRAIN) for name in "ab"))
+    world.run()
+    assert world.task(task.id).serves
+    world.pass_time(599)
+    assert "work-waiting" not in [problem.kind for problem in problems(world)]
+    world.pass_time(1)
+    assert "swarmlet service override name-web" in problems(world)[-1].reason
+
+
+def run(state, began, ended=None, times=1):
+    """A run that began and ended this many seconds ago."""
+    return state, began, ended, times
+
+
+DONE, OPEN = RunState.COMPLETE, RunState.RUNNING
+SKIPPED, STOPPED, MISSED = RunState.SKIPPED, RunState.STOPPED, RunState.MISSED
+
+
+@pytest.mark.parametrize(
+    ("runs", "command"),
+    [
+        ([run(OPEN, 40), run(SKIPPED, 30, times=3)], "stop"),
+        ([run(OPEN, 30), run(SKIPPED, 20, times=2)], ""),
+        ([run(OPEN, 25 * HOUR), run(SKIPPED, HOUR)], "stop"),
+        ([run(OPEN, 5 * HOUR)], ""),
+        ([run(DONE, 26 * HOUR, 26 * HOUR - 60), run(OPEN, 2 * HOUR)], "stop"),
+        ([run(DONE, 26 * HOUR, 24 * HOUR), run(OPEN, 2 * HOUR)], ""),
+        ([run(DONE, 600, 300), run(OPEN, 290), run(SKIPPED, 230, times=4)], ""),
+        ([run(DONE, 600, 10), run(SKIPPED, 500, times=9)], ""),
+        (
+            [run(STOPPED, 90, 60), run(STOPPED, 60, 30), run(STOPPED, 30, 5), run(OPEN, 5)],
+            "history",
+        ),
+        ([run(DONE, 90, 60), run(STOPPED, 30, 5)], ""),
+        ([run(DONE, 900, 800), run(MISSED, 5)], "run"),
+        ([run(MISSED, 5), run(OPEN, 5)], ""),
+        ([run(MISSED, 50), run(DONE, 40, 30)], ""),
+    ],
+)
+@pytest.mark.parametrize("schedule", ["@daily UTC", ""], ids=["active", "suspended"])
+def test_scheduled_work_that_is_not_done_is_a_problem(world, runs, command, schedule):
+    world.service(a_job(labels={"swarmlet.schedule": "@daily"}))
+    world.pass_time(30 * HOUR)
+    records = tuple(
+        JobRun(
+            number=number,
+            state=state,
+            started_at=world.now - began * SECOND,
+            ended_at=world.now - ended * SECOND if ended else 0,
+            times=times,
+        )
+        for number, (state, began, ended, times) in enumerate(runs, 1)
+    )
+    cursor = ScheduleCursor(schedule=schedule)
+    world.ok(UpdateSchedule(service_id="web", expect=0, cursor=cursor, runs=records))
+    expected = [f"swarmlet job {command} name-web"] if command and schedule else []
+    assert [problem.advice for problem in problems(world)] == expected
+
+
+def judge(started, finished, errors, old=None):
+    load = RouteLoad(counts=RequestCounts(started=started, finished=finished, errors=errors))
+    return measured.request_problem(a_service(), {"shop.test/": load}, old)
+
+
+@pytest.mark.parametrize(
+    ("counts", "severity"),
+    [
+        ((30, 30, 30), Severity.OUTAGE),
+        ((2, 2, 2), Severity.OUTAGE),
+        ((30, 0, 0), Severity.OUTAGE),
+        ((100, 100, 6), Severity.DEGRADED),
+        ((100, 100, 5), None),
+        ((1, 1, 1), None),
+        ((8, 8, 1), None),
+        ((20, 20, 3), None),
+        ((3, 0, 0), None),
+        ((500, 480, 0), None),
+    ],
+)
+def test_a_route_fails_by_the_share_and_the_number_of_its_errors(counts, severity):
+    assert getattr(judge(*counts), "severity", None) is severity
+
+
+def test_only_requests_that_succeed_end_the_problem_of_a_route():
+    old = judge(30, 30, 30)
+    assert judge(0, 0, 0, old) == old
+    assert judge(100, 100, 4, old)
+    assert judge(100, 100, 2, old) is None
+
+
+@pytest.mark.parametrize(
+    ("size", "age", "is_listed"), [(40, 60, True), (20, 1, False), (900, 90 * 24 * HOUR, False)]
+)
+def test_a_log_without_a_limit_is_judged_by_its_pace(world, size, age, is_listed):
+    log = UnlimitedLog(
+        task_id=start(world).id, size=size * MIB, age=age * SECOND, free=20_000 * MIB
+    )
+    assert bool(list(measured.log_problems(world.store, a_node("a"), [log], ()))) is is_listed
+
+
+@pytest.mark.parametrize(
+    ("managers", "voting", "kinds"),
+    [
+        *((count, count, []) for count in (1, 2, 3)),
+        (2, 1, ["quorum-lost"]),
+        (3, 2, ["quorum-at-risk"]),
+        (3, 1, ["quorum-lost"]),
+        (4, 3, ["quorum-at-risk"]),
+        (5, 4, []),
+        (5, 3, ["quorum-at-risk"]),
+    ],
+)
+def test_the_quorum_is_a_problem_only_if_a_manager_is_missing(world, managers, voting, kinds):
+    voters = [f"m{number}" for number in range(managers)]
+    world.nodes(*(a_node(name, role=Role.MANAGER) for name in voters))
+    found = measured.quorum_problems(world.store, voters, voters[:voting])
+    assert [problem.kind for problem in found] == kinds
