@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack
 from html import escape
+from itertools import pairwise
 
 import msgspec
 import pytest
@@ -197,11 +198,46 @@ async def test_a_crash_loop_is_not_shown_as_running_between_two_crashes(browser,
     assert '"status bad">degraded' in html
 
 
+def problem(kind, name, **fields):
+    return msgspec.structs.replace(ClusterProblem.of(kind, name, f"reason of {name}"), **fields)
+
+
+async def test_the_overview_counts_each_problem_and_begins_with_the_worst(browser, finder):
+    node = problem(ProblemKind.NODE_DOWN, "w1")
+    job = problem(ProblemKind.JOB_FAILED, "dump", caused_by=(node.id,))
+    finder.problems = [job, node, problem(ProblemKind.DISK_FULL, "w2")]
+    await browser.log_in()
+    async with browser.tab() as tab:
+        html = await tab.view("/", '<h1 class="status bad">3 problems')
+    texts = [text for p in finder.problems for text in (p.reason, p.advice)]
+    assert sorted(texts, key=html.index) == texts
+    levels = [int(level) for level in re.findall(r"<h(\d)", html)]
+    assert all(after <= before + 1 for before, after in pairwise(levels))
+
+
+@pytest.mark.parametrize("address", ["/jobs", "/jobs/shop_job", "/services/shop_job"])
+async def test_a_job_with_a_problem_has_no_green_mark(browser, ids, finder, address):
+    finder.problems = [problem(ProblemKind.JOB_FAILED, "shop_job", service="shop_job")]
+    await browser.log_in(VIEWER)
+    async with browser.tab() as tab:
+        await tab.view("/", "1 problem")
+        html = await tab.view(address, "0 3 * * *" if "jobs" in address else "Runs of this job")
+    assert "reason of shop_job" in html
+    assert "status good" not in html
+
+
+@pytest.mark.parametrize("address", ["/", "/nodes"])
+async def test_a_lost_quorum_is_the_first_heading_of_a_view(browser, finder, address):
+    finder.problems = [problem(ProblemKind.QUORUM_LOST, "m2, m3", advice="start them")]
+    await browser.log_in()
+    async with browser.tab() as tab:
+        heading = (await tab.view(address, "reason of m2, m3")).split("<h1")[1]
+    assert all(text in heading for text in ("lost its quorum", "m2, m3", "start them"))
+
+
 async def test_users_text_stays_text(browser, api, finder):
     kind = ProblemKind.SERVICE_UNHEALTHY
-    finder.problems = [
-        ClusterProblem(id=MARKUP, kind=kind, object=MARKUP, service="shop_web", reason=MARKUP)
-    ]
+    finder.problems = [problem(kind, MARKUP, service="shop_web", headline=MARKUP, advice=MARKUP)]
     body = service_body("shop")
     await ask(api, "POST", "/services/create", body)
     version = (await ask(api, "GET", "/services/shop_web")).json["Version"]["Index"]
