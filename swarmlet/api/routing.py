@@ -23,6 +23,7 @@ RouteHandler = Callable[[ApiCall], Awaitable[ApiResponse | None]]
 #: Resources that managers read from their replicas.
 _REPLICATED: Final = frozenset(
     {"swarm", "nodes", "services", "tasks", "networks", "secrets", "configs", "info", "backup"}
+    | {"problems"}
 )
 
 # First path segments that never go to the engine: it is in no swarm, so its answers would mislead.

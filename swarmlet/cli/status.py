@@ -21,12 +21,13 @@ def status(app: App) -> None:
     The exit status is 0 without a problem, 9 with any, 5 without a quorum, and 6 if not everything
     could be checked. A deployer sees the problems of the nodes and of its own stacks.
     """
-    report = fetch_problems(app)
+    parts = app.client.get("/version").get("Components") or ()
+    is_older = any(p["Name"] == "swarmlet" and p["Version"].startswith("0.3.") for p in parts)
+    report = fetch_problems(app, is_older=is_older)
     _print(app, report)
     if report.doubt:
         app.warn(f"this list may be old or incomplete: {report.doubt}")
-    parts = app.client.get("/version").get("Components") or ()
-    if any(p["Name"] == "swarmlet" and p["Version"].startswith("0.3.") for p in parts):
+    if is_older:
         app.warn("this manager runs swarmlet 0.3, which looks for fewer kinds of problems")
     if message_codes.lacks_leader(report.doubt):
         raise click.exceptions.Exit(NoQuorum.exit_status)

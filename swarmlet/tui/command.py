@@ -42,9 +42,10 @@ def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plai
         )
     unicode = not plain and sys.stdout.encoding.lower().startswith("utf")
     theme = Theme(colours=app.uses_color(), ascii=not unicode)
-    board = fetch_board(app.client)  # a failure at the start is reported as by any command
+    once = once or not (app.is_terminal() and sys.stdin.isatty())
+    board = fetch_board(app.client, checked=once)  # a failure is reported as by any command
     state = dashboard.initial_state(board, view, readonly=readonly)
-    if once or not (app.is_terminal() and sys.stdin.isatty()):
+    if once:
         app.out(dashboard.snapshot(state, theme, app.width()))
     else:
         addresses = tuple(dict.fromkeys((app.path, *app.addresses)))  # the one that answered first

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 import trio
 import trio.abc
+from msgspec.structs import replace
 
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.common import log_lines, message_codes
@@ -24,6 +25,7 @@ from swarmlet.client.api import (
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.dashboard import Board, task_label
 from swarmlet.model.logs.lines import STDERR
+from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.plain_text import one_line, remove_escape_sequences
 from swarmlet.tui.core.state import (
     BoardReceived,
@@ -65,12 +67,19 @@ def decode_boards(chunks: Iterable[bytes]) -> Iterator[Board]:
         raise BadBoardStream from exc
 
 
-def fetch_board(client: Client) -> Board:
-    """Fetch one complete snapshot of the cluster for the dashboard. Raises SwarmletError."""
-    first_line = next(decode_boards(client.stream(BOARD_PATH)), None)
-    if first_line is None:
+def fetch_board(client: Client, *, checked: bool = False) -> Board:
+    """Fetch one complete snapshot of the cluster for the dashboard. Raises SwarmletError.
+
+    ``checked``: wait some seconds for the problems that the leader measures.
+    """
+    lines = decode_boards(client.stream(BOARD_PATH))
+    if (board := next(lines, None)) is None:
         raise DaemonUnreachable(client.path, "it closed the connection without an answer")
-    return first_line
+    while checked and board.problems and not (board.problems.is_complete or board.doubt):
+        if (later := next(lines, None)) is None or later.at - board.at > READ_TIMEOUT * SECOND:
+            break
+        board = replace(board, problems=later.problems or board.problems)
+    return board
 
 
 def fallback_addresses(daemon: DaemonAddress, addresses: Iterable[str]) -> list[DaemonAddress]:

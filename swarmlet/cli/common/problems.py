@@ -42,16 +42,18 @@ class ProblemReport(NamedTuple):
     def causes(self, problem: ApiProblem) -> list[str]:
         return [p.title for cause in problem.caused_by for p in self.found if p.id == cause]
 
-    def lines(self, app: App, shown: Callable[[ApiProblem], bool] = bool) -> Iterator[str]:
-        """For each problem: what users notice, the cause, and the command that helps."""
+    def lines(
+        self, app: App, shown: Callable[[ApiProblem], bool] = bool, running: str = ""
+    ) -> Iterator[str]:
+        """What users notice, the cause, and the command that helps, unless that is ``running``."""
         for problem in filter(shown, self.found):
             label = problem.severity or "problem"
             colour = "yellow" if label == "warning" else "red"
-            age = ago.describe_age(problem.since or "", after="")
-            title = one_line(f": {problem.title}{f' (for {age})' if age else ''}")
+            age = ago.describe_age(problem.since or "")
+            title = one_line(f": {problem.title}{f' (began {age})' if age else ''}")
             yield console.join(app.colorize(label, colour), title)
             details = [("why:", problem.reason), *(("from:", c) for c in self.causes(problem))]
-            details.append(("next:", problem.advice))
+            details.append(("next:", "" if problem.advice == running else problem.advice))
             yield from (f"  {key:<6}{one_line(text)}" for key, text in details if text)
 
     def explains(self, message: str, service: str) -> bool:
@@ -59,12 +61,17 @@ class ProblemReport(NamedTuple):
         return any(p.service == service and message in p.reason for p in self.found)
 
 
-def fetch_problems(app: App) -> ProblemReport:
-    """Fetch the problems that the caller may see. Raises SwarmletError."""
+def fetch_problems(app: App, *, is_older: bool = False) -> ProblemReport:
+    """Fetch the problems that the caller may see. Raises SwarmletError.
+
+    ``is_older``: the manager runs 0.3, which marks its nodes as stale, but never its problems.
+    """
     doubts: list[str] = []
     with closing(app.client_with_timeout(timeout=_TIMEOUT)) as client:
         client.on_stale = doubts.append
         found = msgspec.convert(client.get("/swarmlet/problems"), list[ApiProblem])
+        if is_older:
+            client.get("/nodes")
     return ProblemReport(found, "; ".join(doubts))
 
 

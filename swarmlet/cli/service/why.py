@@ -40,7 +40,9 @@ def service(app: App, name: str) -> None:
     ]
     report = fetch_problems_or_doubt(app)
     group = _group_of(app, status) if report.found else set()
-    listed = list(report.lines(app, lambda problem: problem.service in group))
+    listed = list(
+        report.lines(app, lambda p: p.service in group, f"swarmlet service why {status.name}")
+    )
     for line in listed:
         app.out(line)
     if report.doubt:

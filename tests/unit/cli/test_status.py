@@ -93,6 +93,13 @@ def test_status_reads_the_list_of_0_3_and_says_that_it_is_shorter(api, cli):
     assert (done.status, done.out.splitlines()[1]) == (9, "problem: node w1 is down")
     assert "fewer kinds of problems" in done.err
 
+    def without_quorum(_request):
+        api.headers["Swarmlet-Stale"] = NO_LEADER
+        return []
+
+    api.on("GET /nodes", without_quorum)
+    assert cli("status").status == 5
+
 
 @pytest.fixture
 def web(api):
@@ -110,6 +117,7 @@ def test_service_with_a_problem_in_its_group_does_not_run_as_asked(api, cli, own
     output = cli("service", "why", "web").out
     assert output.startswith("outage: web is down") is is_own
     assert ("runs as asked" not in output) is is_own
+    assert "swarmlet service why web" not in output
 
 
 @pytest.mark.usefixtures("web")

@@ -4,7 +4,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from swarmlet.client.api import TlsAddress
+from msgspec.structs import replace
+from swarmlet.client.api import Client, TlsAddress
+from swarmlet.model.dashboard import Board, ProblemList
 from swarmlet.tui import feed
 
 from tests.fakes import boards
@@ -29,3 +31,14 @@ def test_fallback_managers_use_the_same_port_and_certificates():
     fallbacks = feed.fallback_addresses(named, ["10.0.0.1", "10.0.0.2"])
     assert fallbacks == [TlsAddress("10.0.0.2", 2376, Path("/certs"))]
     assert feed.fallback_addresses(Path("/run/api.sock"), ["10.0.0.2"]) == []
+
+
+@pytest.mark.parametrize(("seconds", "is_complete"), [(2, True), (60, False)])
+def test_a_printed_view_waits_some_seconds_for_the_leaders_problems(
+    daemon, socket, seconds, is_complete
+):
+    daemon._boards[0] = replace(boards.shop(), problems=ProblemList())
+    daemon.publish(Board(at=boards.ago(-1)))
+    daemon.publish(Board(at=boards.ago(-seconds), problems=ProblemList(is_complete=True)))
+    board = feed.fetch_board(Client(socket), checked=True)
+    assert (board.rows, board.problems.is_complete) == (boards.shop().rows, is_complete)

@@ -55,6 +55,8 @@ def _facts(cluster: ClusterModel) -> Iterator[Span]:
     if found := cluster.problems.found:
         worst = max(found, key=lambda problem: problem.severity)
         yield Span(format_count(len(found), "problem"), problems.problem_severity(worst))
+    if cluster.has_list and not cluster.problems.is_complete:
+        yield Span("not all checked", "warn")
     managers = [node for node in cluster.nodes.values() if node.manager]
     reachable = sum(node.reachable for node in managers)
     leader = cluster.nodes.get(cluster.raft.leader)

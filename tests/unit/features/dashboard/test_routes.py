@@ -12,9 +12,10 @@ import trio
 from msgspec.structs import replace
 from swarmlet.api.core import dashboard as api_board
 from swarmlet.api.http.http1 import HttpLimits
+from swarmlet.control.health import evaluate_health
 from swarmlet.features.dashboard import feature as board
 from swarmlet.model.dashboard import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
-from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
+from swarmlet.model.objects import NodeState, Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import (
     ContainerSpec,
     EndpointSpec,
@@ -30,11 +31,19 @@ from swarmlet.model.specs import (
     TaskSpec,
 )
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state.commands import ChangeTasks, DeleteTasks, PutService, TaskChange
+from swarmlet.state.commands import (
+    ChangeNodes,
+    ChangeTasks,
+    DeleteTasks,
+    NodeChange,
+    PutService,
+    TaskChange,
+)
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import Store
 
 from tests.fakes.backend import FakeBackend
+from tests.fakes.world import result_of
 from tests.unit.api.http_client import Client, ask, connected
 from tests.waiting import eventually
 
@@ -333,3 +342,20 @@ def test_a_join_event_without_a_name_shows_the_current_node_name(backend):
 )
 def test_an_event_tells_two_images_of_one_name_apart(old, new, expected):
     assert list(api_board._changes({"image.old": old, "image.new": new})) == [expected]
+
+
+async def test_the_loss_of_a_node_is_no_event_of_its_tasks(backend, dashboard, autojump_clock):
+    [task] = tasks(backend, service(backend))
+    await dashboard.until(lambda line: line.rows.tasks)
+    status = replace(backend.store.node(task.node_id).status, state=NodeState.DOWN)
+    backend.apply(ChangeNodes(changes=(NodeChange(id=task.node_id, status=status),)))
+    line = await dashboard.until(lambda line: line.rows.tasks)
+    assert line.rows.tasks[0].error
+    assert "task" not in {event.kind for event in line.events}
+
+
+def test_the_row_of_a_sidecar_names_its_main_service(backend):
+    web = service(backend)
+    health = result_of(evaluate_health(backend.store, web))
+    pool = replace(web, spec=replace(web.spec, name="pool", labels={"swarmlet.sidecar.of": "web"}))
+    assert [api_board.service_row(row, health).main for row in (web, pool)] == ["", "web"]

@@ -72,7 +72,8 @@ class RouteSurvey:
         self, view: StoreView, service: Service, loads: RouteLoads | None = None
     ) -> Iterator[RouteReport]:
         """A report for each host name of each route of a service."""
-        running = [task for task in view.active_tasks(service.id) if task.serves]
+        down = view.down_nodes()
+        running = [t for t in view.active_tasks(service.id) if t.serves and t.node_id not in down]
         unready = [t.status.unready for t in view.active_tasks(service.id) if t.status.unready]
         # A task that began before the service's first route may be in no network.
         tasks = [task for task in running if task.attachments]

@@ -90,6 +90,12 @@ def test_older_node_is_named_and_a_node_that_is_down_is_not(world):
     assert survey(world, b="no answer")[1] == []
 
 
+def test_tasks_on_a_node_that_is_down_are_not_ready(world):
+    on_a = len(world.store.tasks_on_node("a"))
+    world.node_state("b", NodeState.DOWN)
+    assert survey(world, b="no answer")[0].ready_tasks == on_a < 3
+
+
 def test_route_without_any_proxy_is_a_fault_even_before_a_node_reports_a_problem(world):
     assert survey(world, ProxyCheck(), ProxyCheck())[0].problems == ("no node serves it",)
 
