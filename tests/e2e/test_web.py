@@ -140,6 +140,7 @@ def test_a_bad_release_shows_its_reason_and_its_log_outlives_the_rollback(
     for page in (admin, viewer):
         page.get_by_role("link", name="The update of service shop_web is paused").click()
         expect(page.locator(".why")).to_contain_text("non-zero exit (3)")
+        expect(page.locator(".why pre")).to_have_text(ERROR)
     expect(viewer.locator("#main button")).to_have_count(0)
     admin.get_by_role("button", name="Roll back").click()
     expect(admin.locator("dialog pre")).to_have_text("swarmlet service rollback --detach shop_web")
@@ -156,6 +157,11 @@ def test_a_bad_release_shows_its_reason_and_its_log_outlives_the_rollback(
         expect(page.locator("#log")).not_to_contain_text("started")
         expect(page.locator("#log samp").first).to_have_text(ERROR)
         expect(page.get_by_role("searchbox")).to_be_focused()
+    with viewer.expect_download() as download:
+        viewer.get_by_role("button", name="Download").click()
+    assert {row.partition(" | ")[2] for row in download.value.path().read_text().splitlines()} == {
+        ERROR
+    }
     hosts.swarmlet("m1", "service", "scale", "--detach", "shop_web=2")
     admin.get_by_role("searchbox").fill("")
     admin.get_by_role("link", name="Audit log").click()

@@ -5,7 +5,14 @@ from typing import Final
 
 from swarmlet.display import amounts
 from swarmlet.display.cells import ENDED, NO_VALUE, Span
-from swarmlet.display.cluster import BROKEN, NOTHING, ClusterModel, TaskSummary, first_error
+from swarmlet.display.cluster import (
+    BROKEN,
+    NOTHING,
+    ClusterModel,
+    TaskSummary,
+    first_error,
+    problems_of,
+)
 from swarmlet.display.table import (
     ColumnSpec,
     ListScope,
@@ -15,6 +22,7 @@ from swarmlet.display.table import (
 )
 from swarmlet.model.dashboard import ResourceUsage, TaskRow, image_version, task_label
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.problems import Severity
 
 #: States on the way to running.
 STARTING_STATES: Final = frozenset({"assigned", "accepted", "preparing", "ready", "starting"})
@@ -62,10 +70,14 @@ def task_node(cluster: ClusterModel, task: TaskRow) -> str:
     return row.name if row else task.node
 
 
-def task_state(_: ClusterModel, task: TaskRow) -> Span:
+def task_state(cluster: ClusterModel, task: TaskRow) -> Span:
     """The cell for a task's state; ``stopping`` if it should end but has not yet."""
     stopping = task.state not in ENDED and task.desired in ("shutdown", "remove")
-    return Span("stopping" if stopping else task.state, task_style(task))
+    style, service = task_style(task), cluster.services.get(task.service)
+    found = problems_of(cluster, "service", service.name) if service else ()
+    if style == "good" and found and found[0].severity is Severity.OUTAGE:
+        style = "bad"  # it runs, but its clients are not served
+    return Span("stopping" if stopping else task.state, style)
 
 
 def task_usage(cluster: ClusterModel, task: TaskRow) -> ResourceUsage:

@@ -226,6 +226,15 @@ async def test_a_job_with_a_problem_has_no_green_mark(browser, ids, finder, addr
     assert "status good" not in html
 
 
+async def test_a_running_task_of_a_service_that_is_down_is_not_green(browser, ids, finder):
+    finder.problems = [problem(ProblemKind.ROUTE_UNSERVED, "shop_web", service="shop_web")]
+    await browser.log_in(VIEWER)
+    async with browser.tab() as tab:
+        html = await tab.view("/services/shop_web", "reason of shop_web")
+    assert '"status bad">running' in html
+    assert "status good" not in html
+
+
 @pytest.mark.parametrize("address", ["/", "/nodes"])
 async def test_a_lost_quorum_is_the_first_heading_of_a_view(browser, finder, address):
     finder.problems = [problem(ProblemKind.QUORUM_LOST, "m2, m3", advice="start them")]
