@@ -151,10 +151,15 @@ class _ReplicatedReconciler(ServiceReconciler):
         self.cutoff = (SlotRank.DISPLACED, 0, "")
         if missing > 0:
             self._fill_empty(missing)
-        # Slots that do not run are removed first.
+        # Slots that do not run are removed first, then those that do not serve.
+        serving = (
+            position
+            for position in self._running_surplus()
+            if SlotCondition.UNREADY not in index.at(position).conditions
+        )
         order = chain(
             reversed(index.positions(SlotCondition.STARTING)),
-            self._busy_last(self._running_surplus()),
+            self._busy_last(chain(reversed(index.positions(SlotCondition.UNREADY)), serving)),
         )
         members = (self.service, *sidecars_of(self.view, self.service))
         if any(is_managed(m.spec) for m in members):  # a slot's number may name its volume: no gaps

@@ -57,6 +57,8 @@ class SlotCondition(enum.IntEnum):
     RUNNING = enum.auto()
     STARTING = enum.auto()
     EMPTY = enum.auto()
+    #: Its task runs, and does not serve.
+    UNREADY = enum.auto()
     #: Its next task may be created now. Free slots of a replicated service go by number instead.
     STARTABLE = enum.auto()
     #: All of its active tasks are on nodes that are down.
@@ -300,6 +302,8 @@ class SlotEvaluator:
         else:
             slot.runs_on = slot.task.node_id if is_running(slot.task) else ""
             yield SlotCondition.RUNNING if slot.runs_on else SlotCondition.STARTING
+            if slot.runs_on and not slot.task.serves:
+                yield SlotCondition.UNREADY
             yield from self._filled_slot_conditions(slot, slot.task, attempts, feasible=feasible)
             slot.followups = tuple(self._followups(slot, slot.task, lost))
 

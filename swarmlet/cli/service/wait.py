@@ -13,6 +13,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, message_codes
 from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.log_lines import last_lines
+from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service.convergence import (
@@ -160,6 +161,8 @@ def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
             app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
             for problem in status.problems if status.accepts_partial else ():
                 app.warn(f"{problem}; it starts when a node has room")
+            if not status.job and (old := status.running - status.health.updated_tasks) > 0:
+                app.warn(f"{status.name}: an earlier version still runs in {count_of(old, 'task')}")
             warnings += status.failing_checks[:SHOWN]
         for warning in warnings:
             app.warn(str(warning))

@@ -66,6 +66,16 @@ def test_the_successor_of_a_standby_inherits_nothing_and_a_new_slot_all(world):
     assert inherited(world) == {1: (80,), 2: (), 3: (80,)}
 
 
+@pytest.mark.parametrize(("replicas", "left"), [(2, [2, 3]), (1, [2])])
+def test_scaling_down_removes_a_task_that_does_not_serve_first(world, replicas, left):
+    world.service(a_service(replicas=3))
+    world.run()
+    report(world, world.wanted()[0], unready="readiness check failed")
+    world.service(a_service(replicas=replicas))
+    world.run()
+    assert [task.slot for task in world.wanted()] == left
+
+
 def test_a_job_has_no_rule(world):
     world.service(a_job("web"))
     world.settle()
