@@ -47,6 +47,11 @@ def test_dependent_services_sleep_and_wake_while_an_idle_connection_keeps_one_aw
     late = ("sh", "-c", "sleep 2; exec nc -ll -p 7 -e cat")
     patient = "--container-label=swarmlet.lb.drain=600"
     echo = cluster.create("echo", *ASLEEP, patient, command=late)
+    # Each check is a connection that stays open for a second, and the next follows a second later.
+    checks = [f"--container-label=swarmlet.ready.{key}" for key in ("http=/", "interval=1s")]
+    slow = ("nc", "-ll", "-p", "7", "-e", "sh", "-c", "sleep 1; echo HTTP/1.0 200; sleep 1")
+    cluster.create("checked", *SLEEPS, "--init", "--publish=7008:7", *checks, command=slow)
+    cluster.wait_running("checked", 1)
     monkeypatch.setenv("IMAGE", IMAGE)
     monkeypatch.setenv("IDLE", "8s")
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(EXAMPLE), "demo")
@@ -55,7 +60,7 @@ def test_dependent_services_sleep_and_wake_while_an_idle_connection_keeps_one_aw
     with connect(cluster, "m2", 7007) as silent:
         assert echoes(silent)
         (first,) = cluster.wait_running("echo", 1)
-        for name in ("demo_web", "demo_quotes"):
+        for name in ("demo_web", "demo_quotes", "checked"):
             cluster.wait_no_containers(name)
         assert [task["ID"] for task in cluster.running("echo")] == [first["ID"]]
         # As if the connection had arrived after the decision to sleep.

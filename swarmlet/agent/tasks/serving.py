@@ -30,6 +30,7 @@ from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.listeners import OPEN_STATES, parse_sockets
 from swarmlet.model.objects import TaskState
 from swarmlet.model.serving import ReadinessCheck, readiness_check
+from swarmlet.net.plan.constants import CHECK_PACKET
 from swarmlet.runtime.clock import SECOND, WallClock
 from swarmlet.runtime.polling import coarse_deadline
 
@@ -168,6 +169,19 @@ def open_ports(container: Container) -> OpenPorts | None:
     return OpenPorts(*(frozenset(sock.port for sock in part) for part in (sockets - local, local)))
 
 
+async def _connect(address: str, port: int) -> trio.SocketStream:
+    """Open a connection that sleep, autoscaling and releases do not take for a client's."""
+    sock = trio.socket.socket()
+    try:
+        with suppress(PermissionError):
+            sock.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_MARK, CHECK_PACKET)
+        await sock.connect((address, port))
+    except BaseException:
+        sock.close()
+        raise
+    return trio.SocketStream(sock)
+
+
 async def http_problem(address: str, port: int, path: str, seconds: float) -> str:
     """Why a GET request got no status from 200 to 399 in time; "" if it got one."""
     if not address:
@@ -176,7 +190,7 @@ async def http_problem(address: str, port: int, path: str, seconds: float) -> st
     answer = b""
     with trio.move_on_after(seconds) as scope, suppress(trio.BrokenResourceError):
         try:
-            stream = await trio.open_tcp_stream(address, port)
+            stream = await _connect(address, port)
         except OSError:
             return "accepts no connection"
         async with stream:

@@ -18,7 +18,7 @@ import trio
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.rtnetlink import SOCKET_TIMEOUT
-from swarmlet.net.plan.constants import TABLE
+from swarmlet.net.plan.constants import CHECK, TABLE
 from swarmlet.net.plan.netlink import (
     ERROR,
     MAX_DATAGRAM,
@@ -303,6 +303,8 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
         # Most flows of a busy host are closed, and to parse one costs more than to search it.
         states = [encode_attribute(_STATE, bytes([state])) for state in _OPEN_STATES]
         for entry in dump_flows(sock, states):
+            if int.from_bytes(entry.get(_MARK, b""), "big") & CHECK:
+                continue
             reply = _reply_addresses(entry)
             address = by_packed.get(reply.get(_IP_SOURCE, b""))
             if address is not None and _tcp_state(entry) == _ESTABLISHED:

@@ -60,6 +60,9 @@ EMPTY: Final = 0x4000_0000
 REDIRECTED: Final = 0x4000_0000
 #: Packet: a probe to a lost node's idle client; connections use the bit for PUBLISHED.
 CLIENT_PROBE: Final = 0x2000_0000
+#: A TCP packet of a readiness check, and its connection, which is not a client's.
+CHECK_PACKET: Final = 0x1000_0000
+CHECK: Final = 0x0800_0000
 #: Packet: forbidden by a network policy; and, within one chain, a connection's first packet.
 REFUSED: Final = 0x0400_0000
 COUNTING: Final = 0x0800_0000

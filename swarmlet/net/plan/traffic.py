@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.net.plan.constants import EMPTY, LOG_GROUP, TABLE
+from swarmlet.net.plan.constants import CHECK, CHECK_PACKET, EMPTY, LOG_GROUP, TABLE
 from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable, NftType, SetOption
 
 
@@ -46,6 +46,7 @@ LOG_PROBE: Final = (
 _CHAINS: Final = {
     "meter_requests": NftChain(
         (
+            f"meta mark {CHECK_PACKET:#x} ip protocol tcp ct mark set ct mark or {CHECK:#x} return",
             # Only the first packet of a connection is not confirmed.
             "ct status and confirmed == 0 meta l4proto { tcp, udp, sctp } ip daddr @opened",
             "meta l4proto { udp, sctp } ct direction original ip daddr @received",
@@ -54,6 +55,7 @@ _CHAINS: Final = {
     ),
     "meter_replies": NftChain(
         (
+            f"ct mark and {CHECK:#x} != 0 return",
             # Only the reset that answers a SYN has sequence number 0 (RFC 9293, 3.10.7.1).
             (
                 "tcp flags rst ct direction reply ip saddr @failed "
