@@ -36,7 +36,7 @@ from swarmlet.errors import NotSupported
 from swarmlet.model.dashboard import task_label
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime import console
-from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line, shown_text
 
 _COUNT: Final = re.compile(r"all|[0-9]{1,9}")
 
@@ -242,17 +242,18 @@ class LogPrinter:
     def _format_line(self, line: TaskLogLine, *, err: bool) -> bytes:
         unfinished = self._unfinished.pop(err, None)
         text = line.text
-        if not text.endswith(b"\n"):
+        if console.is_terminal(err=err):
+            text = shown_text(text.decode(errors="replace"), colours=True).encode()
+        elif not text.endswith(b"\n"):
             if self._show_names and len(text) < _SHORTEST_PIECE:  # the end of its log
                 text += b"\n"
             else:
                 self._unfinished[err] = line.task
-        if unfinished == line.task and not console.is_terminal(err=err):
+        if unfinished == line.task:
             return text
         head = self._head(line.task, err=err) if self._show_names and line.task else b""
         time = line.time + b" " if self._timestamps and line.time else b""
-        needs_break = unfinished is not None and not console.is_terminal(err=err)
-        return b"\n" * needs_break + head + time + text
+        return b"\n" * (unfinished is not None) + head + time + text
 
     def _head(self, task_id: str, *, err: bool) -> bytes:
         """Return the prefix of a line, such as ``web.1@wrk-1 | ``, padded to the widest so far."""

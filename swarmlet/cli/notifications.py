@@ -19,6 +19,7 @@ from swarmlet.client.api import Json
 from swarmlet.errors import NotFound, Unavailable
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
 from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import file_text
 
 STATUS_PATH: Final = "/swarmlet/notifications"
 
@@ -102,7 +103,7 @@ def add(  # noqa: PLR0913 - its options
 def _read_url(file: str) -> str:
     if file == "-" and sys.stdin.isatty():
         return console.prompt_hidden("URL").strip()
-    return read_data(file).decode(errors="replace").strip()
+    return file_text(read_data(file)).strip()
 
 
 def _require_names(names: Sequence[str]) -> None:

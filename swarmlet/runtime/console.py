@@ -4,17 +4,12 @@ Control characters are spelled out unless the text is a :class:`TrustedText`. Wh
 from such a text is a plain ``str`` again: a mistake shows an escape sequence, it never obeys one.
 """
 
-import re
 import sys
 from collections.abc import Iterable
-from typing import Final
 
 import click
 
-from swarmlet.runtime.plain_text import escape_controls, one_line
-
-#: The control sequences that a container's log lines may keep: colours and tabs.
-_COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m|\t)")
+from swarmlet.runtime.plain_text import COLOUR_OR_TAB, escape_controls, one_line
 
 
 class TrustedText(str):
@@ -58,7 +53,7 @@ def write_lines(lines: Iterable[bytes], *, err: bool = False) -> None:
 
 def sanitize_line(line: bytes) -> bytes:
     """Make a log line safe for a terminal: keep colours and tabs, blank other controls."""
-    parts = _COLOUR.split(line.decode(errors="replace").rstrip("\r\n"))
+    parts = COLOUR_OR_TAB.split(line.decode(errors="replace").rstrip("\r\n"))
     text = "".join(part if i % 2 else one_line(part) for i, part in enumerate(parts))
     return (f"{text}\x1b[0m\n" if "\x1b" in text else f"{text}\n").encode()
 

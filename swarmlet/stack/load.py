@@ -4,7 +4,6 @@ Only PyYAML's parser is used (events), never its constructors: a file can produc
 numbers, booleans, lists and mappings. Limits make hostile files fail in less than a second.
 """
 
-import codecs
 import re
 import sys
 from contextlib import suppress
@@ -26,6 +25,7 @@ from yaml.events import (
 )
 from yaml.reader import ReaderError
 
+from swarmlet.runtime.plain_text import file_encoding
 from swarmlet.stack.problems import (
     Diagnostic,
     Diagnostics,
@@ -57,8 +57,6 @@ _WORDS: Final[dict[str, bool | None]] = {
 }
 MERGE: Final = "<<"
 
-#: The byte order marks of UTF-16, which YAML allows and some editors and shells of Windows write.
-_UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 #: Tags of the Compose Specification, for files that override others; all others are refused.
 RESET: Final = "!reset"
@@ -159,7 +157,7 @@ def decode_text(raw: bytes, name: str) -> str:
         raise _file_error(
             SourceFile(name), f"larger than {MAX_BYTES // 1024**2} MiB; this is no stack file"
         )
-    coding = "utf-16" if raw.startswith(_UTF_16) else "utf-8-sig"
+    coding = file_encoding(raw)
     try:
         return raw.decode(coding)
     except UnicodeDecodeError as exc:

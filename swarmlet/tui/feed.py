@@ -26,7 +26,7 @@ from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.dashboard import Board, task_label
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.plain_text import one_line, remove_escape_sequences
+from swarmlet.runtime.plain_text import one_line, shown_text
 from swarmlet.tui.core.state import (
     BoardReceived,
     DashboardMessage,
@@ -225,7 +225,7 @@ def _source(client: Client, effect: FollowLog) -> log_lines.LogSource:
 
 
 def _pager_line(line: log_lines.TaskLogLine, name: TaskNamer) -> PagerLine:
-    text = remove_escape_sequences(line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
+    text = shown_text(line.text.decode(errors="replace")).expandtabs()
     err = line.stream in (STDERR, SYSTEM_ERROR)
     source = name(line.task, line.node) if line.task else ""
     return PagerLine(text, source, line.time.decode(errors="replace"), err)

@@ -6,6 +6,7 @@ Each block has a header, and its lines as msgpack, compressed with zlib.
 
 import errno
 import os
+import re
 import struct
 import zlib
 from collections import deque
@@ -95,10 +96,12 @@ def list_blocks(path: Path) -> list[LogBlock]:
 
 
 def read_block(path: Path, block: LogBlock, needed_text: bytes = b"") -> list[LogEntry]:
-    """Read the lines of a block; none if the block does not contain ``needed_text``."""
+    """Read the lines of a block; none if none of them can show ``needed_text``."""
     with path.open("rb", buffering=0) as file, _damage_errors():
         data = zlib.decompress(os.pread(file.fileno(), block.size, block.offset))
-        return _decode_entries(data) if needed_text in data else []
+        words = re.findall(rb"[!-~]+", needed_text)  # other characters may stand for controls
+        may_match = b"\x1b" in data or all(word in data for word in words)
+        return _decode_entries(data) if may_match else []
 
 
 class LogFileWriter:

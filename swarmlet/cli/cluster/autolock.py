@@ -56,4 +56,4 @@ def unlock(app: App) -> None:
 def _prompt_for_key() -> str:
     if sys.stdin.isatty():
         return console.prompt_hidden("Unlock key").strip()
-    return sys.stdin.readline().strip()
+    return sys.stdin.readline().removeprefix("\ufeff").strip()

@@ -14,7 +14,7 @@ from swarmlet.cli.common.times import parse_duration_option, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
 from swarmlet.client.api import Json
 from swarmlet.model.paths import name_first
-from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.plain_text import file_text, one_line
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -100,7 +100,8 @@ def _ca_config(
     if cert_expiry:
         config["NodeCertExpiry"] = parse_duration_option("--cert-expiry", cert_expiry)
     if ca_cert and ca_key:
-        config |= {"SigningCACert": ca_cert.read_text(), "SigningCAKey": ca_key.read_text()}
+        config["SigningCACert"] = file_text(ca_cert.read_bytes())
+        config["SigningCAKey"] = file_text(ca_key.read_bytes())
     return config
 
 

@@ -12,6 +12,7 @@ from swarmlet.api.core.log_lines import MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.cli.app import App
 from swarmlet.client.api import Json, quote_segment, split_lines
 from swarmlet.errors import SwarmletError
+from swarmlet.runtime.plain_text import shown_text
 
 
 class TaskLogLine(NamedTuple):
@@ -93,7 +94,7 @@ def last_lines(app: App, task: str, count: int) -> list[str]:
     except SwarmletError:
         return []
     last = sorted(entries, key=attrgetter("time"))[-count:]
-    return [line.text.decode(errors="replace").rstrip() for line in last]
+    return [shown_text(line.text.decode(errors="replace")).rstrip() for line in last]
 
 
 def stream_lines(

@@ -2,6 +2,9 @@
 
 import datetime as dt
 import re
+import time
+import zoneinfo
+from contextlib import suppress
 from typing import Final
 
 from swarmlet.cli.errors import BadValue, parse_option
@@ -9,28 +12,66 @@ from swarmlet.model import quantities
 
 _SECONDS: Final = re.compile(r"\d{1,11}(?:\.\d{1,9})?")
 
+#: The time of a day, after an optional day as the web page writes it: ``27 Dec 07:47:00``.
+_CLOCK: Final = re.compile(r"(?:(\d\d?) ([A-Za-z]{3})t?,? )?(\d\d?:\d\d(?::\d\d(?:\.\d+)?)?)")
+_AGE: Final = re.compile(r"(?:about |less than )?(an?|\d{1,6}) ([a-z]+?)s?")
+_HOURS: Final = {"hour": 1, "day": 24, "week": 7 * 24, "month": 30 * 24, "year": 365 * 24}
+_AGE_SECONDS: Final = {"second": 1, "minute": 60} | {unit: 3600 * n for unit, n in _HOURS.items()}
+
 
 def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
-    """Convert a point in time to Unix seconds for the API; "" stays "".
+    """Convert a time in any form that swarmlet prints to Unix seconds for the API; "" stays "".
 
-    A date without a zone is local time. Raises BadValue.
+    A time without a zone is local time. Raises BadValue.
     """
-    if not text:
-        return ""
-    if _SECONDS.fullmatch(text):
+    if not text or _SECONDS.fullmatch(text):
         return text
+    now, words = now or dt.datetime.now(dt.UTC), " ".join(text.split())
+    with suppress(ValueError):
+        return f"{now.timestamp() - _parse_age(words.lower().removesuffix(' ago')):.6f}"
     try:
-        ago = dt.timedelta(microseconds=quantities.parse_duration(text) / 1000)
-        return f"{((now or dt.datetime.now(dt.UTC)) - ago).timestamp():.6f}"
-    except ValueError:
-        pass  # not a duration; try a date
-    try:
-        return f"{dt.datetime.fromisoformat(text).timestamp():.6f}"
+        return f"{_parse_moment(words, now, is_start=flag == '--since').timestamp():.6f}"
     except (ValueError, OverflowError, OSError) as exc:
         raise BadValue(
             f"{flag}: {quantities.quote_input(text)} is not a time",
-            advice="use 10m (ago), 2026-01-31, 2026-01-31T12:30:00 or 2026-01-31T12:30:00Z",
+            advice="use 10m (ago), 12:30, 2026-01-31, or '2026-01-31 12:30:00' with UTC or +01:00",
         ) from exc
+
+
+def _parse_age(text: str) -> float:
+    if (match := _AGE.fullmatch(text)) and match[2] in _AGE_SECONDS:
+        return (int(match[1]) if match[1].isdecimal() else 1) * _AGE_SECONDS[match[2]]
+    return 0 if text in ("now", "just now") else quantities.parse_duration(text) / 1e9
+
+
+def _parse_moment(text: str, now: dt.datetime, *, is_start: bool) -> dt.datetime:
+    """Without a date it is today, or yesterday for a start that today has not reached."""
+    rest, _, name = text.rpartition(" ")
+    text, name = (rest, name.upper()) if rest and name.isalpha() else (text, "")
+    if not (match := _CLOCK.fullmatch(text)):
+        moment = dt.datetime.fromisoformat(text)
+        return moment.replace(tzinfo=_zone(name, moment)) if name and not moment.tzinfo else moment
+    today = now.astimezone(_zone(name, now.replace(tzinfo=None)) if name else None)
+    clock = dt.time.fromisoformat("0" * (match[3][1] == ":") + match[3])
+    moment = dt.datetime.combine(today, clock, today.tzinfo if name else None)
+    if match[1]:
+        month = time.strptime(match[2], "%b").tm_mon
+        year = today.year - ((month, int(match[1])) > (today.month, today.day))
+        return moment.replace(year, month, int(match[1]))
+    return moment - dt.timedelta(days=is_start and moment.timestamp() > now.timestamp())
+
+
+def _zone(name: str, moment: dt.datetime) -> dt.tzinfo:
+    """The zone with an abbreviation such as CET: the local one, or else the only one."""
+    if (local := moment.astimezone()).tzname() == name and local.tzinfo:
+        return local.tzinfo
+    keys = () if name == "UTC" else zoneinfo.available_timezones()
+    moments = [moment.replace(tzinfo=zoneinfo.ZoneInfo(k), fold=n) for k in keys for n in (0, 1)]
+    offsets = {other.utcoffset() for other in moments if other.tzname() == name}
+    if len(offsets) > 1:
+        raise BadValue(f"several time zones are called {name}", advice="write one like +08:00")
+    (offset,) = [None] if name == "UTC" else offsets  # none: ValueError
+    return dt.timezone(offset or dt.timedelta())
 
 
 def parse_duration_option(flag: str, text: str) -> int:

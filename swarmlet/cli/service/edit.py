@@ -23,6 +23,7 @@ from swarmlet.client.api import Json
 from swarmlet.model import quantities
 from swarmlet.model.https import routes as http_routes
 from swarmlet.model.labels import Label, Place
+from swarmlet.runtime.plain_text import file_encoding
 
 FlagValues = Mapping[str, Any]
 
@@ -270,7 +271,8 @@ def _remove(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
 
 def _env_file(name: str) -> list[str]:
     try:
-        text = Path(name).read_text(encoding="utf-8-sig")
+        data = Path(name).read_bytes()
+        text = data.decode(file_encoding(data))
     except (OSError, UnicodeDecodeError) as exc:
         reason = exc.strerror if isinstance(exc, OSError) else "it is not UTF-8 text"
         raise BadValue(f"cannot read {name}", why=str(reason)) from exc

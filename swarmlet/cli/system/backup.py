@@ -20,7 +20,7 @@ from swarmlet.cli.common.options import FILE, FORMAT, YES
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import BadValue, NotConfirmed
 from swarmlet.runtime import console
-from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.plain_text import file_text, one_line
 from swarmlet.security import backups
 
 _PASSPHRASE: Final = click.option(
@@ -86,7 +86,7 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
             "--force makes a second cluster: services that still run in the old one run twice.",
             assume_yes=bool(rest["yes"]),
         )
-    state = backups.open_state(raw, read_passphrase(secret, confirm=False))
+    state = _open_state(raw, secret)
     body = {
         "State": base64.b64encode(state).decode(),
         "ListenAddr": rest["listen_addr"] or "0.0.0.0:2377",
@@ -117,6 +117,17 @@ def save_backup(app: App, path: Path, get_passphrase: Callable[[], str]) -> None
         write_private_file(path, backups.seal(state, passphrase, taken_at=taken_at))
 
 
+def _open_state(raw: bytes, file: str | None) -> bytes:
+    try:
+        return backups.open_state(raw, read_passphrase(file, confirm=False))
+    except backups.WrongPassphrase:
+        if file is None:
+            raise
+    # Up to 0.3.0, a file's byte order mark was a part of the passphrase.
+    line = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
+    return backups.open_state(raw, line)
+
+
 def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
@@ -127,7 +138,7 @@ def _read(path: Path) -> bytes:
 def read_passphrase(file: str | None, *, confirm: bool) -> str:
     """Read the passphrase from a file, or prompt for it; twice with ``confirm``."""
     if file is not None:
-        passphrase = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
+        passphrase = file_text(_read(Path(file))).partition("\n")[0]
     elif sys.stdin.isatty():
         passphrase = console.prompt_hidden("Passphrase", twice=confirm)
     else:

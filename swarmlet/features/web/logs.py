@@ -10,7 +10,7 @@ from swarmlet.features.web.core.guards import RESPONSE_HEADERS
 from swarmlet.features.web.core.places import PagePlace, log_span
 from swarmlet.features.web.local_api import LocalApi, api_path
 from swarmlet.model.dashboard import task_label
-from swarmlet.runtime.plain_text import escape_controls, remove_escape_sequences
+from swarmlet.runtime.plain_text import shown_text
 
 #: The most characters of a line on the page, and those that stay before a match.
 _LINE_CHARS: Final = 4000
@@ -62,7 +62,7 @@ async def read_log(
                 e["Task"],
                 *tasks.get(e["Task"], ("", "")),
                 e["Stream"] == 2,
-                escape_controls(remove_escape_sequences(e["Text"].rstrip("\r\n"))),
+                shown_text(e["Text"]),
             )
             for e in update.get("Lines", ())
         ]

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.plain_text import shown_text
 
 STDOUT: Final = 1
 STDERR: Final = 2
@@ -154,14 +155,12 @@ class LogFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def apply(self, entries: list[LogEntry]) -> list[LogEntry]:
         """The lines that pass, without regard to ``tail`` and ``last``."""
-        if self.text and self.ignore_case:
-            text = _fold(self.text)
-            entries = [entry for entry in entries if text in _fold(entry.text)]
-        elif self.text:
-            entries = [entry for entry in entries if self.text in entry.text]
+        if self.text:
+            text = self.text.decode(errors="replace")
+            # A text with controls in it can only mean the line as it was written.
+            show = shown_text if shown_text(text) == text else str
+            fold = str.casefold if self.ignore_case else str
+            text = fold(text)
+            entries = [e for e in entries if text in fold(show(e.text.decode(errors="replace")))]
         since, until, streams = self.since, self.until, self.streams
         return [e for e in entries if since <= e.time <= until and e.stream in streams]
-
-
-def _fold(text: bytes) -> str:
-    return text.decode(errors="replace").casefold()

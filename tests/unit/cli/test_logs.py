@@ -9,13 +9,19 @@ import struct
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
+from swarmlet.cli.common.log_lines import LogPart, TaskLogLine
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue
+from swarmlet.cli.logs import LogPrinter
+from swarmlet.runtime import console
 from swarmlet.runtime.console import sanitize_line
+from swarmlet.runtime.plain_text import shown_text
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Pieces, Request
@@ -193,6 +199,50 @@ def test_logs_exit_quietly_when_the_pipe_closes(api, tmp_path, shop, follow):
     assert (process.returncode, stderr) == (0, b"")
 
 
+@pytest.mark.parametrize(
+    ("line", "shown"),
+    [
+        ("\x1b[?1h\x1b=\x1b[1;31mERROR\x1b(B\x1b[m: no\r\n", "ERROR: no"),
+        ("10%\r50%\r\x1b[Kdone\r\x1b[K\n", "done"),
+        ("\x1b]8;;http://a\x1b\\link\x1b]8;;\x07\ta\x00b\u202e\x1b", "link\ta b  "),
+    ],
+)
+def test_a_line_is_shown_as_its_text(line, shown):
+    assert shown_text(line) == shown
+
+
+def test_a_terminal_gets_names_colours_and_the_end_of_a_progress_bar(monkeypatch):
+    app = mock.Mock(colorize=lambda text, *_, **__: text)
+    task = {"ID": "t", "Name": "web.1", "Node": "n", "Ended": False}
+    text = b"\x1b=10%\r\x1b[32mdone\n"
+    for is_terminal, shown in ((True, b"\x1b[32mdone"), (False, text)):
+        monkeypatch.setattr(console, "is_terminal", mock.Mock(return_value=is_terminal))
+        part = LogPart([task], [TaskLogLine(1, b"", "t", "", text)], [])
+        LogPrinter(app, timestamps=False, show_names=True).show_all(iter([part]))
+        app.out_lines.assert_called_with([b"web.1@n | " + shown], err=False)
+
+
+@pytest.fixture
+def new_york():
+    with mock.patch.dict("os.environ", TZ="America/New_York"):
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("new_york")
+def test_an_end_without_a_date_is_today():
+    now = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
+    assert float(to_unix_time("--until", "20:00", now)) == now.timestamp() + 3600
+
+
+@pytest.mark.usefixtures("new_york")
+@pytest.mark.parametrize("text", ["25:00", "31 Feb 07:47", "07:47 XYZ", "2026-01-01 07:47 CST"])
+def test_an_impossible_or_ambiguous_time_is_refused(text):
+    with pytest.raises(BadValue):
+        to_unix_time("--since", text)
+
+
 def test_log_lines_lose_escape_sequences_except_colours():
     """Colours are reset at the end of the line."""
     assert sanitize_line(b"\x1b[31mred\x1b]0;title\x07\x1b[2J\ttab\r\n") == (
@@ -209,9 +259,26 @@ def test_log_lines_lose_escape_sequences_except_colours():
         ("2025-12-31T23:50:00Z", 1_767_225_000),
         ("2026-01-01T00:50:00.123456789+01:00", 1_767_225_000.123456),
         ("2025-12-31 23:50Z", 1_767_225_000),
+        ("2025-12-31 23:50:00 UTC", 1_767_225_000),
+        ("2025-12-31 23:50 UTC", 1_767_225_000),
+        ("2026-01-01 00:50:00 CET", 1_767_225_000),
+        ("2026-01-01 02:50:00 +03", 1_767_225_000),
+        ("2025-12-31 18:50:00", 1_767_225_000),
+        ("2025-12-31 18:50:00 EST", 1_767_225_000),
+        ("18:50", 1_767_225_000),
+        ("6:50:01", 1_767_225_001 - 12 * 3600),
+        ("19:50", 1_767_225_000 - 23 * 3600),
+        ("23:50 UTC", 1_767_225_000),
+        ("31 Dec 18:50:00", 1_767_225_000),
+        ("30 Sept 19:50:00", 1_767_225_000 - 92 * 86_400),
+        ("31 Dec 23:50:00 UTC", 1_767_225_000),
+        ("10 minutes ago", 1_767_225_000),
+        ("About an hour ago", 1_767_222_000),
+        ("2d4h ago", 1_767_225_600 - 52 * 3600),
     ],
 )
-def test_since_accepts_durations_dates_and_unix_times(text, seconds):
+@pytest.mark.usefixtures("new_york")
+def test_since_accepts_each_form_that_swarmlet_prints(text, seconds):
     assert float(to_unix_time("--since", text, dt.datetime(2026, 1, 1, tzinfo=dt.UTC))) == seconds
 
 
@@ -220,7 +287,7 @@ def test_invalid_since_and_tail_are_usage_errors(cli, shop):
         to_unix_time("--since", "yesterday")
     result = cli("service", "logs", "--since", "yesterday", "shop_web")
     assert result.status == 2
-    assert "use 10m (ago), 2026-01-31" in result.err
+    assert "use 10m (ago), 12:30, 2026-01-31" in result.err
     assert cli("service", "logs", "--tail", "-1", "shop_web").status == 2
 
 

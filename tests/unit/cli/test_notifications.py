@@ -66,3 +66,10 @@ def test_a_refused_test_fails_with_the_answer(cli, api, bodies):
 def test_an_empty_name_does_not_silence_the_whole_cluster(cli, bodies):
     cli("notify", "silence", "--stack", "", "--for", "2s")
     assert bodies == [{"Scope": "stack", "Name": "", "Duration": 2_000_000_000}]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_the_file_of_a_url_may_have_a_byte_order_mark(cli, bodies, tmp_path, encoding):
+    (tmp_path / "url").write_bytes(f"\ufeff{URL} \r\n\r\n".encode(encoding))
+    cli("notify", "add", "--file", str(tmp_path / "url"))
+    assert [body["URL"] for body in bodies] == [URL]

@@ -131,3 +131,12 @@ def test_missing_backup_file_gets_no_advice_about_syntax(cli, tmp_path):
         "  why:  No such file or directory",
         "  code: usage   exit status 2",
     ]
+
+
+def test_a_byte_order_mark_is_no_part_of_a_passphrase_except_in_older_backups(cli, file, tmp_path):
+    (tmp_path / "words").write_text("\ufeffcorrect horse\r\n")
+    option = "--passphrase-file", str(tmp_path / "words")
+    cli("system", "backup", *option, str(file))
+    assert backups.open_state(file.read_bytes(), "correct horse") == STATE
+    file.write_bytes(sealed("\ufeffcorrect horse"))
+    assert cli("system", "restore", *option, str(file)).status == 0

@@ -399,3 +399,13 @@ async def test_each_node_lets_its_stream_stall_for_a_client_with_a_pager(api, we
     with mock.patch.object(PlainStream, "allow_stalls") as allow_stalls:
         await read(api, "service=web")
     assert allow_stalls.call_count == 2
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [("ERROR:%20no", 1), ("31m", 0), ("%1B%5B31m", 1), ("a%20b", 1), ("10%25", 0), ("done", 1)],
+)
+async def test_a_search_matches_the_text_that_is_shown(api, nodes, text, count):
+    await nodes.one.run_and_remove("web", (1, "\x1b[31mERROR\x1b[0m: no"), (2, "10%\rdone"))
+    await nodes.one.run_and_remove("web", (3, "a\x07b"))
+    assert len((await read(api, f"service=web&grep={text}")).texts) == count

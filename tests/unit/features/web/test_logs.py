@@ -12,7 +12,7 @@ from tests.unit.features.logs.test_routes import nodes
 __all__ = ["nodes"]
 
 
-async def test_a_line_loses_its_colours_and_spells_other_controls(browser, nodes):
+async def test_a_line_loses_its_colours_and_other_controls(browser, nodes):
     await nodes.one.run_and_remove("web", (1, "\x1b[31mred\x1b[0m\u202e", 2))
     await browser.log_in()
     async with browser.tab() as tab:
@@ -21,7 +21,7 @@ async def test_a_line_loses_its_colours_and_spells_other_controls(browser, nodes
             while not (lines := (await tab.receive()).get("lines")):
                 pass
     line = PageLine(*lines[0])
-    assert (line.name, line.is_stderr, line.text) == ("web.1", True, "red\\u202e")
+    assert (line.name, line.is_stderr, line.text) == ("web.1", True, "red ")
 
 
 @pytest.mark.parametrize("position", [0, 3990, 3999, 7000, 20_000])
