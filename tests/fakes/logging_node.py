@@ -47,8 +47,8 @@ class LoggingEngine(FakeEngine):
         container["Created"] = self._now()
         default = {"Type": self.log_driver, "Config": dict(self.log_options)}
         container["HostConfig"].setdefault("LogConfig", default)
-        container["LogPath"] = str(self.socket_path.parent / f"{created['Id']}.log")
-        (self.socket_path.parent / f"{created['Id']}.log").touch()
+        container["LogPath"] = str(self.socket_path.parent / f"{created['Id']}-json.log")
+        (self.socket_path.parent / f"{created['Id']}-json.log").touch()
         return created
 
     def _handle(self, method, path, query, body):

@@ -1,16 +1,20 @@
 """Reads the log of a task's container from an engine."""
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
 from swarmlet.engine.connection import FOREVER
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.dialect import EngineRequest, Json
+from swarmlet.engine.core.lines import LINE_LIMIT
 from swarmlet.engine.core.log_rotation import LogRotation, may_have_wrapped, parse_rotation
 from swarmlet.engine.core.log_stream import EngineLogParser, LogCursor
 from swarmlet.engine.http import EngineHttpClient
@@ -26,20 +30,39 @@ READ_SILENCE: Final = Seconds(120.0)
 _SAMPLE: Final = 4096
 _SAMPLE_BYTES: Final = 1024 * 1024
 
+#: The first bytes that tell one file of a log from the next. The time follows 16 KiB of text.
+_FILE_START: Final = 32 * 1024
+
+
+class _RotatedError(Exception):
+    """A followed log has a new file, so its stream is given up for a read of all files.
+
+    Docker 20.10 sends the start of a new file twice, and every version skips whole files.
+    """
+
 
 class ContainerLog:
     """The log of one container. ``origin`` gains the engine's details, if they are read.
 
+    ``inspected`` describes a container of the local engine, whose files show what it conceals.
     Reads raise NotFound, EngineError and EngineUnavailable. Their callers close them explicitly.
     """
 
     def __init__(
-        self, engine: EngineHttpClient, container_id: str, origin: LogOrigin, *, tty: bool
+        self,
+        engine: EngineHttpClient,
+        container_id: str,
+        origin: LogOrigin,
+        *,
+        tty: bool,
+        inspected: Json = None,
     ) -> None:
         self.origin = origin
         self._engine = engine
         self._path = f"/containers/{container_id}"
         self._tty = tty
+        self._inspected = inspected or {}
+        self._rotation = parse_rotation(self._inspected)
 
     async def read(
         self,
@@ -51,6 +74,19 @@ class ContainerLog:
         details: bool = False,
     ) -> AsyncGenerator[list[LogEntry], None]:
         """Yield batches of pieces after the cursor. ``since`` and ``tail`` apply to a new one."""
+        request = partial(self._request, cursor, since, tail, details=details)
+        for is_following in cycle((True, False)) if follow else (False,):
+            with suppress(_RotatedError):
+                async with aclosing(request(follow=is_following)) as batches:
+                    async for batch in batches:
+                        yield batch  # noqa: ASYNC119
+                if is_following == follow:
+                    return
+
+    async def _request(
+        self, cursor: LogCursor, since: int, tail: int | None, *, follow: bool, details: bool
+    ) -> AsyncGenerator[list[LogEntry], None]:
+        start = await self._start_of_file() if follow else None
         if cursor.last is not None:
             since, tail = cursor.resume(), None
         query = {
@@ -66,6 +102,10 @@ class ContainerLog:
             has_details = details and self._engine.dialect.details_logs
             parser = EngineLogParser(self.origin.task_id, tty=self._tty, has_details=has_details)
             async for chunk in chunks:
+                if start is not None:
+                    current = await self._start_of_file()
+                    if not (start and current and current.startswith(start)):
+                        raise _RotatedError
                 pieces = await run_step(lambda: cursor.advance(parser.feed(chunk)))  # noqa: B023
                 if parser.details and parser.details != self.origin.details:
                     self.origin = replace(self.origin, details=parser.details)
@@ -74,9 +114,28 @@ class ContainerLog:
                     raise EngineError(parser.error, status=500)
             yield cursor.advance(parser.flush())  # noqa: ASYNC119
 
-    async def rotation_gap(self, details: Json) -> LogGap | None:
-        """The time before the log's first line, if the local engine may have dropped lines."""
-        rotation = parse_rotation(details)
+    async def _start_of_file(self) -> bytes | None:
+        """The first bytes of the newest of several files; None if this daemon sees none."""
+        if self._rotation is None or self._rotation.files == 1:
+            return None
+        return await trio.to_thread.run_sync(_read_start, self._rotation.path)
+
+    async def find_gaps(self) -> list[LogGap]:
+        """The times of which the local engine has dropped lines, or cannot read them."""
+        gaps = [gap] if (gap := await self._rotation_gap()) else []
+        path, files = self._inspected.get("LogPath") or "", self._rotation
+        if path.endswith("-json.log"):
+            paths = [f"{path}.{n}" for n in range(files.files - 1 if files else 0, 0, -1)] + [path]
+            time = await trio.to_thread.run_sync(_time_of_damage, paths, abandon_on_cancel=True)
+            if time is not None:
+                first = log_time(convert.parse_instant(time or self._inspected["Created"]))
+                reason, detail = GapReason.UNREADABLE, "the engine's file is damaged"
+                gaps += [LogGap(origin=self.origin, reason=reason, first=first, detail=detail)]
+        return gaps
+
+    async def _rotation_gap(self) -> LogGap | None:
+        """The time before the log's first line, if the engine may have dropped lines."""
+        rotation, details = self._rotation, self._inspected
         if rotation is None:
             return None
         is_full = await trio.to_thread.run_sync(_is_full, rotation) if rotation.files > 1 else None
@@ -108,3 +167,27 @@ def _is_full(rotation: LogRotation) -> bool | None:
         return any(Path(path).exists() for path in rotation.oldest_paths)
     except OSError:
         return None
+
+
+def _read_start(path: str) -> bytes | None:
+    with suppress(OSError), Path(path).open("rb", buffering=0) as file:
+        return file.read(_FILE_START)
+    return None
+
+
+class _StoredLine(msgspec.Struct, gc=False):
+    time: str
+
+
+def _time_of_damage(paths: list[str]) -> str | None:
+    """The time of the line before the first damaged one, where Docker stops without a word."""
+    decode, time = msgspec.json.Decoder(_StoredLine).decode, ""
+    for path in paths:
+        with suppress(OSError), Path(path).open("rb") as file:
+            for line in iter(partial(file.readline, LINE_LIMIT), b""):
+                try:
+                    time = decode(line).time
+                except msgspec.DecodeError:
+                    is_being_written = not line.endswith(b"\n") and len(line) < LINE_LIMIT
+                    return None if is_being_written and path == paths[-1] else time
+    return None

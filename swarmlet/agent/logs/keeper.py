@@ -21,7 +21,7 @@ from swarmlet.agent.logs.container_log import ContainerLog
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert, log_stream
 from swarmlet.engine.core.dialect import Json
-from swarmlet.engine.core.log_rotation import UNLIMITED_DRIVERS, default_rotation, has_log_options
+from swarmlet.engine.core.log_rotation import UNLIMITED_DRIVERS, default_rotation, parse_rotation
 from swarmlet.engine.core.log_stream import LogCursor
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.logs.lines import (
@@ -34,7 +34,7 @@ from swarmlet.model.logs.lines import (
 )
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState, slot_number
-from swarmlet.model.specs import TaskSpec
+from swarmlet.model.specs import Driver, TaskSpec
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, WallClock
 from swarmlet.runtime.wakeup import Wakeup
@@ -68,42 +68,48 @@ class DefaultRotation:
         self._size = size
         self._lock = trio.Lock()
         self._incarnation: str | None = None
-        self._unlimited_driver = ""
+        self._engine_default = "", False
 
     async def log_config(self, spec: TaskSpec, image: str, incarnation: str) -> Json:
         """The ``LogConfig`` for a task, or None to leave it alone. ``image`` is the task's.
 
         Raises NotFound if the engine lacks the image, and EngineUnavailable.
         """
-        if spec.log_driver is not None and (spec.log_driver.name or spec.log_driver.options):
+        chosen = spec.log_driver or Driver()
+        if chosen.name not in ("", *UNLIMITED_DRIVERS) or "max-size" in chosen.options:
             return None
         async with self._lock:
             if incarnation != self._incarnation:  # an engine reads these settings at its start
                 try:
-                    self._unlimited_driver = await self._find_unlimited_driver(image)
+                    self._engine_default = await self._find_default(image)
                 except (EngineError, NotFound) as exc:
                     if isinstance(exc, NotFound) and "no such image" in exc.message.lower():
                         raise
                     log.warning("log-options-not-read", reason=exc.message)
                     return None
                 self._incarnation = incarnation
-        driver = self._unlimited_driver
-        return default_rotation(driver, self._size()) if driver else None
+        default, has_limit = self._engine_default
+        driver = chosen.name or default
+        if driver not in UNLIMITED_DRIVERS or has_limit:
+            return None
+        has_files = (await self._engine.dialect()).keeps_log_files
+        options = default_rotation(chosen.options, self._size(), has_files=has_files)
+        return {"Type": driver, "Config": options}
 
-    async def _find_unlimited_driver(self, image: str) -> str:
-        """The engine's default driver if that has neither a limit nor any options, else "".
+    async def _find_default(self, image: str) -> tuple[str, bool]:
+        """The engine's default driver, and whether its own options limit the plain log files.
 
         No call returns an engine's ``log-opts``, but a new container shows them.
         """
         driver = await self._engine.default_log_driver()
         if driver not in UNLIMITED_DRIVERS:
-            return ""
+            return driver, False
         await self._engine.remove(PROBE_NAME)  # an interrupted daemon may have left it
         body = {"Image": image, "Entrypoint": ["true"], "HostConfig": {"NetworkMode": "none"}}
         container_id = await self._engine.create(PROBE_NAME, body)
         details = await self._engine.inspect_logging(container_id)
         await self._engine.remove(container_id)
-        return "" if has_log_options(details) else driver
+        return driver, parse_rotation(details) is not None
 
 
 # --- keeper ---------------------------------------------------------------------------------------
@@ -268,7 +274,7 @@ class LogKeeper:
             if origin.service_name.startswith(f"{stack}_"):
                 origin = replace(origin, stack=stack)
         tty = bool(config.get("Tty"))
-        source = ContainerLog(self._engine.http, container.id, origin, tty=tty)
+        source = ContainerLog(self._engine.http, container.id, origin, tty=tty, inspected=details)
         limit, trimmed = min(settings.task_size, settings.node_size // 2), GapReason.TRIMMED
         # A copy takes up to twice its limit for a while, and must leave room for other logs.
         space = self.archive.size - await trio.to_thread.run_sync(self.archive.lacking_space)
@@ -287,8 +293,8 @@ class LogKeeper:
                 first_time = await _copy_lines(source, cursor, limit, append)
                 if cut := (writer.dropped[1] if writer.dropped else first_time):
                     gaps += [LogGap(origin=origin, reason=trimmed, first=start, last=cut)]
-                elif rotated := await source.rotation_gap(details):
-                    gaps += [rotated]
+                found = await source.find_gaps()
+                gaps += [gap for gap in found if not cut or gap.reason is not GapReason.ROTATED]
             except EngineError as exc:
                 last = log_time(container.ended_at)
                 first = min(cursor.last.time, last) if cursor.last else start

@@ -18,6 +18,7 @@ from swarmlet.cli.common.options import (
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.common.times import to_unix_time
 from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
 from swarmlet.model.ids import SHORT_ID
 
@@ -155,6 +156,10 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
 @pass_app
 def prune(app: App, wanted: FilterValues, *, yes: bool) -> None:
     """Remove all unused networks: of the cluster, and of this node's engine."""
+    if times := wanted.get("until"):
+        # A duration stays as it is, for the manager's clock.
+        times = [t if t.isalnum() else to_unix_time("--filter until", t) for t in times]
+        wanted = {**wanted, "until": times}
     app.confirm("This removes every network that no service and no container uses.", assume_yes=yes)
     answer = app.client_with_timeout(timeout=REMOVING).post(
         "/networks/prune", query=encode_filters(**wanted)

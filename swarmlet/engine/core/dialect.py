@@ -76,6 +76,8 @@ class EngineDialect:
 
     #: Whether log lines begin with their details when a request asks for them.
     details_logs: ClassVar[bool] = True
+    #: Whether a log that is rotated keeps its earlier files.
+    keeps_log_files: ClassVar[bool] = True
 
     #: Its own names of container events, by Docker's names.
     events: ClassVar[Mapping[str, str]] = {}
@@ -141,6 +143,7 @@ class PodmanDialect(EngineDialect):
     holds_containers = False
     times_checks = False
     details_logs = False
+    keeps_log_files = False
     stopped_states: ClassVar[tuple[str, ...]] = ("created", "exited")
     filters_label_names = False  # 5.4 takes a name alone for a label with an empty value
     events: ClassVar[Mapping[str, str]] = {"destroy": "remove"}

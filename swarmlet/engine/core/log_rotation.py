@@ -1,6 +1,7 @@
 """How engines limit a container's log, and whether they have dropped its first lines. Pure."""
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
@@ -10,11 +11,8 @@ from swarmlet.runtime.clock import SECOND, Instant
 
 Json = Any
 
-_DOCKER_FILE: Final = "json-file"
-_PODMAN_FILE: Final = "k8s-file"
-
 #: The drivers of Docker and Podman whose files grow without a limit unless options set one.
-UNLIMITED_DRIVERS: Final = (_DOCKER_FILE, _PODMAN_FILE)
+UNLIMITED_DRIVERS: Final = ("json-file", "k8s-file")
 
 #: Files of a rotated log. Each rotation drops one, so more files keep more of the limit.
 FILES: Final = 5
@@ -23,20 +21,17 @@ FILES: Final = 5
 _LOCAL_SIZE, _LOCAL_FILES = "20m", "5"
 
 
-def default_rotation(driver: str, size: int) -> Json:
-    """The ``LogConfig`` that limits the log of one of :data:`UNLIMITED_DRIVERS` to ``size``."""
-    if driver == _PODMAN_FILE:  # Podman has one file, which it empties at the limit
-        return {"Type": driver, "Config": {"max-size": str(size)}}
-    return {"Type": driver, "Config": {"max-size": str(size // FILES), "max-file": str(FILES)}}
+def default_rotation(options: Mapping[str, str], size: int, *, has_files: bool) -> dict[str, str]:
+    """Add what limits the log of one of :data:`UNLIMITED_DRIVERS` to ``size`` to its options."""
+    if not has_files:  # Podman has one file, which it empties at the limit
+        return {**options, "max-size": str(size)}
+    text = options.get("max-file", str(FILES))
+    files = max(int(text), 1) if re.fullmatch("[0-9]{1,6}", text) else FILES
+    return {**options, "max-size": str(size // files), "max-file": text}
 
 
 def _log_config(details: Json) -> Json:
     return (details.get("HostConfig") or {}).get("LogConfig") or {}
-
-
-def has_log_options(details: Json) -> bool:
-    config = _log_config(details)
-    return bool(config.get("Config") or config.get("Tag") or _size(config.get("Size")))
 
 
 class LogRotation(NamedTuple):

@@ -170,6 +170,7 @@ class LogCursor:
     def __init__(self) -> None:
         self.last: LogEntry | None = None
         self.lost: tuple[LogTime, LogTime] | None = None
+        self.pieces = 0  # that were read
         self._repeats = 0  # pieces so far that equal the last one
         self._to_skip = 0
         self._skip_until = BEGINNING
@@ -185,6 +186,7 @@ class LogCursor:
         """Return the pieces that were not read before."""
         if self._to_skip:
             pieces = pieces[self._skip(pieces) :]
+        self.pieces += len(pieces)
         if pieces:
             earlier = self._repeats if pieces[-1] == self.last else 0
             self.last, self._repeats = pieces[-1], earlier + pieces.count(pieces[-1])

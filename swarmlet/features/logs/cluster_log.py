@@ -417,6 +417,6 @@ class OlderNodeCatalog:
             return 0
         return (task and task.ended_at) or self._backend.now()
 
-    async def _open(self, task: Task, origin: LogOrigin) -> tuple[ContainerLog, None]:
+    async def _open(self, task: Task, origin: LogOrigin) -> ContainerLog:
         engine = await self._backend.engine_of(self._node_id)
-        return ContainerLog(engine, task.container_id, origin, tty=task.spec.container.tty), None
+        return ContainerLog(engine, task.container_id, origin, tty=task.spec.container.tty)

@@ -15,7 +15,7 @@ from swarmlet.errors import EngineUnavailable
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.logs import reader
 from swarmlet.features.logs.messages import FIND_LOGS, KEEPALIVE, READ_LOGS, LogPage, LogRequest
-from swarmlet.features.logs.task_log import LiveContainer, RotationCheck, TaskLog
+from swarmlet.features.logs.task_log import LiveContainer, TaskLog
 from swarmlet.features.logs.task_stubs import TaskStubs
 from swarmlet.model.logs.lines import BEGINNING, LogGap, LogOrigin, LogSelector, LogTime, log_time
 from swarmlet.obs.metrics import Metric, MetricSample
@@ -164,15 +164,13 @@ class _NodeCatalog:
         live = LiveContainer(open_log, container.started_at, lambda: container.ended_at)
         return TaskLog(origin, selection, live, self._keeper.archive)
 
-    async def _open(
-        self, container_id: str, origin: LogOrigin
-    ) -> tuple[ContainerLog, RotationCheck]:
+    async def _open(self, container_id: str, origin: LogOrigin) -> ContainerLog:
         if trio.current_time() >= self._engine_silent_until:  # one timeout, not one for each task
             with trio.move_on_after(ENGINE_TIMEOUT):
                 details = await self._engine.inspect_logging(container_id)
                 tty = bool((details.get("Config") or {}).get("Tty"))
-                source = ContainerLog(self._engine.http, container_id, origin, tty=tty)
-                return source, partial(source.rotation_gap, details)
+                http = self._engine.http
+                return ContainerLog(http, container_id, origin, tty=tty, inspected=details)
             self._engine_silent_until = trio.current_time() + ENGINE_TIMEOUT
         raise EngineUnavailable(_NO_ENGINE)
 

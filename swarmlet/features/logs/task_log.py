@@ -9,11 +9,12 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from swarmlet.agent.logs import files
 from swarmlet.agent.logs.archive import LogArchive
 from swarmlet.agent.logs.container_log import ContainerLog
-from swarmlet.engine.core.log_stream import LineJoiner, LogCursor
+from swarmlet.engine.core.log_stream import MAX_ENTRY, LineJoiner, LogCursor
 from swarmlet.errors import EngineError, NotFound, SwarmletError
 from swarmlet.features.logs.merge import BY_TIME, Batches, LastLines
 from swarmlet.model.logs.lines import (
@@ -41,14 +42,10 @@ TAIL_BUFFER: Final = 256 * 1024
 _BEING_REMOVED, _NOT_READABLE = 409, 501
 
 
-#: Returns the time of which the engine has rotated lines away, if any.
-RotationCheck = Callable[[], Awaitable[LogGap | None]]
-
-
 class LiveContainer(NamedTuple):
-    """A task's container. ``open`` returns its log, with a check if its engine is local."""
+    """A task's container. ``open`` returns its log."""
 
-    open: Callable[[], Awaitable[tuple[ContainerLog, RotationCheck | None]]]
+    open: Callable[[], Awaitable[ContainerLog]]
     started_at: int
     #: Returns when its task ended, or 0.
     ended_at: Callable[[], int]
@@ -71,7 +68,6 @@ class TaskLog:
         self._container = container
         self._archive = archive
         self._source: ContainerLog | None = None
-        self._find_rotation: RotationCheck | None = None
         self._cursor = LogCursor()
         self._joiner = LineJoiner()
         self._is_complete = False
@@ -105,32 +101,46 @@ class TaskLog:
             self._fail(exc)
 
     async def _tail(self, count: int | None) -> Batches:
-        skip = 0
-        if count and not self._filter.passes_last_lines:
-            last = LastLines(count, TAIL_BUFFER)
-            async with aclosing(self._read()) as batches:
-                async for batch in batches:
-                    await last.add(batch)
-            if last.is_complete:
-                yield sorted(last.lines, key=BY_TIME)
+        """Yield the last lines. One more is read, since an engine's tail may begin inside it."""
+        skip, pieces = 0, None
+        if count is not None:
+            pieces = count + 1 if self._filter.passes_last_lines or not count else None
+            while True:
+                last = LastLines(count + 1, TAIL_BUFFER)
+                async with aclosing(self._read(tail=pieces)) as batches:
+                    async for batch in batches:
+                        await last.add(batch)
+                if not (count and pieces and last.total <= count and self._cursor.pieces >= pieces):
+                    break
+                self._cursor, self._joiner, pieces = LogCursor(), LineJoiner(), pieces * 8
+            if last.is_complete or not count:
+                yield _without_first(sorted(last.lines, key=BY_TIME), len(last.lines) - count)
                 return
-            skip, count = max(last.total - count, 0), None
+            skip = last.total - count
             self._cursor, self._joiner = LogCursor(), LineJoiner()
             del last
-        # One line even for a tail of 0: it is where a followed log continues.
-        async with aclosing(self._read(tail=count if count != 0 else 1)) as batches:
+        held: list[LogEntry] = []
+        async with aclosing(self._read(tail=pieces)) as batches:
             async for batch in batches:
-                if count != 0 and len(batch) > skip:
-                    yield batch[skip:]  # noqa: ASYNC119
-                skip = max(skip - len(batch), 0)
+                lines = held + batch
+                if len(lines) > skip:
+                    yield _without_first(lines, skip)  # noqa: ASYNC119
+                    held, skip = [], 0
+                else:
+                    held = lines[-1:]
+                    skip -= len(lines) - len(held)
 
     async def later_lines(self) -> Batches:
         """Yield further lines until the task has ended. Reconnects after errors of the engine."""
+        is_new = self._cursor.last is None
         while not self._is_complete:
             has_ended = self._container is None or bool(self._container.ended_at())
             try:
                 async with aclosing(self._read(follow=not has_ended, holds_back=True)) as batches:
                     async for batch in batches:
+                        if is_new and batch:  # its first lines may be rotated away already
+                            is_new = False
+                            await self._find_early_gaps()
                         yield batch  # noqa: ASYNC119
             except SwarmletError as exc:
                 if has_ended or (isinstance(exc, EngineError) and exc.status == _NOT_READABLE):
@@ -155,9 +165,9 @@ class TaskLog:
     async def _find_early_gaps(self) -> None:
         if self._container is None:
             self.gaps += record.gaps if (record := self._record()) else ()
-        elif self._find_rotation is not None:
+        elif self._source is not None:
             with suppress(NotFound):
-                self.gaps += filter(None, [await self._find_rotation()])
+                self.gaps += await self._source.find_gaps()
 
     async def _read(
         self, *, tail: int | None = None, follow: bool = False, holds_back: bool = False
@@ -193,7 +203,7 @@ class TaskLog:
     async def _read_container(self, tail: int | None, *, follow: bool) -> Batches:
         assert self._container is not None
         if self._source is None:
-            self._source, self._find_rotation = await self._container.open()
+            self._source = await self._container.open()
         since = instant_of(self._filter.since) if self._filter.since else 0
         pieces = self._source.read(
             self._cursor, since=since, tail=tail, follow=follow, details=self._filter.details
@@ -204,6 +214,7 @@ class TaskLog:
                 if lost := self._cursor.lost:
                     self._cursor.lost = None
                     self._add_gap(GapReason.ROTATED, *lost)
+                    yield self._select(self._joiner.flush())  # noqa: ASYNC119
                 yield await run_step(partial(self._join_and_select, batch))  # noqa: ASYNC119
                 if batch and min(map(BY_TIME, batch)) > self._filter.until:
                     return
@@ -237,6 +248,14 @@ class TaskLog:
         except OSError as exc:
             detail = f"its archive: {exc.strerror}"
             self._add_gap(GapReason.UNREADABLE, reached, record.last, detail)
+
+
+def _without_first(lines: list[LogEntry], count: int) -> list[LogEntry]:
+    """Drop lines, and mark the next if it is only the rest of one that came in parts."""
+    if 0 < count < len(lines) and len(text := lines[count - 1].text) >= MAX_ENTRY:
+        mark = b"" if text.endswith(b"\n") else "[cut] … ".encode()
+        lines[count] = replace(lines[count], text=mark + lines[count].text)
+    return lines[max(count, 0) :]
 
 
 def _with_skipped_lines(

@@ -250,7 +250,21 @@ async def test_the_engines_log_settings_are_left_alone(node, driver, options):
     assert log_config(node, await node.start()) == {"Type": driver, "Config": options}
 
 
-@pytest.mark.parametrize("driver", [Driver(name="json-file"), Driver(options={"tag": "x"})])
+@pytest.mark.parametrize(
+    ("driver", "size", "files"),
+    [
+        (Driver(name="json-file"), "10485760", "5"),
+        (Driver(options={"tag": "x"}), "10485760", "5"),
+        (Driver(options={"max-file": "2"}), "26214400", "2"),
+    ],
+)
+async def test_log_settings_without_a_size_get_the_limit(node, driver, size, files):
+    options = {**driver.options, "max-size": size, "max-file": files}
+    task = await node.start(log_driver=driver)
+    assert log_config(node, task) == {"Type": "json-file", "Config": options}
+
+
+@pytest.mark.parametrize("driver", [Driver(name="local"), Driver(options={"max-size": "1g"})])
 async def test_a_services_log_settings_are_left_alone(node, driver):
     task = await node.start(log_driver=driver)
     assert log_config(node, task) == {"Type": driver.name, "Config": driver.options}

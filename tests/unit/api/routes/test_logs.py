@@ -105,7 +105,7 @@ async def test_the_engine_receives_the_clients_log_options(api, engine, service)
     result = await lines(api, "stdout=1&stderr=1&tail=5&since=1795353001.5&timestamps=1")
     assert result[0] == LogLine(1, at(2) + b" out\n")
     assert engine.visits[-1].target == (
-        f"{PATH}?stdout=1&stderr=1&timestamps=1&details=0&follow=0&since=1795353001&tail=5"
+        f"{PATH}?stdout=1&stderr=1&timestamps=1&details=0&follow=0&since=1795353001&tail=6"
     )
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.api.core.log_lines import LogLine, frame_line
-from swarmlet.engine.core.log_rotation import has_log_options, may_have_wrapped, parse_rotation
+from swarmlet.engine.core.log_rotation import default_rotation, may_have_wrapped, parse_rotation
 from swarmlet.engine.core.log_stream import MAX_ENTRY, EngineLogParser, LineJoiner, LogCursor
 from swarmlet.model.logs.lines import LogEntry, instant_of
 
@@ -88,7 +88,11 @@ def test_a_cursor_reports_lines_that_were_rotated_between_two_requests():
 def test_the_limit_of_a_log_is_read_from_both_engines(config, limit):
     details = {"HostConfig": {"LogConfig": config}}
     rotation = parse_rotation(details)
-    assert (rotation and rotation[1:], has_log_options(details)) == (limit, limit is not None)
+    assert (rotation and rotation[1:]) == limit
+
+
+def test_an_engine_with_one_file_gets_the_whole_limit_for_it():
+    assert default_rotation({"tag": "x"}, 500, has_files=False) == {"tag": "x", "max-size": "500"}
 
 
 def test_a_single_file_has_wrapped_if_its_pace_would_have_filled_it():

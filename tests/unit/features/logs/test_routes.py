@@ -3,6 +3,7 @@
 import json
 from contextlib import asynccontextmanager
 from functools import partial
+from pathlib import Path
 from unittest import mock
 
 import h11
@@ -19,7 +20,7 @@ from swarmlet.model.specs import Driver
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import ChangeNodes, DeleteNode, NodeChange
 
-from tests.fakes.logging_node import START, logging_node
+from tests.fakes.logging_node import START, at, logging_node
 from tests.fakes.nodes import NodeNetwork, PlainStream
 from tests.unit.api.access.stacks import DEPLOYER, VIEWER, VIEWER_OF_ALL, service_body
 from tests.unit.api.http_client import ask, ask_as, connected
@@ -409,3 +410,58 @@ async def test_a_search_matches_the_text_that_is_shown(api, nodes, text, count):
     await nodes.one.run_and_remove("web", (1, "\x1b[31mERROR\x1b[0m: no"), (2, "10%\rdone"))
     await nodes.one.run_and_remove("web", (3, "a\x07b"))
     assert len((await read(api, f"service=web&grep={text}")).texts) == count
+
+
+@pytest.mark.parametrize("buffer", [200, 1_000_000])
+async def test_a_tail_counts_whole_lines_and_marks_a_part(api, nodes, monkeypatch, buffer):
+    monkeypatch.setattr(task_log, "TAIL_BUFFER", buffer)
+    task, piece = await nodes.one.start(), b"x" * 16_384
+    for line in ((1, "first"), *[(2, piece)] * 9, (2, "end"), *[(3, piece)] * 3, (3, "end")):
+        nodes.one.write(task, *line)
+    whole, rest = "x" * 3 * 16_384 + "end", "[cut] … " + "x" * 16_384 + "end"
+    for _ in ("in the engine", "in the archive"):
+        assert (await read(api, "service=web&tail=1")).texts == [whole]
+        assert (await read(api, "service=web&tail=2")).texts == [rest, whole]
+        assert (await read(api, "service=web&tail=9")).texts[0] == "first"
+        if nodes.one.has_container(task):
+            await nodes.one.remove(task)
+
+
+@pytest.mark.parametrize("damage", ["\0" * 300, '{"log":"half a li'])
+async def test_a_damaged_log_says_that_lines_are_missing(api, nodes, damage):
+    task = await nodes.one.start()
+    nodes.one.write(task, 5, "before")
+    file = trio.Path(nodes.one.engine.of(task.task_id)["LogPath"])
+    line = '{"log":"before\\n","stream":"stdout","time":"2026-01-01T00:00:05.5Z"}\n'
+    await file.write_text(line + damage)
+    assert (await read(api, "service=web")).notices == []
+    await file.write_text(line + damage + line)
+    for _ in ("in the engine", "in the archive"):
+        (notice,) = (await read(api, "service=web")).notices
+        assert "from 2026-01-01T00:00:05Z on are missing" in notice
+        if nodes.one.has_container(task):
+            await nodes.one.remove(task)
+
+
+@pytest.mark.parametrize("sent", ["abbbb", "ad"], ids=["repeats", "skips"])
+async def test_a_followed_log_has_each_line_once_whatever_a_rotation_does(api, nodes, sent):
+    engine, task = nodes.one.engine, await nodes.one.start(service_id=await create(api))
+    container = engine.of(task.task_id)
+    file, lines = Path(container["LogPath"]), engine.lines
+    await trio.Path(file).write_text('{"time":"2026-01-01T00:00:05Z"}\n')
+    nodes.one.write(task, 5, "a")
+    handle = engine._handle
+
+    def rotate_while_followed(method, path, query, body):
+        if query.get("follow") != "1" or len(lines[container["Id"]]) > 1:
+            return handle(method, path, query, body)
+        file.write_text('{"time":"2026-01-01T00:00:06Z"}\n')
+        lines[container["Id"]] = [(at(5), 1, f"{text}\n".encode()) for text in sent]
+        response = handle(method, path, query, body)
+        lines[container["Id"]] = [(at(5), 1, f"{text}\n".encode()) for text in "abbcd"]
+        return response
+
+    with mock.patch.object(engine, "_handle", rotate_while_followed):
+        async with following(api, "service=shop_web") as log:
+            await eventually(lambda: len(log.texts) > 1)
+    assert (log.texts, log.notices) == (list("abbcd"), [])
