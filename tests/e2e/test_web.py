@@ -187,7 +187,9 @@ def test_the_page_survives_the_loss_of_the_leader_that_served_it(hosts, admin, v
     expect(admin.locator("#banner")).to_contain_text("Not live since")
     for page in (admin, viewer):
         expect(page.get_by_role("row", name=re.compile("^m1"))).to_contain_text("down")
-        expect(page.get_by_role("row").filter(has_text="leader")).to_contain_text("ready")
+        expect(
+            page.get_by_role("row").filter(has=page.get_by_text("leader", exact=True))
+        ).to_contain_text("ready")
         expect(page.locator("#banner")).to_be_hidden()
         assert page.evaluate("window.wasNotReloaded")
         assert page.faults == []

@@ -1,7 +1,9 @@
 """Logs on the page, from nodes with real archives: the view, its download, and "Why"."""
 
+import h11
 import pytest
 import trio
+from swarmlet.features.web import server
 from swarmlet.features.web.logs import PageLine
 from swarmlet.model.objects import TaskState
 
@@ -59,6 +61,18 @@ async def test_a_download_needs_the_right_to_that_log(browser, nodes):
     for address in ("/stacks/bank/logs", f"/stacks/shop/logs?task={task.task_id}"):
         assert (await browser.call("log", address=address)).status == 404
     assert (await browser.call("log", address="/nodes")).status == 400
+
+
+async def test_a_download_breaks_off_when_its_session_ends(browser, monkeypatch):
+    async def log_out_midway(_api, exchange, _query):
+        await exchange.start(200, [])
+        await browser.call("logout")
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(server, "send_log_file", log_out_midway)
+    await browser.log_in()
+    with trio.fail_after(20), pytest.RaisesGroup(h11.RemoteProtocolError, allow_unwrapped=True):
+        await browser.call("log", address="/services/web/logs")
 
 
 async def test_why_has_the_last_lines_of_the_failing_task_as_text(browser, api, backend, nodes):
