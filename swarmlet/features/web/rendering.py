@@ -15,7 +15,7 @@ from swarmlet.features.web.core import charts, facts
 from swarmlet.features.web.core.places import LOG_PERIODS, PagePlace, link
 from swarmlet.model.access.roles import Caller
 from swarmlet.model.dashboard import image_version
-from swarmlet.runtime.plain_text import escape_controls
+from swarmlet.runtime.plain_text import escape_controls, shown_text
 
 #: After rendering for one second, the renderer pauses for this many.
 _PAUSE_FACTOR: Final = 3
@@ -46,7 +46,8 @@ class PageRenderer:
         )
         vars(self._environment)["globals"].update(
             amounts=amounts, changes=changes, charts=charts, facts=facts, nodes=nodes,
-            events=events, problems=problems, problems_of=problems_of, format_mode=format_mode,
+            events=events, problems=problems, problems_of=problems_of,
+            shown_text=shown_text, format_mode=format_mode,
             routes=routes, services=services, stacks=stacks, tasks=tasks, link=link,
             scope=ListScope, image_version=image_version, shell=shlex.join, periods=LOG_PERIODS,
         )  # fmt: skip

@@ -228,8 +228,6 @@ class WebServer:
 
     async def _download_log(self, exchange: Exchange, visitor: _Visitor) -> None:
         place = parse_place((await _body(exchange, _Download)).address)
-        if place.view != "logs":
-            raise InvalidInput("this address is not that of a log")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._cancel_at_end, visitor.session_id, nursery.cancel_scope)
             await send_log_file(visitor.api, exchange, log_query(place, self._backend.now()))
