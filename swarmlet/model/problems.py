@@ -21,6 +21,7 @@ class ProblemKind(enum.StrEnum):
     SERVICE_UNHEALTHY = "service-unhealthy"
     ROUTE_UNSERVED = "route-unserved"
     ROUTE_FAILING = "route-failing"
+    SERVICE_UNREACHABLE = "service-unreachable"
     OUT_OF_MEMORY = "out-of-memory"
     LOG_UNLIMITED = "log-unlimited"
     UPDATE_PAUSED = "update-paused"
@@ -79,6 +80,11 @@ _NEW_KINDS: Final = {
         "on {}: sudo systemctl restart swarmletd",
     ),
     ProblemKind.ROUTE_FAILING: (_DEGRADED, "{} answers with errors", "swarmlet service logs {}"),
+    ProblemKind.SERVICE_UNREACHABLE: (
+        _DEGRADED,
+        "some clients cannot reach {}",
+        "swarmlet network doctor",
+    ),
     ProblemKind.OUT_OF_MEMORY: (
         _DEGRADED,
         "processes of {} are killed for lack of memory",

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import lost_nodes
+from swarmlet.control import connectivity, lost_nodes
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import Steps
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
@@ -40,7 +40,10 @@ def find_problems(
     """
     found = [problem for node in view.nodes() for problem in _node_problems(view, node)]
     found += [problem for problem in measured if object_exists(view, problem)]
+    has_gaps = bool(connectivity.find_gaps(view))
     for service in list(view.services()):
+        if has_gaps and (gap := next(connectivity.service_notes(view, service), None)):
+            found.append(service_problem(ProblemKind.SERVICE_UNREACHABLE, service, gap))
         found += yield from service_problems(view, service, now)
         found += _early_volume_problems(view, service)
         yield None

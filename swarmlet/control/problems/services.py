@@ -73,6 +73,7 @@ def service_problems(
     elif problem := (
         (yield from _missing_tasks(view, service, health, now))
         or (yield from _repeated_crashes(view, service, now))
+        or _closed_ports(view, service, now)
     ):
         problems.append(problem)
     if note := next(inactive_notes(view, service), None):
@@ -238,6 +239,25 @@ def _repeated_crashes(
             )
             return replace(problem, headline=f"{slot_name(last)} keeps crashing")
     return None
+
+
+def _closed_ports(view: StoreView, service: Service, now: Instant) -> ClusterProblem | None:
+    """Tasks that count as serving since they never listened, at none of the published ports."""
+    ports = {port.target_port for port in service.ports}
+    if not ports or any(port.protocol not in {"", "tcp"} for port in service.ports):
+        return None
+    tasks = [task for task in view.active_tasks(service.id) if task.serves]
+    is_closed = all(
+        t.status.listens is not None and ports.isdisjoint(t.status.listens) for t in tasks
+    )
+    since = min((task.running_at for task in tasks), default=now)
+    if not is_closed or now - since < BROKEN_AFTER:
+        return None
+    reason = f"no task listens at port {min(ports)}, or only at a loopback address"
+    problem = service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason, since)
+    return replace(
+        problem, headline=f"{problem.object} refuses its clients", severity=Severity.OUTAGE
+    )
 
 
 def _memory_kills(view: StoreView, service: Service, now: Instant) -> Iterator[ClusterProblem]:

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control import connectivity, roles
+from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import notes, settings, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
@@ -11,7 +12,7 @@ from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.fakes.world import a_network, a_service
+from tests.fakes.world import a_network, a_service, result_of
 from tests.unit.net.clusters import keys
 
 NAT = {"behind_nat": True}
@@ -57,6 +58,8 @@ def test_service_notes_list_unreachable_nodes_of_its_network(replicas, lines):
     world.service(a_service("web", replicas=replicas, networks=("back",)))
     world.rest()
     assert len(list(connectivity.service_notes(world.store, world.found()))) == lines
+    listed = [problem.id for problem in result_of(find_problems(world.store, world.now))]
+    assert listed == ["service-unreachable/name-web"] * bool(lines)
 
 
 @pytest.mark.parametrize(("options", "lines"), [({}, 0), ({"encrypted": ""}, 3)])

@@ -94,6 +94,16 @@ def test_a_task_that_does_not_listen_is_a_problem_after_half_a_minute(world, sta
     assert (problem.title, problem.reason) == (DOWN, "it does not listen at port 80")
 
 
+@pytest.mark.parametrize(
+    ("listens", "is_listed"), [((), True), ((9,), True), ((80,), False), (None, False)]
+)
+def test_a_published_port_at_which_no_task_ever_listens_is_an_outage(world, listens, is_listed):
+    world.report(start(world, ports=PORTS).id, TaskState.RUNNING, listens=listens)
+    assert titles(world) == []
+    world.pass_time(30)
+    assert titles(world) == ["name-web refuses its clients"] * is_listed
+
+
 def test_one_unready_task_of_three_degrades_its_service(world):
     world.report(start(world, replicas=3).id, TaskState.RUNNING, unready="HTTP 503")
     world.pass_time(30)

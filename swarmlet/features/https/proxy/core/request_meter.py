@@ -69,6 +69,8 @@ class _Counters(NamedTuple):
     abandoned: int = 0
     answers: int = 0
     errors: int = 0
+    #: A backend's answers with 4xx. HAProxy counts one for each client that gave up waiting.
+    rejected: int = 0
 
 
 class _Row:
@@ -94,8 +96,9 @@ class _Row:
         # HAProxy's threads go on counting while it writes a row, so two readings must agree.
         lost = max(0, min(remainder, self._remainder))
         self.counters, self._remainder = counters, remainder - lost
+        answered = new.answers - max(0, min(new.abandoned, new.rejected))
         started, finished, errors = (
-            max(0, count) for count in (new.started - new.retries, new.answers, new.errors)
+            max(0, count) for count in (new.started - new.retries, answered, new.errors)
         )
         return RequestCounts(started=started, finished=finished, errors=errors), lost
 
@@ -114,8 +117,9 @@ def _parse_row(line: str) -> tuple[RowKey, _Counters] | None:
     active, started, retries, moves, abandoned, errors, *others = (
         int(text or 0) for text in _COLUMNS(fields)
     )
-    retries = 0 if key[1] == BACKEND else retries + moves
-    return key, _Counters(active, started, retries, abandoned, errors + sum(others), errors)
+    retries, rejected = (0, others[3]) if key[1] == BACKEND else (retries + moves, 0)
+    answers = errors + sum(others)
+    return key, _Counters(active, started, retries, abandoned, answers, errors, rejected)
 
 
 def _take_latency(samples: dict[_Key, Counter[int]]) -> dict[_Key, RequestCounts]:

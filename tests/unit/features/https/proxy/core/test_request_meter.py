@@ -5,7 +5,7 @@ from swarmlet.features.https.proxy.core.request_meter import BACKEND, ProxyNames
 from swarmlet.model.https.requests import RequestCounts
 
 ROUTE = ("web", "shop.test")
-COLUMNS = {"scur": 4, "stot": 7, "ok": 40, "errors": 43, "cli_abrt": 49}
+COLUMNS = {"scur": 4, "stot": 7, "ok": 40, "hrsp_4xx": 42, "errors": 43, "cli_abrt": 49}
 
 
 class Proxy:
@@ -49,6 +49,16 @@ def test_totals_continue_over_a_reload_even_if_the_new_counters_are_higher(proxy
     report = proxy.read(stot=20, ok=16, errors=4)
     expected = RequestCounts(started=30, finished=30, errors=7)
     assert report.tasks["t1"] == proxy.meter.totals[ROUTE] == expected
+
+
+@pytest.mark.parametrize(
+    ("growth", "unanswered"),
+    [({"hrsp_4xx": 3, "cli_abrt": 3}, 3), ({"hrsp_4xx": 3}, 0), ({"ok": 3, "cli_abrt": 3}, 0)],
+    ids=["gave up waiting", "not found", "left a stream"],
+)
+def test_a_client_that_gave_up_waiting_has_got_no_answer(proxy, growth, unanswered):
+    proxy.read(stot=3, **growth)
+    assert proxy.meter.totals[ROUTE].unanswered == unanswered
 
 
 def test_time_without_figures_is_reported_and_does_not_lower_the_rate(proxy):
