@@ -15,7 +15,8 @@ from swarmlet.features.base import FeatureContext
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.model.https.reports import ProxyState
-from swarmlet.model.objects import Node
+from swarmlet.model.https.requests import RouteLoads
+from swarmlet.model.objects import Node, Service
 from swarmlet.model.problems import ClusterProblem, DiskSpace, NodeFindings, ProblemKind
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime.clock import SECOND
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 #: The least seconds between two surveys of the nodes, and the timeout of one survey.
 SURVEY_EVERY: Final = 20.0
 TIMEOUT: Final = 4.0
+
+#: Seconds for which a request is in the figures of its route.
+COUNTED_FOR: Final = 60.0
 
 #: Proxies get this long to load the routes of a changed service.
 LOAD_TIME: Final = 10 * SECOND
@@ -52,6 +56,7 @@ class NodeSurvey:
         self.term = term
         self._context = context
         self._found: dict[str, ClusterProblem] = {}
+        self._unserved_at: dict[str, float] = {}
         self._due_at = -math.inf
         self._lock = trio.Lock()
 
@@ -121,6 +126,8 @@ class NodeSurvey:
             if report and report.state not in _NO_VERDICT:
                 ident = ProblemKind.PROXY_FAILED.id_for(node.id)
                 self._store(ident, measured.proxy_problem(node, report))
+        recent = trio.current_time() - COUNTED_FOR
+        self._unserved_at = {i: at for i, at in self._unserved_at.items() if at > recent}
         is_complete = all(report.state is not ProxyState.UNKNOWN for report in survey.nodes)
 
         def check(service_id: str) -> None:
@@ -128,12 +135,22 @@ class NodeSurvey:
             if service is None or loaded_before < service.updated_at <= self._context.now():
                 return
             routes = list(survey.routes_of(view, service))
-            if loads is not None:
-                ident = ProblemKind.ROUTE_FAILING.id_for(service.spec.name)
-                own, old = loads.services.get(service_id, {}), self._found.get(ident)
-                self._store(ident, measured.request_problem(service, own, old) if routes else None)
+            self._check_requests(view, service, loads)
             if is_complete or all(route.serving_nodes for route in routes):
                 ident = ProblemKind.ROUTE_UNSERVED.id_for(service.spec.name)
                 self._store(ident, measured.route_problem(view, service, routes))
 
         await run_steps(map(check, [service.id for service in view.services()]))
+
+    def _check_requests(self, view: StoreView, service: Service, loads: RouteLoads | None) -> None:
+        """Judge the requests of the last minute, if a task has served through all of it."""
+        ident = ProblemKind.ROUTE_FAILING.id_for(service.spec.name)
+        if not view.routes.of(service.id) or not any(
+            t.serves for t in view.active_tasks(service.id)
+        ):
+            self._unserved_at[ident] = trio.current_time()
+        if ident in self._unserved_at:
+            self._store(ident, None)
+        elif loads is not None:
+            own = loads.services.get(service.id, {})
+            self._store(ident, measured.request_problem(service, own, self._found.get(ident)))

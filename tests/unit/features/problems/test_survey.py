@@ -11,6 +11,7 @@ from swarmlet.features.https.status.core.proxies import ProxyCheck
 from swarmlet.features.https.status.core.survey import RouteSurvey
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.survey import DISK_SPACE, SURVEY_EVERY, NodeSurvey
+from swarmlet.model.https.requests import RequestCounts, RouteLoad, RouteLoads
 from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem
 from swarmlet.model.problems import DiskSpace, NodeFindings
 from swarmlet.state.commands import AddReceiver, DeleteNode, ReportProblems
@@ -89,3 +90,21 @@ async def test_a_daemon_needs_a_restart_until_it_answers_without_that(autojump_c
     )
     kinds = [[problem.kind for problem in await problems()] for _ in answers]
     assert kinds == [["restart-needed"], ["restart-needed"], []]
+
+
+async def test_errors_from_the_time_without_a_task_are_no_problem_of_the_route(autojump_clock):
+    world = routing_world()
+    world.service(routed("web", "shop.test"))
+    world.pass_time(60)
+    failing = RouteLoad(counts=RequestCounts(started=9, finished=9, errors=9))
+    checker = mock.Mock(RouteChecker)
+    checker.survey.return_value = RouteSurvey(world.store, {}, {})
+    loads = RouteLoads({"web": {"shop.test": failing}})
+    problems = surveyor(world, mock.AsyncMock(return_value=disks(50)), checker, loads=loads)
+
+    async def is_listed():
+        return "route-failing" in [problem.kind for problem in await problems()]
+
+    assert not await is_listed()
+    world.run()
+    assert [await is_listed() for _ in range(3)] == [False, False, True]
