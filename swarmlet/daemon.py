@@ -212,7 +212,8 @@ async def run(config: DaemonConfig) -> None:
                 daemon_ports.METRICS: partial(serve_metrics, api),
                 daemon_ports.WEB: partial(serve_web, api, node),
             }
-            await nursery.start(node.ports.run, servers, {daemon_ports.WEB: web_server})
+            loaders = {daemon_ports.WEB: partial(lazy.load, web_server)}
+            await nursery.start(node.ports.run, servers, loaders)
             nursery.start_soon(_watchdog)
             nursery.start_soon(garbage.run)
             nursery.start_soon(garbage.release_after_work)

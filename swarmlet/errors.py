@@ -181,6 +181,13 @@ class NoQuorum(Unavailable):
         self.needed = needed
 
 
+class RestartNeeded(Unavailable):
+    """A module cannot be imported, because the installation has changed since the daemon began."""
+
+    #: Why an import of this process last failed. Only a restart ends that.
+    last_reason = ""
+
+
 class LeaderTimeout(Unavailable):
     """A leader is known, and does not answer in time."""
 

@@ -12,8 +12,8 @@ import pytest
 import swarmlet.node.manager_modules  # noqa: F401 - a mock clock would not wait for its import
 import trio
 from hypothesis import HealthCheck, settings
+from swarmlet.errors import RestartNeeded
 from swarmlet.runtime import fallback
-from swarmlet.runtime.lazy import RestartNeeded
 
 from tests.e2e.sharing import sharers_of
 from tests.skips import pytest_sessionfinish  # noqa: F401 (a hook)

@@ -4,14 +4,13 @@ The ports outlive a membership: a request to leave may arrive through one of the
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from types import ModuleType
 from typing import Final, NamedTuple
 
 import structlog
 import trio
 
 from swarmlet.config import DaemonConfig
-from swarmlet.errors import InvalidInput, Unavailable
+from swarmlet.errors import InvalidInput, RestartNeeded, Unavailable
 from swarmlet.features.daemon_ports.messages import (
     SETTINGS_WAIT,
     DaemonPortsRequest,
@@ -19,7 +18,6 @@ from swarmlet.features.daemon_ports.messages import (
 )
 from swarmlet.model.daemon_ports import ADVERTISED, API_NAMES, OFF, BindAddress, DaemonPort
 from swarmlet.node import addresses, transport
-from swarmlet.runtime import lazy
 from swarmlet.runtime.wakeup import Wakeup
 
 log: Final = structlog.get_logger()
@@ -29,6 +27,7 @@ RETRY_SECONDS: Final = 5.0
 
 #: Serves bound sockets until it is cancelled, and closes them.
 PortServer = Callable[[list[trio.SocketListener]], Awaitable[None]]
+Loader = Callable[[], Awaitable[None]]
 
 
 class PortSettings(NamedTuple):
@@ -95,13 +94,13 @@ class DaemonPortKeeper:
     async def run(
         self,
         servers: Mapping[DaemonPort, PortServer],
-        modules: Mapping[DaemonPort, ModuleType] | None = None,
+        loaders: Mapping[DaemonPort, Loader] | None = None,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve until cancelled. Raises InvalidInput at the start if an own setting fails.
 
-        A port counts as open only when its server's lazy module, if it has one, is loaded.
+        A port counts as open only when its loader, if it has one, has imported its server.
         """
         async with trio.open_nursery() as nursery:
             for port in filter(self._own_setting, servers):
@@ -112,7 +111,7 @@ class DaemonPortKeeper:
                 labels = self._settings.labels
                 self._states = {
                     port.name: await self._try_apply(
-                        port, server, nursery, (modules or {}).get(port)
+                        port, server, nursery, (loaders or {}).get(port)
                     )
                     for port, server in servers.items()
                 }
@@ -138,14 +137,14 @@ class DaemonPortKeeper:
         return address._replace(host=address.host and addresses.resolve_local(address.host))
 
     async def _try_apply(
-        self, port: DaemonPort, server: PortServer, nursery: trio.Nursery, module: ModuleType | None
+        self, port: DaemonPort, server: PortServer, nursery: trio.Nursery, load: Loader | None
     ) -> DaemonPortState:
         is_own = bool(self._own_setting(port))
         try:
             address = await self._apply(port, server, nursery)
-            if address and module:
-                await lazy.load(module)
-        except (InvalidInput, lazy.RestartNeeded) as exc:
+            if address and load:
+                await load()
+        except (InvalidInput, RestartNeeded) as exc:
             await self._close(port)
             if self._errors.get(port.name) != exc.message:
                 log.warning("port-not-opened", port=port.name, reason=exc.message)

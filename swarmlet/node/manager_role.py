@@ -17,6 +17,7 @@ from swarmlet.errors import (
     AFTER_ROLLBACK,
     DiskFailed,
     FailedPrecondition,
+    RestartNeeded,
     RolledBack,
     SwarmletError,
     first_of,
@@ -36,7 +37,7 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.durable import TRY_AGAIN
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded, load
+from swarmlet.runtime.lazy import LazyModule, load
 from swarmlet.runtime.polling import coarse_deadline, poll_until
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats

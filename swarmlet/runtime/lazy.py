@@ -22,7 +22,7 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet.errors import DiskFailed, Unavailable
+from swarmlet.errors import DiskFailed, RestartNeeded
 from swarmlet.runtime import durable
 
 log = structlog.get_logger()
@@ -33,13 +33,6 @@ _PACKAGE: Final = Path(__file__).parents[1]
 _NOT_COPIED: Final = tuple(
     f"swarmlet/{folder}/" for folder in ("cli", "features/web", "playground", "stack", "tui")
 )
-
-
-class RestartNeeded(Unavailable):
-    """A module cannot be imported, because the installation has changed since the daemon began."""
-
-    #: Why an import of this process last failed. Only a restart ends that.
-    last_reason = ""
 
 
 def _restart_needed(reason: str) -> RestartNeeded:

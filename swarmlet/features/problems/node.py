@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from swarmlet.control.problems import listing, measured
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import RestartNeeded, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.problems import survey
 from swarmlet.host import probe
@@ -22,7 +22,6 @@ from swarmlet.model.problems import (
     UnlimitedLog,
 )
 from swarmlet.rpc.nodes import NodeMethod
-from swarmlet.runtime import lazy
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
@@ -107,7 +106,7 @@ class ProblemFinder(NodePart):
         logs = await trio.to_thread.run_sync(
             tuple, measure(), abandon_on_cancel=True, limiter=self._disk_thread
         )
-        return NodeFindings(restart_reason=lazy.RestartNeeded.last_reason, logs=logs)
+        return NodeFindings(restart_reason=RestartNeeded.last_reason, logs=logs)
 
     async def _disk_space(self, _request: None, _caller: str) -> list[DiskSpace]:
         try:

@@ -6,11 +6,12 @@ import pytest
 import trio
 import trio.testing
 from swarmlet.config import DaemonConfig, load
-from swarmlet.errors import InvalidInput, Unavailable
+from swarmlet.errors import InvalidInput, RestartNeeded, Unavailable
 from swarmlet.features.daemon_ports.messages import DaemonPortsRequest
 from swarmlet.model.daemon_ports import API, API_ADDR, METRICS, METRICS_ADDR, BindAddress
 from swarmlet.node.daemon_ports import DaemonPortKeeper, PortSettings
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded
+from swarmlet.runtime.lazy import LazyModule
+from swarmlet.runtime.lazy import load as load_module
 
 
 async def serve(_listeners):
@@ -89,7 +90,8 @@ async def test_a_server_that_crashes_is_reported_and_does_not_end_the_daemon(nur
 
 async def test_a_port_whose_server_cannot_be_loaded_is_never_reported_as_open(nursery):
     keeper, port = DaemonPortKeeper(DaemonConfig()), free_port()
-    await nursery.start(keeper.run, {API: serve}, {API: LazyModule("swarmlet.no_such_module")})
+    missing = LazyModule("swarmlet.no_such_module")
+    await nursery.start(keeper.run, {API: serve}, {API: lambda: load_module(missing)})
     state = (await apply(keeper, {API_ADDR.name: f"lo:{port}"}))[API.name]
     assert (state.address, "needs a restart" in state.error, listens(port)) == ("", True, False)
     assert "no_such_module" in RestartNeeded.last_reason

@@ -17,7 +17,7 @@ from swarmlet.consensus.core.snapshot import SnapshotStore, encode_snapshot
 from swarmlet.consensus.core.wal import Wal
 from swarmlet.consensus.disk import FileDisk
 from swarmlet.consensus.interface import MemberStatus
-from swarmlet.errors import FailedPrecondition, RolledBack, Unavailable
+from swarmlet.errors import FailedPrecondition, RestartNeeded, RolledBack, Unavailable
 from swarmlet.manager import manager as manager_module
 from swarmlet.manager.replica import Replica
 from swarmlet.model.lineage import LeaderPosition
@@ -30,7 +30,6 @@ from swarmlet.node.state_dir import FROM_SET_ASIDE, NodeFile, NodeFileStore, Sta
 from swarmlet.rpc.calls import JoinRaftRequest, LeaveRaftRequest, RenewRequest, RenewResponse
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import SECOND, Nanos, wall_clock
-from swarmlet.runtime.lazy import RestartNeeded
 from swarmlet.security import ca
 
 from tests.fakes import identity

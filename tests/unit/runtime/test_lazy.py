@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 import swarmlet
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded, UpgradeGuard, load
+from swarmlet.errors import RestartNeeded
+from swarmlet.runtime.lazy import LazyModule, UpgradeGuard, load
 
 SOURCE = "import threading\nVERSION = 1\nTHREAD = threading.get_ident()\n"
 

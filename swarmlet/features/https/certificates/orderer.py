@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.https import certificate_orders as orders
 from swarmlet.control.https.certificate_orders import AcmeAction, AcmeProblem, AcmeStep
-from swarmlet.errors import SwarmletError, first_of
+from swarmlet.errors import RestartNeeded, SwarmletError, first_of
 from swarmlet.features import http_client
 from swarmlet.features.https.certificates.acme_types import AcmeAccount, AcmeFailed
 from swarmlet.features.https.certificates.rows import CertificateRows
@@ -37,7 +37,7 @@ from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime import durable
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Instant, WallClock
-from swarmlet.runtime.lazy import LazyModule, RestartNeeded
+from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security import ca
 from swarmlet.security.https import host_certificates
