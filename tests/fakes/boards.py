@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 from swarmlet.display.ports import format_ports
 from swarmlet.model.dashboard import (
     Board,
@@ -14,6 +15,7 @@ from swarmlet.model.dashboard import (
     BoardRows,
     NetworkRow,
     NodeRow,
+    ProblemList,
     RaftStatus,
     ResourceUsage,
     RouteRow,
@@ -21,6 +23,7 @@ from swarmlet.model.dashboard import (
     TaskRow,
     UsageSample,
 )
+from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
 from swarmlet.model.specs import PortConfig
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -242,6 +245,26 @@ _EVENTS: Final = (
 )
 
 
+def _unhealthy(name: str, headline: str, reason: str, severity: Severity) -> ClusterProblem:
+    problem = ClusterProblem.of(ProblemKind.SERVICE_UNHEALTHY, name, reason, ago(19))
+    where = {"service": name, "stack": name.partition("_")[0]}
+    return replace(problem, headline=headline, severity=severity, **where)
+
+
+_PROBLEMS: Final = (
+    _unhealthy(
+        *("mon_graf", "mon_graf is down: 0 of 1 tasks serve"),
+        "no suitable node (constraint node.labels.disk==ssd not met on 6 nodes)",
+        Severity.OUTAGE,
+    ),
+    _unhealthy(
+        *("shop_api", "shop_api is degraded: 7 of 8 tasks serve"),
+        "non-zero exit (137): out of memory",
+        Severity.DEGRADED,
+    ),
+)
+
+
 @cache
 def shop() -> Board:
     """The first board message of the shop, with five minutes of usage."""
@@ -253,6 +276,7 @@ def shop() -> Board:
         whole=True,
         cluster="prod-eu",
         rows=rows,
+        problems=ProblemList(found=_PROBLEMS, is_complete=True),
         samples=tuple(past),
         events=tuple(
             BoardEvent(at=ago(s), kind=k, name=n, text=t, bad=b) for s, k, n, t, b in _EVENTS

@@ -304,6 +304,7 @@ def _manager_findings(
     """The cluster's list of problems, and what else a manager knows of its features."""
     for problem in listed.found:
         check = _CHECK_BY_KIND.get(problem.kind.partition("-")[0], _PROBLEMS)
+        # A manager of 0.3 sends no severity.
         is_bad = problem.severity in {"outage", "degraded"} or problem.kind == "route-unserved"
         result = PROBLEM if is_bad else WARNING
         yield CheckResult(
@@ -336,10 +337,14 @@ def _notification_findings(app: App) -> Iterator[CheckResult]:
 
 def _volume_findings(app: App, *, cluster: bool) -> Iterator[CheckResult]:
     """Report the protected volumes, and for the ``cluster`` agents' warnings about others."""
-    groups: Sequence[Json] = ()
-    client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT if cluster else ALIVE_WITHIN)
-    with suppress(*() if cluster else [SwarmletError]), closing(client):  # needs a manager
-        groups = client.find("/swarmlet/volume-protection") or ()
+    seconds = NODE_CHECK_TIMEOUT if cluster else ALIVE_WITHIN
+    try:
+        with closing(app.client_with_timeout(timeout=seconds)) as client:
+            groups: Sequence[Json] = client.find("/swarmlet/volume-protection") or ()
+    except SwarmletError:
+        if cluster:
+            raise
+        return  # it needs a manager
     for group in groups:
         if group["Node"] and not group["Problems"]:
             detail = f"{' + '.join(group['Names'])}: {group['AtRisk']}"

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.errors import NoQuorum
 
 from tests.fakes import swarm
@@ -148,3 +149,13 @@ def test_doctor_has_a_line_for_each_problem_and_passes_no_route_that_has_one(api
     assert done.status == 1
     assert "the cluster's 3 problems" in done.err
     assert cli("doctor", "--only", "kernel").status == 0
+
+
+@pytest.mark.usefixtures("web")
+def test_route_list_does_not_repeat_the_reason_of_a_listed_problem(api, cli):
+    report(api, replace(WORKING, problems=("reason of web", "another fault")))
+    listing(api, WEB)
+    assert cli("route", "ls").err.splitlines() == [
+        "warning: web is down; reason of web",
+        "warning: https://a.test: another fault",
+    ]

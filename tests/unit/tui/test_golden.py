@@ -27,6 +27,7 @@ KEYS_BY_SCREEN = {
     "events": ("7",),
     "raft": ("8",),
     "routes": ("9",),
+    "problems": (":problems", "enter"),
     "service-of-route": ("9", "G", "enter"),
     "service": ("3", "/api", "enter", "enter"),
     "node": ("2", "enter"),
