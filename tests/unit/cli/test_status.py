@@ -139,6 +139,7 @@ def test_route_list_shows_the_problems_of_its_services(api, cli):
 @pytest.mark.usefixtures("web")
 def test_doctor_has_a_line_for_each_problem_and_passes_no_route_that_has_one(api, cli):
     api.on("GET /swarmlet/host", shaped(HERE))
+    api.on("GET /swarmlet/proxy", {})
     listing(api, WEB, NODE, entry("volume-unprotected", "data", "volume data is not protected"))
     done = cli("doctor", "--format", "{{.Where}} {{.Check}} {{.Result}}")
     assert [line for line in done.out.splitlines() if line.startswith("cluster")] == [
