@@ -1,5 +1,5 @@
 # PostgreSQL under Patroni: a primary and two replicas (docs/clustered-software.md). It needs etcd:
-#   openssl rand -hex 16 | swarmlet secret create pg-password -
+#   openssl rand -hex 16 | tr -d '\n' | swarmlet secret create pg-password -
 #   swarmlet stack deploy --build -c examples/clustered/etcd.yml -c examples/clustered/patroni.yml data
 # Clients in the stack's network find the primary with
 #   postgresql://postgres@pg-1,pg-2,pg-3/postgres?target_session_attrs=read-write

@@ -178,7 +178,8 @@ FOREIGN = [
 _VARIABLES = {"DOMAIN": "shop.example", "USERNAME": "me", "HASHED_PASSWORD": "x", "EMAIL": "a@b.c"}
 
 
-EXAMPLES = sorted((Path(__file__).parents[3] / "examples").glob("*.yml"))
+_FOLDER = Path(__file__).parents[3] / "examples"
+EXAMPLES = sorted([*_FOLDER.glob("*.yml"), *_FOLDER.glob("clustered/*.yml")])
 
 
 @pytest.mark.parametrize("path", [*EXAMPLES, *FOREIGN], ids=lambda path: path.stem)
