@@ -177,7 +177,7 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class UnlimitedLog(msgspec.Struct, frozen=True, kw_only=True):
-    """A task's log without a limit: its bytes, its age, and the free bytes of its disk."""
+    """A task's log without a limit that its disk holds: its bytes, its age, the free bytes."""
 
     task_id: str
     size: int

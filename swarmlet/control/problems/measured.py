@@ -63,7 +63,7 @@ def log_problems(
         left = log.free * log.age // log.size
         if left < FILLS_WITHIN * (RECOVERY_FACTOR if ident in listed else 1):
             reason = (
-                f"it has no limit, and has grown to {format_bytes(log.size)} on "
+                f"it has no limit that fits, and has grown to {format_bytes(log.size)} on "
                 f"{node.display_name}; at this pace the disk is full in {format_age(left)}"
             )
             problem = service_problem(ProblemKind.LOG_UNLIMITED, service, reason)

@@ -429,8 +429,9 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     memory_limit: int = 0
     #: When the engine last reported that a process was killed for memory; the agent sets it.
     memory_kill_at: Instant = Instant(0)
-    #: The file of its log, if nothing limits that.
-    unlimited_log: str = ""
+    #: The file of its log, if the engine names one, and the bytes that it may reach; 0 for any.
+    log_path: str = ""
+    log_limit: int = 0
     #: The names of the volumes that it mounts.
     volumes: frozenset[str] = frozenset()
     #: Its exposed TCP ports, and whether the host's kernel lists its sockets, and no others.
@@ -497,7 +498,8 @@ def parse_container(details: Json) -> Container:
         started_at=started_at,
         finished_at=parse_instant(state.get("FinishedAt", "")),
         memory_limit=host.get("Memory", 0),
-        unlimited_log="" if parse_rotation(details) else details.get("LogPath") or "",
+        log_path=details.get("LogPath") or "",
+        log_limit=rotation.size * rotation.files if (rotation := parse_rotation(details)) else 0,
         exposed=frozenset(int(n) for n, _, kind in ports if n.isdecimal() and kind in {"", "tcp"}),
         shows_ports=not is_on_host and bool(_PLAIN_RUNTIME.search(host.get("Runtime") or "runc")),
         address="127.0.0.1" if is_on_host else next(addresses, ""),

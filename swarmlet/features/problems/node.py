@@ -94,14 +94,15 @@ class ProblemFinder(NodePart):
 
     async def _findings(self, _request: None, _caller: str) -> NodeFindings:
         running, now = list(self._context.agent.usage_collector.running()), self._context.now()
-        unlimited = [(task, container) for task, container in running if container.unlimited_log]
+        logging = [(task, container) for task, container in running if container.log_path]
 
         def measure() -> Iterator[UnlimitedLog]:
-            for task, container in unlimited:
+            for task, container in logging:
                 with suppress(OSError):  # it was removed, or the engine is remote
-                    path, age = Path(container.unlimited_log), max(0, now - container.started_at)
+                    path, age = Path(container.log_path), max(0, now - container.started_at)
                     size, free = path.stat().st_size, shutil.disk_usage(path).free
-                    yield UnlimitedLog(task_id=task.task_id, size=size, age=age, free=free)
+                    if not 0 < container.log_limit < size + free:
+                        yield UnlimitedLog(task_id=task.task_id, size=size, age=age, free=free)
 
         logs = await trio.to_thread.run_sync(
             tuple, measure(), abandon_on_cancel=True, limiter=self._disk_thread

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from swarmlet.control.notifications.heartbeat import heartbeat_obstacle
 from swarmlet.control.notifications.tracker import ProblemTracker
 from swarmlet.control.problems.listing import find_problems
+from swarmlet.control.problems.subjects import node_problem
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.notifications.records import (
     MAX_ENTRIES,
@@ -118,10 +119,10 @@ def test_an_outage_comes_before_the_lost_node_that_caused_it(world):
 
 
 def test_a_silence_of_the_cause_covers_an_outage(world):
-    world.service(a_service(placement=ON_A))
-    world.watch(10)
+    proxy = node_problem(ProblemKind.PROXY_FAILED, world.store.node("a"), "")
+    route = ClusterProblem.of(ProblemKind.ROUTE_UNSERVED, "web", "")
+    world.measured = [proxy, replace(route, caused_by=(proxy.id,))]
     world.silence(SilenceScope.NODE, "a", 600)
-    world.node_state("a", NodeState.DOWN)
     assert world.watch(400) == []
 
 

@@ -4,6 +4,7 @@ import math
 import re
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import h11
 import msgspec
@@ -14,8 +15,10 @@ from swarmlet.api.core import dashboard as api_board
 from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.control.health import evaluate_health
 from swarmlet.features.dashboard import feature as board
+from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model.dashboard import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, TaskStatus
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import (
     ContainerSpec,
     EndpointSpec,
@@ -359,3 +362,16 @@ def test_the_row_of_a_sidecar_names_its_main_service(backend):
     health = result_of(evaluate_health(backend.store, web))
     pool = replace(web, spec=replace(web.spec, name="pool", labels={"swarmlet.sidecar.of": "web"}))
     assert [api_board.service_row(row, health).main for row in (web, pool)] == ["", "web"]
+
+
+@pytest.mark.parametrize(("version", "count"), [(1, 1), (2, 2)])
+async def test_an_older_dashboard_gets_no_kind_that_it_cannot_read(backend, api, version, count):
+    kinds = (ProblemKind.DISK_FULL, ProblemKind.RESTART_NEEDED)
+    found = tuple(ClusterProblem.of(kind, "a", "") for kind in kinds)
+    backend.parts[ProblemFinder] = mock.Mock(ProblemFinder, find=mock.AsyncMock(return_value=found))
+    async with connected(api.http) as client:
+        target = f"/swarmlet/board?problems={version}&eager=1"
+        head = h11.Request(method="GET", target=target, headers=[("Host", "x")])
+        await client.send(head, h11.EndOfMessage())
+        await client.event()
+        assert (await Dashboard(client).line()).problems.found == found[:count]
