@@ -15,7 +15,12 @@ from swarmlet.engine.connection import FOREVER
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.dialect import EngineRequest, Json
 from swarmlet.engine.core.lines import LINE_LIMIT
-from swarmlet.engine.core.log_rotation import LogRotation, may_have_wrapped, parse_rotation
+from swarmlet.engine.core.log_rotation import (
+    LogRotation,
+    may_have_wrapped,
+    parse_rotation,
+    skips_files_for_since,
+)
 from swarmlet.engine.core.log_stream import EngineLogParser, LogCursor
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import EngineError
@@ -61,6 +66,7 @@ class ContainerLog:
         self._engine = engine
         self._path = f"/containers/{container_id}"
         self._tty = tty
+        self._start: bytes | None = None
         self._inspected = inspected or {}
         self._rotation = parse_rotation(self._inspected)
 
@@ -86,9 +92,13 @@ class ContainerLog:
     async def _request(
         self, cursor: LogCursor, since: int, tail: int | None, *, follow: bool, details: bool
     ) -> AsyncGenerator[list[LogEntry], None]:
-        start = await self._start_of_file() if follow else None
+        if not follow or self._start is None:  # a rotation since the last whole read counts too
+            self._start = await self._start_of_file()
+        start = self._start if follow else None
         if cursor.last is not None:
             since, tail = cursor.resume(), None
+        if not follow and skips_files_for_since(self._inspected, self._engine.api_version):
+            since = 0
         query = {
             **dict.fromkeys(("stdout", "stderr", "timestamps"), "1"),
             "details": str(int(details)),
@@ -103,8 +113,8 @@ class ContainerLog:
             parser = EngineLogParser(self.origin.task_id, tty=self._tty, has_details=has_details)
             async for chunk in chunks:
                 if start is not None:
-                    current = await self._start_of_file()
-                    if not (start and current and current.startswith(start)):
+                    current = await self._start_of_file() or b""
+                    if current[: len(start) or None] != start:  # an empty file must still be empty
                         raise _RotatedError
                 pieces = await run_step(lambda: cursor.advance(parser.feed(chunk)))  # noqa: B023
                 if parser.details and parser.details != self.origin.details:
@@ -151,12 +161,14 @@ class ContainerLog:
 
     async def _first_pieces(self, count: int) -> list[LogEntry]:
         pieces, size = list[LogEntry](), 0
+        start = self._start  # of the caller's own reading
         async with aclosing(self.read(LogCursor())) as batches:
             async for batch in batches:
                 pieces += batch
                 size += entries_size(batch)
                 if len(pieces) >= count or size >= _SAMPLE_BYTES:
                     break
+        self._start = start
         return pieces[:count]
 
 

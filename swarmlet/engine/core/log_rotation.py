@@ -66,6 +66,15 @@ def parse_rotation(details: Json) -> LogRotation | None:
     return LogRotation(path, _size(size), count) if _size(size) else None
 
 
+def skips_files_for_since(details: Json, api_version: str) -> bool:
+    """Whether ``since`` loses lines: Docker 20.10 stops at a compressed file that is older."""
+    config = _log_config(details)
+    is_plain = config.get("Type") in UNLIMITED_DRIVERS and "compress" not in (
+        config.get("Config") or {}
+    )
+    return api_version == "1.41" and not is_plain and parse_rotation(details) is not None
+
+
 def _size(text: str | None) -> int:
     try:
         return parse_size(text or "0")

@@ -13,6 +13,7 @@ import trio.testing
 from swarmlet.api.core.log_lines import MultiplexedLogDecoder
 from swarmlet.api.http.exchange import Exchange
 from swarmlet.api.http.http1 import HttpServer
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.logs import cluster_log, task_log
 from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.objects import NodeState, NodeStatus
@@ -465,3 +466,17 @@ async def test_a_followed_log_has_each_line_once_whatever_a_rotation_does(api, n
         async with following(api, "service=shop_web") as log:
             await eventually(lambda: len(log.texts) > 1)
     assert (log.texts, log.notices) == (list("abbcd"), [])
+
+
+@pytest.mark.parametrize(("driver", "since"), [("local", 0), ("json-file", START + 6)])
+async def test_docker_20_is_not_asked_to_seek_in_compressed_files(api, nodes, driver, since):
+    engine, task = nodes.one.engine, await nodes.one.start(log_driver=Driver(name=driver))
+    for line in ((5, "old"), (7, "new")):
+        nodes.one.write(task, *line)
+    with (
+        mock.patch.object(EngineHttpClient, "api_version", "1.41"),
+        mock.patch.object(engine, "_handle", wraps=engine._handle) as handle,
+    ):
+        assert (await read(api, f"service=web&since={START + 6}")).texts == ["new"]
+    queries = [call.args[2] for call in handle.call_args_list if call.args[1].endswith("/logs")]
+    assert queries[0]["since"] == str(since)
