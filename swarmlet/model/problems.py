@@ -31,6 +31,7 @@ class ProblemKind(enum.StrEnum):
     JOB_FAILED = "job-failed"
     VOLUME_UNPROTECTED = "volume-unprotected"
     CERTIFICATE_FAILED = "certificate-failed"
+    RECEIVER_FAILING = "receiver-failing"
 
     @property
     def is_event(self) -> bool:
@@ -95,6 +96,7 @@ _NEW_KINDS: Final = {
         "the log of {} will fill its disk",
         "swarmlet service update --log-driver json-file --log-opt max-size=10m {}",
     ),
+    ProblemKind.RECEIVER_FAILING: (_WARNING, "receiver {} gets no messages", "swarmlet notify ls"),
     ProblemKind.WORK_WAITING: (_WARNING, "planned work on {} waits for its budget", _WHY),
 }
 _KINDS: Final = _NEW_KINDS | {

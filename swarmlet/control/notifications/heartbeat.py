@@ -1,21 +1,16 @@
 """Decides whether heartbeats stop, so that an outside monitor reports what the cluster cannot."""
 
-from typing import Final
-
 from swarmlet.control.notifications.tracker import is_silenced
 from swarmlet.model.notifications.records import ReceiverForm
-from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
-
-#: Heartbeats stop when all receivers of messages have failed for this long.
-MAX_FAILING: Final = 300 * SECOND
 
 
 def heartbeat_obstacle(view: StoreView, now: Instant) -> str:
     """Why a cluster with a quorum sends no heartbeats; "" if it sends them."""
     receivers = [r for r in view.receivers.values() if r.form is not ReceiverForm.HEARTBEAT]
     if receivers:
-        are_failing = all(r.error and abs(now - r.failing_since) >= MAX_FAILING for r in receivers)
+        are_failing = all(r.keeps_failing(now) for r in receivers)
         return "no receiver accepts messages" if are_failing else ""
     for record in view.reported_problems.ordered().values():
         if not record.ended_at and not is_silenced(view, record.problem, now):

@@ -18,6 +18,7 @@ from swarmlet.control.problems.services import (
 from swarmlet.control.problems.subjects import node_problem, open_problem, service_problem
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes.settings import services_of
+from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import Role
@@ -56,6 +57,7 @@ def find_problems(
     for host in list(view.routes.hosts()):
         found += _certificate_problems(view, host)
         yield None
+    found += _receiver_problems(view, now)
     by_id = {problem.id: problem for problem in found}
     problems = []
     for problem in by_id.values():
@@ -106,6 +108,14 @@ def _node_problems(view: StoreView, node: Node) -> Iterator[ClusterProblem]:
         reason = node.status.message or "it sends no heartbeats"
         reason += "; it is a manager" if node.role is Role.MANAGER else ""
         yield node_problem(ProblemKind.NODE_DOWN, node, reason, node.status.since)
+
+
+def _receiver_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem]:
+    """The receivers of messages that keep failing. Their answers are only for admins."""
+    for name, receiver in view.receivers.items():
+        if receiver.form is not ReceiverForm.HEARTBEAT and receiver.keeps_failing(now):
+            reason, since = "all requests to it fail", receiver.failing_since
+            yield ClusterProblem.of(ProblemKind.RECEIVER_FAILING, name, reason, since)
 
 
 def _volume_problems(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[ClusterProblem]:

@@ -11,6 +11,8 @@ from swarmlet.runtime.clock import SECOND, Instant
 MAX_RECEIVERS: Final = 20
 MAX_SILENCES: Final = 100
 MAX_SILENCE: Final = 30 * 86_400 * SECOND
+#: A receiver that has failed for this long is a problem.
+MAX_FAILING: Final = 300 * SECOND
 #: The limit of problems in one message; further problems go into the next message.
 MAX_ENTRIES: Final = 200
 #: The limits of the outbox. Beyond either, its oldest messages are dropped.
@@ -43,6 +45,9 @@ class NotificationReceiver(msgspec.Struct, frozen=True, kw_only=True, gc=False, 
     failing_since: Instant = Instant(0)
     #: Messages that left the full outbox since the last delivery.
     dropped: int = 0
+
+    def keeps_failing(self, now: Instant) -> bool:
+        return bool(self.error) and abs(now - self.failing_since) >= MAX_FAILING
 
     def __repr__(self) -> str:
         return f"NotificationReceiver({self.name}, {self.form})"

@@ -63,7 +63,7 @@ class Night(World):
             self.counts["repeated message"] += 1
             return
         self.messages[message["ID"]] = message
-        for problem in message["Problems"]:
+        for problem in (p for p in message["Problems"] if p["Kind"] != "receiver-failing"):
             statuses = self.received[problem["Kind"], problem["Object"]]
             old, self._severities[problem["ID"]] = (
                 self._severities.get(problem["ID"]),

@@ -335,3 +335,12 @@ def test_heartbeats_stop_only_if_a_problem_could_reach_nobody(world):
     assert heartbeat_obstacle(world.store, world.now).startswith("node host-a is down")
     world.silence(SilenceScope.NODE, "a", 60)
     assert heartbeat_obstacle(world.store, world.now) == ""
+
+
+@pytest.mark.parametrize("form", [ReceiverForm.SLACK, ReceiverForm.HEARTBEAT])
+def test_the_others_learn_of_a_receiver_of_messages_that_keeps_failing(world, form):
+    """A heartbeat has its own monitor, and an open problem could stop it for good."""
+    world.add("chat", form)
+    world.ok(RecordDelivery(name="chat", expect=world.store.receivers["chat"].version, error="no"))
+    told = [[("problem", "receiver-failing/chat")]] * (form is ReceiverForm.SLACK)
+    assert (world.watch(300), world.watch(70)) == ([], told)
