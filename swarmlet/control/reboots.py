@@ -67,6 +67,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
             stop_first += here
         if gap and serving and serving <= {task.slot_key for task in here}:
             result.interrupted.append(f"{service.spec.name}, {gap}")
+    _hold_sleepers(view, node, result)
     obstacles = ((task, gate.obstacle(task)) for task in stop_first)
     result.waiting += (planned_work.waiting_line(task, why) for task, why in obstacles if why)
     for service, line in _lacking(view, node):
@@ -74,6 +75,18 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         if _is_starting(view.active_tasks(service.id)):
             result.moving.append(line)
     return result
+
+
+def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
+    """Add the slots without a task that would wake on this node, because their data is there."""
+    for service in view.services():
+        if service.scaling and has_unmanaged_data(group_spec(view, service)):
+            awake = {task.slot for task in view.active_tasks(service.id) if task.node_id}
+            homes = enumerate(service.scaling.data_nodes, start=1)
+            if slots := [slot for slot, home in homes if home == node.id and slot not in awake]:
+                result.held.setdefault(service.id, []).extend(slots)
+                if not awake:
+                    result.interrupted.append(f"{service.spec.name}, which cannot wake meanwhile")
 
 
 def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:

@@ -3,12 +3,15 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.api.core.dashboard import service_row
+from swarmlet.control import reboots
 from swarmlet.control.autoscaling.edits import edited_spec, keep_replicas
 from swarmlet.control.autoscaling.sleepers import data_nodes
 from swarmlet.control.health import evaluate_health
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources.services import service_state
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.reboots import PROGRESS, Reboot
+from swarmlet.model.specs import Availability
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
 from tests.fakes.scaling import autoscaled, rescale, scale_labels
@@ -143,3 +146,24 @@ def test_a_service_wakes_on_the_node_of_its_local_volume(state, node):
     rescale(world, 1, data_nodes=nodes)
     world.run()
     assert world.places() == {node: 1}
+
+
+def test_a_service_that_wakes_during_the_reboot_of_its_datas_node_waits_for_it():
+    world = sleeping_world(adapt=with_volume)
+    rescale(world, 1)
+    world.run()
+    nodes = data_nodes(world.store, world.found())
+    rescale(world, 0, data_nodes=nodes)
+    world.run()
+    world.nodes(a_node("n1"))
+    node = world.store.node("n0")
+    outlook = reboots.outlook(world.store, node, world.now)
+    assert outlook.interrupted == ["name-web, which cannot wake meanwhile"]
+    assert not reboots.outlook(world.store, world.store.node("n1"), world.now).held
+    labels = {PROGRESS.name: Reboot(availability="active", held=outlook.held).encode()}
+    for availability, places in ((Availability.DRAIN, []), (Availability.ACTIVE, ["n0"])):
+        spec = replace(node.spec, labels=labels, availability=availability)
+        world.nodes(replace(node, spec=spec))
+        rescale(world, 1, data_nodes=nodes)
+        world.run()
+        assert [task.node_id for task in world.running()] == places
