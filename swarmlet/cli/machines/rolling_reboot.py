@@ -180,7 +180,8 @@ class RollingReboot:
     def _take_turn(self, node: ClusterNode, machine: Machine) -> None:
         turn = node.reboot if node.reboot and _is_in_turn(node) else Reboot()
         drained = f"It stays drained; to use it as it is: swarmlet node activate {node.hostname}."
-        self._state = drained if turn.availability else ""
+        is_drained = resolve_node(self._app, node.id)["Spec"]["Availability"] == "drain"
+        self._state = drained if turn.availability and is_drained else ""
         self._wait_until_well(node, machine)
         if turn.boot_id in {"", machine.system.boot_id}:
             turn = self._wait_for_budgets(node, machine, turn)

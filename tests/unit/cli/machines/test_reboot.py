@@ -266,6 +266,10 @@ def test_a_node_that_somebody_activates_meanwhile_is_not_rebooted(cli, api, make
     api.on("GET /tasks", lambda _: host.document["Spec"].update(Availability="active") or [])
     assert "has ended the drain of wrk-1" in cli(*ALL).err
     assert rebooted(log) == []
+    host.node_id = "other"  # the next run stops before its drain
+    again = cli(*ALL).err
+    assert "Stopped at wrk-1" in again
+    assert "stays drained" not in again
 
 
 def test_another_machine_with_the_name_of_a_node_is_refused(cli, make, log):
