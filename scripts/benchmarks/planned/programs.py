@@ -145,6 +145,6 @@ class Program(NamedTuple):
 
 PROGRAMS: Final = (
     Program("etcd", ("etcd",), Etcd, 2379, (2379, "/version")),
-    Program("nats", ("n1", "n2", "n3"), Nats, 4222, (8222, "/healthz?js-enabled=true")),
+    Program("nats", ("n1", "n2", "n3"), Nats, 4222, (8222, "/varz")),
     Program("patroni", ("pg",), Postgres, 5432, (8008, "/health")),
 )
