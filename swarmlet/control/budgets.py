@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.decision import shut_down
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.filters import is_eligible
@@ -73,6 +74,13 @@ def member_count(view: StoreView, service: Service) -> int:
         and (node.schedulable or bool(view.tasks_in_slot((service.id, 0, node.id))))
         for node in view.nodes()
     )
+
+
+def preemption_note(view: StoreView, spared: Service, pending: Task) -> str:
+    """The end of a pending task's error while a service's budget keeps it from preempting."""
+    is_hidden = is_hidden_from(view, view.service(pending.service_id), spared)
+    name = FOREIGN_SERVICE if is_hidden else spared.spec.name
+    return f"; preemption waits for the budget of {name}"
 
 
 class Gate:

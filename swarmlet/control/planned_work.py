@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from swarmlet.control.budgets import Gate, budget_of, member_count
+from swarmlet.control.budgets import Gate, budget_of, member_count, preemption_note
 from swarmlet.control.evictions import is_drained, slot_name
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
@@ -27,14 +27,16 @@ _MAX_LINES: Final = 3
 
 
 def due_tasks(view: StoreView, service: Service) -> list[Task]:
-    """The running tasks of a service that an update, a drain or a move has yet to stop."""
+    """The running tasks of a service that an update, a drain, a move or a preemption waits for."""
     outdated = {task.id for task in _outdated(view, service)}
     for sidecar in sidecars_of(view, service):
         outdated.update(task.main_task for task in _outdated(view, sidecar))
+    pending = view.unassigned()
+    is_in_way = any(t.status.err.endswith(preemption_note(view, service, t)) for t in pending)
     return [
         task
         for task in sorted(view.active_tasks(service.id), key=lambda task: task.slot_key)
-        if task.is_up and (task.id in outdated or _must_leave(view, service, task))
+        if task.is_up and (is_in_way or task.id in outdated or _must_leave(view, service, task))
     ]
 
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from swarmlet.control import connectivity, evictions
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling import sleepers
-from swarmlet.control.budgets import RECHECK, Gate
+from swarmlet.control.budgets import RECHECK, Gate, preemption_note
 from swarmlet.control.decision import Decision, change_commands, earlier
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
 from swarmlet.control.forwarding import cluster_encryption
@@ -292,7 +292,7 @@ class _SchedulingPass:
             text = explain([] if reason is None else [reason], needs.affinities)
             if not task.node_id:
                 text += f": its volumes are on node {node_name(self._view, node_id)}"
-            self._refuse(task, text + self._spared_note())
+            self._refuse(task, text + self._spared_note(task))
             return
         load.add_task(task)
         self._assign(task, load)
@@ -356,11 +356,11 @@ class _SchedulingPass:
             brief = explain_briefly(reasons, needs.affinities)
             first = set(islice((t.id for t in group if t.id not in self._placed), DETAILED_TASKS))
             for task in unplaced[self._preempt(unplaced, needs, self._nodes.loads.values()) :]:
-                self._refuse(task, (text if task.id in first else brief) + self._spared_note())
+                self._refuse(task, (text if task.id in first else brief) + self._spared_note(task))
 
-    def _spared_note(self) -> str:
-        has_spared = self._preemptor is not None and self._preemptor.has_spared
-        return "; a budget keeps it from preempting other tasks" if has_spared else ""
+    def _spared_note(self, task: Task) -> str:
+        spared = self._view.service(self._preemptor.spared) if self._preemptor else None
+        return preemption_note(self._view, spared, task) if spared else ""
 
     def _may_preempt(self, needs: TaskRequirements) -> bool:
         return may_preempt(self._view, self._nodes.policies, needs.service_id)
@@ -381,7 +381,7 @@ class _SchedulingPass:
         for count, task in enumerate(tasks):
             preemption = preemptor.choose(candidates)
             if preemption is None:
-                self.awaits_budget |= preemptor.has_spared
+                self.awaits_budget |= bool(preemptor.spared)
                 return count
             self._nominate(task, preemption)
             preemptor.take_spares(allowed=False)

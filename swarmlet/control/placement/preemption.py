@@ -50,8 +50,8 @@ class Preemptor:
         evicted: set[str],
         now: Instant,
     ) -> None:
-        #: Whether a budget has kept a task from being preempted.
-        self.has_spared = False
+        #: The ID of a service whose budget has kept a task from being preempted.
+        self.spared = ""
         self._now = now
         self._view = view
         self._policies = policies
@@ -108,10 +108,13 @@ class Preemptor:
         """The tasks to preempt on a node, low priority and young first; None if none would do."""
         trial = after_stops(self._view, load, self._evicted)
         gate = Gate(self._view, self._now, self._evicted)
-        lower = list(filter(gate.stop, self._possible_victims(load)))
-        self.has_spared |= bool(gate.waits_for)
-        for task in lower:
-            trial.add_task(task, -1)
+        lower = []
+        for task in self._possible_victims(load):
+            if gate.stop(task):
+                trial.add_task(task, -1)
+                lower.append(task)
+            else:
+                self.spared = self.spared or task.service_id
         if self._needs.failed_filter(trial) is not None:
             return None
         victims = []

@@ -45,7 +45,7 @@ async def override(call: ApiCall) -> ApiResponse:
     tasks = planned_work.due_tasks(view, service) if budget_of(view, service) else []
     if not tasks:
         raise FailedPrecondition(
-            f"no update, drain or move waits for a budget of {service.spec.name}",
+            f"no planned work waits for a budget of {service.spec.name}",
             advice=f"swarmlet service why {service.spec.name} shows what it waits for",
         )
     annotations = [TaskAnnotation(id=task.id, is_overridden=True) for task in tasks]

@@ -268,13 +268,17 @@ def test_a_rebalance_keeps_the_budget():
     assert (world.places(), world.least) == ({"n0": 3, "n1": 3}, 5)
 
 
-def test_preemption_keeps_the_budget_and_says_so():
+def test_preemption_waits_for_a_budget_and_names_it_until_it_is_overridden():
     world = deployed(members(cpus=8))
     world.deploy("big", replicas=2, cpus=8, labels=policy(priority=10))
     world.go_on()
     assert (world.places("big").total(), world.least) == (1, 2)
     (waiting,) = (task for task in world.wanted("big") if not task.node_id)
-    assert "budget" in waiting.status.err
+    assert waiting.status.err.endswith("preemption waits for the budget of name-web")
+    assert "swarmlet service override name-web" in world.lines()[1]
+    world.override()
+    world.go_on()
+    assert (world.places("big").total(), world.serving()) == (2, 1)
 
 
 def with_own_volumes(**labels):
