@@ -1,17 +1,22 @@
-"""Says where a readiness check has no effect, because a node has an older release."""
+"""Warns where clients may reach a task that does not serve."""
 
 from collections.abc import Iterator
 
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.paths import name_some
-from swarmlet.model.serving import readiness_check
+from swarmlet.model.serving import moved_targets, readiness_check
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 
-def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    """Warnings for a service that is created or updated, and lines of ``service why``."""
+def warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None = None) -> Iterator[str]:
+    """Warnings for a service that is created, or updated from ``old``; also for ``service why``."""
+    for before, after in moved_targets(old, spec) if old and old.template != spec.template else ():
+        yield (
+            f"clients go to port {after} at once, and are refused until a task listens there; "
+            f"to lose none, first deploy a version that listens on {before} and on {after}"
+        )
     if spec.is_job or not readiness_check(spec.task_template.container.labels):
         return
     constraints = spec.task_template.effective_placement.constraints

@@ -141,6 +141,14 @@ def rule_of(spec: ServiceSpec) -> ServingRule:
     )
 
 
+def moved_targets(old: ServiceSpec | None, new: ServiceSpec) -> list[tuple[int, int]]:
+    """The old and the new target of each published TCP port that an update sends elsewhere."""
+    targets = {port.key: port.target_port for port in (old.ports if old else ())}
+    ports = (port for port in new.ports if port.published_port and port.key[0] == "tcp")
+    pairs = ((targets.get(port.key), port.target_port) for port in ports)
+    return sorted({(before, after) for before, after in pairs if before and before != after})
+
+
 class ReadinessCheck(NamedTuple):
     """A shell ``command``, or else an HTTP ``path`` at a port; 0 if the label names no port."""
 

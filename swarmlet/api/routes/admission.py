@@ -107,7 +107,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *constraints.preference_warnings(spec.task_template.effective_placement),
         *await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec),
         *volume_warnings(view, spec),
-        *serving.warnings(view, spec),
+        *serving.warnings(view, spec, before),
         *planned_work.update_warnings(view, old and view.service(old.id)),
         *admitted.warnings,
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),

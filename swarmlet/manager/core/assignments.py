@@ -13,7 +13,7 @@ from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.logs.settings import select_log_labels
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
 from swarmlet.model.secret_files import payloads_of
-from swarmlet.model.serving import ServingRule, rule_of
+from swarmlet.model.serving import ServingRule, moved_targets, rule_of
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.rpc.core.messages import Assignment, Payloads, SessionSettings
@@ -105,6 +105,8 @@ def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule 
     if view.format < formats.V0_4 or service.spec.is_job or not task.is_active:
         return None
     rule, inherited = rule_of(service.spec), inherited_ports(view, task)
+    moved = moved_targets(service.previous_spec, service.spec)
+    inherited += tuple(after for before, after in moved if before in inherited)
     if (main := main_of(view, service)) and (main_task := view.task(task.main_task)):
         shared = rule_of(main.spec)
         declared = (*rule.declared, *shared.declared)

@@ -9,12 +9,12 @@ from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
 from swarmlet.model.objects import ContainerStatus, TaskState, TaskStatus, UpdateState
 from swarmlet.model.serving import COMMAND, EXPOSE, HTTP, TIMEOUT
-from swarmlet.model.specs import UpdateConfig
+from swarmlet.model.specs import PortConfig, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteService, ReportTasks, TaskReport
 
 from tests.fakes.routes import routed, routing_world
-from tests.fakes.world import World, a_job, a_node, a_service, result_of
+from tests.fakes.world import World, a_job, a_network, a_node, a_service, result_of
 from tests.unit.stack.stacks import stack_of
 
 
@@ -54,6 +54,22 @@ def test_a_rollback_needs_the_ports_of_the_version_that_it_restores(world):
     assert inherited(world) == {1: (80,)}
     world.ok(DeleteService(id="web"))
     assert not world.store.listened
+
+
+def test_a_task_must_listen_at_the_new_target_of_a_published_port(world):
+    def publishing(target, image):
+        port = PortConfig(target_port=target, published_port=8080, publish_mode="ingress")
+        return a_service(replicas=1, image=image, ports=(port,))
+
+    world.networks(a_network("ingress"))
+    world.service(old := publishing(80, "app:1"))
+    world.run()
+    report(world, world.wanted()[0], listens=(80,))
+    world.update(new := publishing(8000, "slow"))
+    world.run()
+    assert 8000 in inherited(world)[1]
+    (warning,) = serving.warnings(world.store, new.spec, old.spec)
+    assert "listens on 80 and on 8000" in warning
 
 
 def test_the_successor_of_a_standby_inherits_nothing_and_a_new_slot_all(world):
