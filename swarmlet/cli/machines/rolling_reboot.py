@@ -165,7 +165,12 @@ class RollingReboot:
         """Raise CliError unless a machine is this node, and takes part. Unlocks it if need be."""
         swarmlet = shlex.join(["swarmlet", "-H", f"unix://{machine.address.path}"])
         info = f"{swarmlet} info --format '={{{{.Swarm.LocalNodeState}}}}={{{{.Swarm.NodeID}}}}'"
-        output = machine.run("swarmlet info", info)
+        status, output = machine.session.run_bash(info, 120.0, "")
+        if status:
+            raise CliError(
+                f"swarmletd does not answer on {machine.name}",
+                advice="read its log there: journalctl -u swarmletd",
+            )
         if self._unlock_key and {"=locked=", f"=locked={node.id}"} & set(output.split()):
             machine.run("swarmlet unlock", f"{swarmlet} unlock", text=self._unlock_key)
             output = machine.run("swarmlet info", info)

@@ -52,6 +52,8 @@ class Host(Machine):
         self._session = Mock(run_bash=self._run)
 
     def _run(self, script, _within, text):
+        if " info " in script and self.boots and self.fate == "has no daemon":
+            return 6, "error: the socket does not exist"
         if " info " in script:
             return 0, f"Welcome\n={'locked' if self.is_locked else 'active'}={self.node_id}\n"
         if script.endswith(" unlock"):
@@ -138,6 +140,7 @@ def test_mistakes_are_refused_before_any_call(cli, api, make, words):
     [
         ("dies", "cannot run commands on wrk-2", 1),
         ("is cut off", "the managers do not list wrk-2 as ready", 1),
+        ("has no daemon", "swarmletd does not answer on wrk-2", 1),
         ("interrupted", "Stopped at wrk-2", 1),
         ("ignores", "wrk-2 has not rebooted", 2),
         ("refuses", "inhibited", 2),
