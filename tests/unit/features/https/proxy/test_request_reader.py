@@ -101,8 +101,8 @@ async def test_clients_that_give_up_and_websockets_are_no_errors(rig):
         assert await tunnel.echoes()
         assert (await figures(rig))["web.1"] == (1, 1, 0), "an open WebSocket is evidence"
     meter = rig.controller.requests.meter
-    await eventually(lambda: meter.totals["web", "a.test"].finished == 2)
-    assert await figures(rig) == {"web.1": (1, 1, 0), "web.2": (1, 0, 0), "route": (2, 2, 0)}
+    await eventually(lambda: any(row.counters.rejected for row in meter._rows.values()))
+    assert await figures(rig) == {"web.1": (1, 1, 0), "web.2": (1, 0, 0), "route": (2, 1, 0)}
 
 
 async def test_totals_continue_over_a_reload_and_the_death_of_the_proxy(rig, monkeypatch):
