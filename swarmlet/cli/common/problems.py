@@ -76,7 +76,7 @@ def fetch_problems(app: App, *, is_older: bool = False) -> ProblemReport:
 
 
 def fetch_problems_or_doubt(app: App) -> ProblemReport:
-    """The same, for a command that also works without. A manager of 0.2 has no list to doubt."""
+    """Fetch the problems, or the reason why that failed. A 0.2 manager gives neither."""
     try:
         return fetch_problems(app)
     except SwarmletError as error:

@@ -77,7 +77,7 @@ async def test_a_route_without_a_proxy_follows_from_it_and_ends_only_when_served
     assert [len(await problems()) for _ in range(2)] == [2, 0]
 
 
-async def test_a_daemon_needs_a_restart_until_it_answers_without_that(autojump_clock):
+async def test_a_needed_restart_stays_listed_while_its_node_does_not_answer(autojump_clock):
     world = World()
     world.nodes(a_node("a"))
     answers = [
