@@ -1,1 +1,1 @@
-"""What a deployer may ask for in its stacks (docs/grants.md). All that is not listed is denied."""
+"""What a deployer may ask for in its stacks (docs/access.md). All that is not listed is denied."""

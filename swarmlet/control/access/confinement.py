@@ -1,6 +1,6 @@
 """Keeps a deployer's tasks off the managers, as long as that stops none of them.
 
-The scheduler asks at each placement, so nothing of it is in a spec (docs/grants.md).
+The scheduler asks at each placement, so nothing of it is in a spec (docs/access.md).
 """
 
 from collections.abc import Iterable, Iterator

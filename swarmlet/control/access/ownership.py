@@ -1,4 +1,4 @@
-"""The one rule that says whose a thing is (docs/grants.md). All checks of access ask it.
+"""The one rule that says whose a thing is (docs/access.md). All checks of access ask it.
 
 A thing belongs to the stack that made it, by its label or by the first use of its name. What nobody
 has made is claimed by the stacks that were granted it, and else by the stack that its name begins

@@ -1,4 +1,4 @@
-"""The kinds of grants by which an admin allows a stack's deployers more (docs/grants.md)."""
+"""The kinds of grants by which an admin allows a stack's deployers more (docs/access.md)."""
 
 import ipaddress
 import operator
