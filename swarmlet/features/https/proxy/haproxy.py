@@ -47,6 +47,10 @@ _CONFIRMATIONS: Final = ("IP changed from", "no need to change", "nothing change
 #: The bytes of the pipe for HAProxy's log. It also holds the lines while no daemon runs.
 _LOG_BYTES: Final = 1 << 20
 
+#: glibc keeps this much freed memory (mallopt(3)). With its default of 128 kB, it would return
+#: HAProxy's large buffers to the kernel after each request, and fault them in again for the next.
+_MALLOC: Final = {"MALLOC_TRIM_THRESHOLD_": str(16 << 20)}
+
 _CONTROL_SOCKETS: Final = ("control-a.sock", "control-b.sock")
 #: The number of this system call, on all architectures.
 _PIDFD_GETFD: Final = 438
@@ -139,7 +143,7 @@ class HaProxy:
                     stderr=subprocess.STDOUT,
                     check=False,
                     cwd=folder,
-                    env={"SWARMLET_CONTROL": control, "SWARMLET_LOG": str(self.log)},
+                    env={"SWARMLET_CONTROL": control, "SWARMLET_LOG": str(self.log), **_MALLOC},
                     pass_fds=(self.log,),
                     start_new_session=True,
                 )
