@@ -217,7 +217,7 @@ class Auditor:
     def _refused_object(
         self, exchange: Exchange, caller: Caller, error: BaseException | None
     ) -> tuple[str, str] | None:
-        """The one judge of refusals: None, or the name and stack of the object; "" for its own.
+        """None unless a request was refused; else the name and stack of a hidden object, or "".
 
         A "not found" or a list is a refusal if its request names what the caller may not see.
         """

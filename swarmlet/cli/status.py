@@ -5,6 +5,7 @@ import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import message_codes
+from swarmlet.cli.common.older_managers import is_before_0_4
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of, print_objects
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems
@@ -21,8 +22,7 @@ def status(app: App) -> None:
     The exit status is 0 without a problem, 9 with any, 5 without a quorum, and 6 if not everything
     could be checked. A deployer sees the problems of the nodes and of its own stacks.
     """
-    parts = app.client.get("/version").get("Components") or ()
-    is_older = any(p["Name"] == "swarmlet" and p["Version"].startswith("0.3.") for p in parts)
+    is_older = is_before_0_4(app)
     report = fetch_problems(app, is_older=is_older)
     _print(app, report)
     if report.doubt:

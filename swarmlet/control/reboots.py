@@ -1,4 +1,4 @@
-"""What the reboot of a node would interrupt, what it must wait for, and what it has yet to mend."""
+"""What the reboot of a node would interrupt, what it waits for, and what is still missing."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

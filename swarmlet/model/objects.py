@@ -587,6 +587,11 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
         return self.description is not None and not self.description.network_version
 
     @property
+    def is_before_0_4(self) -> bool:
+        """Whether the node's release lacks readiness checks and the guards of routes."""
+        return self.description is not None and not self.description.checks_readiness
+
+    @property
     def behind_nat(self) -> bool:
         """Whether other nodes reach this node only through its tunnels."""
         return self.description is not None and self.description.behind_nat

@@ -10,7 +10,7 @@ from swarmlet.model.objects import Node
 
 
 class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's turn. Without any field set, it waits for budgets, and the node is unchanged."""
+    """The progress of one node. With no field set, its drain still waits for a budget."""
 
     #: From the drain on: the availability that the node gets back.
     availability: str = ""

@@ -68,8 +68,8 @@ def matching(kind: GrantKind, names: Iterable[str], name: str) -> list[str]:
 def _claim(claims: Claims, kind: GrantKind, name: str, stack: str, *, by_admin: bool) -> Claims:
     """The claims that change when a stack uses a name.
 
-    After the first stack, a further one is a guest, unless it could take the name for its own too.
-    By deploying such a stack, an admin hands over what belonged to no stack.
+    A second stack gets a claim only if the name has its prefix, or is a host or a backup's place.
+    If an admin deploys a stack with that prefix, it gets what no stack had a claim on.
     """
     known = {other: claims[other] for other in matching(kind, claims, name)}
     fits = name.startswith(prefix_of(kind, stack))

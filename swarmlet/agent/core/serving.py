@@ -44,9 +44,10 @@ def watched_ports(rule: ServingRule, container: Container) -> frozenset[int]:
 
 
 class ServingJudge:
-    """The verdict on one process. Times are seconds since it was first watched.
+    """Decides whether one process serves. Times are seconds since it was first watched.
 
-    What has served is only taken out by two bad findings in a row. ``status`` is the task's last.
+    A process that has served stays in the balancers until two checks in a row have failed.
+    ``status`` is what the node last reported of the task.
     """
 
     def __init__(self, container: Container, status: TaskStatus | None, *, has_check: bool) -> None:
@@ -70,7 +71,8 @@ class ServingJudge:
     def see_ports(self, rule: ServingRule, seen: OpenPorts | None, *, runs: bool) -> None:
         """Take in the open ports; None if they are unknown. ``runs``: the task is past its start.
 
-        Then it needs only ports that it has had, so that a wrong route takes nothing else from it.
+        A running task needs only the ports at which it has listened before. So a new route with a
+        wrong port does not take it out of the balancers.
         """
         watched = watched_ports(rule, self._container)
         if not watched:

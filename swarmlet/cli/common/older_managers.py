@@ -21,14 +21,20 @@ def has_older_manager(app: App, stack: str) -> bool:
     return False
 
 
+def is_before_0_4(app: App) -> bool:
+    """Whether the manager that answers runs swarmlet 0.3 or older."""
+    parts = app.client.get("/version").get("Components") or ()
+    versions = (part["Version"] for part in parts if part["Name"] == "swarmlet")
+    return next(versions, "").startswith(("0.1.", "0.2.", "0.3."))
+
+
 def require_0_4(app: App, settings: Sequence[str]) -> None:
     """Raise FailedPrecondition if there are ``settings``, and the manager runs 0.3 or older."""
-    for part in app.client.get("/version")["Components"] if settings else ():
-        if part["Name"] == "swarmlet" and part["Version"].startswith(("0.1.", "0.2.", "0.3.")):
-            raise FailedPrecondition(
-                f"the manager runs an older release of swarmlet, which would ignore {settings[0]}",
-                advice="upgrade swarmlet on all managers, then try again",
-            )
+    if settings and is_before_0_4(app):
+        raise FailedPrecondition(
+            f"the manager runs an older release of swarmlet, which would ignore {settings[0]}",
+            advice="upgrade swarmlet on all managers, then try again",
+        )
 
 
 def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None:

@@ -42,7 +42,7 @@ def service(app: App, name: str) -> None:
         app.out(line)
     if report.doubt:
         app.warn(f"not everything was checked: {report.doubt}")
-    lines = explanation_lines(status, details, objects=bool(listed or report.doubt))
+    lines = explanation_lines(status, details, has_problems=bool(listed or report.doubt))
     lines += failure_log_tail(app, (problem.task_id for problem in status.problems))
     if any(reason.cause == SlotProblemCause.RESTARTING for reason in status.health.reasons):
         lines.append(
@@ -66,23 +66,23 @@ def _title(topic: str) -> str:
 
 
 def explanation_lines(
-    status: ServiceProgress, details: ApiService, *, objects: bool = False
+    status: ServiceProgress, details: ApiService, *, has_problems: bool = False
 ) -> list[str]:
-    """Explain a service's state. It is not called healthy if the caller ``objects``."""
+    """Explain a service's state. With ``has_problems``, it is not called healthy."""
     name, status = status.name, status._replace(ends_in_step=False)
     warnings = [f"  {warning}" for warning in status.remarks]
     notes, unheard = status.health.notes, status.health.unheard_nodes
     # A fault of a route is measured for this answer, and is on the list some seconds later.
-    has_objections = objects or bool(status.troubles) or any(n.topic == "http" for n in notes)
+    has_problems |= bool(status.troubles) or any(note.topic == "http" for note in notes)
     if status.scheduled:
         lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
         lines += _explain_problems(status)
-    elif status.converged and not (has_objections or status.endings or status.rolled_back):
+    elif status.converged and not (has_problems or status.endings or status.rolled_back):
         lines = [_verdict(status, details)]
     else:
         lines = [_headline(status, details), *_explain_status(status, details)]
         is_explained = status.failed or status.endings or status.step or unheard or warnings
-        if not (status.converged or status.rolled_back or is_explained or has_objections):
+        if not (status.converged or status.rolled_back or is_explained or has_problems):
             progress = "the job runs" if status.job else "the change is in progress"
             # One of the notes may name what the service is waiting for.
             no_error = "No task has failed so far" if notes else "There is no error so far"

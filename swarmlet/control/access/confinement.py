@@ -53,7 +53,7 @@ def _is_limited(view: StoreView, service: Service) -> bool:
 
 
 def _exemption(view: StoreView, service: Service) -> str:
-    """Why a service that has come to be on a manager must be allowed there; else ""."""
+    """Why a service that already runs on a manager may stay there; else ""."""
     members = (service, *sidecars_of(view, service))
     rules = tuple(c for m in members for c in m.spec.task_template.effective_placement.constraints)
     template, reason = group_spec(view, service).task_template, ""

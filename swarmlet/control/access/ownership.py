@@ -30,7 +30,7 @@ StackObject = Service | Network | Secret | Config
 
 
 class Owners:
-    """Answers for one state of the cluster, which is unfiltered.
+    """Finds the owners of things in a view, which must have all stacks.
 
     ``label`` is the stack in the label of a volume, which only the nodes know.
     """
@@ -86,7 +86,7 @@ class Owners:
         }
 
     def is_contested(self, stack: str, kind: GrantKind, name: str) -> bool:
-        """Whether a name below a wide grant of this stack is rather another stack's.
+        """Whether a name that a wildcard grants to this stack belongs to another stack.
 
         It goes to the stack that was granted, or has used, the narrowest name that covers it.
         """

@@ -4,13 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from swarmlet.model.https.options import GUARDS, LOGIN, MAINTENANCE, PASSWORD, password_digests
-from swarmlet.model.https.routes import (
-    changed_ports,
-    declared_routes,
-    has_routes,
-    route_pairs,
-    route_problems,
-)
+from swarmlet.model.https.routes import declared_routes, has_routes, route_pairs, route_problems
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
@@ -40,7 +34,7 @@ def inactive_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def lacks_guards(view: StoreView, service: Service) -> bool:
-    """Whether a service's routes are served without a guard that an older manager has stored."""
+    """Whether a route is open although its labels ask for a guard, as under an older manager."""
     return any(
         wanted.guards or any(guard.problem(wanted.labels) for guard in GUARDS)
         for served in view.routes.of(service.id)
@@ -76,11 +70,6 @@ def write_warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) 
     if view.format < formats.V0_3:
         yield "the route labels are not in effect: a manager runs an older release of swarmlet"
         return
-    for before, after in changed_ports(old, spec) if old and old.template != spec.template else ():
-        yield (
-            f"requests go to port {after} at once, and fail or wait until a task listens there; "
-            f"to lose none, first deploy a version that listens on {before} and on {after}"
-        )
     for host, path, earlier, route in route_pairs(old, spec) if old else ():
         for name in sorted(earlier.guards.keys() - {*route.guards, MAINTENANCE.name}):
             yield f"{host}{path} is no longer guarded by {name}"

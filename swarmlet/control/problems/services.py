@@ -215,7 +215,7 @@ def _slow_task(view: StoreView, service: Service, now: Instant, *, is_down: bool
 
 
 def _unserved_since(view: StoreView, service: Service, key: SlotKey, latest: Instant) -> Instant:
-    """When a slot stopped serving, at the ``latest``. A correction begins no new time of grace."""
+    """When a slot last served, or ``latest`` if that is earlier. New attempts do not change it."""
     crashes = _crash_states(view, service)
     tasks = [task for task in view.tasks_in_slot(key) if task.desired < TaskState.REMOVE]
     ends = [

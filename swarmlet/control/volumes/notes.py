@@ -165,7 +165,7 @@ def progress(view: StoreView, group: VolumeGroup) -> list[str]:
 
 
 def _budget_line(view: StoreView, group: VolumeGroup) -> str:
-    """What a move waits for, if a budget holds the tasks. Overrides do not count without a time."""
+    """What a move waits for, if a budget holds its tasks; also after an override."""
     reason = Gate(view, Instant(0)).obstacle(*volumes.tasks_of(view, *group.names))
     return reason and f"waiting for {reason}; swarmlet service override lets it go on"
 

@@ -57,7 +57,7 @@ class RouteSurvey:
                 self._nodes_by_address[address].append(report.node)
             if isinstance(check, ProxyCheck) and report.state is ProxyState.RUNNING:
                 self._add_status(report.node, check)
-            if node.description and not node.description.checks_readiness:  # before 0.4
+            if node.is_before_0_4:
                 self._older.add(report.node)
         self._failing = {report.node for report in self.nodes if report.state in _NO_PROXY}
         self._running = [report.node for report in self.nodes if report.state is ProxyState.RUNNING]
