@@ -15,7 +15,7 @@ def page() -> Iterator[str]:
     yield "# Commands"
     yield (
         "`swarmlet COMMAND --help` and the man pages have the same texts. "
-        "[Command line](../cli.md) explains contexts, output for programs and waiting."
+        "[Command line](../cli.md) explains contexts and output for programs."
     )
     for context, command in commands:
         children = [pair for pair in commands if pair[0].parent is context]

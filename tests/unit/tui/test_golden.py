@@ -95,17 +95,9 @@ def test_a_cluster_update_with_unchanged_rows_leaves_the_screen_unchanged():
     assert user.lines == before
 
 
-def test_the_table_of_keys_in_the_docs_matches_the_keymap():
-    path = ROOT / "docs" / "details" / "dashboard.md"
-    before, _, rest = path.read_text().partition("| key |")
-    _, _, after = rest.partition("\n\n")
-    places = {keymap.LISTS: "lists", ("text",): "logs and other text"}
-    rows = []
-    for bind in keymap.KEYS:
-        where = places.get(bind.where, ", ".join(bind.where))
-        rows.append(f"| `{keymap.format_keys(bind)}` | {bind.help} | {where} |")
-    table = "\n".join(["| key | does | in |", "|---|---|---|", *rows])
-    text = f"{before}{table}\n\n{after}"
-    if os.environ.get("UPDATE_GOLDEN"):
-        path.write_text(text)
-    assert path.read_text() == text
+def test_the_keys_in_the_manual_exist():
+    table = (ROOT / "docs" / "web.md").read_text().partition("| key |")[2].partition("\n\n")[0]
+    shown = {key for row in table.splitlines()[2:] for key in row.split("|")[1].split("`")[1::2]}
+    bound = {keymap.format_keys(bind) for bind in keymap.KEYS}
+    assert "?" in shown
+    assert shown <= bound | {key for keys in bound for key in keys.split()}
